@@ -1,8 +1,6 @@
 //! Replicates a counter over TCP. For simplicity, all three replicas run in this process.
 //! Run it with `cargo run -p kv-service --example replicated_counter`
 
-use std::net::TcpListener;
-
 use kv_service::replica::{Application, Consistency, Options, Replica};
 use serde::{Deserialize, Serialize};
 
@@ -22,12 +20,8 @@ impl Application for Counter {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    // This example asks the system for free ports. A real deployment would use fixed addresses.
-    let free = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("there is a free port"));
-    let addresses = free.map(|port| port.local_addr().expect("it is bound").to_string());
     let mut replicas = Vec::new();
-    for (number, address) in (1..).zip(&addresses) {
-        let options = Options::new(dir.path().join(number.to_string()), address.parse()?, &addresses);
+    for options in Options::on_loopback(dir.path(), 3)? {
         replicas.push(Replica::start(options, Counter::default()).await?);
     }
 

@@ -1,7 +1,7 @@
 //! Addresses in the form `host:port`. The host name is resolved when the address is used.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 /// An address in the form `host:port`. Two addresses are equal only if their texts are equal.
@@ -51,6 +51,12 @@ impl Address {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+impl From<SocketAddr> for Address {
+    fn from(address: SocketAddr) -> Self {
+        Self(address.to_string())
     }
 }
 

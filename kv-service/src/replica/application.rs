@@ -60,6 +60,10 @@ impl<A: Application> StateMachine for Simple<A> {
     }
 }
 
+/// The usual reason why postcard fails.
+pub(super) const UNSUPPORTED: &str =
+    "postcard does not support serde's attributes flatten, tag, untagged and skip_serializing_if";
+
 /// Encodes a value, and checks that the bytes can be decoded. Bytes that cannot be decoded would stop all
 /// replicas permanently, once they are in the log or in a snapshot.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> postcard::Result<Vec<u8>> {
@@ -69,7 +73,9 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> postcard::Re
 }
 
 pub(super) fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Vec<u8> {
-    encode(command).expect("postcard must be able to encode and decode the command")
+    encode(command).unwrap_or_else(|error| {
+        panic!("postcard cannot encode and decode the command: {error}. {UNSUPPORTED}")
+    })
 }
 
 struct Frozen<A>(A);

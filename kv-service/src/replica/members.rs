@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use super::calls::forward::{Forwarded, Repeat};
 use super::reconfiguration::{Change, NewMember};
 use super::requests::Request;
-use super::{Replica, bootstrap};
+use super::{Address, Replica, bootstrap};
 
 /// Why a change of the members is not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -107,6 +107,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Asks the replica at `address` for its identity. Waits for a replica that is still starting.
     async fn new_member(&self, address: &str) -> Result<NewMember, MemberError> {
+        address.parse::<Address>().map_err(|error| MemberError::Refused(error.to_string()))?;
         let cluster_id = self.node().observe().borrow().cluster_id;
         let (local, deadline) = (Local { cluster_id, ..self.local.clone() }, self.proposer.deadline());
         let new = loop {

@@ -105,6 +105,8 @@ pub struct Replica<M: StateMachine> {
     local: Local,
     connector: Arc<dyn Connector>,
     applied: broadcast::Sender<Block>,
+    /// Why the replica belongs to no cluster yet.
+    waiting: watch::Receiver<Option<String>>,
     log_stats: Arc<LogStats>,
     traffic: Arc<Statistics>,
     /// The tasks that join the cluster, check the disk and serve other replicas. They end when this field is dropped.
@@ -214,9 +216,9 @@ impl<M: StateMachine> Replica<M> {
             streams,
             Arc::new(Requests { node: node.clone(), admissions, election_timeout }),
         ));
+        let (note, waiting) = watch::channel(None);
         if local.cluster_id.is_none() {
             let (local, connector, node) = (local.clone(), Arc::clone(&connector), node.clone());
-            let (note, _) = watch::channel(None);
             tasks.spawn(async move { bootstrap::join_cluster(local, connector, node, &note).await });
         }
         let proposer = Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout };
@@ -226,6 +228,7 @@ impl<M: StateMachine> Replica<M> {
             local,
             connector,
             applied,
+            waiting,
             log_stats,
             traffic,
             _tasks: tasks,
@@ -245,6 +248,42 @@ impl<M: StateMachine> Replica<M> {
     /// [`ProposeError::Unknown`] if the command may be applied. After all other errors, it is never applied.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Applied<M::Reply>, ProposeError> {
         self.proposer.propose(command.into(), None).await
+    }
+
+    /// Whether this replica leads. Waits until a leader has confirmed its leadership. The answer can be outdated
+    /// at once, so use a command to decide which process may act.
+    ///
+    /// # Errors
+    /// The errors of [`read`](Self::read).
+    pub async fn is_leader(&self) -> Result<bool, ReadError> {
+        self.proposer.read(Consistency::Linearizable, |_, _| ()).await?;
+        Ok(self.node().observe().borrow().leader == Some(self.local.node_id))
+    }
+
+    /// Explains why this replica cannot execute commands now, and what to do. Returns `None` if it knows a leader.
+    pub fn problem(&self) -> Option<String> {
+        let observed = self.node().observe();
+        if observed.has_changed().is_err() {
+            return Some("the replica has stopped: `stop` returns the reason".to_owned());
+        }
+        let seen = observed.borrow();
+        let Some(members) = &seen.configuration else {
+            let reason = self.waiting.borrow().clone().unwrap_or_else(|| "it waits for a leader".to_owned());
+            return Some(format!("the replica has no cluster yet: {}", remedies::for_applications(&reason)));
+        };
+        let addresses: Vec<_> = members.members().iter().map(|member| &*member.peer_address).collect();
+        match members.member(self.local.node_id) {
+            None => Some("the replica is not a member: call add_member on a member".to_owned()),
+            Some(_) if seen.leader.is_some() => None,
+            Some(own) if own.peer_address != self.local.peer_address => Some(format!(
+                "the folder belongs to the member at {}: use that address, or call add_member with the new one",
+                own.peer_address
+            )),
+            Some(_) => Some(format!(
+                "no leader: a majority of {} must run and reach each other, and this replica must still be a member",
+                addresses.join(", ")
+            )),
+        }
     }
 
     /// Returns a stream with the current leader, and then with each change.

@@ -1,6 +1,8 @@
 //! The options of a replica.
 
-use std::path::PathBuf;
+use std::io;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raft_core::driver::SnapshotPolicy;
@@ -44,6 +46,23 @@ impl Options {
             raft: raft_core::Options::default(),
             snapshots: SnapshotPolicy::default(),
         }
+    }
+
+    /// Creates the options of `count` replicas on this machine, for a test. Each one gets a folder in `dir`, and a
+    /// loopback port that is free now.
+    ///
+    /// # Errors
+    /// The system has no free port.
+    pub fn on_loopback(dir: impl AsRef<Path>, count: usize) -> io::Result<Vec<Self>> {
+        let ports = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<io::Result<Vec<_>>>()?;
+        let addresses = ports.iter().map(TcpListener::local_addr).collect::<io::Result<Vec<_>>>()?;
+        let replicas = || addresses.iter().map(ToString::to_string);
+        let options = (1_u32..).zip(&addresses);
+        Ok(options
+            .map(|(number, address)| {
+                Self::new(dir.as_ref().join(number.to_string()), (*address).into(), replicas())
+            })
+            .collect())
     }
 }
 

@@ -23,3 +23,18 @@ pub(crate) const AWAIT_SNAPSHOT: &str = "\
 pub(crate) const LEFT_BEHIND: &str = "\
     a node of the old cluster can return: empty its data folder, start it with --join-existing and with the recovered \
     node in --join, and add it with kvctl member add";
+
+/// Replaces the flags and commands of `kvd` in a text by their counterparts in the library.
+pub(super) fn for_applications(text: &str) -> String {
+    let counterparts = [
+        (REPLACE, "call replace_member on a member"),
+        ("was started with --join-existing", "is not in its own list of replicas"),
+        ("--join list", "list of replicas"),
+        ("--join", "the list of replicas"),
+        ("run kvctl member add", "call add_member"),
+        ("kvctl member add", "add_member"),
+        ("--peer or --advertise-peer", "address"),
+        ("--name", "names"),
+    ];
+    counterparts.iter().fold(text.to_owned(), |text, (program, library)| text.replace(program, library))
+}

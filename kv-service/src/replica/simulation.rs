@@ -21,7 +21,7 @@
 //!     }
 //! }
 //!
-//! Simulation::new(Highest::default, |dice| dice.below(1000))
+//! Simulation::new(Highest::default, |dice, _state| dice.below(1000))
 //!     .invariant("no bid reaches 1000", |highest| highest.0 < 1000)
 //!     .seeds(0..3)
 //!     .run()
@@ -64,6 +64,19 @@ pub struct Simulation<A: Application> {
     chart: Option<PathBuf>,
 }
 
+/// One applied command, for [`Simulation::transition`].
+#[non_exhaustive]
+pub struct Transition<'a, A: Application> {
+    /// The state before the command.
+    pub before: &'a A,
+    /// The command.
+    pub command: &'a A::Command,
+    /// Its reply.
+    pub reply: &'a A::Reply,
+    /// The state after the command.
+    pub after: &'a A,
+}
+
 /// The totals of all runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -88,7 +101,7 @@ pub enum Cause {
     Snapshot,
     /// A command cannot be encoded or decoded.
     Encoding,
-    /// An invariant of [`Simulation::invariant`] does not hold.
+    /// An invariant does not hold: one of yours, or that each state and reply equals itself.
     Invariant,
     /// Some code has panicked, and the description says which. A panic in `apply` would stop every replica.
     Panic,
@@ -112,10 +125,11 @@ pub struct Failure {
 
 impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq> Simulation<A> {
     /// Creates a simulation with the seeds 0 to 19. `initial` creates the state of a starting node, and `command`
-    /// generates each command of the clients.
+    /// generates each command of the clients, from random numbers and the newest state. Other commands can be
+    /// applied before that command.
     pub fn new(
         initial: impl Fn() -> A + Send + Sync + 'static,
-        command: impl Fn(&mut Dice) -> A::Command + Send + Sync + 'static,
+        command: impl Fn(&mut Dice, &A) -> A::Command + Send + Sync + 'static,
     ) -> Self {
         let subject =
             Subject { initial: Box::new(initial), command: Box::new(command), invariants: Vec::new() };
@@ -129,7 +143,16 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
     }
 
     /// Adds a condition that must hold after each command.
-    pub fn invariant(mut self, name: &str, holds: impl Fn(&A) -> bool + Send + Sync + 'static) -> Self {
+    pub fn invariant(self, name: &str, holds: impl Fn(&A) -> bool + Send + Sync + 'static) -> Self {
+        self.transition(name, move |step| holds(step.after))
+    }
+
+    /// Adds a condition that must hold for each command, its reply, and the states before and after it.
+    pub fn transition(
+        mut self,
+        name: &str,
+        holds: impl Fn(&Transition<'_, A>) -> bool + Send + Sync + 'static,
+    ) -> Self {
         self.subject.invariants.push((name.to_owned(), Box::new(holds)));
         self
     }

@@ -90,6 +90,7 @@ async fn each_replica_executes_and_reads_from_its_start_on() {
         assert_eq!(replica.propose(encoded.clone()).await.unwrap().reply, Some(13));
         let too_long = replica.propose(vec![0; 100 << 20]).await;
         assert!(matches!(too_long, Err(ProposeError::TooLarge { .. })), "{too_long:?}");
+        assert_eq!(replica.problem(), None);
         let metrics = replica.metrics();
         assert!(metrics.log.entries.get() >= 3 && metrics.network.bytes_sent.get() > 0);
     }
@@ -154,6 +155,10 @@ async fn without_a_majority_a_command_ends_at_its_time_limit() {
     let site = Site::new(3);
     let alone = site.start(0, "", |_, extra| extra.timeout = Duration::from_millis(100)).await;
     assert_eq!(alone.execute(&1).await, Err(ProposeError::NotLeader { leader: None }));
+    let silent = format!("the node listed as {}", site.addresses[1..3].iter().min().unwrap());
+    let is_named =
+        |problem: &String| problem.contains(&silent) && problem.contains("correct the list of replicas");
+    eventually("the replica names its problem", async || alone.problem().filter(is_named)).await;
     assert!(matches!(alone.members().await, Err(MemberError::Unavailable(_))));
     alone.node().shutdown().await;
     eventually("the replica stops", async || {

@@ -104,7 +104,7 @@ fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
     let mut replicas = (0..3).map(start).collect::<Result<Vec<_>>>()?;
     replicas[0].expect("pay bob 7", "Ok(Some(7))")?;
     let leads = replicas.iter_mut().map(|replica| replica.ask("leads")).collect::<Result<Vec<_>>>()?;
-    let at = leads.iter().position(|leads| leads == "Some(true)").context("no replica leads")?;
+    let at = leads.iter().position(|leads| leads == "Ok(true)").context("no replica leads")?;
     let mut leader = Some(replicas.remove(at));
     // The leader dies while the program works on one half of the payments. The other half certainly comes later.
     let half = "pay ann 1\n".repeat(PAYMENTS as usize / 2);

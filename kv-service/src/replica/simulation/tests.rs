@@ -47,7 +47,7 @@ impl<const FAULT: u8> Application for Visits<FAULT> {
 }
 
 fn simulation<const FAULT: u8>() -> Simulation<Visits<FAULT>> {
-    Simulation::new(Visits::default, |dice| dice.below(8))
+    Simulation::new(Visits::default, |dice, _| dice.below(8))
 }
 
 /// Checks the cause, the text and the chart of a failure.
@@ -90,4 +90,26 @@ fn a_panic_and_a_broken_invariant_name_their_command() {
     fails(simulation::<PANICS>(), Cause::Panic, "the third visit");
     let few = simulation::<CORRECT>().invariant("few pages", |visits| visits.counts.len() < 8);
     fails(few, Cause::Invariant, "the invariant \"few pages\" does not hold after entry");
+    let first = simulation::<CORRECT>()
+        .transition("new", |step| step.before.counts.contains_key(step.command) || *step.reply > 1);
+    fails(first, Cause::Invariant, "reply: 1)");
+}
+
+#[test]
+fn a_nan_is_not_called_nondeterminism() {
+    #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Ratio(f64);
+
+    impl Application for Ratio {
+        type Command = f64;
+        type Reply = ();
+
+        fn apply(&mut self, divisor: f64) {
+            self.0 /= divisor;
+        }
+    }
+
+    let chart = tempfile::NamedTempFile::new().unwrap();
+    let failure = Simulation::new(Ratio::default, |_, ratio| ratio.0).chart(chart.path()).run().unwrap_err();
+    assert!(failure.description.contains("look for a NaN"), "{failure}");
 }

@@ -13,8 +13,8 @@ use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
 
 use super::node::{Observer, Process};
-use super::{Cause, Report};
-use crate::replica::application::{Application, encode};
+use super::{Cause, Report, Transition};
+use crate::replica::application::{Application, UNSUPPORTED, encode};
 
 /// The stream of random numbers for commands, which the simulator does not use.
 const STREAM: u64 = 0xC0DE << 32;
@@ -30,15 +30,15 @@ const NOT_DETERMINISTIC: &str = "`apply` and the initial state must depend only 
     into the command";
 
 const WRONG_SNAPSHOT: &str = "Serialize and Deserialize must keep every field, so look for #[serde(skip)] and for \
-    hand-written implementations. postcard does not support flatten, tag, untagged or skip_serializing_if";
+    hand-written implementations";
 
-type Invariant<A> = (String, Box<dyn Fn(&A) -> bool + Send + Sync>);
-type Generator<C> = Box<dyn Fn(&mut Dice) -> C + Send + Sync>;
+type Invariant<A> = (String, Box<dyn Fn(&Transition<'_, A>) -> bool + Send + Sync>);
+type Generator<A> = Box<dyn Fn(&mut Dice, &A) -> <A as Application>::Command + Send + Sync>;
 
 /// The application under test.
 pub(super) struct Subject<A: Application> {
     pub(super) initial: Box<dyn Fn() -> A + Send + Sync>,
-    pub(super) command: Generator<A::Command>,
+    pub(super) command: Generator<A>,
     pub(super) invariants: Vec<Invariant<A>>,
 }
 
@@ -142,7 +142,7 @@ impl<A: Comparable> Record<A> {
         catch_unwind(AssertUnwindSafe(|| state.apply(self.command(command)))).map_err(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
             let description = format!(
-                "the application panics in entry {index}, {}: {}\nSuch a command would stop every replica, also after a \
+                "the application panics in entry {index} (command: {}): {}\nSuch a command would stop every replica, also after a \
                  restart. Return a reply that refuses the command",
                 shown(&self.command(command)),
                 text.unwrap_or("no message")
@@ -155,10 +155,23 @@ impl<A: Comparable> Record<A> {
     fn extend(&mut self, subject: &Subject<A>, command: usize, index: LogIndex) -> Result<(), Finding> {
         let mut state = self.state.clone();
         let reply = self.apply(&mut state, command, index)?;
-        if let Some((name, _)) = subject.invariants.iter().find(|(_, holds)| !holds(&state)) {
+        #[expect(clippy::eq_op, reason = "a value with a NaN differs from itself")]
+        if reply != reply || state != state {
             let description = format!(
-                "the invariant \"{name}\" does not hold after entry {index}, {}\n  before: {}\n  after:  {}",
+                "after entry {index}, the state or the reply is not equal to itself, so the simulation cannot compare \
+                 it: look for a NaN\n  state: {}\n  reply: {}",
+                shown(&state),
+                shown(&reply)
+            );
+            return Err(Finding { cause: Cause::Invariant, description });
+        }
+        let transition =
+            Transition { before: &self.state, command: &self.command(command), reply: &reply, after: &state };
+        if let Some((name, _)) = subject.invariants.iter().find(|(_, holds)| !holds(&transition)) {
+            let description = format!(
+                "the invariant \"{name}\" does not hold after entry {index} (command: {}, reply: {})\n  before: {}\n  after:  {}",
                 shown(&self.command(command)),
+                shown(&reply),
                 shown(&self.state),
                 shown(&state)
             );
@@ -180,7 +193,7 @@ impl<A: Comparable> Record<A> {
         };
         let (index, command) = (step.index, shown(&self.command(step.command)));
         Ok(Some(format!(
-            "two replicas have different {what} after entry {index}, {command}\n  one:   {one}\n  other: {other}"
+            "two replicas have different {what} after entry {index} (command: {command})\n  one:   {one}\n  other: {other}"
         )))
     }
 
@@ -201,7 +214,7 @@ fn nondeterminism(difference: &str) -> Finding {
 fn wrong_snapshot(what: &str) -> Finding {
     Finding {
         cause: Cause::Snapshot,
-        description: format!("the snapshot is wrong: {what}\n{WRONG_SNAPSHOT}"),
+        description: format!("the snapshot is wrong: {what}\n{WRONG_SNAPSHOT}. {UNSUPPORTED}"),
     }
 }
 
@@ -217,11 +230,11 @@ impl<A: Comparable> Observer for Witness<A> {
     fn generate(&self) -> u64 {
         // A failed check ends the run when a node applies its next command.
         drop(self.check(|record| {
-            let command = (self.subject.command)(&mut record.dice);
+            let command = (self.subject.command)(&mut record.dice, &record.state);
             record.commands.push(encode(&command).map_err(|error| Finding {
                 cause: Cause::Encoding,
                 description: format!(
-                    "postcard cannot encode and decode the command {}: {error}",
+                    "postcard cannot encode and decode the command {}: {error}. {UNSUPPORTED}",
                     shown(&command)
                 ),
             })?);
