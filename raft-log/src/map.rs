@@ -18,7 +18,7 @@ use std::slice;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use memmap2::{Advice, MmapOptions, MmapRaw};
+use memmap2::{MmapOptions, MmapRaw};
 
 /// A memory map of a whole segment file.
 #[derive(Debug)]
@@ -40,8 +40,8 @@ impl Map {
     /// must request only durable bytes, which never change.
     ///
     /// # Errors
-    /// The disk cannot read the bytes, or the kernel is older than 5.14 and cannot load them in advance. The
-    /// caller then reads from the file instead.
+    /// The disk cannot read the bytes, or the kernel cannot load them in advance, which needs Linux 5.14 or
+    /// newer. The caller then reads from the file instead.
     pub(crate) fn view(&self, start: usize, length: usize) -> io::Result<Bytes> {
         let end = start.checked_add(length).filter(|&end| end <= self.0.len());
         if end.is_none() {
@@ -52,9 +52,21 @@ impl Map {
         }
         // Load the pages now, so that an unreadable page causes an error here instead of a SIGBUS at the
         // first access.
-        self.0.advise_range(Advice::PopulateRead, start, length)?;
+        populate(&self.0, start, length)?;
         Ok(Bytes::from_owner(View { map: self.0.clone(), start, length }))
     }
+}
+
+/// Loads a range of the map from the disk.
+#[cfg(target_os = "linux")]
+fn populate(map: &MmapRaw, start: usize, length: usize) -> io::Result<()> {
+    map.advise_range(memmap2::Advice::PopulateRead, start, length)
+}
+
+/// Always fails, because only Linux reports an unreadable page before the first access.
+#[cfg(not(target_os = "linux"))]
+fn populate(_map: &MmapRaw, _start: usize, _length: usize) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// A range of a map. Its bytes never change.

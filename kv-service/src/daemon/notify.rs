@@ -10,6 +10,7 @@ use std::env;
 use std::ffi::OsStr;
 use std::future::pending;
 use std::io;
+#[cfg(target_os = "linux")]
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process;

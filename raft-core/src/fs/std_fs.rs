@@ -6,11 +6,12 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-
 use super::{File, Fs};
 
 /// The file system of the operating system.
+///
+/// Only Linux has direct writes: other systems write through the page cache. Only Linux and FreeBSD drop cached
+/// pages. On other systems, a read that verifies a file can come from the page cache.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StdFs;
 
@@ -98,7 +99,10 @@ impl File for fs::File {
         FileExt::write_all_at(self, bytes, offset)
     }
 
+    #[cfg(target_os = "linux")]
     fn write_direct_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+
         // The flag is set only for this write, because it would make unaligned reads and writes fail.
         let flags = fcntl_getfl(self)?;
         if fcntl_setfl(self, flags | OFlags::DIRECT).is_ok() {
@@ -117,10 +121,12 @@ impl File for fs::File {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        // On macOS, std uses `F_FULLFSYNC`. A plain `fsync` leaves the bytes in the cache of the drive there.
         Self::sync_data(self)
     }
 
     fn drop_cache(&self) -> io::Result<()> {
+        #[cfg(any(target_os = "linux", target_os = "freebsd"))]
         rustix::fs::fadvise(self, 0, None, rustix::fs::Advice::DontNeed)?;
         Ok(())
     }

@@ -7,8 +7,16 @@ use tokio::time::Instant;
 
 use crate::time::Time;
 
+#[cfg(target_os = "linux")]
+const SYSTEM_CLOCK: ClockId = ClockId::Boottime;
+#[cfg(not(target_os = "linux"))]
+const SYSTEM_CLOCK: ClockId = ClockId::Monotonic;
+
 /// The clock `CLOCK_BOOTTIME`. This clock keeps running while the machine is suspended, so a lease expires on
 /// time even across a suspension.
+///
+/// Systems other than Linux use `CLOCK_MONOTONIC`, which can stop during a suspension. On these systems, do not
+/// enable [leases](crate::Lease) if the machine can be suspended.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     /// If set, the clock counts the time of the tokio runtime since this instant instead.
@@ -35,7 +43,7 @@ impl Clock {
         if let Some(since) = self.runtime_since {
             return Time::ZERO + since.elapsed();
         }
-        let now = clock_gettime(ClockId::Boottime);
+        let now = clock_gettime(SYSTEM_CLOCK);
         let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
         let nanos = u32::try_from(now.tv_nsec).unwrap_or(0);
         Time::ZERO + Duration::new(seconds, nanos)

@@ -97,11 +97,12 @@ fn tune(stream: &TcpStream, limit: Duration) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, PROBE_EVERY)?;
+    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
     #[cfg(target_os = "linux")]
-    {
-        sockopt::set_tcp_keepidle(stream, PROBE_EVERY)?;
-        sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
-        sockopt::set_tcp_user_timeout(stream, limit.as_millis() as u32)?;
-    }
+    sockopt::set_tcp_user_timeout(stream, limit.as_millis() as u32)?;
+    // Without `TCP_USER_TIMEOUT`, the limit applies only to an idle connection. One lost probe must not close it.
+    #[cfg(not(target_os = "linux"))]
+    sockopt::set_tcp_keepcnt(stream, (limit.div_duration_f32(PROBE_EVERY) as u32).max(2))?;
     Ok(())
 }

@@ -1,8 +1,10 @@
 //! Reads which resources this process uses.
 
+#[cfg(target_os = "linux")]
 use std::fs;
 use std::time::Duration;
 
+#[cfg(target_os = "linux")]
 use rustix::param::{clock_ticks_per_second, page_size};
 
 /// The resources that this process uses. A value is 0 if the system does not report it.
@@ -16,6 +18,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
+    #[cfg(target_os = "linux")]
     pub(crate) fn now() -> Self {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
         let memory = fs::read_to_string("/proc/self/statm").unwrap_or_default();
@@ -26,10 +29,18 @@ impl Usage {
             open_files: fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64),
         }
     }
+
+    /// Reports only the processor time, because the other values need `/proc`.
+    #[cfg(not(target_os = "linux"))]
+    pub(crate) fn now() -> Self {
+        let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+        Self { cpu: cpu.try_into().unwrap_or_default(), ..Self::default() }
+    }
 }
 
 /// Adds the fields `utime` and `stime` of `/proc/self/stat`. The second field contains the
 /// program's name in parentheses. The name can contain spaces, so the parser starts after it.
+#[cfg(target_os = "linux")]
 fn cpu(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut times = fields.split_ascii_whitespace().skip(11);
@@ -39,6 +50,7 @@ fn cpu(stat: &str) -> Option<Duration> {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
 
