@@ -12,6 +12,12 @@ fn the_example_of_a_replicated_state_machine_has_at_most_60_lines_and_works() {
 }
 
 #[test]
+fn the_example_of_the_four_crates_runs_three_processes_and_survives_a_killed_leader() {
+    let expected = "3 processes read {1, 2, 3}\nthe leader is killed\n2 processes read {1, 2, 3, 4}\n";
+    assert_eq!(ran("four_crates"), expected);
+}
+
+#[test]
 fn the_example_of_an_embedded_node_works() {
     let output = ran("embedded");
     assert!(output.ends_with("after a restart: good morning\n"), "{output}");

@@ -14,6 +14,7 @@ mod driver;
 mod driver_failures;
 mod driver_snapshots;
 mod durability;
+mod example;
 mod exploration;
 mod fingerprint;
 mod known_bugs;

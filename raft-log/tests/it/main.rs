@@ -7,6 +7,7 @@ mod conformance;
 mod corruption;
 mod crash;
 mod direct;
+mod example;
 mod full_disk;
 mod golden;
 mod group_commit;

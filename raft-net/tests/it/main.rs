@@ -6,6 +6,7 @@
 mod bad_input;
 mod compat;
 mod conformance;
+mod example;
 mod greetings;
 mod lanes;
 mod members;

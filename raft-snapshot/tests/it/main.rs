@@ -6,6 +6,7 @@ mod compat;
 mod conformance;
 mod corruption;
 mod crash;
+mod example;
 mod golden;
 mod lying_disk;
 mod opening;
