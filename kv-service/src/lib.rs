@@ -1,9 +1,22 @@
-//! The replicated key-value store and its server.
+//! [`replica`]: crate::replica
+//! [`Application`]: crate::replica::Application
+#![cfg_attr(feature = "server", doc = "[`embedded`]: crate::embedded")]
+#![cfg_attr(feature = "server", doc = "[`daemon`]: crate::daemon")]
+#![cfg_attr(feature = "server", doc = "[`config`]: crate::config")]
+#![cfg_attr(feature = "server", doc = "[`store`]: crate::store")]
+#![cfg_attr(feature = "server", doc = "[`backup`]: crate::backup")]
+#![cfg_attr(feature = "server", doc = "[`inspect`]: crate::inspect")]
+#![cfg_attr(feature = "server", doc = "[`recover`]: crate::recover")]
+//! [`embedded`]: #features
+//! [`daemon`]: #features
+//! [`config`]: #features
+//! [`store`]: #features
+//! [`backup`]: #features
+//! [`inspect`]: #features
+//! [`recover`]: #features
 //!
-//! * [`embedded`] runs a node inside a program, and [`daemon`] runs it as the program `kvd` does. [`config`]
-//!   has the settings of a node.
-//! * [`replica`] runs any state machine on a cluster. [`store`] is the state machine of `kvd`.
-//! * [`backup`], [`inspect`] and [`recover`] work on the files of a node.
+// Rustdoc uses the first definition of a link, so the links above replace those of README.md.
+#![doc = include_str!("../README.md")]
 
 #[cfg(feature = "server")]
 pub mod config;
