@@ -9,6 +9,7 @@ pub(crate) mod cluster_down;
 pub(crate) mod cluster_status;
 pub(crate) mod cluster_up;
 pub(crate) mod cont;
+pub(crate) mod crate_files;
 pub(crate) mod env;
 pub(crate) mod kill;
 pub(crate) mod library;

@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 
 use crate::command;
-use crate::commands::{bugs, clients, library, package, sim, upgrade};
+use crate::commands::{bugs, clients, crate_files, library, package, sim, upgrade};
 use crate::workspace;
 
 #[derive(Debug, clap::Args)]
@@ -25,6 +25,9 @@ pub(crate) struct Args {
     /// Build and run the program of docs/library.md instead, from the last commit
     #[arg(long)]
     library: bool,
+    /// Run cargo package instead, and test kvd and kvctl as installed from the .crate files
+    #[arg(long = "packages")]
+    crate_files: bool,
     /// Arguments for cargo test, for example: cargo xtask test -- --test it some_name
     #[arg(last = true)]
     arguments: Vec<String>,
@@ -53,6 +56,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     if args.library {
         return library::run();
+    }
+    if args.crate_files {
+        return crate_files::run();
     }
     let begin = Instant::now();
     // Build programs and tests together, with cargo's `test` profile. The tests can then start any program,
@@ -179,6 +185,7 @@ mod tests {
             clients: clients::ClientArgs::default(),
             upgrade: upgrade::UpgradeArgs::default(),
             library: false,
+            crate_files: false,
             packages: packages.iter().map(|&package| package.to_owned()).collect(),
             arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
         };

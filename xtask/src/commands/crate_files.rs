@@ -1,0 +1,135 @@
+//! `test --packages`: packages the crates, installs kvd and kvctl from the `.crate` files, and tests a put and a get.
+//!
+//! The packages contain the working tree. They are unpacked outside the repository, so a missing file is noticed.
+
+use std::fmt::Write;
+use std::net::TcpListener;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::{env, fs, process};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{command, workspace};
+
+/// The crates that have a program.
+const PROGRAMS: [&str; 2] = ["kv-service", "kv-client"];
+/// All crates have the version of the workspace.
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+pub(crate) fn run() -> Result<ExitCode> {
+    let metadata = workspace::metadata(workspace::root())?;
+    let names = metadata.packages.iter().map(|package| package.name.as_str());
+    let names: Vec<_> = names.filter(|name| *name != "xtask").collect();
+    let folder = Folder::new(&metadata.target_directory.join("crate-files"))?;
+    command::run(&mut folder.cargo(["package", "--workspace", "--exclude", "xtask", "--allow-dirty"]))?;
+    folder.unpack(&names)?;
+    for name in PROGRAMS {
+        folder.install(name, &names)?;
+    }
+    put_and_get(&folder.0)?;
+    println!("packages: {} crates are verified; kvd and kvctl from them serve a put and a get", names.len());
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A folder in the temporary folder, so that no setting of this repository applies. Dropping it removes the folder.
+struct Folder(PathBuf);
+
+impl Folder {
+    fn new(target: &Path) -> Result<Self> {
+        let new = Self(env::temp_dir().join(format!("kvd-packages-{}", process::id())));
+        for dir in [target, &new.0.join(".cargo")] {
+            fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        }
+        // Cargo verifies through a registry in the target folder, and caches its packages by path and version. The
+        // link gives that registry a new path in each run, and keeps the builds of the other dependencies.
+        symlink(target, new.0.join("target")).with_context(|| format!("cannot link {}", target.display()))?;
+        Ok(new)
+    }
+
+    /// All commands have the same flags, so that they share their builds. Users lack the flags of this repository.
+    fn cargo<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Command {
+        let mut cargo = workspace::cargo(arguments);
+        cargo.env("CARGO_TARGET_DIR", self.0.join("target")).env("RUSTFLAGS", "");
+        cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
+        cargo
+    }
+
+    /// Unpacks the crates, and makes them depend on each other instead of on a registry.
+    fn unpack(&self, names: &[&str]) -> Result<()> {
+        let mut config = "[patch.crates-io]\n".to_owned();
+        for name in names {
+            let file = self.0.join(format!("target/package/{name}-{VERSION}.crate"));
+            command::run(Command::new("tar").arg("-xzf").arg(file).arg("-C").arg(&self.0))?;
+            for file in ["README.md", "LICENSE-MIT", "LICENSE-APACHE"] {
+                let path = self.0.join(format!("{name}-{VERSION}/{file}"));
+                ensure!(path.is_file(), "the package {name} has no {file}; add it to the crate's folder");
+            }
+            writeln!(config, "{name} = {{ path = \"{name}-{VERSION}\" }}")?;
+        }
+        fs::write(self.0.join(".cargo/config.toml"), config).context("cannot write cargo's settings")
+    }
+
+    fn install(&self, name: &str, names: &[&str]) -> Result<()> {
+        let dir = self.0.join(format!("{name}-{VERSION}"));
+        // Applies the patches to the lock file, and keeps the versions of all other dependencies.
+        command::run(self.cargo(["update", "--workspace", "--quiet"]).current_dir(&dir))?;
+        let lock = fs::read_to_string(dir.join("Cargo.lock")).context("cannot read the lock file")?;
+        // Some of the names belong to other people's crates in the registry.
+        for ours in names {
+            let from_registry = format!("name = \"{ours}\"\nversion = \"{VERSION}\"\nsource");
+            ensure!(
+                !lock.contains(&from_registry),
+                "{name} uses {ours} from a registry (expected the package)"
+            );
+        }
+        let mut install = self.cargo(["install", "--debug", "--locked", "--path", ".", "--root"]);
+        command::run(install.arg(&self.0).current_dir(&dir))
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        drop(fs::remove_dir_all(&self.0));
+    }
+}
+
+fn put_and_get(dir: &Path) -> Result<()> {
+    let ports = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
+    let (client, peer) = (ports[0].local_addr()?.to_string(), ports[1].local_addr()?.to_string());
+    drop(ports);
+    // The programs read settings from the environment.
+    let program = |name: &str| {
+        let mut program = Command::new(dir.join("bin").join(name));
+        program.env_clear().stdin(Stdio::null());
+        program
+    };
+    let mut kvd = program("kvd");
+    kvd.args(["run", "--name", "n1", "--client", &client, "--peer", &peer, "--join", &peer]);
+    command::echo(kvd.arg("--dir").arg(dir.join("data")));
+    let _node = Node(kvd.spawn().context("cannot start kvd")?);
+    // kvctl retries until the node has started.
+    let kvctl = |arguments: &[&str]| {
+        let mut kvctl = program("kvctl");
+        kvctl.args(["--endpoints", &client, "--timeout", "60s"]).args(arguments).stderr(Stdio::inherit());
+        kvctl
+    };
+    command::run(&mut kvctl(&["put", "hello", "world"]))?;
+    let get = kvctl(&["get", "hello"]).output().context("cannot start kvctl")?;
+    let found = String::from_utf8_lossy(&get.stdout);
+    ensure!(
+        get.status.success() && found.trim() == "world",
+        "kvctl get: found {found:?}, expected \"world\""
+    );
+    Ok(())
+}
+
+/// The process of kvd. Dropping it kills the process.
+struct Node(Child);
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
+}
