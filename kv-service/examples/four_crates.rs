@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 
 use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::driver::{Parts, SnapshotPolicy};
+use raft_core::fs::StdFs;
 use raft_core::node::{self, Consistency, NodeHandle};
+use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, StateMachine};
-use raft_core::{
-    Block, EntryId, EntryKind, NodeId, fs::StdFs, snapshot::SnapshotView, storage::SnapshotStore,
-};
+use raft_core::storage::SnapshotStore;
+use raft_core::{Block, EntryId, EntryKind, NodeId};
 use raft_log::{LogOptions, LogThread};
 use raft_net::connector::{PeerConnector, TcpListener};
 use raft_net::{Local, NetTransport};
@@ -97,10 +98,8 @@ async fn serve(dir: &Path) -> Result<()> {
     println!("{}@{address}", opened.node_id.get());
     for line in io::stdin().lines() {
         let answer = tokio::time::timeout(Duration::from_secs(10), answer(&node, &line?)).await;
-        println!(
-            "{}",
-            answer.unwrap_or_else(|late| Err(late.into())).unwrap_or_else(|why| format!("error: {why}"))
-        );
+        let answer = answer.unwrap_or_else(|late| Err(late.into()));
+        println!("{}", answer.unwrap_or_else(|why| format!("error: {why}")));
     }
     node.shutdown().await;
     Ok(task.await??)
@@ -120,15 +119,9 @@ async fn answer(node: &NodeHandle<Numbers>, request: &str) -> Result<String> {
 
 fn member(text: &str) -> Option<Member> {
     let (id, address) = text.split_once('@')?;
-    let (id, name, peer_address) = (NodeId::new(id.parse().ok()?)?, address.into(), address.into());
-    Some(Member {
-        id,
-        role: MemberRole::Voter,
-        newest_version: 1,
-        name,
-        peer_address,
-        client_address: "".into(),
-    })
+    let (id, role) = (NodeId::new(id.parse().ok()?)?, MemberRole::Voter);
+    let (name, peer_address, client_address) = (address.into(), address.into(), String::new());
+    Some(Member { id, role, newest_version: 1, name, peer_address, client_address })
 }
 
 /// The process of a node. Dropping it kills the process. If the parent is killed, the end of the input stops it.

@@ -135,6 +135,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let ((queue, events), mut now) = (channel(), Time::ZERO);
     let (mut nodes, mut members) = (BTreeMap::new(), Vec::new());
     for (seed, id) in (1..).zip(ids) {
+        let peers = ids.into_iter().filter(|peer| *peer != id).collect();
         let parts = Parts {
             id,
             options: Options::default(),
@@ -142,24 +143,14 @@ fn main() -> Result<(), Box<dyn Error>> {
             seed, // A real node needs a new random number at each start.
             recovered: Recovered::default(),
             log: MemoryLog { id, queue: queue.clone(), entries: BTreeMap::new(), first: LogIndex(1) },
-            transport: Wire {
-                id,
-                queue: queue.clone(),
-                peers: ids.into_iter().filter(|p| *p != id).collect(),
-            },
+            transport: Wire { id, queue: queue.clone(), peers },
             snapshots: SimSnapshots::open(SnapshotImage::default(), Arc::new(drop)).0,
             state_machine: Text::default(),
         };
         nodes.insert(id, Driver::new(now, parts)?);
-        let (name, peer_address, client_address) = (format!("n{seed}"), String::new(), String::new());
-        members.push(Member {
-            id,
-            role: MemberRole::Voter,
-            newest_version: 1,
-            name,
-            peer_address,
-            client_address,
-        });
+        let (role, name) = (MemberRole::Voter, format!("n{seed}"));
+        let (peer_address, client_address) = (String::new(), String::new());
+        members.push(Member { id, role, newest_version: 1, name, peer_address, client_address });
     }
     let first = nodes.get_mut(&ids[0]).expect("it is a node");
     first.initialize(now, Ticket(0), Configuration::new(1, members)?);

@@ -28,8 +28,8 @@ async fn start(id: u64, name: &str) -> Result<Node, Box<dyn Error>> {
         join: Vec::new(),
     };
     let ((event_sender, events), (stream_sender, mut streams)) = (channel(64), channel(4));
-    let (options, mut extra, connector) =
-        (Options::default(), ExtraOptions::default(), Arc::new(PeerConnector));
+    let (options, connector) = (Options::default(), Arc::new(PeerConnector));
+    let mut extra = ExtraOptions::default();
     extra.streams = Some(stream_sender);
     let transport =
         NetTransport::start_with(local.clone(), options, extra, connector, listener, event_sender);
@@ -47,25 +47,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (ann, mut at_ann, _events) = start(1, "ann").await?;
     let (bob, _at_bob, mut events) = start(2, "bob").await?;
     // A transport connects to the members of its configuration.
-    let members = [ann.clone(), bob.clone()].map(
-        |Local { node_id: id, name, peer_address, client_address, .. }| Member {
-            id,
-            role: MemberRole::Voter,
-            newest_version: 1,
-            name,
-            peer_address,
-            client_address,
-        },
-    );
+    let members = [&ann, &bob].map(|local| {
+        let Local { node_id: id, name, peer_address, client_address, .. } = local.clone();
+        Member { id, role: MemberRole::Voter, newest_version: 1, name, peer_address, client_address }
+    });
     at_ann.set_configuration(&Arc::new(Configuration::new(1, members.into())?));
 
     let vote = Message::RequestVoteResponse(RequestVoteResponse { term: Term(7), granted: true, pre: false });
     at_ann.send(bob.node_id, vote.clone())?;
     let limit = Duration::from_secs(30);
     let event = tokio::time::timeout(limit, events.recv()).await?;
-    assert!(
-        matches!(event, Some(TransportEvent::Message { from, message }) if from == ann.node_id && message == vote)
-    );
+    let Some(TransportEvent::Message { from, message }) = event else { panic!("expected a message") };
+    assert_eq!((from, message), (ann.node_id, vote));
     println!("bob has received the vote of ann");
 
     let opened = raft_net::open_stream(&PeerConnector, &bob.peer_address, &ann, limit).await?;
