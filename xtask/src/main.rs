@@ -13,6 +13,7 @@ mod commands;
 mod machine;
 mod ports;
 mod process;
+mod scratch;
 mod seeded_bugs;
 mod tidy;
 mod workspace;

@@ -3,14 +3,14 @@
 //! The packages contain the working tree. They are unpacked outside the repository, so a missing file is noticed.
 
 use std::fmt::Write;
-use std::net::TcpListener;
+use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
-use std::{env, fs, process};
+use std::path::Path;
+use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::scratch::{KillOnDrop, TemporaryFolder, free_addresses};
 use crate::{command, workspace};
 
 /// The crates that have a program.
@@ -34,14 +34,12 @@ pub(crate) fn run() -> Result<ExitCode> {
 }
 
 /// A folder in the temporary folder, so that no setting of this repository applies. Dropping it removes the folder.
-struct Folder(PathBuf);
+struct Folder(TemporaryFolder);
 
 impl Folder {
     fn new(target: &Path) -> Result<Self> {
-        let new = Self(env::temp_dir().join(format!("kvd-packages-{}", process::id())));
-        for dir in [target, &new.0.join(".cargo")] {
-            fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        }
+        let new = Self(TemporaryFolder::new("packages", ".cargo")?);
+        fs::create_dir_all(target).with_context(|| format!("cannot create {}", target.display()))?;
         // Cargo verifies through a registry in the target folder, and caches its packages by path and version. The
         // link gives that registry a new path in each run, and keeps the builds of the other dependencies.
         symlink(target, new.0.join("target")).with_context(|| format!("cannot link {}", target.display()))?;
@@ -61,7 +59,7 @@ impl Folder {
         let mut config = "[patch.crates-io]\n".to_owned();
         for name in names {
             let file = self.0.join(format!("target/package/{name}-{VERSION}.crate"));
-            command::run(Command::new("tar").arg("-xzf").arg(file).arg("-C").arg(&self.0))?;
+            command::run(Command::new("tar").arg("-xzf").arg(file).arg("-C").arg(&*self.0))?;
             for file in ["README.md", "LICENSE-MIT", "LICENSE-APACHE"] {
                 let path = self.0.join(format!("{name}-{VERSION}/{file}"));
                 ensure!(path.is_file(), "the package {name} has no {file}; add it to the crate's folder");
@@ -85,20 +83,13 @@ impl Folder {
             );
         }
         let mut install = self.cargo(["install", "--debug", "--locked", "--path", ".", "--root"]);
-        command::run(install.arg(&self.0).current_dir(&dir))
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        drop(fs::remove_dir_all(&self.0));
+        command::run(install.arg(&*self.0).current_dir(&dir))
     }
 }
 
 fn put_and_get(dir: &Path) -> Result<()> {
-    let ports = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
-    let (client, peer) = (ports[0].local_addr()?.to_string(), ports[1].local_addr()?.to_string());
-    drop(ports);
+    let addresses = free_addresses(2)?;
+    let (client, peer) = (addresses[0].as_str(), addresses[1].as_str());
     // The programs read settings from the environment.
     let program = |name: &str| {
         let mut program = Command::new(dir.join("bin").join(name));
@@ -106,13 +97,13 @@ fn put_and_get(dir: &Path) -> Result<()> {
         program
     };
     let mut kvd = program("kvd");
-    kvd.args(["run", "--name", "n1", "--client", &client, "--peer", &peer, "--join", &peer]);
+    kvd.args(["run", "--name", "n1", "--client", client, "--peer", peer, "--join", peer]);
     command::echo(kvd.arg("--dir").arg(dir.join("data")));
-    let _node = Node(kvd.spawn().context("cannot start kvd")?);
+    let _node = KillOnDrop(kvd.spawn().context("cannot start kvd")?);
     // kvctl retries until the node has started.
     let kvctl = |arguments: &[&str]| {
         let mut kvctl = program("kvctl");
-        kvctl.args(["--endpoints", &client, "--timeout", "60s"]).args(arguments).stderr(Stdio::inherit());
+        kvctl.args(["--endpoints", client, "--timeout", "60s"]).args(arguments).stderr(Stdio::inherit());
         kvctl
     };
     command::run(&mut kvctl(&["put", "hello", "world"]))?;
@@ -123,13 +114,4 @@ fn put_and_get(dir: &Path) -> Result<()> {
         "kvctl get: found {found:?}, expected \"world\""
     );
     Ok(())
-}
-
-/// The process of kvd. Dropping it kills the process.
-struct Node(Child);
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
-    }
 }

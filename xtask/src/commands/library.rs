@@ -4,15 +4,15 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
-use std::{env, fs, process, thread};
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::scratch::{KillOnDrop, TemporaryFolder, free_addresses};
 use crate::{command, workspace};
 
 const MOST_LINES: usize = 50;
@@ -55,17 +55,15 @@ fn blocks<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
 
 /// A crate in the temporary folder, so that no setting of this repository applies. Dropping it removes the folder.
 struct Crate {
-    dir: PathBuf,
+    dir: TemporaryFolder,
     target: PathBuf,
 }
 
 impl Crate {
     fn new(dependencies: &str) -> Result<Self> {
-        let dir = env::temp_dir().join(format!("kvd-library-{}", process::id()));
+        let dir = TemporaryFolder::new("library", "src")?;
         let new =
             Self { dir, target: workspace::metadata(workspace::root())?.target_directory.join("library") };
-        fs::create_dir_all(new.dir.join("src"))
-            .with_context(|| format!("cannot create {}", new.dir.display()))?;
         let package = "[package]\nname = \"bank\"\nversion = \"0.1.0\"\nedition = \"2024\"\n";
         fs::write(new.dir.join("Cargo.toml"), format!("{package}\n{dependencies}"))?;
         // The lock file keeps a new version of a dependency from changing the result.
@@ -75,7 +73,7 @@ impl Crate {
 
     fn cargo<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Command {
         let mut cargo = workspace::cargo(arguments);
-        cargo.current_dir(&self.dir).env("CARGO_TARGET_DIR", &self.target);
+        cargo.current_dir(&*self.dir).env("CARGO_TARGET_DIR", &self.target);
         cargo
     }
 
@@ -88,16 +86,8 @@ impl Crate {
     }
 }
 
-impl Drop for Crate {
-    fn drop(&mut self) {
-        drop(fs::remove_dir_all(&self.dir));
-    }
-}
-
 fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
-    let ports = (0..4).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
-    let addresses =
-        ports.into_iter().map(|port| Ok(port.local_addr()?.to_string())).collect::<Result<Vec<_>>>()?;
+    let addresses = free_addresses(4)?;
     let (program, founders) = (bank.target.join("debug/bank"), addresses[..3].join(","));
     let start =
         |at: usize| Replica::start(&program, &bank.dir.join(format!("data/{at}")), &addresses[at], &founders);
@@ -127,7 +117,7 @@ fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
 
 /// A process of the program. Dropping it kills the process.
 struct Replica {
-    child: Child,
+    child: KillOnDrop,
     answers: Receiver<String>,
 }
 
@@ -141,11 +131,11 @@ impl Replica {
         thread::spawn(move || {
             BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        Ok(Self { child, answers })
+        Ok(Self { child: KillOnDrop(child), answers })
     }
 
     fn send(&mut self, lines: &str) -> Result<()> {
-        Ok(self.child.stdin.as_mut().context("the program has no input")?.write_all(lines.as_bytes())?)
+        Ok(self.child.0.stdin.as_mut().context("the program has no input")?.write_all(lines.as_bytes())?)
     }
 
     fn answer(&self) -> Result<String> {
@@ -161,11 +151,5 @@ impl Replica {
         let found = self.ask(line)?;
         ensure!(found == expected, "{line}: found {found}, expected {expected}");
         Ok(())
-    }
-}
-
-impl Drop for Replica {
-    fn drop(&mut self) {
-        drop(self.child.kill().and_then(|()| self.child.wait()));
     }
 }
