@@ -73,7 +73,7 @@ impl Operation<'_> {
                 version: 1,
             },
             Self::Read(query) => Properties {
-                keys: keys_of(query),
+                keys: query.keys(),
                 writes: false,
                 grows: false,
                 returns_values: true,
@@ -87,11 +87,16 @@ impl Operation<'_> {
     }
 }
 
-const fn keys_of(query: &Query) -> Keys<'_> {
-    match query {
-        Query::Get { key, .. } => Keys::One(key.as_slice()),
-        Query::Range(range) => {
-            Keys::Range(KeyRange { start: range.start.as_slice(), end: range.end.as_slice() })
+impl Query {
+    /// The keys that the query reads.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn keys(&self) -> Keys<'_> {
+        match self {
+            Self::Get { key, .. } => Keys::One(key.as_slice()),
+            Self::Range(range) => {
+                Keys::Range(KeyRange { start: range.start.as_slice(), end: range.end.as_slice() })
+            }
         }
     }
 }

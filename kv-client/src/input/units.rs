@@ -50,7 +50,7 @@ pub fn time_warning(
         };
         return Some(format!("{name} {text} uses the unit M, which means months{question}"));
     }
-    // Nobody writes hours or days by mistake where a long time can make sense.
+    // Where a long time can make sense, hours and days are no likely mistake.
     let is_intended = *plausible.end() >= HOUR && unit.starts_with(['h', 'd', 'w', 'y']);
     if time.is_zero() || plausible.contains(&time) || is_intended {
         return None;

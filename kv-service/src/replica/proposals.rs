@@ -162,7 +162,7 @@ impl<M: StateMachine> Proposer<M> {
 
     /// Returns the last applied index, if the entry there has a term after `term`.
     async fn applied_after(&self, term: Term, deadline: Instant) -> Option<LogIndex> {
-        let read = self.try_read(Consistency::Linearizable, |_, applied| applied);
+        let read = try_read(&self.node, Consistency::Linearizable, |_, applied| applied);
         let applied = timeout_at(deadline, read).await.ok()?.ok()?;
         (applied.term > term).then_some(applied.index)
     }
@@ -181,7 +181,7 @@ impl<M: StateMachine> Proposer<M> {
     ) -> Result<R, ReadError> {
         let deadline = self.deadline();
         loop {
-            let Ok(tried) = timeout_at(deadline, self.try_read(consistency, look)).await else {
+            let Ok(tried) = timeout_at(deadline, try_read(&self.node, consistency, look)).await else {
                 let leader = self.node.observe().borrow().leader;
                 return Err(leader
                     .map_or(ReadError::NotLeader { leader }, |leader| ReadError::Unconfirmed { leader }));
@@ -197,23 +197,6 @@ impl<M: StateMachine> Proposer<M> {
         }
     }
 
-    /// A failed read returns `look` for the next attempt.
-    async fn try_read<R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
-        &self,
-        consistency: Consistency,
-        look: F,
-    ) -> Result<R, (ReadError, Option<F>)> {
-        let (done, outcome) = oneshot::channel();
-        let answer = move |state: Result<(&M, EntryId), ReadError>| {
-            drop(done.send(match state {
-                Ok((state, applied)) => Ok(look(state, applied)),
-                Err(error) => Err((error, Some(look))),
-            }));
-        };
-        self.node.submit_read(consistency, answer).await;
-        outcome.await.unwrap_or(Err((ReadError::Stopped, None)))
-    }
-
     pub(super) async fn pause(&self) {
         let mut observed = self.node.observe();
         observed.mark_unchanged();
@@ -221,6 +204,27 @@ impl<M: StateMachine> Proposer<M> {
             sleep(PAUSE).await;
         }
     }
+}
+
+/// Reads once. A failed read returns `look` for the next attempt.
+pub(super) async fn try_read<
+    M: StateMachine,
+    R: Send + 'static,
+    F: FnOnce(&M, EntryId) -> R + Send + 'static,
+>(
+    node: &NodeHandle<M>,
+    consistency: Consistency,
+    look: F,
+) -> Result<R, (ReadError, Option<F>)> {
+    let (done, outcome) = oneshot::channel();
+    let answer = move |state: Result<(&M, EntryId), ReadError>| {
+        drop(done.send(match state {
+            Ok((state, applied)) => Ok(look(state, applied)),
+            Err(error) => Err((error, Some(look))),
+        }));
+    };
+    node.submit_read(consistency, answer).await;
+    outcome.await.unwrap_or(Err((ReadError::Stopped, None)))
 }
 
 const fn is_temporary(error: &ProposeError) -> bool {

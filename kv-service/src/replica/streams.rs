@@ -6,11 +6,12 @@ use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Member;
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle, Observation};
-use raft_core::types::{LogIndex, NodeId, Term};
-use tokio::sync::{broadcast, oneshot, watch};
+use raft_core::types::{EntryId, LogIndex, NodeId, Term};
+use tokio::sync::{broadcast, watch};
 
 use super::application::{Application, Simple};
 use super::calls::forward::leader;
+use super::proposals::try_read;
 
 /// The number of applied blocks that a replica keeps for a slow stream.
 pub(super) const KEPT_BLOCKS: usize = 1024;
@@ -82,17 +83,13 @@ impl<A: Application> Events<A> {
 
     async fn state(&mut self) -> Option<Event<A>> {
         loop {
-            let (done, outcome) = oneshot::channel();
-            let copy = move |state: Result<(&Simple<A>, raft_core::EntryId), ReadError>| {
-                drop(done.send(state.map(|(state, applied)| (applied.index, state.0.clone()))));
-            };
-            self.node.submit_read(Consistency::Serializable, copy).await;
-            match outcome.await.ok()? {
+            let copy = |state: &Simple<A>, applied: EntryId| (applied.index, state.0.clone());
+            match try_read(&self.node, Consistency::Serializable, copy).await {
                 Ok((index, state)) => {
                     self.known = Some(index);
                     return Some(Event::State(index, state));
                 }
-                Err(ReadError::Stopped) => return None,
+                Err((ReadError::Stopped, _)) => return None,
                 Err(_busy_or_lost) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
             }
         }

@@ -272,10 +272,7 @@ impl Rights<'_> {
     /// # Errors
     /// [`AccessError::Denied`]: the user may not read all of its keys.
     pub fn query(self, query: &Query) -> Result<(), AccessError> {
-        self.read(match query {
-            Query::Get { key, .. } => Keys::One(key),
-            Query::Range(range) => Keys::Range(KeyRange { start: &range.start, end: &range.end }),
-        })
+        self.read(query.keys())
     }
 
     /// Whether the user may run this transaction, which changes nothing.
