@@ -14,13 +14,13 @@ mod schedule;
 mod turns;
 mod unreadable;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use applier::{StateJob, StateJobDone};
 
-use crate::block::{BlockBuilder, EntryKind};
+use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::error::{Halt, ProposeError, ReadError, StartError, TransferError};
 use crate::membership::configuration::{Configuration, MemberChange};
 use crate::options::Options;
@@ -36,7 +36,7 @@ use crate::transport::{Transport, TransportEvent};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId};
 use applier::Applier;
 use effects::Observers;
-use effects::{answer, refused};
+use effects::refused;
 use proposals::Proposals;
 use schedule::Schedule;
 use turns::Turns;
@@ -195,6 +195,10 @@ pub struct Driver<L, T, S, M: StateMachine> {
     tickets: Vec<Ticket>,
     /// Reads that have a read index and wait until the entry at that index is applied, sorted by the index.
     reads: VecDeque<(LogIndex, Ticket)>,
+    /// The calls of [`read_ahead`](Self::read_ahead) that have no read index yet.
+    tickets_ahead: BTreeSet<Ticket>,
+    /// Like `reads`, but these wait only until the applier has received the entry.
+    reads_ahead: VecDeque<(LogIndex, Ticket)>,
     outcomes: Vec<Outcome<M::Reply>>,
     observers: Observers<M::Reply>,
     effects: Vec<Effect>,
@@ -266,8 +270,10 @@ where
             gathering: BlockBuilder::with_capacity(GATHERED_ENTRIES, GATHERED_BYTES),
             tickets: Vec::new(),
             reads: VecDeque::new(),
+            tickets_ahead: BTreeSet::new(),
+            reads_ahead: VecDeque::new(),
             outcomes: Vec::new(),
-            observers: Observers { applied: None, unclaimed: None },
+            observers: Observers { applied: None, unclaimed: None, discarded: None },
             effects: Vec::new(),
             batch_bytes,
             max_entry_bytes,
@@ -301,14 +307,7 @@ where
             Event::Log(event) => self.on_log(now, event),
             Event::Snapshot(event) => self.on_snapshot(now, event),
             Event::Transport(event) => self.on_transport(now, event),
-            Event::StateJobDone(done) => match self.applier.finished(done) {
-                Ok(None) => {}
-                Ok(Some((entry, mut replies))) => {
-                    answer(&mut self.proposals, &mut self.outcomes, &self.observers, &entry, &mut replies);
-                    self.raft.step(now, Input::Applied(self.applier.applied().index));
-                }
-                Err(halt) => drop(self.halt.get_or_insert(halt)),
-            },
+            Event::StateJobDone(done) => self.on_job_done(now, done),
         }
     }
 
@@ -330,6 +329,13 @@ where
     /// arrival of the read request. With an earlier time, an expired lease could still seem valid.
     pub fn read(&mut self, now: Time, ticket: Ticket, proof: ReadProof) {
         self.raft.step(now, Input::Read { ticket, proof });
+    }
+
+    /// Like [`read`](Self::read) with a quorum, but does not wait until the entries are applied. After the
+    /// [`Outcome`], each entry through the read index is applied or in [`unapplied`](Self::unapplied).
+    pub fn read_ahead(&mut self, now: Time, ticket: Ticket) {
+        self.tickets_ahead.insert(ticket);
+        self.read(now, ticket, ReadProof::Quorum);
     }
 
     /// Creates a cluster with this configuration. Its [`Outcome`] has this `ticket`.
@@ -475,8 +481,14 @@ where
     }
 
     /// Passes each applied block to `sink`, before the replies to its entries. A snapshot leaves a gap.
-    pub fn report_applied(&mut self, sink: Sink<crate::block::Block>) {
+    pub fn report_applied(&mut self, sink: Sink<Block>) {
         self.observers.applied = Some(sink);
+    }
+
+    /// Passes the copies of the state that the driver no longer needs to `sink`, instead of dropping them. Dropping
+    /// the last copy of much data takes long.
+    pub fn report_discarded(&mut self, sink: Sink<Box<dyn Send>>) {
+        self.observers.discarded = Some(sink);
     }
 
     /// Returns a job for a background thread, if there is one. The caller runs this job, and passes the
@@ -494,9 +506,16 @@ where
         self.proposals_expire_at().map_or(deadline, |at| at.min(deadline))
     }
 
-    /// The state machine. `None` while a [`StateJob`] owns it, or if it [is lost](Self::state_is_lost).
+    /// The state machine. While a [`StateJob`] owns it, the result is its
+    /// [copy for reads](StateMachine::copy_for_reads) or `None`. `None` if it [is lost](Self::state_is_lost).
     pub fn state(&self) -> Option<&M> {
         self.applier.state().filter(|_| !self.state_is_lost())
+    }
+
+    /// The committed entries that wait to be applied to [`state`](Self::state), in order. `None` if there is no
+    /// state, or if a snapshot is about to replace it.
+    pub fn unapplied(&self) -> Option<impl Iterator<Item = &Block>> {
+        self.applier.unapplied().filter(|_| !self.state_is_lost())
     }
 
     /// Whether the node has [lost its snapshot](crate::Status::has_lost_snapshot), and has not loaded the

@@ -18,6 +18,7 @@ mod clock;
 mod event_loop;
 mod handle;
 mod metrics;
+mod reads;
 mod submitted;
 
 use std::sync::Arc;

@@ -36,12 +36,26 @@ pub trait StateMachine: Send + 'static {
 
     /// Estimates how long it takes to apply this entry. A simple entry costs 1, which stands for about a
     /// microsecond. Between two polls of the network, the node applies entries only up to a fixed total cost,
-    /// so that heartbeats are not delayed. The node may call this method before earlier entries are applied.
+    /// so that heartbeats are not delayed.
+    ///
+    /// The node may call this method before earlier entries are applied. If they can make this entry slower, return
+    /// at least 2, and at least 1 for each value or range that the entry reads. The node then repeats the estimate
+    /// unless the earlier entries are few and short.
     ///
     /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time
-    /// the node still sends heartbeats and replicates entries, but reads and later entries wait.
+    /// the node still sends heartbeats and replicates entries, but later entries wait. Reads wait too, unless
+    /// there is a [`copy_for_reads`](Self::copy_for_reads).
     fn cost(&self, _entry: &EntryRef<'_>) -> u64 {
         1
+    }
+
+    /// Returns a copy of the state, which serves reads while a background thread applies a long entry. The
+    /// entry must not change the copy. This call blocks the node, so it should take constant time.
+    fn copy_for_reads(&self) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        None
     }
 
     /// Returns an immutable copy of the state. A background thread writes the copy to a snapshot, while the

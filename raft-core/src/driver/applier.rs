@@ -1,5 +1,6 @@
 //! Applies committed entries to the state machine, in order. While a background thread loads a snapshot, or
-//! applies an entry that takes long, the state machine is not available.
+//! applies an entry that takes long, the state machine is not available. During a long entry, reads can use a
+//! copy of the state from before that entry.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,10 +20,18 @@ use crate::types::{EntryId, LogIndex};
 const COST_PER_FLUSH: u64 = 1024;
 const BYTES_PER_FLUSH: usize = 1 << 20;
 
+/// The maximum cost that the entries of a batch can add to the estimates of later entries in that batch.
+const HIDDEN_COST: u64 = 4096;
+
+/// Reading this many bytes that an earlier entry has written costs 1.
+const BYTES_PER_COST: usize = 1024;
+
 /// The state machine, and the entries and snapshots that wait to be applied to it.
 pub(super) struct Applier<M: StateMachine> {
     /// The state machine. `None` while a [`StateJob`] owns it.
     state: Option<M>,
+    /// While a [`StateJob`] applies an entry: the state before that entry, and the entry.
+    copy: Option<(M, Blocks)>,
     queue: VecDeque<Job>,
     applied: EntryId,
     replies: Vec<M::Reply>,
@@ -118,6 +127,7 @@ impl<M: StateMachine> Applier<M> {
     pub(super) const fn new(state: M, applied: EntryId, schedule: Schedule) -> Self {
         Self {
             state: Some(state),
+            copy: None,
             queue: VecDeque::new(),
             applied,
             replies: Vec::new(),
@@ -274,7 +284,9 @@ impl<M: StateMachine> Applier<M> {
                 if !later.is_empty() {
                     self.queue.push_front(Job::Apply(later));
                 }
-                (entry.last().map(Block::last_id)?, Work::Apply(entry))
+                let at = entry.last().map(Block::last_id)?;
+                self.copy = state.copy_for_reads().map(|copy| (copy, entry.clone()));
+                (at, Work::Apply(entry))
             }
         };
         Some(StateJob { state: self.state.take()?, at, work })
@@ -302,8 +314,24 @@ impl<M: StateMachine> Applier<M> {
         self.state.is_some() && matches!(self.queue.front(), Some(Job::Apply(_)))
     }
 
-    pub(super) const fn state(&self) -> Option<&M> {
-        self.state.as_ref()
+    /// The state after the last applied entry, or a copy of it.
+    pub(super) fn state(&self) -> Option<&M> {
+        self.state.as_ref().or_else(|| self.copy.as_ref().map(|(copy, _)| copy))
+    }
+
+    pub(super) fn take_copy(&mut self) -> Option<M> {
+        self.copy.take().map(|(copy, _)| copy)
+    }
+
+    /// The received entries that follow [`state`](Self::state). `None` if there is no state, or if a snapshot has
+    /// replaced some of them.
+    pub(super) fn unapplied(&self) -> Option<impl DoubleEndedIterator<Item = &Block>> {
+        let queued = self.queue.iter().flat_map(|job| match job {
+            Job::Apply(blocks) => &blocks[..],
+            Job::Restore(..) => &[],
+        });
+        let is_complete = self.state().is_some() && !matches!(self.queue.front(), Some(Job::Restore(..)));
+        is_complete.then(|| self.copy.iter().flat_map(|(_, entry)| entry).chain(queued))
     }
 
     pub(super) const fn applied(&self) -> EntryId {
@@ -314,17 +342,25 @@ impl<M: StateMachine> Applier<M> {
 /// Returns the first entry that the next batch must not contain, unless `boundary` ends the batch first. An
 /// entry is excluded if it needs a background thread, if it follows a request for a snapshot, or if the
 /// remaining cost budget `left` is zero. Subtracts the cost of each included entry from `left`.
+///
+/// All estimates use the state before the batch. But each read of an entry can also visit all that the earlier
+/// entries write. So the batch ends before this work could exceed [`HIDDEN_COST`].
 fn first_excluded(
     state: &impl StateMachine,
     blocks: &[Block],
     boundary: LogIndex,
     left: &mut u64,
 ) -> Option<LogIndex> {
+    let (mut written, mut hidden) = (0, 0_u64);
     for entry in blocks.iter().flat_map(Block::entries).take_while(|entry| entry.id.index <= boundary) {
         let cost = state.cost(&entry).max(1);
-        if *left == 0 || cost >= LONG_COST {
+        if cost > 1 {
+            hidden = hidden.saturating_add(cost.saturating_mul(written));
+        }
+        if *left == 0 || cost >= LONG_COST || hidden > HIDDEN_COST {
             return Some(entry.id.index);
         }
+        written += cost + (entry.payload.len() / BYTES_PER_COST) as u64;
         *left = left.saturating_sub(cost);
         if entry.kind == EntryKind::SnapshotRequest {
             return Some(entry.id.index.next());

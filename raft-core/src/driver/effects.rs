@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::proposals::Decision;
 use super::unreadable::Unreadable;
-use super::{Applied, Driver, MAX_WAITING_READS, Outcome};
+use super::{Applied, Driver, MAX_WAITING_READS, Outcome, StateJobDone};
 use crate::block::Block;
 use crate::error::{Halt, ProposeError, ReadError};
 use crate::membership::configuration::Configuration;
@@ -128,13 +128,14 @@ where
     }
 
     fn read_ready(&mut self, ticket: Ticket, outcome: Result<LogIndex, ReadError>) {
-        let waiting = self.reads.len();
+        let reads = if self.tickets_ahead.remove(&ticket) { &mut self.reads_ahead } else { &mut self.reads };
+        let waiting = reads.len();
         match outcome {
             Ok(index) if waiting < MAX_WAITING_READS => {
                 // The reads stay in the order of their indexes. A new read usually has the highest index, but
                 // the leader's answers to a follower can arrive in another order.
-                let at = self.reads.partition_point(|(earlier, _)| *earlier <= index);
-                self.reads.insert(at, (index, ticket));
+                let at = reads.partition_point(|(earlier, _)| *earlier <= index);
+                reads.insert(at, (index, ticket));
             }
             Ok(_) => {
                 let result = Err(ReadError::Busy { waiting });
@@ -157,6 +158,18 @@ where
                 self.raft.step(now, Input::SnapshotSent { to, complete: false });
                 self.has_new_input = true;
             }
+        }
+    }
+
+    pub(super) fn on_job_done(&mut self, now: Time, done: StateJobDone<M>) {
+        self.observers.discard(self.applier.take_copy());
+        match self.applier.finished(done) {
+            Ok(None) => {}
+            Ok(Some((entry, mut replies))) => {
+                answer(&mut self.proposals, &mut self.outcomes, &self.observers, &entry, &mut replies);
+                self.raft.step(now, Input::Applied(self.applier.applied().index));
+            }
+            Err(halt) => drop(self.halt.get_or_insert(halt)),
         }
     }
 
@@ -242,7 +255,8 @@ where
         let applied = applier.run(|blocks, replies| answer(proposals, outcomes, observers, blocks, replies));
         let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;
         if let Some((at, view)) = self.applier.freeze_if_due() {
-            self.turns.wait(now, self.raft.id(), (self.raft.snapshot_meta(at), view));
+            let replaced = self.turns.wait(now, self.raft.id(), (self.raft.snapshot_meta(at), view));
+            self.observers.discard(replaced);
         }
         if is_urgent {
             self.turns.hurry();
@@ -276,6 +290,11 @@ where
         }
         let applied = self.applier.applied().index;
         while let Some((index, ticket)) = self.reads.pop_front_if(|(index, _)| *index <= applied) {
+            self.outcomes.push(Outcome::Read { ticket, result: Ok(index) });
+        }
+        let Some(last) = self.applier.unapplied().map(|mut blocks| blocks.next_back()) else { return };
+        let received = last.map_or(applied, Block::last_index);
+        while let Some((index, ticket)) = self.reads_ahead.pop_front_if(|(index, _)| *index <= received) {
             self.outcomes.push(Outcome::Read { ticket, result: Ok(index) });
         }
     }
@@ -322,6 +341,16 @@ pub(super) struct Observers<R> {
     pub(super) applied: Option<Sink<Block>>,
     /// Gets the replies that belong to no proposal of this node.
     pub(super) unclaimed: Option<Sink<Applied<R>>>,
+    /// Gets the copies of the state that are no longer needed.
+    pub(super) discarded: Option<Sink<Box<dyn Send>>>,
+}
+
+impl<R> Observers<R> {
+    fn discard(&self, copy: Option<impl Send + 'static>) {
+        if let Some((sink, copy)) = self.discarded.as_ref().zip(copy) {
+            sink(Box::new(copy));
+        }
+    }
 }
 
 impl<R> std::fmt::Debug for Observers<R> {
@@ -335,7 +364,7 @@ pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R
 }
 
 /// Answers each pending proposal whose entry is in the applied `blocks`, or is superseded by an entry there.
-pub(super) fn answer<R>(
+fn answer<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
     observers: &Observers<R>,

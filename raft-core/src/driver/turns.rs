@@ -36,13 +36,15 @@ pub(super) struct Turns {
 impl Turns {
     /// Schedules the write of a snapshot. This node (`id`) waits one turn for each member with a lower id. If
     /// snapshots are frequent, the delay is shortened, so that the last member still finishes before the next
-    /// snapshot is due. The members' writes then overlap. The snapshot replaces an earlier one that still waits.
-    pub(super) fn wait(&mut self, now: Time, id: NodeId, (meta, view): Frozen) {
+    /// snapshot is due. The members' writes then overlap. The snapshot replaces an earlier one that still waits,
+    /// which the method returns.
+    pub(super) fn wait(&mut self, now: Time, id: NodeId, (meta, view): Frozen) -> Option<Frozen> {
         let members = meta.configuration.as_ref().map_or(&[][..], |configuration| configuration.members());
         let before = members.iter().filter(|member| member.id < id).count() as u32;
         let idle = now.saturating_since(self.frozen_at).saturating_sub(self.took);
         let turn = self.took.min(idle / members.len().max(1) as u32);
-        (self.waiting, self.frozen_at, self.starts_at) = (Some((meta, view)), now, now + turn * before);
+        (self.frozen_at, self.starts_at) = (now, now + turn * before);
+        self.waiting.replace((meta, view))
     }
 
     /// Lets the waiting snapshot start as soon as the store is idle.

@@ -37,6 +37,14 @@ impl Clock {
         Self { runtime_since: Some(Instant::now()) }
     }
 
+    /// Returns the processor time that the calling thread has used. In a simulation, work takes no time.
+    pub(super) fn thread_time(self) -> Duration {
+        match self.runtime_since {
+            Some(_) => Duration::ZERO,
+            None => clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default(),
+        }
+    }
+
     /// Returns the current time.
     #[must_use]
     pub fn now(self) -> Time {

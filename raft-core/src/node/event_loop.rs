@@ -11,9 +11,10 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::handle::{
-    Consistency, NodeHandle, NodeStatus, Observation, ProposalDone, ReadDone, Request, answer, refuse,
+    Consistency, NodeHandle, NodeStatus, Observation, ProposalDone, Request, answer, refuse,
 };
 use super::metrics::{Metrics, Positions, Stopwatch};
+use super::reads::{Reader, Reads};
 use super::{Clock, Events, ExtraParts};
 use crate::driver::{Driver, Event, Outcome, StateJob, StateJobDone};
 use crate::error::{Halt, ProposeError, ReadError, TransferError};
@@ -33,8 +34,15 @@ const MAX_BATCH: usize = 4096;
 /// turn, peers may conclude that the node has failed.
 const LONG_TURN: Duration = Duration::from_millis(250);
 
-/// The maximum number of serializable reads that wait for the state machine.
-const MAX_WAITING_FOR_STATE: usize = 1 << 16;
+/// A turn takes no more requests once its proposals have this many bytes, because it copies and checksums them.
+const MAX_PROPOSED_BYTES: usize = 2 << 20;
+
+/// The input that starts a turn.
+enum First<M: StateMachine> {
+    Event(Event<M>),
+    Request(Request<M>),
+    Deadline,
+}
 
 pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     driver: Driver<L, T, S, M>,
@@ -47,11 +55,10 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     /// The buffer into which `finish_turn` drains the driver's outcomes. It is a field to reuse its memory.
     outcomes: Vec<Outcome<M::Reply>>,
     proposals: HashMap<Ticket, ProposalDone<M>>,
-    reads: HashMap<Ticket, ReadDone<M>>,
+    /// The size of the proposals of this turn.
+    proposed_bytes: usize,
+    reads: Reads<M>,
     transfers: HashMap<Ticket, oneshot::Sender<Result<NodeId, TransferError>>>,
-    /// Serializable reads. They wait until the end of the current loop iteration. If a background thread is
-    /// using the state machine, they wait until that thread has finished.
-    waiting_for_state: Vec<ReadDone<M>>,
     observed: watch::Sender<Observation>,
     applied: watch::Sender<LogIndex>,
     stopwatch: Stopwatch,
@@ -82,6 +89,7 @@ where
         if let Some(sink) = blocks {
             driver.report_applied(sink);
         }
+        driver.report_discarded(Arc::new(|copy| drop(tokio::task::spawn_blocking(move || drop(copy)))));
         let event_loop = Self {
             driver,
             clock,
@@ -92,9 +100,9 @@ where
             last_ticket: 0,
             outcomes: Vec::new(),
             proposals: HashMap::default(),
-            reads: HashMap::default(),
+            proposed_bytes: 0,
+            reads: Reads::new(),
             transfers: HashMap::default(),
-            waiting_for_state: Vec::new(),
             observed,
             applied,
             stopwatch: Stopwatch::default(),
@@ -115,10 +123,10 @@ where
         let mut flow = ControlFlow::Continue(());
         let mut is_due = false;
         while flow.is_continue() {
-            let mut has_paused = false;
+            let (mut first, mut has_paused) = (First::Deadline, false);
             if !is_due {
                 let mut wait = std::pin::pin!(self.wait(timer.as_mut()));
-                flow = poll_fn(|context| {
+                first = poll_fn(|context| {
                     let poll = wait.as_mut().poll(context);
                     has_paused |= poll.is_pending();
                     poll
@@ -134,6 +142,8 @@ where
             if !has_paused {
                 yield_now().await;
             }
+            let began = self.clock.thread_time();
+            flow = self.begin_turn(first);
             let now = self.clock.now();
             let applied = self.driver.applied().index;
             if flow.is_continue() {
@@ -143,15 +153,16 @@ where
                 self.driver.handle(now, Event::Tick);
             }
             self.driver.flush(now);
-            self.finish_turn();
+            let has_reads = self.finish_turn();
             if let Some(halt) = self.driver.halt() {
                 return Err(halt.clone());
             }
             let ended = self.clock.now();
             self.measure(ended);
+            self.metrics.record_turn(self.clock.thread_time().saturating_sub(began));
             self.warn_of_long_turn(ended.saturating_since(now), applied);
             let until_deadline = self.driver.next_deadline().saturating_since(ended);
-            is_due = until_deadline.is_zero();
+            is_due = has_reads || until_deadline.is_zero();
             // The wait is at most an hour, because the driver's deadline can be too distant for the timer.
             let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
             // Resetting the timer can cost a system call, so a running timer is reset only for an earlier
@@ -191,15 +202,24 @@ where
     }
 
     /// Waits for one input of any kind.
-    async fn wait(&mut self, timer: std::pin::Pin<&mut Sleep>) -> ControlFlow<()> {
+    async fn wait(&mut self, timer: std::pin::Pin<&mut Sleep>) -> First<M> {
         tokio::select! {
             biased;
-            Some(event) = self.events.log.recv() => self.handle(Event::Log(event)),
-            Some(event) = self.events.transport.recv() => self.handle(Event::Transport(event)),
-            Some(event) = self.events.snapshots.recv() => self.handle(Event::Snapshot(event)),
-            Some(restored) = self.restored.recv() => self.handle(Event::StateJobDone(restored)),
-            Some(request) = self.requests.recv() => return self.request(self.clock.now(), request),
-            () = timer => {}
+            Some(event) = self.events.log.recv() => First::Event(Event::Log(event)),
+            Some(event) = self.events.transport.recv() => First::Event(Event::Transport(event)),
+            Some(event) = self.events.snapshots.recv() => First::Event(Event::Snapshot(event)),
+            Some(restored) = self.restored.recv() => First::Event(Event::StateJobDone(restored)),
+            Some(request) = self.requests.recv() => First::Request(request),
+            () = timer => First::Deadline,
+        }
+    }
+
+    fn begin_turn(&mut self, first: First<M>) -> ControlFlow<()> {
+        self.proposed_bytes = 0;
+        match first {
+            First::Event(event) => self.handle(event),
+            First::Request(request) => return self.request(self.clock.now(), request),
+            First::Deadline => {}
         }
         ControlFlow::Continue(())
     }
@@ -225,6 +245,9 @@ where
             self.driver.handle(now, Event::StateJobDone(restored));
         }
         for _ in 0..MAX_BATCH {
+            if self.proposed_bytes >= MAX_PROPOSED_BYTES {
+                break;
+            }
             let Ok(request) = self.requests.try_recv() else { break };
             self.request(now, request)?;
         }
@@ -244,23 +267,14 @@ where
             }
             Request::Propose(at, _, command, done) => {
                 self.stopwatch.requested(at);
+                self.proposed_bytes += command.head.len() + command.body.len();
                 self.proposals.insert(ticket, done);
                 self.driver.propose(now, ticket, &[&command.head, &command.body]);
             }
-            Request::Read(_, done) if self.driver.state_is_lost() => done(Err(ReadError::StateLost)),
-            Request::Read(Consistency::Linearizable, done) => {
-                self.reads.insert(ticket, done);
-                self.driver.read(now, ticket, ReadProof::Quorum);
+            Request::Read(consistency, done) => self.read(now, ticket, consistency, Reader::Applied(done)),
+            Request::ReadAhead(done) => {
+                self.read(now, ticket, Consistency::Linearizable, Reader::Ahead(done))
             }
-            Request::Read(Consistency::Lease, done) => {
-                self.reads.insert(ticket, done);
-                // Reads the clock again: if the process was suspended since `now`, the lease may be over.
-                self.driver.read(self.clock.now(), ticket, ReadProof::Lease);
-            }
-            Request::Read(Consistency::Serializable, done) => match self.waiting_for_state.len() {
-                waiting @ MAX_WAITING_FOR_STATE.. => done(Err(ReadError::Busy { waiting })),
-                _ => self.waiting_for_state.push(done),
-            },
             Request::Initialize(configuration, done) => {
                 self.proposals.insert(ticket, done);
                 self.driver.initialize(now, ticket, configuration);
@@ -290,8 +304,26 @@ where
         ControlFlow::Continue(())
     }
 
+    fn read(&mut self, now: Time, ticket: Ticket, consistency: Consistency, reader: Reader<M>) {
+        if self.driver.state_is_lost() {
+            return reader.fail(ReadError::StateLost);
+        }
+        if let Err(error) = self.reads.admit(&reader) {
+            return reader.fail(error);
+        }
+        match (&reader, consistency) {
+            (Reader::Ahead(_), _) => self.driver.read_ahead(now, ticket),
+            (_, Consistency::Linearizable) => self.driver.read(now, ticket, ReadProof::Quorum),
+            // Reads the clock again: if the process was suspended since `now`, the lease may be over.
+            (_, Consistency::Lease) => self.driver.read(self.clock.now(), ticket, ReadProof::Lease),
+            (_, Consistency::Serializable) => return self.reads.push_ready(reader),
+        }
+        self.reads.push_unconfirmed(ticket, reader);
+    }
+
     /// Publishes the node's state to its observers, and answers the callers whose requests are complete.
-    fn finish_turn(&mut self) {
+    /// Returns whether reads remain for the next turn.
+    fn finish_turn(&mut self) -> bool {
         // The node publishes the new state before it answers the callers. Otherwise a caller could receive
         // its answer and then observe an older state.
         self.publish();
@@ -309,21 +341,11 @@ where
                         answer(asker, result);
                     }
                 }
-                Outcome::Read { ticket, result } => {
-                    if let Some(done) = self.reads.remove(&ticket) {
-                        let applied = self.driver.applied();
-                        let state = self.driver.state().ok_or(ReadError::Stopped);
-                        done(result.and(state).map(|state| (state, applied)));
-                    }
-                }
+                Outcome::Read { ticket, result } => self.reads.decide(ticket, result.map(drop)),
             }
         }
         self.outcomes = outcomes;
-        if let Some(state) = self.driver.state() {
-            for done in self.waiting_for_state.drain(..) {
-                done(Ok((state, self.driver.applied())));
-            }
-        }
+        let has_reads = self.reads.answer(&self.driver, self.clock);
         if let Some(job) = self.driver.take_state_job() {
             self.spawn_state_job(job);
         }
@@ -342,6 +364,7 @@ where
         if let Some(reason) = self.driver.take_snapshot_failure() {
             tracing::warn!(%reason, "snapshot failed; the log keeps growing until one succeeds");
         }
+        has_reads
     }
 
     fn spawn_state_job(&self, job: StateJob<M>) {
@@ -379,10 +402,7 @@ where
         for (_, done) in self.proposals.drain() {
             done(Err(ProposeError::Unknown));
         }
-        let reads = self.reads.drain().map(|(_, done)| done);
-        for done in reads.chain(self.waiting_for_state.drain(..)) {
-            done(Err(ReadError::Stopped));
-        }
+        self.reads.refuse_all();
     }
 }
 

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::Clock;
 use super::metrics::Metrics;
 use super::submitted::Submitted;
+use crate::block::Block;
 use crate::driver::Applied;
 use crate::error::{ProposeError, ReadError, TransferError, leader_text};
 use crate::membership::configuration::{Configuration, MemberChange};
@@ -129,12 +130,14 @@ pub struct NodeStatus {
 pub(super) type ProposalDone<M> =
     Box<dyn FnOnce(Result<Applied<<M as StateMachine>::Reply>, ProposeError>) + Send>;
 pub(super) type ReadDone<M> = Box<dyn FnOnce(Result<(&M, EntryId), ReadError>) + Send>;
+pub(super) type ReadAheadDone<M> = Box<dyn FnOnce(Result<(&M, &[Block]), ReadError>) + Send>;
 
 /// A request from a handle to the task of the node.
 pub(super) enum Request<M: StateMachine> {
     /// A proposal, with the time at which the caller submitted it, and the only term in which it may be appended.
     Propose(Time, Option<Term>, Command, ProposalDone<M>),
     Read(Consistency, ReadDone<M>),
+    ReadAhead(ReadAheadDone<M>),
     Initialize(Configuration, ProposalDone<M>),
     ChangeMembers(Vec<MemberChange>, ProposalDone<M>),
     Transfer(Option<NodeId>, oneshot::Sender<Result<NodeId, TransferError>>),
@@ -347,6 +350,26 @@ impl<M: StateMachine> NodeHandle<M> {
         self.send(Request::Read(consistency, Box::new(done)))
     }
 
+    /// Like a linearizable [`read`](Self::read), but need not wait for a long entry. `look` gets the applied state,
+    /// and committed entries that follow it. Together they contain every write that was committed before this
+    /// call. So a result is linearizable if those entries cannot change it.
+    ///
+    /// The call still waits if the state machine has no [copy for reads](StateMachine::copy_for_reads), or if the
+    /// entries exceed [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
+    ///
+    /// # Errors
+    /// The errors of [`read`](Self::read).
+    pub async fn read_ahead<R: Send + 'static>(
+        &self,
+        look: impl FnOnce(&M, &[Block]) -> R + Send + 'static,
+    ) -> Result<R, ReadError> {
+        let (done, outcome) = oneshot::channel();
+        let done: ReadAheadDone<M> =
+            Box::new(move |found| answer(done, found.map(|(state, unapplied)| look(state, unapplied))));
+        self.send(Request::ReadAhead(done)).await;
+        outcome.await.unwrap_or(Err(ReadError::Stopped))
+    }
+
     /// Waits until this node has applied all entries committed before this call. Returns the applied index.
     ///
     /// # Errors
@@ -422,6 +445,7 @@ pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
             done(Err(ProposeError::Stopped));
         }
         Request::Read(_, done) => done(Err(ReadError::Stopped)),
+        Request::ReadAhead(done) => done(Err(ReadError::Stopped)),
         // Dropping the request closes its reply channel, if it has one. The waiting `NodeHandle` method then
         // returns an error or `None`.
         Request::Transfer(..)

@@ -2,6 +2,7 @@
 //! the operator can find the cause of slow writes.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::metrics::{Counter, Histogram};
@@ -38,6 +39,24 @@ pub struct Metrics {
     pub quorum: Histogram,
     /// Stage 4: from the commit until the state machine has executed the entry.
     pub apply: Histogram,
+    /// The processor time of each *turn* (iteration) of the node's loop. Heartbeats wait until a turn ends. The
+    /// time in which the thread is preempted does not count.
+    pub turn: Histogram,
+    longest_turn_nanos: AtomicU64,
+}
+
+impl Metrics {
+    /// The longest time in [`turn`](Self::turn).
+    #[must_use]
+    pub fn longest_turn(&self) -> Duration {
+        Duration::from_nanos(self.longest_turn_nanos.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn record_turn(&self, took: Duration) {
+        self.turn.record(took);
+        self.longest_turn_nanos
+            .fetch_max(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
 }
 
 /// The indexes of the last appended, durable, committed and applied entries.

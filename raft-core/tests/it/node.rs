@@ -1,5 +1,7 @@
 //! Tests the tokio node: calls through its handle, and the outcomes of these calls when the node stops.
 
+mod turns;
+
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,0 +1,130 @@
+//! Holds the reads of a node, and answers a limited number of them in each turn of the loop.
+//!
+//! The applied state only advances. So a read keeps its consistency if it runs in a later turn.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use foldhash::HashMap;
+
+use super::Clock;
+use super::handle::{ReadAheadDone, ReadDone};
+use crate::block::Block;
+use crate::driver::Driver;
+use crate::error::ReadError;
+use crate::raft::input::Ticket;
+use crate::state_machine::StateMachine;
+use crate::storage::{LogStore, SnapshotStore};
+use crate::transport::Transport;
+
+/// The maximum time and number of the reads that one turn takes from one queue.
+const TIME_PER_TURN: Duration = Duration::from_millis(2);
+const READS_PER_TURN: usize = 4096;
+
+/// The node refuses a read if its queue has this length.
+const MAX_READY: usize = 1 << 16;
+
+/// The caller of a read.
+pub(super) enum Reader<M> {
+    Applied(ReadDone<M>),
+    Ahead(ReadAheadDone<M>),
+}
+
+impl<M> Reader<M> {
+    pub(super) fn fail(self, error: ReadError) {
+        match self {
+            Self::Applied(done) => done(Err(error)),
+            Self::Ahead(done) => done(Err(error)),
+        }
+    }
+}
+
+pub(super) struct Reads<M> {
+    /// The reads that wait for their outcome from the driver.
+    unconfirmed: HashMap<Ticket, Reader<M>>,
+    /// The reads that need only the state.
+    ready: VecDeque<ReadDone<M>>,
+    ready_ahead: VecDeque<ReadAheadDone<M>>,
+    failed: VecDeque<(Reader<M>, ReadError)>,
+}
+
+impl<M: StateMachine> Reads<M> {
+    pub(super) fn new() -> Self {
+        Self {
+            unconfirmed: HashMap::default(),
+            ready: VecDeque::new(),
+            ready_ahead: VecDeque::new(),
+            failed: VecDeque::new(),
+        }
+    }
+
+    /// Refuses a new read if too many reads wait for a turn.
+    pub(super) fn admit(&self, reader: &Reader<M>) -> Result<(), ReadError> {
+        let ready = match reader {
+            Reader::Applied(_) => self.ready.len(),
+            Reader::Ahead(_) => self.ready_ahead.len(),
+        };
+        let waiting = ready + self.failed.len();
+        if waiting < MAX_READY { Ok(()) } else { Err(ReadError::Busy { waiting }) }
+    }
+
+    pub(super) fn push_unconfirmed(&mut self, ticket: Ticket, reader: Reader<M>) {
+        self.unconfirmed.insert(ticket, reader);
+    }
+
+    pub(super) fn push_ready(&mut self, reader: Reader<M>) {
+        match reader {
+            Reader::Applied(done) => self.ready.push_back(done),
+            Reader::Ahead(done) => self.ready_ahead.push_back(done),
+        }
+    }
+
+    /// Records the driver's outcome of a read.
+    pub(super) fn decide(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
+        let Some(reader) = self.unconfirmed.remove(&ticket) else { return };
+        match result {
+            Ok(()) => self.push_ready(reader),
+            Err(error) => self.failed.push_back((reader, error)),
+        }
+    }
+
+    /// Answers the reads of one turn. Returns whether more reads could be answered now.
+    pub(super) fn answer(
+        &mut self,
+        driver: &Driver<impl LogStore, impl Transport, impl SnapshotStore, M>,
+        clock: Clock,
+    ) -> bool {
+        let mut has_more = take_some(&mut self.failed, clock, |(reader, error)| reader.fail(error));
+        let Some(state) = driver.state() else { return has_more };
+        if !self.ready_ahead.is_empty()
+            && let Some(unapplied) = driver.unapplied()
+        {
+            let unapplied: Vec<Block> = unapplied.cloned().collect();
+            has_more |= take_some(&mut self.ready_ahead, clock, |done| done(Ok((state, &unapplied))));
+        }
+        has_more | take_some(&mut self.ready, clock, |done| done(Ok((state, driver.applied()))))
+    }
+
+    /// Fails all reads, because the node has stopped.
+    pub(super) fn refuse_all(&mut self) {
+        self.failed.drain(..).for_each(|(reader, error)| reader.fail(error));
+        self.unconfirmed.drain().for_each(|(_, reader)| reader.fail(ReadError::Stopped));
+        self.ready.drain(..).for_each(|done| done(Err(ReadError::Stopped)));
+        self.ready_ahead.drain(..).for_each(|done| done(Err(ReadError::Stopped)));
+    }
+}
+
+/// Passes the items of one turn to `answer`. Returns whether items remain.
+fn take_some<T>(queue: &mut VecDeque<T>, clock: Clock, mut answer: impl FnMut(T)) -> bool {
+    if queue.is_empty() {
+        return false;
+    }
+    let end = clock.now() + TIME_PER_TURN;
+    for item in std::iter::from_fn(|| queue.pop_front()).take(READS_PER_TURN) {
+        answer(item);
+        if clock.now() >= end {
+            break;
+        }
+    }
+    !queue.is_empty()
+}
