@@ -89,6 +89,18 @@ impl Access {
         self.users.get(&user).map(|user| &*user.name)
     }
 
+    /// Returns the number of roles and permissions that the check of one key visits for this user.
+    pub(super) fn check_steps(&self, user: UserId) -> u64 {
+        let Ok(Rights(Some((_, user)))) = self.rights(user) else { return 0 };
+        user.roles.iter().map(|role| 1 + self.roles.get(role).map_or(0, Vec::len) as u64).sum()
+    }
+
+    /// Returns the number of users, roles, grants and permissions. The count can stop when it has reached `most`.
+    pub(super) fn size(&self, most: usize) -> u64 {
+        let parts = self.users.values().map(|user| user.roles.len()).chain(self.roles.values().map(Vec::len));
+        parts.take(most).map(|parts| 1 + parts as u64).sum()
+    }
+
     /// Replaces the secret, so that the tokens of another cluster are not valid in this one.
     pub(super) const fn replace_secret(&mut self, secret: [u8; 32]) {
         self.secret = Some(secret);
@@ -303,20 +315,15 @@ impl Rights<'_> {
         })
     }
 
-    /// Whether the user may run this command. `leased` returns the keys of a lease.
-    pub(super) fn command<'k, I: Iterator<Item = &'k [u8]>>(
-        self,
-        command: &Command<'_>,
-        leased: impl Fn(u64) -> I,
-    ) -> Result<(), AccessError> {
+    /// Whether the user may run this command.
+    pub(super) fn command(self, command: &Command<'_>, leases: &Leases) -> Result<(), AccessError> {
         if self.0.is_none() {
             return Ok(());
         }
-        // Each lease is checked only once, because many puts can use the same lease, and a lease
-        // can have many keys.
+        // Each lease is checked only once, because many puts can use the same lease.
         let checked = RefCell::new(BTreeSet::new());
         let lease = |lease| match checked.borrow_mut().insert(lease) {
-            true => leased(lease).try_for_each(|key| self.check(Use::Write, Keys::One(key))),
+            true => self.check_lease(Use::Write, leases, lease),
             false => Ok(()),
         };
         match command {
@@ -354,7 +361,7 @@ impl Rights<'_> {
     fn check_lease(self, wanted: Use, leases: &Leases, lease: u64) -> Result<(), AccessError> {
         let Some((access, user)) = self.0 else { return Ok(()) };
         let mut from: &[u8] = &[];
-        while let Some(key) = leases.key_from(lease, from) {
+        while let Some(key) = leases.keys_from(lease, from).next() {
             from = furthest_end(granted(access, user, wanted), key).ok_or(AccessError::Denied)?;
             if from.is_empty() {
                 break;
@@ -429,8 +436,6 @@ impl SharedAccess {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use kv_client::command::{Comparison, Put, Target};
 
     use super::*;
@@ -492,15 +497,17 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_a_lease_are_checked_once_for_all_puts() {
+    fn a_put_with_a_lease_needs_the_permissions_for_all_its_keys() {
         let (access, ann) = access(&[("a", "b", "w")]);
         let put = |key| Operation::Put(Put { key, value: Some(b""), lease: Some(7), previous: false });
         let then = vec![put(b"a1"), put(b"a2"), put(b"a3")];
         let command = Command::Transaction(Transaction { then, ..Transaction::default() });
-        let checked = Cell::new(0);
-        let leased = |_lease| [&b"a4"[..], b"a5"].into_iter().inspect(|_key| checked.set(checked.get() + 1));
-        access.rights(ann).unwrap().command(&command, leased).unwrap();
-        assert_eq!(checked.get(), 2);
+        let mut keys = crate::store::keys::Keys::default();
+        let mut draft = keys.draft();
+        for (key, lease, may) in [(b"a4", 7, true), (b"b1", 8, true), (b"a5", 7, true), (b"b2", 7, false)] {
+            keys.put(&mut draft, key, Some(b""), Some(lease));
+            assert_eq!(access.rights(ann).unwrap().command(&command, &keys.leases).is_ok(), may);
+        }
     }
 
     #[test]

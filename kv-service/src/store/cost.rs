@@ -1,91 +1,265 @@
 //! Estimates how long a command takes, see [`StateMachine::cost`](raft_core::StateMachine::cost).
 //!
 //! Each key that a command visits costs 1. The values that it copies or compares cost extra. The
-//! estimate itself is fast, because it stops when it has reached [`LONG_COST`].
+//! estimate itself is fast, because it stops when it has reached its limit.
 
 use kv_client::command::{
-    Command, KeyRange, Keys as Selection, Operation, Properties, Query, SortBy, Target, Transaction,
+    Command, Keys as Selection, Operation, Properties, Query, RangeQuery, RevisionBounds, SortBy, Target,
+    Transaction, UserId,
 };
+use raft_core::block::EntryRef;
 use raft_core::state_machine::LONG_COST;
 
+use super::keys::{Keys, Version};
+use super::query::{TINY_BYTES, TINY_KEYS, range_of};
 use super::state::State;
+use super::{MAX_SESSIONS, Store, entry};
 
 /// Copying this many bytes costs as much as visiting one key.
 const BYTES_PER_COST: u64 = 1024;
 
-pub(super) fn of_command(state: &State, command: &Command<'_>) -> u64 {
-    let mut estimate = Estimate { state, cost: 0 };
-    match command {
-        Command::Transaction(transaction) => estimate.transaction(transaction),
-        Command::RevokeLease { lease } => estimate.lease(*lease),
-        Command::ExpireLeases { leases, .. } => leases.iter().for_each(|(lease, _)| estimate.lease(*lease)),
-        _ => {}
+/// Hashing a value is this many times as fast as copying it.
+const HASH_SPEED: u64 = 8;
+
+/// A write hashes the value that it replaces. The estimate ignores this while all long values together have at
+/// most this size, which saves a search for each put.
+const IGNORED_LONG_BYTES: u64 = 16 << 20;
+
+/// Comparing this many permissions or sessions costs as much as visiting one key.
+const COMPARISONS_PER_COST: u64 = 64;
+
+/// The cost of removing a session with the maximum number of replies.
+const SESSION_COST: u64 = 8;
+
+/// One batch opens fewer sessions, and grants fewer leases, than this.
+const MOST_IN_BATCH: u64 = 2048;
+
+/// The number of compacted changes that a compaction removes from memory, on the loop and on another thread.
+pub(super) const RELEASED_ON_LOOP: usize = 1024;
+pub(super) const RELEASED_IN_BACKGROUND: usize = 8192;
+
+pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>) -> u64 {
+    let Ok((envelope, _, command)) = entry::split(entry.payload) else { return 1 };
+    let check_steps = state.access.check_steps(envelope.user);
+    let mut estimate = Estimate { check_steps, ..Estimate::new(&state.keys, LONG_COST) };
+    let depends_on_keys = Command::may_take_long(command);
+    if entry::is_transaction(command) && !depends_on_keys && !estimate.counts_hashes() {
+        return 1 + check_steps / COMPARISONS_PER_COST;
     }
-    estimate.cost
+    let Ok(command) = Command::parse(command) else { return 1 };
+    let (keys, sessions) = (&state.keys, state.sessions.len());
+    let cost = match &command {
+        Command::Transaction(transaction) => estimate.transaction(transaction).cost(),
+        Command::RevokeLease { lease } => estimate.end_leases([*lease]).cost(),
+        Command::ExpireLeases { leases, .. } => estimate.end_leases(leases.iter().map(|(id, _)| *id)).cost(),
+        Command::SetDeadlines { deadlines, .. } => deadlines.len() as u64,
+        // The store searches a free id from the index on. Earlier entries of the batch can fill the gaps.
+        Command::GrantLease { lease: 0, .. } => {
+            let end = entry.id.index.0 + 2 * LONG_COST + MOST_IN_BATCH;
+            keys.leases.iter_from(entry.id.index.0).take_while(|lease| lease.id < end).count() as u64 / 2
+        }
+        Command::OpenSession if sessions + MOST_IN_BATCH >= MAX_SESSIONS => sessions / COMPARISONS_PER_COST,
+        Command::OpenSession | Command::GrantLease { .. } => 1,
+        Command::CloseSession { .. } => SESSION_COST,
+        Command::EndSessions { .. } => (1 + sessions) * SESSION_COST,
+        Command::Compact { .. } if keys.count_compacted() >= RELEASED_IN_BACKGROUND => LONG_COST,
+        Command::Compact { .. } => LONG_COST / 4,
+        Command::SkipRevisions { .. } => 2 + (keys.count_changes_after(0) + keys.count_compacted()) as u64,
+        Command::ChangeAccess { .. } => 2 + state.access.size(LONG_COST as usize),
+    };
+    // A cost above 1 tells the node that earlier entries can change the estimate.
+    cost.max(1 + u64::from(depends_on_keys))
 }
 
-pub(super) fn of_transaction(state: &State, transaction: &Transaction<'_>) -> u64 {
-    let mut estimate = Estimate { state, cost: 0 };
+/// Whether a transaction that changes nothing costs less than [`LONG_COST`].
+pub(super) fn is_quick(keys: &Keys, transaction: &Transaction<'_>) -> bool {
+    Estimate { only_reads: true, ..Estimate::new(keys, LONG_COST) }.transaction(transaction).cost()
+        < LONG_COST
+}
+
+/// Whether a transaction that changes nothing stays within [`TINY_KEYS`] and [`TINY_BYTES`].
+pub(super) fn is_tiny(keys: &Keys, transaction: &Transaction<'_>) -> bool {
+    let mut estimate = Estimate { only_reads: true, ..Estimate::new(keys, TINY_KEYS as u64 + 1) };
     estimate.transaction(transaction);
-    estimate.cost
+    !estimate.has_stopped() && estimate.bytes <= TINY_BYTES as u64
+}
+
+impl Store {
+    /// Returns an upper estimate of the existing keys that the comparisons and reads of a transaction visit, in
+    /// O(log n) for each range. Only the larger branch counts, and writes do not count. Each KiB of compared values
+    /// counts as another key. For an order by value, that part comes from a sample.
+    pub(crate) fn visits(&self, transaction: &Transaction<'_>) -> u64 {
+        let keys = &self.state.keys;
+        let compared = transaction.compare.iter().map(|comparison| {
+            let bytes = if let Target::Value(value) = comparison.target { value.len() as u64 } else { 0 };
+            count(keys, comparison.keys) * (1 + bytes / BYTES_PER_COST)
+        });
+        let of_operation = |operation: &Operation<'_>| match operation {
+            Operation::Read(Query::Get { .. }) => 1,
+            Operation::Read(Query::Range(query)) if query.order.by == SortBy::Value => {
+                let bytes = keys.mean_value_bytes(range_of(query), query.revision);
+                range_visits(keys, query, None) * (1 + bytes / BYTES_PER_COST)
+            }
+            Operation::Read(Query::Range(query)) => range_visits(keys, query, stops_after(query)),
+            Operation::Transaction(nested) => self.visits(nested),
+            _ => 0,
+        };
+        let of_branch = |operations: &[Operation<'_>]| operations.iter().map(of_operation).sum::<u64>();
+        compared.sum::<u64>() + of_branch(&transaction.then).max(of_branch(&transaction.or_else))
+    }
+
+    /// Returns the cost of renewing a lease, with the check of the user's permissions.
+    pub(crate) fn renewal_cost(&self, user: UserId, lease: u64) -> u64 {
+        1 + lease_check_cost(&self.state.keys, self.access().check_steps(user), lease)
+    }
+}
+
+/// The check of a lease visits at most one key for each permission.
+fn lease_check_cost(keys: &Keys, check_steps: u64, lease: u64) -> u64 {
+    match check_steps {
+        0 => 0,
+        steps => steps.min(keys.leases.key_count(lease) as u64) * (1 + steps / COMPARISONS_PER_COST),
+    }
+}
+
+fn count(keys: &Keys, selection: Selection<'_>) -> u64 {
+    match selection {
+        Selection::One(_) => 1,
+        Selection::Range(range) => keys.count_visited(range, 0).0,
+    }
+}
+
+/// Returns the number of existing keys after which a query stops, or `None` if it can visit its whole range.
+fn stops_after(query: &RangeQuery) -> Option<u64> {
+    let stops = query.limit > 0 && query.order.by == SortBy::Key && query.bounds == RevisionBounds::default();
+    stops.then_some(query.limit.into())
+}
+
+/// Returns the number of keys that a query visits at most, if it stops after `limit` existing keys.
+fn range_visits(keys: &Keys, query: &RangeQuery, limit: Option<u64>) -> u64 {
+    let (live, gone) = keys.count_visited(range_of(query), query.revision);
+    // At an earlier revision, the query also visits the keys that did not exist then.
+    let later = if query.revision == 0 { 0 } else { keys.count_changes_after(query.revision) as u64 };
+    let counted = if query.total { later.min(live + gone) } else { 0 };
+    limit.map_or(live, |limit| live.min(limit + later)) + gone + counted
 }
 
 struct Estimate<'a> {
-    state: &'a State,
-    cost: u64,
+    keys: &'a Keys,
+    /// The estimate stops at this number of visits.
+    most: u64,
+    /// Whether nothing changes before the reads. Otherwise the keys within the limit of a range are unknown.
+    only_reads: bool,
+    /// See [`Access::check_steps`](super::Access::check_steps).
+    check_steps: u64,
+    visits: u64,
+    bytes: u64,
+    /// The keys and bytes that the transaction has written so far. Its later reads can visit them.
+    written_keys: u64,
+    written_bytes: u64,
 }
 
-impl Estimate<'_> {
+impl<'a> Estimate<'a> {
+    const fn new(keys: &'a Keys, most: u64) -> Self {
+        Self {
+            keys,
+            most,
+            only_reads: false,
+            check_steps: 0,
+            visits: 0,
+            bytes: 0,
+            written_keys: 0,
+            written_bytes: 0,
+        }
+    }
+
+    const fn cost(&self) -> u64 {
+        self.visits + self.bytes / BYTES_PER_COST
+    }
+
+    const fn has_stopped(&self) -> bool {
+        self.visits >= self.most
+    }
+
+    const fn counts_hashes(&self) -> bool {
+        self.keys.long_bytes > IGNORED_LONG_BYTES
+    }
+
+    /// Adds an operation that visits `count` keys. Returns whether the estimate continues.
+    fn visit(&mut self, count: u64) -> bool {
+        self.visits += count.max(1) + self.check_steps / COMPARISONS_PER_COST;
+        !self.has_stopped()
+    }
+
     /// Adds the cost of both branches, `then` and `or_else`. Which branch runs is not known yet,
     /// because earlier entries of the same batch can change the compared keys.
-    fn transaction(&mut self, transaction: &Transaction<'_>) {
+    fn transaction(&mut self, transaction: &Transaction<'_>) -> &Self {
         for comparison in &transaction.compare {
-            self.keys(comparison.keys, matches!(comparison.target, Target::Value(_)).then_some(0));
+            if self.visit(count(self.keys, comparison.keys)) && matches!(comparison.target, Target::Value(_))
+            {
+                self.bytes += bytes(self.keys.select(&comparison.keys));
+            }
         }
         for operation in transaction.then.iter().chain(&transaction.or_else) {
             match operation {
+                _ if self.has_stopped() => break,
                 Operation::Read(Query::Get { key, revision }) => {
-                    self.keys(Selection::One(key), Some(*revision))
+                    self.visit(1);
+                    self.bytes += self.written_bytes + bytes(self.keys.get_at(key, *revision));
                 }
-                Operation::Read(Query::Range(query)) => {
-                    let range = KeyRange { start: &query.start, end: &query.end };
-                    let reads_values = !query.keys_only || query.order.by == SortBy::Value;
-                    self.keys(Selection::Range(range), reads_values.then_some(query.revision));
-                }
-                Operation::Transaction(nested) => self.transaction(nested),
+                Operation::Read(Query::Range(query)) => self.range(query),
+                Operation::Transaction(nested) => _ = self.transaction(nested),
                 write => self.write(write.properties().expect("only a transaction has no properties")),
             }
         }
+        self
+    }
+
+    fn range(&mut self, query: &RangeQuery) {
+        let (keys, range, limit) =
+            (self.keys, range_of(query), stops_after(query).filter(|_| self.only_reads));
+        if !self.visit(range_visits(keys, query, limit) + self.written_keys) {
+            return;
+        }
+        let reads_values = !query.keys_only || query.order.by == SortBy::Value;
+        let length = |found: &Version| if reads_values { bytes([found]) } else { found.key().len() as u64 };
+        let read: u64 = match limit.map(|limit| limit as usize) {
+            None => keys.range(range, &[], query.revision).map(length).sum(),
+            Some(limit) => keys.by_key(query).flatten().take(limit).map(length).sum(),
+        };
+        self.bytes += self.written_bytes + read;
     }
 
     fn write(&mut self, write: Properties<'_>) {
-        self.keys(write.keys, (write.returns_values || write.copies_value).then_some(0));
-        // With access control, the store checks the user's permission for all keys of the lease.
-        if let Some(lease) = write.lease.filter(|_| self.state.access.is_enabled()) {
-            self.lease(lease);
+        if !self.visit(count(self.keys, write.keys)) {
+            return;
         }
+        if write.returns_values || write.copies_value {
+            self.bytes += bytes(self.keys.select(&write.keys));
+        } else if self.counts_hashes() {
+            self.bytes += bytes(self.keys.select(&write.keys)) / HASH_SPEED;
+        }
+        self.written_keys += u64::from(write.grows);
+        self.written_bytes += write.value.len() as u64;
+        self.visits += write.lease.map_or(0, |lease| lease_check_cost(self.keys, self.check_steps, lease));
     }
 
-    /// Adds the cost of visiting the selected keys. If the command reads their values, `read_at`
-    /// is the revision of these values, or 0 for the newest one.
-    fn keys(&mut self, selection: Selection<'_>, read_at: Option<u64>) {
-        let keys = &self.state.keys;
-        self.cost += match selection {
-            Selection::One(_) => 1,
-            Selection::Range(range) => keys.count_with_deleted(range) as u64,
-        };
-        let Some(revision) = read_at.filter(|_| self.cost < LONG_COST) else { return };
-        let bytes = match selection {
-            Selection::One(key) => keys.get_at(key, revision).map_or(0, |found| found.value().len()),
-            Selection::Range(range) => {
-                keys.range(range, &[], revision).map(|found| found.value().len()).sum()
+    fn end_leases(&mut self, ids: impl IntoIterator<Item = u64>) -> &Self {
+        let keys = self.keys;
+        for id in ids {
+            if !self
+                .visit(1 + keys.leases.key_count(id) as u64 + lease_check_cost(keys, self.check_steps, id))
+            {
+                break;
             }
-        };
-        self.cost += bytes as u64 / BYTES_PER_COST;
+            if self.counts_hashes() {
+                self.bytes += bytes(keys.leases.keys_of(id).filter_map(|key| keys.get(key))) / HASH_SPEED;
+            }
+        }
+        self
     }
+}
 
-    fn lease(&mut self, lease: u64) {
-        let left = LONG_COST.saturating_sub(self.cost) as usize;
-        self.cost += self.state.keys.leases.keys_of(lease).take(left).count() as u64;
-    }
+fn bytes<'a>(versions: impl IntoIterator<Item = &'a Version>) -> u64 {
+    versions.into_iter().map(|version| (version.key().len() + version.value().len()) as u64).sum()
 }

@@ -48,3 +48,15 @@ pub(crate) fn encode_envelope(envelope: &Envelope, wants_whole_results: bool) ->
     }
     bytes
 }
+
+/// Whether an encoded command is a transaction. The check is much faster than parsing the command.
+pub(super) const fn is_transaction(command: &[u8]) -> bool {
+    // The second byte is the kind: a single operation, or a whole transaction.
+    matches!(command, [_, 1 | 2, ..])
+}
+
+/// Returns the command of an entry, unless it is a transaction.
+pub(crate) fn other_command(payload: &[u8]) -> Option<Command<'_>> {
+    let (_, _, command) = split(payload).ok()?;
+    if is_transaction(command) { None } else { Command::parse(command).ok() }
+}

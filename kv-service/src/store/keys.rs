@@ -2,6 +2,7 @@
 //! last compaction.
 
 mod compaction;
+mod deletion;
 mod history;
 mod leases;
 pub(super) mod prefetch;
@@ -28,14 +29,16 @@ pub(super) use version::Version;
 /// a key does not exist.
 const FIRST_REVISION: u64 = 1;
 
-/// One call of [`Keys::release`] removes at most this many compacted changes from memory, plus two for each
-/// change that the last batch of entries has added.
-const RELEASED_AT_ONCE: usize = 1024;
+/// A version is *long* if it has more bytes than this.
+const LONG_BYTES: u64 = 16 << 10;
+
+/// The number of values from which the mean length in a range is estimated.
+const SAMPLED: usize = 32;
 
 /// All keys with their versions, history and leases. A clone takes constant time: both copies share
 /// their memory until one of them changes.
 ///
-/// Invariant (sums): `sum` and `bytes` are calculated from exactly the versions in `live`.
+/// Invariant (sums): `sum`, `bytes` and `long_bytes` are calculated from exactly the versions in `live`.
 ///
 /// Invariant (gone): `gone` contains all keys that do not exist now, but were deleted after the
 /// start of the history.
@@ -48,6 +51,8 @@ pub(super) struct Keys {
     pub(super) horizon: Horizon,
     pub(super) leases: Leases,
     bytes: u64,
+    /// The size of the long versions.
+    pub(super) long_bytes: u64,
     sum: HashSum,
 }
 
@@ -67,6 +72,7 @@ impl Keys {
             horizon: Horizon::of_version_1(revision),
             leases: Leases::default(),
             bytes: 0,
+            long_bytes: 0,
             sum: HashSum::default(),
         }
     }
@@ -168,18 +174,32 @@ impl Keys {
         one.into_iter().chain(range.into_iter().flatten())
     }
 
-    /// Removes leases and deletes their keys at one revision. Leases that do not exist are ignored.
-    pub(super) fn end_leases(&mut self, leases: &[u64]) {
-        let mut draft = self.draft();
-        for &lease in leases {
-            if self.leases.remove(lease) {
-                let keys: Vec<_> = self.leases.keys_of(lease).map(<[u8]>::to_vec).collect();
-                for key in keys {
-                    self.delete(&mut draft, &key);
-                }
-            }
-        }
-        self.commit(draft);
+    /// Returns the numbers of existing and of deleted keys that [`visited`](Self::visited) returns at most.
+    pub(super) fn count_visited(&self, range: KeyRange<'_>, revision: u64) -> (u64, u64) {
+        let bounds = bounds(range, &[]);
+        (self.live.count(bounds) as u64, if revision == 0 { 0 } else { self.gone.count(bounds) as u64 })
+    }
+
+    /// Estimates the mean length of the values in a range, from a sample.
+    pub(super) fn mean_value_bytes(&self, range: KeyRange<'_>, revision: u64) -> u64 {
+        let mean = |tree: &Tree| {
+            let sample = tree.sample(bounds(range, &[]), SAMPLED);
+            let lengths =
+                sample.filter_map(|newest| Some(self.get_at(newest.key(), revision)?.value().len()));
+            let (count, sum) = lengths.fold((0, 0), |(count, sum), length| (count + 1, sum + length as u64));
+            sum / u64::max(count, 1)
+        };
+        mean(&self.live).max(mean(&self.gone))
+    }
+
+    /// Returns the number of readable changes after `revision`.
+    pub(super) fn count_changes_after(&self, revision: u64) -> usize {
+        self.changes.count_after(revision)
+    }
+
+    /// The number of changes that [`release`](Self::release) still has to remove.
+    pub(super) fn count_compacted(&self) -> usize {
+        self.changes.count_compacted()
     }
 
     /// Returns the number of keys that a read of a range visits at most, in O(log n). A read of an
@@ -268,11 +288,8 @@ impl Keys {
         self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
     }
 
-    /// Removes some of the compacted changes from memory. `before` is the revision before the last
-    /// batch of applied entries. Each call can remove more changes than that batch has added, so
-    /// that the memory for compacted revisions does not grow.
-    pub(super) fn release(&mut self, before: u64) {
-        let most = RELEASED_AT_ONCE + 2 * self.changes.count_after(before);
+    /// Removes at most `most` compacted changes from memory.
+    pub(super) fn release(&mut self, most: usize) {
         self.changes.release(most, |Change { new, .. }| {
             if new.is_tombstone() && self.gone.get(new.key()).map(Version::revision) == Some(new.revision()) {
                 self.gone.remove(new.key());
@@ -338,16 +355,27 @@ impl Keys {
     /// Updates the sums and the leases after the current version of a key has changed.
     fn replaced(&mut self, key: &[u8], old: Option<&Version>, new: Option<&Version>) {
         if let Some(old) = old {
-            self.sum.remove_hash(old.hash());
-            self.bytes -= old.bytes();
+            self.subtract(old);
         }
         if let Some(new) = new {
             self.sum.add_hash(new.hash());
             self.bytes += new.bytes();
+            self.long_bytes += long_bytes(new);
         }
         let [from, to] = [old, new].map(|version| version.map_or(0, |version| version.meta().lease));
         self.leases.moved(key, from, to);
     }
+
+    /// Removes a version from the sums.
+    fn subtract(&mut self, old: &Version) {
+        self.sum.remove_hash(old.hash());
+        self.bytes -= old.bytes();
+        self.long_bytes -= long_bytes(old);
+    }
+}
+
+fn long_bytes(version: &Version) -> u64 {
+    if version.bytes() > LONG_BYTES { version.bytes() } else { 0 }
 }
 
 /// Returns the bounds of the keys in `range` that are greater than `after`.

@@ -46,6 +46,7 @@ mod watch;
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
@@ -53,14 +54,15 @@ use kv_client::command::{Command, CommandError, KeyValue, Operation, Outcome, Tr
 use raft_core::block::{Block, EntryKind, EntryRef};
 use raft_core::configuration::Configuration;
 use raft_core::snapshot::SnapshotView;
-use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
+use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
 pub(crate) use backlog::Backlog;
-pub(crate) use entry::{Entry, VERSION_2, encode_envelope};
+pub(crate) use entry::{Entry, VERSION_2, encode_envelope, other_command};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
+pub(crate) use query::Sorted;
 pub use query::{Found, Page};
 pub(crate) use record::SNAPSHOT_FORMAT;
 pub use sessions::MAX_SESSIONS;
@@ -153,11 +155,11 @@ pub enum StoreError {
     },
 }
 
-/// The state machine of the key-value store. See the module documentation.
+/// The state machine of the key-value store. See the module documentation. A clone takes constant time.
 #[derive(Clone, Debug, Default)]
 pub struct Store {
     state: State,
-    checkpoints: VecDeque<Checkpoint>,
+    checkpoints: Arc<VecDeque<Checkpoint>>,
     /// The store publishes its users and roles here, so that the service can check permissions
     /// without reading the store.
     shared: SharedAccess,
@@ -230,6 +232,21 @@ impl Store {
         self.state.keys.leases.iter()
     }
 
+    /// The leases whose ids are at least `from`, in ascending order.
+    pub(crate) fn leases_from(&self, from: u64) -> impl Iterator<Item = Lease> {
+        self.state.keys.leases.iter_from(from)
+    }
+
+    /// The number of changes of leases since the store was created or restored.
+    pub(crate) const fn lease_changes(&self) -> u64 {
+        self.state.keys.leases.change_count()
+    }
+
+    /// Returns the lease of the change with this number. The store remembers only recent changes.
+    pub(crate) fn changed_lease(&self, number: u64) -> Option<u64> {
+        self.state.keys.leases.changed(number)
+    }
+
     /// Returns the list of all leases, in constant time.
     #[must_use]
     pub fn lease_list(&self) -> LeaseList {
@@ -252,6 +269,20 @@ impl Store {
         self.state.keys.leases.keys_of(lease)
     }
 
+    /// The keys of a lease that are greater than `after`, in ascending order.
+    pub(crate) fn keys_of_lease_after<'a>(
+        &'a self,
+        lease: u64,
+        after: &'a [u8],
+    ) -> impl Iterator<Item = &'a [u8]> {
+        self.state.keys.leases.keys_from(lease, after).skip_while(move |key| *key == after)
+    }
+
+    /// The number of keys of a lease, in O(log n).
+    pub(crate) fn count_keys_of_lease(&self, lease: u64) -> u64 {
+        self.state.keys.leases.key_count(lease) as u64
+    }
+
     /// Returns whether at least one session has had no request since the cluster time `since`, in
     /// microseconds.
     #[must_use]
@@ -263,7 +294,12 @@ impl Store {
     /// long values. The caller then reads a clone of the store on another thread.
     #[must_use]
     pub fn quick_read(&self, transaction: &Transaction<'_>) -> Option<Applied> {
-        (cost::of_transaction(&self.state, transaction) < LONG_COST).then(|| self.read(transaction))
+        cost::is_quick(&self.state.keys, transaction).then(|| self.read(transaction))
+    }
+
+    /// Like [`quick_read`](Self::quick_read), with the limits of [`tiny_range`](Self::tiny_range).
+    pub(crate) fn tiny_read(&self, transaction: &Transaction<'_>) -> Option<Applied> {
+        cost::is_tiny(&self.state.keys, transaction).then(|| self.read(transaction))
     }
 
     /// Runs a transaction that changes nothing. Such a transaction needs no log entry.
@@ -302,7 +338,7 @@ impl Store {
         self.state.cluster_version = cluster_version;
         self.state.applied = LogIndex(self.state.applied.0 + count);
         self.state.skip_to(self.state.keys.revision() + count);
-        self.checkpoints.clear();
+        self.checkpoints = Arc::default();
     }
 
     fn apply_entry(&mut self, id: EntryId, content: &Content<'_>) -> Result<Applied, StoreError> {
@@ -332,10 +368,11 @@ impl Store {
             self.shared.set(&self.state.access);
         }
         if index.0 % CHECKPOINT_INTERVAL == 0 {
-            if self.checkpoints.len() == CHECKPOINTS_KEPT {
-                self.checkpoints.pop_front();
+            let (checkpoint, checkpoints) = (self.checkpoint(), Arc::make_mut(&mut self.checkpoints));
+            if checkpoints.len() == CHECKPOINTS_KEPT {
+                checkpoints.pop_front();
             }
-            self.checkpoints.push_back(self.checkpoint());
+            checkpoints.push_back(checkpoint);
         }
         Ok(reply)
     }
@@ -371,6 +408,21 @@ const fn compacts(content: &Content<'_>) -> bool {
     )
 }
 
+/// Returns the number of compacted changes that the store removes from memory after an entry. `compacted` is
+/// their number before the batch, from which the node has estimated the cost of the entry.
+const fn released_by(content: &Content<'_>, compacted: usize) -> usize {
+    match content {
+        Content::Command(Ok(Entry { command: Command::Compact { .. }, .. })) => match compacted {
+            cost::RELEASED_IN_BACKGROUND.. => cost::RELEASED_IN_BACKGROUND,
+            _ => cost::RELEASED_ON_LOOP,
+        },
+        Content::Command(_) => 1,
+        // An entry of format 0 compacts its own changes.
+        Content::Format0(_) => 4,
+        Content::ClusterVersion(_) | Content::None => cost::RELEASED_ON_LOOP,
+    }
+}
+
 /// Returns the key of a transaction that starts with a put.
 fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
     let Content::Command(Ok(Entry { command: Command::Transaction(transaction), .. })) = content else {
@@ -383,7 +435,8 @@ impl StateMachine for Store {
     type Reply = Applied;
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
-        let before = self.state.keys.revision();
+        let (before, compacted) = (self.state.keys.revision(), self.state.keys.count_compacted());
+        let mut released = 0;
         let entries = batch.iter().flat_map(Block::entries).map(|entry| (entry.id, parse(&entry)));
         prefetch::in_groups(entries, |group| -> Result<(), StoreError> {
             if group.len() > 1 {
@@ -391,20 +444,23 @@ impl StateMachine for Store {
             }
             for (id, content) in group {
                 replies.push(self.apply_entry(*id, content)?);
+                released += released_by(content, compacted);
             }
             Ok(())
         })?;
-        self.state.keys.release(before);
+        // A put removes two changes: one for itself, and one for the deletion of its key. So the compacted
+        // changes do not accumulate, although a large deletion removes only a few.
+        let added = self.state.keys.count_changes_after(before).min(cost::RELEASED_IN_BACKGROUND);
+        self.state.keys.release(released + 2 * added);
         Ok(())
     }
 
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        match entry::split(entry.payload) {
-            Ok((_, _, command)) if Command::may_take_long(command) => {
-                Command::parse(command).map_or(1, |command| cost::of_command(&self.state, &command))
-            }
-            _ => 1,
-        }
+        cost::of_entry(&self.state, entry)
+    }
+
+    fn copy_for_reads(&self) -> Option<Self> {
+        Some(self.clone())
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {

@@ -1,9 +1,12 @@
 //! Reads the applied state.
 
 use std::cell::Cell;
+use std::cmp::Ordering;
 
 use bytes::Bytes;
-use kv_client::command::{KeyMeta, KeyRange, MAX_PAGE_BYTES, MAX_PAGE_KEYS, Order, RangeQuery, SortBy};
+use kv_client::command::{
+    KeyMeta, KeyRange, KeyValue, MAX_PAGE_BYTES, MAX_PAGE_KEYS, Order, RangeQuery, SortBy,
+};
 
 use super::Store;
 use super::keys::{Keys, Version};
@@ -11,14 +14,26 @@ use super::keys::{Keys, Version};
 /// The number of visited keys at which [`Store::quick_range`] stops and returns `None`.
 const QUICK_KEYS: usize = 1000;
 
+/// The maximum keys and bytes of a *tiny* read, which takes less time than a hand-over to another thread.
+pub(super) const TINY_KEYS: usize = 64;
+pub(super) const TINY_BYTES: usize = 32 << 10;
+
 /// The maximum size of a page.
 #[derive(Clone, Copy)]
 struct PageSize {
     keys: u32,
     bytes: usize,
+    /// The read returns no page if the page would have more bytes than this.
+    refused_above: usize,
 }
 
-const PAGE: PageSize = PageSize { keys: MAX_PAGE_KEYS, bytes: MAX_PAGE_BYTES };
+impl PageSize {
+    fn limit(self, query: &RangeQuery) -> u32 {
+        if query.limit == 0 { self.keys } else { query.limit.min(self.keys) }
+    }
+}
+
+const PAGE: PageSize = PageSize { keys: MAX_PAGE_KEYS, bytes: MAX_PAGE_BYTES, refused_above: usize::MAX };
 
 /// The value and metadata of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +58,28 @@ pub struct Page {
     /// the query does not request this number. If the page is not in ascending order of the keys,
     /// the value is the number of all keys in the range.
     pub total: u64,
+}
+
+/// The first keys of a range in the order of a query. Each key needs 8 bytes, and shares its data with the store.
+#[derive(Debug)]
+pub(crate) struct Sorted {
+    versions: Box<[Version]>,
+    more: bool,
+}
+
+impl Sorted {
+    pub(crate) const fn len(&self) -> usize {
+        self.versions.len()
+    }
+
+    /// Whether more keys match the query.
+    pub(crate) const fn more(&self) -> bool {
+        self.more
+    }
+
+    pub(crate) fn get(&self, at: usize) -> Option<KeyValue<'_>> {
+        self.versions.get(at).map(Version::pair)
+    }
 }
 
 impl Store {
@@ -75,11 +112,25 @@ impl Store {
     /// limits of a page.
     #[must_use]
     pub fn keys_in_order(&self, query: &RangeQuery) -> Vec<Bytes> {
-        let range = KeyRange { start: &query.start, end: &query.end };
-        let keys = self.state.keys.range(range, &[], query.revision);
-        let mut matching: Vec<_> = keys.filter(|version| query.bounds.admit(&version.meta())).collect();
-        sort(&mut matching, query.order);
+        let query = RangeQuery { after: Vec::new(), ..query.clone() };
+        let matching = self.state.keys.first_in_order(&query, usize::MAX);
         matching.into_iter().map(|version| Bytes::copy_from_slice(version.key())).collect()
+    }
+
+    /// Returns the first `limit` keys of a query in the requested order, with their values. Ignores `query.limit`
+    /// and the size limits of a page. Needs O(`limit`) memory.
+    pub(crate) fn sorted(&self, query: &RangeQuery, limit: usize) -> Sorted {
+        let found = self.state.keys.first_in_order(query, limit.saturating_add(1));
+        Sorted { more: found.len() > limit, versions: found.into_iter().take(limit).cloned().collect() }
+    }
+
+    /// Like [`quick_range`](Self::quick_range), but returns `None` beyond [`TINY_KEYS`] or [`TINY_BYTES`].
+    pub(crate) fn tiny_range(&self, query: &RangeQuery) -> Option<Page> {
+        if query.order.by == SortBy::Value {
+            return None;
+        }
+        // A page also visits the key after its last one.
+        self.state.keys.page_within(query, TINY_KEYS + 2, PageSize { refused_above: TINY_BYTES, ..PAGE })
     }
 
     /// Like [`range`](Self::range), but returns `None` if the query must visit a thousand keys or
@@ -101,76 +152,138 @@ impl Keys {
 
     /// Like [`page`](Self::page), but the page has any number of keys, and at most `bytes` bytes.
     pub(super) fn whole_range(&self, query: &RangeQuery, bytes: usize) -> Page {
-        let size = PageSize { keys: u32::MAX, bytes };
+        let size = PageSize { keys: u32::MAX, bytes, ..PAGE };
         self.page_within(query, usize::MAX, size).expect("the number of keys is less than the limit")
     }
 
     /// Reads one page. Returns `None` if the query must visit `most` keys or more.
     fn page_within(&self, query: &RangeQuery, most: usize, size: PageSize) -> Option<Page> {
-        let left = Cell::new(most);
-        let range = KeyRange { start: &query.start, end: &query.end };
-        let is_sorted = query.order == Order::default();
-        let after = if is_sorted { &query.after[..] } else { &[] };
+        let range = range_of(query);
+        let after = if query.order == Order::default() { &query.after[..] } else { &[] };
         let total = if query.total { self.count(range, after, query.revision, most)? } else { 0 };
-        let may_visit = |_: &Option<&Version>| {
-            left.set(left.get().saturating_sub(1));
-            left.get() > 0
-        };
-        let matches = |version: &&Version| query.bounds.admit(&version.meta());
-        let ascending = || self.visited(range, after, query.revision).take_while(may_visit).flatten();
-        let page = if is_sorted {
-            fill(&mut ascending().filter(matches), query, size)
-        } else if query.order.by == SortBy::Key {
-            let descending = self.descending(range, &query.after, query.revision);
-            fill(&mut descending.take_while(may_visit).flatten().filter(matches), query, size)
-        } else {
-            let mut all: Vec<_> = ascending().filter(matches).collect();
-            sort(&mut all, query.order);
-            let first = match &query.after[..] {
-                [] => 0,
-                after => all.iter().take_while(|version| version.key() != after).count() + 1,
+        let page = if query.order.by == SortBy::Key {
+            let left = Cell::new(most);
+            let may_visit = |_: &Option<&Version>| {
+                left.set(left.get().saturating_sub(1));
+                left.get() > 0
             };
-            fill(&mut all.into_iter().skip(first), query, size)
+            let existing = self.by_key(query).take_while(may_visit).flatten();
+            let matching = existing.filter(|version| query.bounds.admit(&version.meta()));
+            fill(matching, query, size).filter(|_| left.get() > 0)
+        } else {
+            let (live, gone) = self.count_visited(range, query.revision);
+            if live + gone >= most as u64 {
+                return None;
+            }
+            let count = (size.limit(query) as usize).saturating_add(1);
+            fill(self.first_in_order(query, count).into_iter(), query, size)
         };
-        (left.get() > 0).then_some(Page { total, ..page })
+        Some(Page { total, ..page? })
     }
+
+    /// Returns what a query in the order of the keys visits, see [`visited`](Self::visited).
+    pub(super) fn by_key<'a>(&'a self, query: &'a RangeQuery) -> impl Iterator<Item = Option<&'a Version>> {
+        let (range, RangeQuery { after, revision, order, .. }) = (range_of(query), query);
+        let mut ascending = (!order.descending).then(|| self.visited(range, after, *revision));
+        let mut descending = order.descending.then(|| self.descending(range, after, *revision));
+        std::iter::from_fn(move || match &mut ascending {
+            Some(ascending) => ascending.next(),
+            None => descending.as_mut()?.next(),
+        })
+    }
+
+    /// Returns the first `count` keys of a query in its order. `count` is at least 1.
+    fn first_in_order<'a>(&'a self, query: &'a RangeQuery, count: usize) -> Vec<&'a Version> {
+        let matches = |version: &&Version| query.bounds.admit(&version.meta());
+        if query.order.by == SortBy::Key {
+            return self.by_key(query).flatten().filter(matches).take(count).collect();
+        }
+        let order = |left: &&Version, right: &&Version| compare(left, right, query.order);
+        let matching = self.range(range_of(query), &[], query.revision).filter(matches);
+        if query.after.is_empty() {
+            return least(matching, count, order);
+        }
+        let last = self.get_at(&query.after, query.revision).filter(matches);
+        match last.filter(|last| range_of(query).contains(last.key())) {
+            Some(last) => least(matching.filter(|version| order(version, &last).is_gt()), count, order),
+            None => Vec::new(),
+        }
+    }
+}
+
+pub(super) fn range_of(query: &RangeQuery) -> KeyRange<'_> {
+    KeyRange { start: &query.start, end: &query.end }
 }
 
 /// Creates a page from the next keys, up to the limits for the number of keys and the size of a
 /// page.
-fn fill<'a>(keys: &mut impl Iterator<Item = &'a Version>, query: &RangeQuery, size: PageSize) -> Page {
-    let mut page = Page::default();
-    let limit = if query.limit == 0 { size.keys } else { query.limit.min(size.keys) };
+fn fill<'a>(keys: impl Iterator<Item = &'a Version>, query: &RangeQuery, size: PageSize) -> Option<Page> {
+    let (mut page, limit) = (Page::default(), size.limit(query));
     for version in keys {
         let mut record = version.pair();
         if query.keys_only {
             record.value = &[];
         }
-        let full = page.records.len() + record.encoded_len() > size.bytes;
-        if page.count == limit || (full && page.count > 0) {
+        let bytes = page.records.len() + record.encoded_len();
+        if page.count == limit || (bytes > size.bytes && page.count > 0) {
             page.more = true;
             break;
+        }
+        if bytes > size.refused_above {
+            return None;
         }
         record.encode(&mut page.records);
         page.count += 1;
     }
-    page
+    Some(page)
 }
 
-/// Sorts keys by the property in `order`. The keys must be in ascending order before this call.
-/// Keys with equal properties stay in ascending order.
-fn sort(keys: &mut [&Version], order: Order) {
-    let property = |of: fn(KeyMeta) -> u64| {
-        move |left: &Version, right: &Version| of(left.meta()).cmp(&of(right.meta()))
+/// Compares keys by the property in `order`. Keys with equal properties are in ascending order.
+fn compare(left: &Version, right: &Version, order: Order) -> Ordering {
+    let ascending = match order.by {
+        SortBy::Key => left.key().cmp(right.key()),
+        SortBy::Version => left.meta().version.cmp(&right.meta().version),
+        SortBy::CreateRevision => left.meta().create_revision.cmp(&right.meta().create_revision),
+        SortBy::ModRevision => left.revision().cmp(&right.revision()),
+        SortBy::Value => left.value().cmp(right.value()),
     };
-    keys.sort_by(|left, right| {
-        let ascending = match order.by {
-            SortBy::Key => left.key().cmp(right.key()),
-            SortBy::Version => property(|meta| meta.version)(left, right),
-            SortBy::CreateRevision => property(|meta| meta.create_revision)(left, right),
-            SortBy::ModRevision => property(|meta| meta.mod_revision)(left, right),
-            SortBy::Value => left.value().cmp(right.value()),
-        };
-        if order.descending { ascending.reverse() } else { ascending }
-    });
+    (if order.descending { ascending.reverse() } else { ascending }).then_with(|| left.key().cmp(right.key()))
+}
+
+/// Returns the `count` least of n items in ascending order. `count` is at least 1. Takes O(n + `count` log `count`),
+/// and holds at most twice `count` items.
+fn least<T: Copy>(
+    items: impl Iterator<Item = T>,
+    count: usize,
+    order: impl Fn(&T, &T) -> Ordering,
+) -> Vec<T> {
+    let (mut kept, mut greatest) = (Vec::new(), None);
+    for item in items {
+        if greatest.is_none_or(|greatest| order(&item, &greatest).is_lt()) {
+            kept.push(item);
+        }
+        if kept.len() / 2 == count {
+            greatest = Some(*kept.select_nth_unstable_by(count - 1, &order).1);
+            kept.truncate(count);
+        }
+    }
+    kept.sort_unstable_by(order);
+    kept.truncate(count);
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_least_items_need_few_comparisons_and_little_memory() {
+        let comparisons = Cell::new(0);
+        let found = least((1..=10_000).map(|number| number * 7919 % 10_000), 3, |left: &u32, right| {
+            comparisons.set(comparisons.get() + 1);
+            left.cmp(right)
+        });
+        assert_eq!(found, [0, 1, 2]);
+        assert!(comparisons.get() < 11_000 && found.capacity() <= 8);
+    }
 }

@@ -52,8 +52,8 @@ impl State {
         };
         self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
         let user = envelope.user;
-        let leased = |lease| self.keys.leases.keys_of(lease);
-        if let Err(error) = self.access.rights(user).and_then(|rights| rights.command(command, leased)) {
+        let leases = &self.keys.leases;
+        if let Err(error) = self.access.rights(user).and_then(|rights| rights.command(command, leases)) {
             return Ok(self.reply(Outcome::Access(error)));
         }
         let long = match wants_whole_results {
@@ -146,10 +146,7 @@ impl State {
 
     fn set_deadlines(&mut self, deadlines: &[Deadline]) {
         for &Deadline { lease, granted, at } in deadlines {
-            if let Some(lease) = self.keys.leases.get(lease).filter(|lease| lease.granted == granted) {
-                self.keys.leases.remove(lease.id);
-                self.keys.leases.add(Lease { deadline: at, ..lease });
-            }
+            self.keys.leases.set_deadline(lease, granted, at);
         }
     }
 
@@ -161,7 +158,9 @@ impl State {
             if wanted != 0 {
                 return Outcome::LeaseExists { lease };
             }
-            lease += 1;
+            let taken =
+                self.keys.leases.iter_from(lease).zip(lease..).take_while(|(found, id)| found.id == *id);
+            lease += taken.count() as u64;
         }
         Outcome::LeaseGranted { lease }
     }

@@ -1,5 +1,6 @@
 mod commands;
 mod conformance;
+mod costs;
 mod random_logs;
 mod reading;
 mod sessions;
@@ -67,6 +68,12 @@ fn apply(store: &mut Store, command: &Command<'_>) -> Outcome {
 /// term 1.
 pub(crate) fn apply_at(store: &mut Store, time: u64, command: &Command<'_>) -> Outcome {
     apply_entry(store, Entry::command(None, time, command)).outcome
+}
+
+/// Returns the block of the store's next entries, without applying it.
+pub(crate) fn next_block(store: &Store, commands: &[Command<'_>]) -> Block {
+    let entries: Vec<_> = commands.iter().map(|command| Entry::command(None, 0, command)).collect();
+    block(store.stats().applied_index.next().0, &entries)
 }
 
 /// Returns an empty store whose cluster has the version 2.

@@ -221,23 +221,20 @@ fn read(keys: &Keys, query: &Query, long: LongResults, results: &mut ResultWrite
 }
 
 fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, results: &mut ResultWriter) {
-    let (mut count, mut records, most) = (0, Vec::new(), results.limit());
-    let mut remove = |keys: &mut Keys, key: &[u8]| {
-        let Some(old) = keys.delete(draft, key) else { return };
-        count += 1;
-        // Stops collecting old values beyond the limit, because such results are never returned.
-        if delete.previous && records.len() <= most {
+    let mut records = Vec::new();
+    if delete.previous {
+        for old in keys.select(&delete.keys) {
+            // Stops collecting old values beyond the limit, because such results are never returned.
+            if records.len() > results.limit() {
+                break;
+            }
             old.pair().encode(&mut records);
         }
-    };
-    match delete.keys {
-        Selection::One(key) => remove(keys, key),
-        Selection::Range(range) => {
-            let found: Vec<_> = keys.range(range, &[], 0).cloned().collect();
-            found.iter().for_each(|version| remove(keys, version.key()));
-        }
     }
-    results.number(count);
+    results.number(match delete.keys {
+        Selection::One(key) => keys.delete(draft, key).is_some().into(),
+        Selection::Range(range) => keys.delete_range(draft, range) as u64,
+    });
     if delete.previous {
         results.many(&records);
     }

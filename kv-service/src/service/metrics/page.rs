@@ -67,6 +67,10 @@ impl Page {
         ];
         let help = "How late the node's task ran; long if the process gets too little CPU time";
         to.histogram("kv_task_delay_seconds", help, &metrics.delay)?;
+        let help = "The processor time of each turn of the consensus loop";
+        to.histogram("kv_loop_turn_seconds", help, &metrics.turn)?;
+        let help = "The processor time of the longest turn since the node started";
+        to.gauge("kv_loop_longest_turn_seconds", help, metrics.longest_turn())?;
         let help = "The time of the writes of this leader in each stage";
         to.histograms(("kv_write_stage_seconds", "stage"), help, stages)?;
 

@@ -71,10 +71,14 @@ pub(in crate::store) struct Change {
 }
 
 /// The changes of a new revision that is not part of the history yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::store) struct Draft {
     pub(in crate::store) revision: u64,
     changes: SmallVec<[Change; 1]>,
+    /// The position of the first change that [`History::append_deletions`] has added.
+    first_appended: Option<u64>,
+    /// Whether those changes are out of order.
+    is_unsorted: bool,
 }
 
 impl History {
@@ -112,9 +116,14 @@ impl History {
         (self.changes.end() - self.end_of(revision)) as usize
     }
 
+    /// The number of compacted changes that are still in memory.
+    pub(super) fn count_compacted(&self) -> usize {
+        (self.end_of(self.oldest) - self.changes.start()) as usize
+    }
+
     /// Starts the next revision.
     pub(super) fn draft(&self) -> Draft {
-        Draft { revision: self.newest() + 1, changes: SmallVec::new() }
+        Draft { revision: self.newest() + 1, ..Draft::default() }
     }
 
     /// Adds the changes of the draft to the history as one revision. A draft without changes
@@ -123,6 +132,9 @@ impl History {
         debug_assert_eq!(draft.revision, self.newest() + 1, "there is one draft at a time");
         if draft.is_empty() {
             return;
+        }
+        if let Some(first) = draft.first_appended {
+            return self.commit_appended(draft, first);
         }
         draft.changes.sort_unstable_by(|left, right| left.new.key().cmp(right.new.key()));
         let deletes = draft.changes.iter().any(|change| change.new.is_tombstone());
@@ -136,6 +148,38 @@ impl History {
             }
         }
         self.ends.push(End { position: self.changes.end(), added: self.added, deletion });
+    }
+
+    /// Adds deletions to a draft, as pairs of a version and its tombstone in ascending order. They go directly into
+    /// the queue, which saves a copy. The changes of this revision then get no `earlier` links.
+    pub(super) fn append_deletions(
+        &mut self,
+        draft: &mut Draft,
+        pairs: impl Iterator<Item = (Version, Version)>,
+    ) {
+        let first = self.changes.end();
+        for (old, new) in pairs {
+            let change =
+                Change { new, previous: old.revision(), old: Some(old), earlier: NOWHERE, skipped: 0 };
+            self.added += change.bytes();
+            self.changes.push(Some(change));
+        }
+        let key = |position| self.get(position).map(|change| change.new.key());
+        draft.is_unsorted |=
+            *draft.first_appended.get_or_insert(first) < first && key(first - 1) > key(first);
+    }
+
+    /// Commits a draft that has changes in the queue, from the position `first` on.
+    fn commit_appended(&mut self, draft: Draft, first: u64) {
+        if draft.is_unsorted || !draft.changes.is_empty() {
+            self.added += draft.changes.iter().map(Change::bytes).sum::<u64>();
+            let mut all: Vec<_> =
+                self.changes.split_off(first).into_iter().flatten().chain(draft.changes).collect();
+            // The stable sort merges sorted runs in linear time.
+            all.sort_by(|left, right| left.new.key().cmp(right.new.key()));
+            all.into_iter().for_each(|change| self.changes.push(Some(change)));
+        }
+        self.ends.push(End { position: self.changes.end(), added: self.added, deletion: draft.revision });
     }
 
     /// Adds a revision without changes.
@@ -303,7 +347,7 @@ impl Draft {
     /// Creates the draft for the revision after `last`. The caller must commit `last` before this
     /// draft.
     pub(in crate::store) fn after(last: &Self) -> Self {
-        Self { revision: last.revision + 1, changes: SmallVec::new() }
+        Self { revision: last.revision + 1, ..Self::default() }
     }
 
     /// Adds the change of a key. `previous` is the revision of the key's previous change, or 0 if there is
@@ -319,7 +363,7 @@ impl Draft {
     }
 
     pub(in crate::store) fn is_empty(&self) -> bool {
-        self.changes.is_empty()
+        self.changes.is_empty() && self.first_appended.is_none()
     }
 }
 

@@ -4,13 +4,19 @@
 //! time, and proposes a command that ends the lease.
 
 use std::ops::Bound;
-use std::sync::Arc;
 
+use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use imbl::{OrdMap, OrdSet};
+use smallvec::SmallVec;
+use triomphe::Arc;
 
+use super::queue::Queue;
+use super::tree::{Bounds, Keyed, Tree};
 use crate::store::hash::HashSum;
 use crate::store::record;
+
+/// The maximum length of the journal.
+const JOURNAL_LENGTH: u64 = 1 << 17;
 
 /// A lease. When a lease ends, the store deletes the keys that belong to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,8 +55,34 @@ impl LeaseList {
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct Leases {
     by_id: OrdMap<u64, Lease>,
-    keys: OrdSet<(u64, Arc<[u8]>)>,
+    keys: Tree<Attached>,
     sum: HashSum,
+    /// The ids of the leases that have changed last, so that the leader can follow the changes in small steps.
+    /// The journal is not part of the replicated state.
+    journal: Queue<u64>,
+}
+
+/// The big-endian id of a lease, followed by one of its keys.
+#[derive(Clone, Debug)]
+struct Attached(Arc<[u8]>);
+
+impl Keyed for Attached {
+    fn key(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+fn attached(lease: u64, key: &[u8]) -> SmallVec<[u8; 128]> {
+    let mut bytes = SmallVec::from_slice(&lease.to_be_bytes());
+    bytes.extend_from_slice(key);
+    bytes
+}
+
+/// Calls `use_bounds` with the bounds of the keys of a lease that are not less than `from`.
+fn within<R>(lease: u64, from: &[u8], use_bounds: impl FnOnce(Bounds<'_>) -> R) -> R {
+    let next = lease.checked_add(1).map(u64::to_be_bytes);
+    let end = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));
+    use_bounds((Bound::Included(&attached(lease, from)), end))
 }
 
 impl Leases {
@@ -61,7 +93,34 @@ impl Leases {
         }
         self.sum.add(&record::lease(lease));
         self.by_id.insert(lease.id, lease);
+        self.note(lease.id);
         Some(())
+    }
+
+    /// Sets the deadline of the lease `id`, if the entry `granted` has created it.
+    pub(in crate::store) fn set_deadline(&mut self, id: u64, granted: u64, deadline: u64) {
+        let Some(lease) = self.by_id.get_mut(&id).filter(|lease| lease.granted == granted) else { return };
+        self.sum.remove(&record::lease(*lease));
+        lease.deadline = deadline;
+        self.sum.add(&record::lease(*lease));
+        self.note(id);
+    }
+
+    fn note(&mut self, changed: u64) {
+        self.journal.push(changed);
+        if self.journal.end() - self.journal.start() > JOURNAL_LENGTH {
+            self.journal.pop();
+        }
+    }
+
+    /// The number of changes of leases since the store was created or restored.
+    pub(in crate::store) const fn change_count(&self) -> u64 {
+        self.journal.end()
+    }
+
+    /// Returns the lease of the change with this number, or `None` if the journal does not contain the change.
+    pub(in crate::store) fn changed(&self, number: u64) -> Option<u64> {
+        self.journal.get(number).copied()
     }
 
     /// Removes a lease, but not its keys. Returns whether the lease existed.
@@ -69,6 +128,7 @@ impl Leases {
         let lease = self.by_id.remove(&lease);
         if let Some(lease) = lease {
             self.sum.remove(&record::lease(lease));
+            self.note(lease.id);
         }
         lease.is_some()
     }
@@ -84,6 +144,11 @@ impl Leases {
     /// All leases, in ascending order of their ids.
     pub(in crate::store) fn iter(&self) -> impl Iterator<Item = Lease> {
         self.by_id.values().copied()
+    }
+
+    /// The leases whose ids are at least `from`, in ascending order.
+    pub(in crate::store) fn iter_from(&self, from: u64) -> impl Iterator<Item = Lease> {
+        self.by_id.range(from..).map(|(_, lease)| *lease)
     }
 
     /// The greatest id of all leases, or `None` if there is no lease.
@@ -105,15 +170,32 @@ impl Leases {
 
     /// Returns the keys of a lease in ascending order.
     pub(in crate::store) fn keys_of(&self, lease: u64) -> impl Iterator<Item = &[u8]> {
-        let first = (lease, Arc::default());
-        let keys = self.keys.range((Bound::Included(first), Bound::Unbounded));
-        keys.take_while(move |(owner, _)| *owner == lease).map(|(_, key)| &key[..])
+        self.keys_from(lease, &[])
     }
 
-    /// Returns the first key of a lease that is not less than `from`.
-    pub(in crate::store) fn key_from(&self, lease: u64, from: &[u8]) -> Option<&[u8]> {
-        let (owner, key) = self.keys.get_next(&(lease, Arc::from(from)))?;
-        (*owner == lease).then_some(key)
+    /// Returns the keys of a lease that are not less than `from`, in ascending order.
+    pub(in crate::store) fn keys_from<'a>(
+        &'a self,
+        lease: u64,
+        from: &[u8],
+    ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        within(lease, from, |bounds| self.keys.range(bounds)).map(|key| &key.0[size_of::<u64>()..])
+    }
+
+    /// Returns the number of keys of a lease, in O(log n).
+    pub(in crate::store) fn key_count(&self, lease: u64) -> usize {
+        within(lease, &[], |bounds| self.keys.count(bounds))
+    }
+
+    /// Records that the keys of a lease from `from` through `through` no longer exist.
+    pub(super) fn detach(&mut self, lease: u64, from: &[u8], through: &[u8]) {
+        if lease == 0 || from == through {
+            return self.moved(from, lease, 0);
+        }
+        self.keys.remove_range((
+            Bound::Included(&attached(lease, from)),
+            Bound::Included(&attached(lease, through)),
+        ));
     }
 
     /// Records that a key now belongs to the lease `to` instead of `from`. The value 0 means no
@@ -123,10 +205,11 @@ impl Leases {
             return;
         }
         if from != 0 {
-            self.keys.remove(&(from, Arc::from(key)));
+            self.keys.remove(&attached(from, key));
         }
         if to != 0 {
-            self.keys.insert((to, Arc::from(key)));
+            let key = attached(to, key);
+            self.keys.set(&key, |_| Attached(Arc::from(&key[..])));
         }
     }
 }

@@ -8,18 +8,24 @@ use triomphe::Arc;
 
 use super::prefetch::{self, AT_ONCE};
 
-/// The number of items in a chunk.
-const CHUNK: usize = 256;
+/// The number of slots in a node.
+const WIDTH: usize = 64;
+
+/// The number of items under one root.
+const PER_ROOT: u64 = (WIDTH * WIDTH * WIDTH) as u64;
+
+type Node<T> = Option<Arc<[T; WIDTH]>>;
+type Root<T> = Node<Node<Node<T>>>;
 
 /// A queue in which each item keeps its position number when earlier items are removed. Cloning the
-/// queue and accessing an item take constant time. The first change after a clone copies one chunk,
-/// and one pointer for each other chunk.
+/// queue and accessing an item take constant time. The items are in radix trees with three levels. The first
+/// change after a clone copies three nodes, and one pointer for each [`PER_ROOT`] items.
 ///
-/// Invariant (chunks): the first chunk is the one for the position `start`. All slots outside of
+/// Invariant (roots): the first root is the one for the position `start`. All slots outside of
 /// `start..end` contain the default value.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Queue<T> {
-    chunks: Arc<VecDeque<Arc<[T; CHUNK]>>>,
+    roots: Arc<VecDeque<Root<T>>>,
     start: u64,
     end: u64,
 }
@@ -27,7 +33,7 @@ pub(super) struct Queue<T> {
 impl<T: Clone + Default> Queue<T> {
     /// Creates an empty queue whose first item gets the position `start`.
     pub(super) fn new(start: u64) -> Self {
-        Self { chunks: Arc::default(), start, end: start }
+        Self { roots: Arc::default(), start, end: start }
     }
 
     /// The position of the first item.
@@ -41,10 +47,9 @@ impl<T: Clone + Default> Queue<T> {
     }
 
     pub(super) fn get(&self, position: u64) -> Option<&T> {
-        (self.start..self.end).contains(&position).then(|| {
-            let (chunk, slot) = self.locate(position);
-            &self.chunks[chunk][slot]
-        })
+        let [root, branch, leaf, slot] =
+            (self.start..self.end).contains(&position).then(|| self.locate(position))?;
+        Some(&self.roots[root].as_ref()?[branch].as_ref()?[leaf].as_ref()?[slot])
     }
 
     /// Loads at most [`AT_ONCE`] items into the processor's cache. `field` reads a field of an item.
@@ -56,56 +61,92 @@ impl<T: Clone + Default> Queue<T> {
     }
 
     pub(super) fn get_mut(&mut self, position: u64) -> Option<&mut T> {
-        (self.start..self.end).contains(&position).then(|| {
-            let (chunk, slot) = self.locate(position);
-            &mut Arc::make_mut(&mut Arc::make_mut(&mut self.chunks)[chunk])[slot]
-        })
+        (self.start..self.end).contains(&position).then(|| self.slot(position))
     }
 
     pub(super) fn push(&mut self, item: T) {
-        let (chunk, slot) = self.locate(self.end);
-        let chunks = Arc::make_mut(&mut self.chunks);
-        if chunk == chunks.len() {
-            chunks.push_back(Arc::new(array::from_fn(|_| T::default())));
-        }
-        Arc::make_mut(&mut chunks[chunk])[slot] = item;
+        *self.slot(self.end) = item;
         self.end += 1;
     }
 
     /// Removes the first item. The queue must not be empty.
     pub(super) fn pop(&mut self) -> T {
         assert!(self.start < self.end, "the queue is not empty");
-        let (_, slot) = self.locate(self.start);
-        let chunks = Arc::make_mut(&mut self.chunks);
-        let item = mem::take(&mut Arc::make_mut(&mut chunks[0])[slot]);
-        if slot == CHUNK - 1 {
-            chunks.pop_front();
+        const LAST: usize = WIDTH - 1;
+        let (item, path) = (mem::take(self.slot(self.start)), self.locate(self.start));
+        let roots = Arc::make_mut(&mut self.roots);
+        match path {
+            [_, LAST, LAST, LAST] => drop(roots.pop_front()),
+            [root, branch, LAST, LAST] => slots(&mut roots[root])[branch] = None,
+            [root, branch, leaf, LAST] => slots(&mut slots(&mut roots[root])[branch])[leaf] = None,
+            _ => {}
         }
         self.start += 1;
         item
     }
 
-    /// Returns the chunk of a position, and the slot in this chunk.
-    const fn locate(&self, position: u64) -> (usize, usize) {
-        let chunk = CHUNK as u64;
-        ((position / chunk - self.start / chunk) as usize, (position % chunk) as usize)
+    /// Removes and returns the items from the position `from` on.
+    pub(super) fn split_off(&mut self, from: u64) -> Vec<T> {
+        (from..mem::replace(&mut self.end, from)).map(|position| mem::take(self.slot(position))).collect()
     }
+
+    fn slot(&mut self, position: u64) -> &mut T {
+        let [root, branch, leaf, slot] = self.locate(position);
+        let roots = Arc::make_mut(&mut self.roots);
+        if root == roots.len() {
+            roots.push_back(None);
+        }
+        &mut slots(&mut slots(&mut slots(&mut roots[root])[branch])[leaf])[slot]
+    }
+
+    /// Returns the root of a position, and its slot at each level.
+    const fn locate(&self, position: u64) -> [usize; 4] {
+        let (root, rest) = (position / PER_ROOT - self.start / PER_ROOT, (position % PER_ROOT) as usize);
+        [root as usize, rest / WIDTH / WIDTH, rest / WIDTH % WIDTH, rest % WIDTH]
+    }
+}
+
+/// Returns the slots of a node for a change. Creates a missing node, and copies a shared one.
+#[inline]
+fn slots<T: Clone + Default>(node: &mut Node<T>) -> &mut [T; WIDTH] {
+    #[cold]
+    fn own<T: Clone + Default>(node: &mut Node<T>) {
+        Arc::make_mut(node.get_or_insert_with(|| Arc::new(array::from_fn(|_| T::default()))));
+    }
+    if !node.as_ref().is_some_and(Arc::is_unique) {
+        own(node);
+    }
+    node.as_mut().and_then(Arc::get_mut).expect("the node exists and is not shared")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn leaves(queue: &Queue<u64>) -> impl Iterator<Item = &Arc<[u64; WIDTH]>> {
+        let branches = queue.roots.iter().flatten().flat_map(|root| root.iter().flatten());
+        branches.flat_map(|branch| branch.iter().flatten())
+    }
+
+    #[test]
+    fn the_first_change_after_a_clone_copies_few_pointers() {
+        let mut queue = Queue::new(0);
+        (0..100_000).for_each(|item| queue.push(item));
+        let clone = queue.clone();
+        queue.push(0);
+        assert!(leaves(&clone).filter(|leaf| !leaf.is_unique()).count() < WIDTH);
+    }
+
     #[test]
     fn items_keep_their_positions_in_a_queue_and_in_its_clones() {
-        for first in [0, 1, CHUNK as u64 - 1, 1 << 40] {
+        for first in [0, 1, WIDTH as u64 - 1, 4000, PER_ROOT - 300, 1 << 40] {
             let (mut queue, mut clones) = (Queue::new(first), Vec::new());
             for (pushed, popped) in [(1, 1), (700, 255), (1, 446), (600, 3)] {
                 (0..pushed).for_each(|_| queue.push(queue.end()));
                 clones.push(queue.clone());
                 (0..popped).for_each(|_| assert_eq!(queue.start(), queue.pop()));
             }
-            assert!(queue.chunks.len() <= 4);
+            assert!(leaves(&queue).count() <= 11);
             for clone in clones {
                 assert!((clone.start()..clone.end()).all(|position| clone.get(position) == Some(&position)));
                 assert_eq!([clone.start().wrapping_sub(1), clone.end()].map(|at| clone.get(at)), [None; 2]);

@@ -4,6 +4,7 @@
 //! nodes on the path to its key. Each branch counts the keys under its children, so the tree counts
 //! the keys of any range in O(log n).
 
+mod bulk;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -16,7 +17,8 @@ use triomphe::Arc;
 
 use super::prefetch::{self, AT_ONCE};
 use super::version::Version;
-use slots::{Keyed, Slots, WIDTH};
+pub(super) use slots::Keyed;
+use slots::{Slots, WIDTH};
 
 /// A node is *small* if it has at most this number of items.
 const SMALL: usize = WIDTH * 3 / 4;
@@ -28,44 +30,44 @@ const FILLED: usize = WIDTH - 2;
 /// The lower and the upper bound of a range of keys.
 pub(super) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// One version for each key.
+/// One item for each key. The items are versions, except in the index of the leases.
 ///
 /// Invariant (shape): all leaves have the same depth. No node is full. Only the root can be empty,
 /// and then it is a leaf.
 #[derive(Clone, Debug)]
-pub(super) struct Tree {
-    root: Node,
+pub(super) struct Tree<T = Version> {
+    root: Node<T>,
     len: usize,
 }
 
 #[derive(Clone, Debug)]
-enum Node {
-    Leaf(Arc<Slots<Version>>),
-    Branch(Arc<Slots<Child>>),
+enum Node<T = Version> {
+    Leaf(Arc<Slots<T>>),
+    Branch(Arc<Slots<Child<T>>>),
 }
 
 /// Invariant (bound): `bound` is not greater than any key or bound in `node`. `bound` is greater
 /// than all keys to the left of `node` in the tree.
 #[derive(Clone, Debug)]
-struct Child {
+struct Child<T> {
     bound: Arc<[u8]>,
     /// The number of keys under `node`.
     len: usize,
-    node: Node,
+    node: Node<T>,
 }
 
-impl Default for Tree {
+impl<T: Keyed> Default for Tree<T> {
     fn default() -> Self {
         Self { root: Node::Leaf(Arc::new(Slots::new([]))), len: 0 }
     }
 }
 
-impl Tree {
+impl<T: Keyed> Tree<T> {
     pub(super) const fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<&Version> {
+    pub(super) fn get(&self, key: &[u8]) -> Option<&T> {
         let mut node = &self.root;
         loop {
             match node {
@@ -78,7 +80,7 @@ impl Tree {
     /// Loads the paths to at most [`AT_ONCE`] keys into the processor's cache, one level of the
     /// tree after the other. Returns a guess of each key's version. A guess can be wrong, because
     /// the search compares only a few bytes of each key.
-    pub(super) fn prefetch(&self, keys: &[&[u8]]) -> ArrayVec<&Version, AT_ONCE> {
+    pub(super) fn prefetch(&self, keys: &[&[u8]]) -> ArrayVec<&T, AT_ONCE> {
         let mut nodes: ArrayVec<_, AT_ONCE> = keys.iter().map(|_| &self.root).collect();
         // All leaves have the same depth, so all paths reach a leaf in the same iteration.
         while let Some(Node::Branch(_)) = nodes.first() {
@@ -100,11 +102,7 @@ impl Tree {
 
     /// Calls `create` with the current version of `key`, and stores the result as the new version.
     /// Returns the old and the new version.
-    pub(super) fn set(
-        &mut self,
-        key: &[u8],
-        create: impl FnOnce(Option<&Version>) -> Version,
-    ) -> (Option<Version>, Version) {
+    pub(super) fn set(&mut self, key: &[u8], create: impl FnOnce(Option<&T>) -> T) -> (Option<T>, T) {
         let (old, new) = self.root.set(key, create);
         self.len += usize::from(old.is_none());
         if self.root.is_full() {
@@ -114,15 +112,30 @@ impl Tree {
         (old, new)
     }
 
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<Version> {
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<T> {
         let removed = self.root.remove(key)?;
         self.len -= 1;
+        self.shrink_root();
+        Some(removed)
+    }
+
+    fn shrink_root(&mut self) {
         while let Node::Branch(children) = &self.root
             && let [only] = &children[..]
         {
             self.root = only.node.clone();
         }
-        Some(removed)
+    }
+
+    /// Returns at most `most` versions that are evenly spread over a range.
+    pub(super) fn sample<'a>(
+        &'a self,
+        bounds: Bounds<'_>,
+        most: usize,
+    ) -> impl Iterator<Item = &'a T> + use<'a, T> {
+        let ranks = self.ranks(bounds);
+        let step = ranks.len().div_ceil(most).max(1);
+        ranks.step_by(step).map(|rank| &self.root.leaf_from(rank)[0])
     }
 
     /// Returns the number of keys in a range.
@@ -132,7 +145,7 @@ impl Tree {
 
     /// Returns the versions in a range, in ascending order. If the range ends before it starts, the
     /// result is empty.
-    pub(super) fn range<'a>(&'a self, bounds: Bounds<'_>) -> impl Iterator<Item = &'a Version> + use<'a> {
+    pub(super) fn range<'a>(&'a self, bounds: Bounds<'_>) -> impl Iterator<Item = &'a T> + use<'a, T> {
         let mut ranks = self.ranks(bounds);
         let leaves = iter::from_fn(move || {
             let rest = (!ranks.is_empty()).then(|| self.root.leaf_from(ranks.start))?;
@@ -144,10 +157,7 @@ impl Tree {
     }
 
     /// Like [`range`](Self::range), but in descending order. Each version takes O(log n).
-    pub(super) fn descending<'a>(
-        &'a self,
-        bounds: Bounds<'_>,
-    ) -> impl Iterator<Item = &'a Version> + use<'a> {
+    pub(super) fn descending<'a>(&'a self, bounds: Bounds<'_>) -> impl Iterator<Item = &'a T> + use<'a, T> {
         self.ranks(bounds).rev().map(|rank| &self.root.leaf_from(rank)[0])
     }
 
@@ -168,7 +178,7 @@ impl Tree {
     }
 }
 
-impl Node {
+impl<T: Keyed> Node<T> {
     /// The number of items in this node.
     fn width(&self) -> usize {
         match self {
@@ -202,7 +212,7 @@ impl Node {
     }
 
     /// Returns the version with this rank, and the later versions of the same leaf.
-    fn leaf_from(&self, mut rank: usize) -> &[Version] {
+    fn leaf_from(&self, mut rank: usize) -> &[T] {
         match self {
             Self::Leaf(versions) => &versions[rank..],
             Self::Branch(children) => {
@@ -217,17 +227,13 @@ impl Node {
     }
 
     /// See [`Tree::set`]. The caller makes room in this node if it is full afterwards.
-    fn set(
-        &mut self,
-        key: &[u8],
-        create: impl FnOnce(Option<&Version>) -> Version,
-    ) -> (Option<Version>, Version) {
+    fn set(&mut self, key: &[u8], create: impl FnOnce(Option<&T>) -> T) -> (Option<T>, T) {
         match self {
             Self::Leaf(versions) => {
                 // `make_mut` copies a shared leaf, which increments the reference count of each
                 // version. So the versions are prefetched first.
                 if !versions.is_unique() {
-                    prefetch::metadata(versions.iter());
+                    prefetch::load(versions.iter().map(|version| version.key().len() as u64));
                 }
                 let versions = Arc::make_mut(versions);
                 let found = versions.search(key);
@@ -259,7 +265,7 @@ impl Node {
     }
 
     /// Removes a key. The caller removes this node if it is empty afterwards.
-    fn remove(&mut self, key: &[u8]) -> Option<Version> {
+    fn remove(&mut self, key: &[u8]) -> Option<T> {
         match self {
             Self::Leaf(versions) => {
                 let at = versions.search(key).ok()?;
@@ -282,7 +288,7 @@ impl Node {
     }
 
     /// Moves the items from the position `at` on to a new node.
-    fn split_off(&mut self, at: usize) -> Child {
+    fn split_off(&mut self, at: usize) -> Child<T> {
         Child::new(match self {
             Self::Leaf(versions) => Self::Leaf(Arc::new(Arc::make_mut(versions).split_off(at))),
             Self::Branch(children) => Self::Branch(Arc::new(Arc::make_mut(children).split_off(at))),
@@ -290,7 +296,7 @@ impl Node {
     }
 }
 
-impl Slots<Child> {
+impl<T: Keyed> Slots<Child<T>> {
     /// Returns the position of the only child that can contain `key`.
     #[inline(always)]
     fn containing(&self, key: &[u8]) -> Option<usize> {
@@ -333,8 +339,8 @@ impl Slots<Child> {
     }
 }
 
-impl Child {
-    fn new(node: Node) -> Self {
+impl<T: Keyed> Child<T> {
+    fn new(node: Node<T>) -> Self {
         let (bound, len) = match &node {
             Node::Leaf(versions) => (Arc::from(versions[0].key()), versions.len()),
             Node::Branch(children) => {
@@ -345,7 +351,7 @@ impl Child {
     }
 }
 
-impl Keyed for Child {
+impl<T: Clone> Keyed for Child<T> {
     fn key(&self) -> &[u8] {
         &self.bound
     }

@@ -1,7 +1,7 @@
 //! One version of a key.
 
 use bytes::Bytes;
-use kv_client::command::{ChangeRecord, KeyMeta, KeyValue};
+use kv_client::command::{KeyMeta, KeyValue};
 use smallvec::SmallVec;
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
@@ -43,7 +43,10 @@ impl Version {
     }
 
     pub(super) fn tombstone(key: &[u8], revision: u64) -> Self {
-        Self::new(ChangeRecord::deletion(revision, key).new)
+        let key_bytes = u16::try_from(key.len()).expect("all formats have 16 bits for the length of a key");
+        let header =
+            Header { create_revision: 0, mod_revision: revision, lease: 0, version: [0; 6], key_bytes };
+        Self(ThinArc::from_header_and_slice(header, key))
     }
 
     pub(in crate::store) fn is_tombstone(&self) -> bool {

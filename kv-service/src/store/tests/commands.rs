@@ -190,9 +190,10 @@ fn takes_long(store: &Store, operation: Operation<'_>) -> bool {
     block.entries().any(|entry| store.cost(&entry) >= LONG_COST)
 }
 
-/// With access control, a put with a lease needs the permissions for all keys of the lease.
+/// With access control, a put with a lease needs the permissions for all keys of the lease. The check skips
+/// the keys that one permission covers.
 #[test]
-fn a_put_takes_long_if_many_keys_of_its_lease_need_a_check() {
+fn a_put_is_short_although_its_lease_has_many_keys() {
     let mut store = Store::new();
     apply(&mut store, &Command::GrantLease { lease: 7, ttl_ms: 1000 });
     let put = |key| Operation::Put(Put { key, value: Some(b"value"), lease: Some(7), previous: false });
@@ -212,7 +213,7 @@ fn a_put_takes_long_if_many_keys_of_its_lease_need_a_check() {
         let change = Command::ChangeAccess { secret: Box::new([7; 32]), change: Box::new(change) };
         assert_eq!(apply(&mut store, &change), Outcome::Done);
     }
-    assert!(takes_long(&store, put(b"another")));
+    assert!(!takes_long(&store, put(b"another")));
 }
 
 /// A node applies a deletion of many keys on a background thread. After a compaction, later entries

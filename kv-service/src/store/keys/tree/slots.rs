@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 pub(super) const WIDTH: usize = 32;
 
 /// An item of a node.
-pub(super) trait Keyed {
+pub(in crate::store::keys) trait Keyed: Clone {
     fn key(&self) -> &[u8];
 }
 
@@ -90,6 +90,12 @@ impl<T: Keyed> Slots<T> {
         self.heads.copy_within(at + 1.., at);
         self.heads[WIDTH - 1] = u32::MAX;
         self.items.remove(at)
+    }
+
+    /// Removes and returns all items.
+    pub(super) fn take(&mut self) -> ArrayVec<T, WIDTH> {
+        self.heads = [u32::MAX; WIDTH];
+        self.items.take()
     }
 
     /// Moves the items from the position `at` on to a new node.

@@ -127,3 +127,38 @@ fn a_prefetch_finds_keys_whose_heads_differ_in_their_leaves() {
     let found = tree.prefetch(&numbers.map(key).each_ref().map(Vec::as_slice));
     assert_eq!(found.into_iter().map(Version::revision).collect::<Vec<_>>(), numbers);
 }
+
+#[test]
+fn bulk_changes_have_the_same_result_as_single_ones() {
+    let (mut rng, mut tree, mut model) = (Rng::new(1), Tree::default(), Model::new());
+    for revision in 1..150 {
+        let before = (tree.clone(), model.clone());
+        let count = [0, 3, 100, 3000][rng.below(4) as usize];
+        let mut keys: Model = (0..count).map(|_| (key(&mut rng), revision)).collect();
+        let (start, end) = (key(&mut rng), key(&mut rng));
+        match rng.below(9) {
+            0..4 => {
+                keys.retain(|key, _| !model.contains_key(key));
+                tree.insert_sorted(keys.keys().map(|key| Version::tombstone(key, revision)).collect());
+                model.extend(keys);
+            }
+            4 | 5 => {
+                keys.extend(model.range(start..).take(count).map(|(key, _)| (key.clone(), 0)));
+                let removed = tree.remove_sorted(&keys.keys().map(Vec::as_slice).collect::<Vec<_>>());
+                assert!(
+                    removed.iter().map(Version::revision).eq(keys.keys().filter_map(|key| model.remove(key)))
+                );
+            }
+            6 | 7 => {
+                tree.remove_range((Bound::Included(&start), Bound::Excluded(&end)));
+                model.retain(|key, _| !(&start..&end).contains(&key));
+            }
+            _ => {
+                keys.keys().for_each(|key| _ = tree.set(key, |_| Version::tombstone(key, revision)));
+                model.extend(keys);
+            }
+        }
+        compare(&tree, &model, &mut rng);
+        assert!(checked(&before.0.root).1.into_iter().eq(before.1.keys()));
+    }
+}

@@ -1,0 +1,159 @@
+//! Deletes ranges, and the keys of leases. Many keys are deleted in groups that fit into the processor's cache.
+
+use std::iter;
+
+use kv_client::command::KeyRange;
+
+use super::{Draft, Keys, Version, bounds, prefetch};
+
+/// Fewer keys than this are deleted one by one.
+const FEW: usize = 32;
+
+/// The number of keys in a group.
+const GROUP: usize = 512;
+
+/// A deletion of this many keys gets no links in the history. The history has room for few such deletions, so a
+/// search can cross them one by one.
+const UNLINKED: usize = 1 << 14;
+
+impl Keys {
+    /// Deletes the keys of a range, and returns their number.
+    pub(in crate::store) fn delete_range(&mut self, draft: &mut Draft, range: KeyRange<'_>) -> usize {
+        let bounds = bounds(range, &[]);
+        let count = self.live.count(bounds);
+        if count < FEW {
+            for version in self.live.range(bounds).cloned().collect::<Vec<_>>() {
+                self.delete(draft, version.key());
+            }
+            return count;
+        }
+        let before = self.live.clone();
+        self.live.remove_range(bounds);
+        for group in groups(before.range(bounds)) {
+            prefetch::metadata(group.iter().copied());
+            self.record_deletions(draft, group.into_iter().cloned().collect(), count);
+        }
+        count
+    }
+
+    /// Removes leases and deletes their keys at one revision. Leases that do not exist are ignored.
+    pub(in crate::store) fn end_leases(&mut self, leases: &[u64]) {
+        let mut draft = self.draft();
+        for &lease in leases {
+            if self.leases.remove(lease) {
+                self.delete_keys_of(&mut draft, lease);
+            }
+        }
+        self.commit(draft);
+    }
+
+    fn delete_keys_of(&mut self, draft: &mut Draft, lease: u64) {
+        let count = self.leases.key_count(lease);
+        if count < FEW {
+            for key in self.leases.keys_of(lease).map(<[u8]>::to_vec).collect::<Vec<_>>() {
+                self.delete(draft, &key);
+            }
+            return;
+        }
+        let before = self.leases.clone();
+        for group in groups(before.keys_of(lease)) {
+            prefetch::load(group.iter().filter_map(|key| key.last()).map(|byte| u64::from(*byte)));
+            let removed = self.live.remove_sorted(&group);
+            self.record_deletions(draft, removed, count);
+        }
+    }
+
+    /// Records one group of a deletion of `total` keys. `removed` are successive keys of a range or of a lease,
+    /// which `live` no longer contains.
+    fn record_deletions(&mut self, draft: &mut Draft, removed: Vec<Version>, total: usize) {
+        prefetch::values(removed.iter());
+        removed.iter().for_each(|old| self.subtract(old));
+        for run in removed.chunk_by(|left, right| left.meta().lease == right.meta().lease) {
+            self.leases.detach(run[0].meta().lease, run[0].key(), run[run.len() - 1].key());
+        }
+        let tombstones: Vec<_> =
+            removed.iter().map(|old| Version::tombstone(old.key(), draft.revision)).collect();
+        self.gone.insert_sorted(tombstones.clone());
+        let pairs = removed.into_iter().zip(tombstones);
+        if total >= UNLINKED {
+            return self.changes.append_deletions(draft, pairs);
+        }
+        for (old, tombstone) in pairs {
+            let changed_at = old.revision();
+            draft.add(Some(old), tombstone, changed_at);
+        }
+    }
+}
+
+fn groups<T>(mut items: impl Iterator<Item = T>) -> impl Iterator<Item = Vec<T>> {
+    iter::from_fn(move || {
+        let mut group = Vec::with_capacity(GROUP);
+        group.extend(items.by_ref().take(GROUP));
+        (!group.is_empty()).then_some(group)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::keys::Lease;
+
+    /// Returns keys with runs of different leases, and with tombstones between them.
+    fn filled(count: u32) -> Keys {
+        let mut keys = Keys::default();
+        for id in [1, u64::MAX] {
+            keys.leases.add(Lease { id, ttl_ms: 1000, granted: 1, deadline: 0 });
+        }
+        let mut draft = keys.draft();
+        for number in 0..count {
+            let lease = if number % 97 == 0 { 0 } else { [1, u64::MAX][number as usize / 70 % 2] };
+            keys.put(&mut draft, &number.to_be_bytes(), Some(b"value"), Some(lease));
+        }
+        keys.commit(draft);
+        let mut draft = keys.draft();
+        (0..count).step_by(50).for_each(|number| _ = keys.delete(&mut draft, &number.to_be_bytes()));
+        keys.commit(draft);
+        keys
+    }
+
+    /// Checks `found` against single deletions of the keys of `before` that `is_deleted` selects.
+    fn check(before: &Keys, found: &Keys, is_deleted: impl Fn(&&Version) -> bool) {
+        let (mut expected, mut draft) = (before.clone(), before.draft());
+        before.current().filter(is_deleted).for_each(|old| _ = expected.delete(&mut draft, old.key()));
+        expected.commit(draft);
+        let sums =
+            |keys: &Keys| (keys.sum(), keys.bytes(), keys.history_bytes(), keys.revision(), keys.gone.len());
+        assert_eq!(sums(found), sums(&expected));
+        assert!(found.current().map(Version::pair).eq(expected.current().map(Version::pair)));
+        let [left, right] = [found, &expected].map(|keys| {
+            keys.history().map(|change| (change.new.pair(), change.old.as_ref().map(Version::pair)))
+        });
+        assert!(left.eq(right));
+        assert!([1, u64::MAX].iter().all(|id| found.leases.keys_of(*id).eq(expected.leases.keys_of(*id))));
+        assert_eq!(found.sum_at(before.revision()), before.sum());
+    }
+
+    #[test]
+    fn a_deletion_in_groups_has_the_same_result_as_single_deletions() {
+        for count in [20, 2000, UNLINKED as u32 * 9 / 4] {
+            let before = filled(count);
+            let [first, start, end] = [1, 5, count - 5].map(u32::to_be_bytes);
+            let range = KeyRange { start: &start, end: &end };
+            for also in [&b"missing"[..], &first] {
+                let (mut keys, mut draft) = (before.clone(), before.draft());
+                let deleted = keys.delete_range(&mut draft, range);
+                assert_eq!(
+                    draft.last_key().is_none(),
+                    deleted >= UNLINKED,
+                    "a large deletion needs no buffer"
+                );
+                keys.delete(&mut draft, also);
+                keys.commit(draft);
+                check(&before, &keys, |old| range.contains(old.key()) || old.key() == also);
+            }
+            let mut keys = before.clone();
+            keys.end_leases(&[u64::MAX, 1]);
+            check(&before, &keys, |old| old.meta().lease != 0);
+        }
+    }
+}
