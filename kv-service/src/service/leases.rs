@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use kv_client::command::{Keys, MAX_KEY_BYTES, Outcome, UserId};
+use kv_client::command::{AccessError, Keys, MAX_KEY_BYTES, Outcome, UserId};
 use kv_client::protocol::{Answer, LeaseStatus, Refusal, encode_head};
 use raft_core::RoleName;
 use raft_core::node::Consistency;
 use raft_core::types::Term;
 
 use super::Service;
-use super::reply::Reply;
+use super::reply::{Demand, Reply};
 use crate::store::{Lease, Store};
 use crate::tasks::lease_expiry::LeaseTimes;
 
@@ -23,12 +23,15 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The maximum number of leases in an answer.
 const MOST_LISTED: usize = 30_000;
 
+/// An answer about at most this many keys or leases needs no other thread.
+const FEW: u64 = 64;
+
 impl Service {
     /// Returns the status of a lease, and some of its keys.
     pub(super) fn show_lease(self: &Arc<Self>, lease: u64, after: Vec<u8>, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let answered = match service.lease(lease, after, user).await {
+            let answered = match service.lease(lease, after, user, &reply).await {
                 Ok((answer, keys)) => service.answered(Ok(answer), keys.into()),
                 Err(refusal) => service.refused(refusal),
             };
@@ -36,16 +39,23 @@ impl Service {
         });
     }
 
-    async fn lease(&self, id: u64, after: Vec<u8>, user: UserId) -> Result<(Answer, Vec<u8>), Refusal> {
-        let (store, now) = self.store_of_leader().await?;
+    async fn lease(
+        &self,
+        id: u64,
+        after: Vec<u8>,
+        user: UserId,
+        reply: &Reply,
+    ) -> Result<(Answer, Vec<u8>), Refusal> {
+        let has_keys = after != AFTER_ALL_KEYS;
+        let size = move |store: &Store| if has_keys { store.count_keys_of_lease(id) } else { 0 };
         let times = self.parts.shared.leases.clone();
-        let show = move || {
+        let show = move |store: &Store, now| {
             let rights = store.access().rights(user)?;
             let Some(lease) = store.lease(id) else {
                 return Ok((Answer::Applied(Outcome::LeaseUnknown { lease: id }), Vec::new()));
             };
             let (mut page, mut more) = (Vec::new(), false);
-            for key in store.keys_of_lease(id).filter(|key| after.is_empty() || *key > &after[..]) {
+            for key in store.keys_of_lease_after(id, &after) {
                 if page.len() >= PAGE_BYTES {
                     more = true;
                     break;
@@ -55,10 +65,9 @@ impl Service {
                 page.extend_from_slice(&length.to_le_bytes());
                 page.extend_from_slice(key);
             }
-            Ok((Answer::Lease { status: status(&store, &times, now, lease), more }, page))
+            Ok((Answer::Lease { status: status(store, &times, now, lease), more }, page))
         };
-        // Counting the keys of the lease can take long, so another thread creates the answer.
-        tokio::task::spawn_blocking(show).await.map_err(|_stopping| Refusal::Busy)?.map_err(Refusal::Access)
+        self.read_leases(reply, size, show).await
     }
 
     /// Lists up to [`MOST_LISTED`] leases whose ids are greater than `after`, in ascending order. As in
@@ -66,7 +75,7 @@ impl Service {
     pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let answered = match service.leases(after, user).await {
+            let answered = match service.leases(after, user, &reply).await {
                 Ok(leases) => service.answered(Ok(Answer::Leases), encode_head(&leases).into()),
                 Err(refusal) => service.refused(refusal),
             };
@@ -74,27 +83,45 @@ impl Service {
         });
     }
 
-    async fn leases(&self, after: u64, user: UserId) -> Result<Vec<LeaseStatus>, Refusal> {
-        let (store, now) = self.store_of_leader().await?;
+    async fn leases(&self, after: u64, user: UserId, reply: &Reply) -> Result<Vec<LeaseStatus>, Refusal> {
         let times = self.parts.shared.leases.clone();
-        let list = move || {
+        let list = move |store: &Store, now| {
             store.access().rights(user)?;
-            let following = store.leases().skip_while(|lease| after != 0 && lease.id <= after);
+            let following = store.leases_from(after).skip_while(|lease| after != 0 && lease.id <= after);
             let listed =
-                |lease: Lease| store.may_list(user, lease.id).map(|()| status(&store, &times, now, lease));
+                |lease: Lease| store.may_list(user, lease.id).map(|()| status(store, &times, now, lease));
             following.take(MOST_LISTED).map(listed).collect::<Result<Vec<_>, _>>()
         };
-        // Counting the keys of the leases can take long, so another thread creates the list.
-        tokio::task::spawn_blocking(list).await.map_err(|_stopping| Refusal::Busy)?.map_err(Refusal::Access)
+        self.read_leases(reply, |store| store.stats().leases, list).await
     }
 
-    /// Returns a copy of the leader's store, and the cluster time in microseconds.
-    async fn store_of_leader(&self) -> Result<(Store, u64), Refusal> {
+    /// Calls `look` with the leader's store and the cluster time in microseconds. `size` returns the number of keys
+    /// or leases that `look` can visit. With more than [`FEW`], the call is a long read on another thread.
+    async fn read_leases<T: Send + 'static>(
+        &self,
+        reply: &Reply,
+        size: impl FnOnce(&Store) -> u64 + Send + 'static,
+        look: impl FnOnce(&Store, u64) -> Result<T, AccessError> + Send + 'static,
+    ) -> Result<T, Refusal> {
         let term = self.own_term()?;
-        let store = self.parts.node.read(Consistency::Linearizable, Store::clone).await;
-        let store = store.map_err(|error| self.read_refusal(error))?;
+        let copy_if_short = move |store: &Store| (size(store) <= FEW).then(|| store.clone());
+        let copy = self.parts.node.read(Consistency::Linearizable, copy_if_short).await;
+        let (permit, store) = match copy.map_err(|error| self.read_refusal(error))? {
+            Some(store) => (None, store),
+            // The copy follows the wait, so that waiting requests keep no old state in memory.
+            None => (self.long_read().await, self.copy().await?),
+        };
         self.seen.note(store.stats().revision, store.stats().applied_index);
-        Ok((store, self.parts.shared.clock.micros(term)))
+        let now = self.parts.shared.clock.micros(term);
+        let found = match permit {
+            None => look(&store, now),
+            Some(_) if reply.demand() != Demand::Wanted => return Err(Refusal::Busy),
+            Some(permit) => {
+                let looked = tokio::task::spawn_blocking(move || (look(&store, now), permit));
+                looked.await.map_err(|_stopping| Refusal::Busy)?.0
+            }
+        };
+        found.map_err(Refusal::Access)
     }
 
     /// Returns the term in which this node leads, or a refusal that names the leader.
@@ -111,6 +138,6 @@ impl Service {
 
 fn status(store: &Store, times: &LeaseTimes, now: u64, Lease { id, ttl_ms, .. }: Lease) -> LeaseStatus {
     let left = times.end(id).map(|end| end.saturating_sub(now) / 1000);
-    let keys = store.keys_of_lease(id).count() as u64;
+    let keys = store.count_keys_of_lease(id);
     LeaseStatus { lease: id, ttl_ms, left_ms: left.unwrap_or(ttl_ms), keys }
 }

@@ -2,6 +2,9 @@
 //!
 //! Invariant (confirmed renewal): the leader answers a renewal only after a quorum has confirmed its leadership
 //! since the renewal arrived. So the next leader begins after each answered renewal.
+//!
+//! The first attempt does not wait until the leader has applied all committed entries, so renewals continue during
+//! a long command. If one of these entries concerns a lease, the next attempt waits for them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::command::{AccessError, Command, Outcome, UserId};
 use kv_client::protocol::{Answer, Body, Reason, Refusal, decode_head, encode_head};
+use raft_core::block::Block;
 use raft_core::node::Consistency;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -130,10 +134,22 @@ impl Service {
     ) -> Result<Vec<Renewed>, Refusal> {
         let mut results = vec![Renewed::Unknown; leases.len()];
         let mut left: Vec<_> = leases.iter().copied().enumerate().collect();
+        let mut attempts = 0;
         while !left.is_empty() {
-            let late = |_elapsed| Refusal::Unknown(Reason::DeadlinePassed);
-            left =
-                timeout_at(deadline, self.try_renewals(left, user, &mut results)).await.map_err(late)??;
+            let attempt = self.try_renewals(left, user, attempts == 0, &mut results);
+            left = timeout_at(deadline, attempt)
+                .await
+                .map_err(|_elapsed| Refusal::Unknown(Reason::DeadlinePassed))??;
+            attempts += 1;
+        }
+        // The answers for all leases have waited for the slowest one, and their client could not renew them meanwhile.
+        if attempts > 1
+            && let Ok(term) = self.own_term()
+        {
+            let now = self.parts.shared.clock.micros(term);
+            let renewed =
+                leases.iter().zip(&results).filter(|(_, result)| matches!(result, Renewed::Done { .. }));
+            renewed.for_each(|(lease, _)| self.parts.shared.leases.postpone(term, now, *lease));
         }
         Ok(results)
     }
@@ -144,22 +160,25 @@ impl Service {
         &self,
         leases: Vec<(usize, u64)>,
         user: UserId,
+        is_first: bool,
         results: &mut [Renewed],
     ) -> Result<Vec<(usize, u64)>, Refusal> {
         let term = self.own_term()?;
         let (Shared { clock, leases: times, .. }, asked) = (self.parts.shared.clone(), leases.clone());
-        let renew = move |store: &Store| {
-            let one =
-                |&(_, lease)| store.may_renew(user, lease).map(|()| times.renew(term, &clock, lease, store));
-            (asked.iter().map(one).collect::<Vec<_>>(), store.stats())
+        let renew = move |store: &Store, following: &[Block]| {
+            let ids = asked.iter().map(|(_, lease)| *lease);
+            (times.renew((term, clock.micros(term)), user, ids, store, following), store.stats())
         };
-        let renewed = self.parts.node.read(Consistency::Linearizable, renew).await;
+        let renewed = match is_first {
+            true => self.parts.node.read_ahead(renew).await,
+            false => self.parts.node.read(Consistency::Linearizable, move |store| renew(store, &[])).await,
+        };
         let (renewals, stats) = renewed.map_err(|error| self.read_refusal(error))?;
         self.seen.note(stats.revision, stats.applied_index);
         if self.own_term()? != term {
             return Ok(leases);
         }
-        let (mut left, mut deadlines) = (Vec::new(), Vec::new());
+        let (mut left, mut deadlines) = (leases[renewals.len()..].to_vec(), Vec::new());
         for ((at, lease), renewal) in leases.into_iter().zip(renewals) {
             match renewal {
                 Ok(Renewal::Done { ttl_ms }) => results[at] = Renewed::Done { ttl_ms },

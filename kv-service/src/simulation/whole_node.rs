@@ -88,6 +88,8 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
             "progress reports",
             "compacted watches",
             "renewals",
+            "reads beside a long command",
+            "renewals beside a long command",
             "expired leases",
             "locks",
             "installed snapshots",

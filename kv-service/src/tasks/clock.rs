@@ -11,7 +11,7 @@
 //! If the leader's process is suspended, the cluster time advances by at most one election timeout
 //! during the suspension. So a long suspension of all nodes does not make the leases expire before
 //! clients can renew them. The time to apply a slow command, such as a large delete, also counts as
-//! a suspension, because clients cannot renew their leases meanwhile.
+//! a suspension, because some renewals wait for it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -167,11 +167,9 @@ pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, longest_step: Dur
                 }
             }
         }
-        if leads {
-            // This empty read waits while the store applies a slow command, and so delays the next
-            // tick. The clock treats a long delay as a suspension. This is intended, because
-            // clients cannot renew their leases during the delay.
-            _ = node.read(Consistency::Serializable, |_| ()).await;
+        if leads && let Some(status) = node.status().await {
+            // A slow command delays the next tick, and the clock treats a long delay as a suspension.
+            _ = node.wait_applied(status.applied.index.next().min(status.raft.commit_index)).await;
         }
         if let Ok(Err(_stopped)) = timeout(TICK, observed.changed()).await {
             return;

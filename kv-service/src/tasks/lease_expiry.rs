@@ -1,41 +1,86 @@
 //! Expires the client leases that were not renewed. Only the leader does this. The rules are in the
 //! module `times`.
 
+#[cfg(test)]
+mod tests;
 mod times;
+mod unapplied;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use kv_client::command::{AccessError, Command, UserId};
+use raft_core::block::Block;
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::Term;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::clock::ClusterClock;
 use crate::store::Store;
 pub(crate) use times::{Renewal, Times};
+use unapplied::Unapplied;
 
 /// The interval between checks for expired leases. Unless the leader changes, the expiry of a lease
 /// is delayed by at most this interval plus the time to commit two log entries. The first entry
 /// records the lease's deadline, and the second removes the lease.
 const TICK: Duration = Duration::from_millis(100);
 
+/// The pause after a full entry of deadlines, which leaves time for the writes of clients.
+const RECORDING_PAUSE: Duration = Duration::from_millis(2);
+
+/// The maximum cost of the renewals in one call of [`LeaseTimes::renew`].
+const RENEWAL_COST: u64 = 4096;
+
 /// The times at which the leases expire. All clones share the same data.
 ///
 /// Invariant (no old state): only the task that applies log entries updates these times from the store, and
-/// that task always sees the current state. So an outdated list of leases never replaces a newer one.
+/// that task never sees an older state than before. So an outdated lease never replaces a newer one.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LeaseTimes(Arc<Mutex<Times>>);
+pub(crate) struct LeaseTimes {
+    times: Arc<Mutex<Times>>,
+    unapplied: Arc<Mutex<Unapplied>>,
+}
 
 impl LeaseTimes {
     fn times(&self) -> MutexGuard<'_, Times> {
         // A panic never leaves the times invalid, so a poisoned lock is safe to use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Renews a lease, see [`Times::renew`]. This method must run on the task that applies log entries.
-    pub(crate) fn renew(&self, term: Term, clock: &ClusterClock, lease: u64, store: &Store) -> Renewal {
-        self.times().renew(term, clock.micros(term), lease, store)
+    /// Renews leases at the cluster time `now`, see [`Times::renew`]. `store` and the entries in `following` together
+    /// contain all that was committed when the renewals arrived. This method must run on the task that applies
+    /// log entries.
+    ///
+    /// If the checks of permissions take long, the result covers only the first leases.
+    pub(crate) fn renew(
+        &self,
+        (term, now): (Term, u64),
+        user: UserId,
+        leases: impl IntoIterator<Item = u64>,
+        store: &Store,
+        following: &[Block],
+    ) -> Vec<Result<Renewal, AccessError>> {
+        let (mut times, mut cost) = (self.times(), 0);
+        let mut unapplied = self.unapplied.lock().unwrap_or_else(PoisonError::into_inner);
+        unapplied.update(store, following);
+        let is_affordable = |lease: &u64| {
+            let before = cost;
+            cost += store.renewal_cost(user, *lease);
+            before < RENEWAL_COST
+        };
+        let renew = |lease| match store.may_renew(user, lease).map(|()| times.renew(term, now, lease, store))
+        {
+            result if following.is_empty() => result,
+            Ok(renewal) if !unapplied.concerns(lease, store) => Ok(renewal),
+            _ => Ok(Renewal::Waits),
+        };
+        leases.into_iter().take_while(is_affordable).map(renew).collect()
+    }
+
+    /// See [`Times::postpone`].
+    pub(crate) fn postpone(&self, term: Term, now: u64, lease: u64) {
+        self.times().postpone(term, now, lease);
     }
 
     /// Returns the cluster time at which a lease ends, or `None` if this node does not know the
@@ -53,26 +98,46 @@ impl LeaseTimes {
                 let seen = observed.borrow();
                 (seen.term, seen.own_term_committed)
             };
-            let mut command = None;
+            if let Some(outdated) = self.times().take_outdated(leads.then_some(term)) {
+                // Freeing millions of leases takes long.
+                tokio::task::spawn_blocking(move || drop(outdated));
+            }
+            let (mut command, mut lags) = (None, false);
             if leads {
+                if !self.times().lags() {
+                    wait_for_long_entries(&node).await;
+                }
                 let (times, clock) = (self.clone(), clock.clone());
                 let look = move |store: &Store| times.times().next_command(term, clock.micros(term), store);
-                command = match node.read(Consistency::Serializable, look).await {
-                    Ok(command) => command,
+                match node.read(Consistency::Serializable, look).await {
+                    Ok(next) => (command, lags) = (next, self.times().lags()),
                     Err(ReadError::Stopped) => return,
-                    Err(_loading) => None,
-                };
-            } else {
-                *self.times() = Times::default();
+                    Err(_busy) => {}
+                }
             }
             let Some(command) = command else {
-                sleep(TICK).await;
+                if !lags {
+                    sleep(TICK).await;
+                }
                 continue;
             };
             if let Err(error) = clock.propose(&node, term, &command).await {
                 tracing::debug!(%error, "cannot end leases yet; retrying");
                 sleep(TICK).await;
+            } else if matches!(&command, Command::SetDeadlines { deadlines, .. } if deadlines.len() == times::RECORDED_AT_ONCE)
+            {
+                sleep(RECORDING_PAUSE).await;
             }
         }
+    }
+}
+
+/// Waits until the node has applied what is committed now. If that takes long, some renewals have waited too. They
+/// then get one more tick before the leader ends a lease.
+async fn wait_for_long_entries(node: &NodeHandle<Store>) {
+    let Some(status) = node.status().await else { return };
+    let began = Instant::now();
+    if node.wait_applied(status.raft.commit_index).await.is_ok() && began.elapsed() >= TICK {
+        sleep(TICK).await;
     }
 }

@@ -36,6 +36,8 @@ pub(super) enum Role {
     Keys,
     /// Writes long values, and deletes them in one revision.
     Bulk,
+    /// Sends a long command, and then reads, renews and revokes without waiting for it.
+    Long,
     /// Compacts and defragments.
     Compact,
     Watch,
@@ -87,6 +89,7 @@ pub(super) async fn run(
         match role {
             Role::Keys => client.use_keys().await,
             Role::Bulk => client.write_bulk().await,
+            Role::Long => client.overtake_long_command().await,
             Role::Compact => client.compact().await,
             Role::Renew => client.renew_leases().await,
             Role::Abandon => client.abandon_lease().await,

@@ -26,6 +26,8 @@ pub(super) enum Fault {
     Reset,
     HangDisk,
     FillDisk,
+    /// The work on other threads, such as a long command, takes until the end of the fault.
+    SlowJobs,
     /// One client receives nothing.
     SlowClient,
     /// The leader hands over.
@@ -85,6 +87,7 @@ impl World {
             Fault::Pause => self.nodes[node].is_paused = true,
             Fault::Reset => self.network.reset(node),
             Fault::HangDisk => self.nodes[node].disk_hangs = true,
+            Fault::SlowJobs => self.nodes[node].holds_jobs = true,
             Fault::FillDisk => self.nodes[node].fs.fill_up(),
             Fault::Transfer => {
                 return self.nodes[node].operate(async |node| _ = node.transfer_leadership(None).await);
@@ -107,7 +110,7 @@ impl World {
         self.network.block(&links, false);
         for number in nodes {
             let node = &mut self.nodes[number];
-            (node.is_paused, node.disk_hangs) = (false, false);
+            (node.is_paused, node.disk_hangs, node.holds_jobs) = (false, false, false);
             node.fs.set_capacity(None);
             if matches!(fault, Fault::Kill | Fault::LosePower | Fault::LoseAllPower | Fault::Restart) {
                 node.start(&self.network, self.dice.next_u64(), self.now);

@@ -23,6 +23,8 @@ pub(super) struct Machine {
     runtime: LocalRuntime,
     idle: Arc<Notify>,
     now: Duration,
+    /// Whether the blocking jobs make no progress, as if they took long.
+    pub(super) holds_jobs: bool,
 }
 
 impl Machine {
@@ -37,7 +39,7 @@ impl Machine {
             .on_thread_park(move || parks.notify_waiters())
             .build_local(LocalOptions::default())
             .unwrap();
-        let mut machine = Self { gate: None, runtime, idle, now };
+        let mut machine = Self { gate: None, runtime, idle, now, holds_jobs: false };
         machine.run_blocking_jobs();
         machine
     }
@@ -54,7 +56,7 @@ impl Machine {
                 advance(elapsed).await;
                 self.idle.notified().await;
             });
-            if self.runtime.metrics().blocking_queue_depth() == 0 {
+            if self.holds_jobs || self.runtime.metrics().blocking_queue_depth() == 0 {
                 return;
             }
             self.run_blocking_jobs();

@@ -40,6 +40,7 @@ pub(super) struct Node {
     process: Option<Process>,
     pub(super) is_paused: bool,
     pub(super) disk_hangs: bool,
+    pub(super) holds_jobs: bool,
 }
 
 struct Process {
@@ -83,7 +84,7 @@ impl Node {
         )
         .unwrap();
         fs.settle();
-        Self { number, config, fs, process: None, is_paused: false, disk_hangs: false }
+        Self { number, config, fs, process: None, is_paused: false, disk_hangs: false, holds_jobs: false }
     }
 
     pub(super) fn handle(&self) -> Option<&NodeHandle<Store>> {
@@ -151,6 +152,7 @@ impl Node {
         if !self.disk_hangs && dice.chance(800) {
             stores.disk().work(dice.chance(100));
         }
+        machine.holds_jobs = self.holds_jobs;
         machine.run(now);
         let mut disk = stores.disk();
         while let Some(Ok(())) =

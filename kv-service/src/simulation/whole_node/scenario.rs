@@ -91,6 +91,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         &[Keys, Keys, Watch],
     ),
     of_three("#20418 reads on paused nodes", &[Pause, HangDisk, Isolate, Reset], &[Keys, Keys, Keys]),
+    of_three(
+        "reads and renewals beside long commands",
+        &[SlowJobs, SlowJobs, SlowJobs, Transfer],
+        &[Long, Long, Keys, Renew, Watch],
+    ),
 ];
 
 impl Scenario {

@@ -12,8 +12,9 @@
 //!   the store. Without this record, each new leader would extend a lease whose client no longer exists. If
 //!   the client does renew the lease later, the leader removes the deadline from the store before it answers.
 //! * A new leader records the deadlines of the leases that it finds at once, because its term may end before half of
-//!   their time has passed.
-//! * While the leader proposes a deadline or the end of a lease, renewals of this lease wait.
+//!   their time has passed. The lease that ends first is recorded first, so long leases do not delay short ones.
+//! * While the leader proposes a deadline or the end of a lease, renewals of this lease wait. A renewal that
+//!   waits already postpones the end in the leader's memory, so a slow log entry does not cost the lease.
 //! * A log entry that records a deadline or ends a lease names the term in which the leader made
 //!   that decision. The store ignores the entry if it was appended in a different term.
 //! * Deadlines are cluster times, which do not advance without a leader or while all nodes are
@@ -22,25 +23,36 @@
 //! Invariant (bounded end): a lease ends at most twice its time to live plus one second after its last renewal, and
 //! half a second later for each change of the leader. Only time with a working leader counts. The first change
 //! loses at most half of the time to live. Each later one loses the time since the leader last wrote the cluster
-//! time, which is at most an eighth of its term plus two ticks.
+//! time, which is at most an eighth of its term plus two ticks. The time to index, record and end very many
+//! leases comes on top.
+//!
+//! Invariant (bounded step): each call visits a fixed number of leases at most. So the times can lag behind the
+//! store, and the leader compares a lease with the store before it proposes a command for it.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use kv_client::command::{Command, Deadline};
 use raft_core::types::Term;
 
-use crate::store::{Lease, LeaseList, Store};
+use crate::store::{Lease, Store};
 
 /// The maximum number of leases that one log entry expires.
 const ENDED_AT_ONCE: usize = 256;
 
-/// The maximum number of deadlines that one log entry records.
-const RECORDED_AT_ONCE: usize = 2048;
+/// The maximum number of deadlines that one log entry records. The node's loop can apply such an entry itself.
+pub(super) const RECORDED_AT_ONCE: usize = 512;
+
+/// The maximum number of leases that one call takes from the store, from its changes, and from those that are due.
+const STEP: usize = 1024;
+
+/// While the times lag, the leader records deadlines only if one is at most this far away, in microseconds. So it
+/// finds all short leases first.
+const URGENT: u64 = 1_000_000;
 
 /// While the store contains a lease deadline, the leader writes the cluster time to the log. A new leader resumes the
 /// clock from the last written time, so a stale time would delay the expiry. The interval is an eighth of the age of
@@ -49,7 +61,7 @@ const WRITE_TIME_EVERY: RangeInclusive<Duration> = Duration::from_millis(100)..=
 
 /// The expiry time of each lease, while this node leads. All times are cluster times in microseconds.
 ///
-/// Invariant (one list): the fields `leases` and `known` contain the same lease ids.
+/// Invariant (one list): each lease in `leases` is either in `order` or in `late`.
 #[derive(Debug, Default)]
 pub(crate) struct Times {
     /// The term in which this node leads.
@@ -58,11 +70,22 @@ pub(crate) struct Times {
     began: u64,
     /// The number of leases with a recorded deadline.
     recorded: usize,
-    /// The leases in the store at the last call of [`next_command`](Self::next_command).
-    known: LeaseList,
-    leases: HashMap<u64, Timed>,
+    /// The last applied entry at the time `began`. The leases through this entry are *inherited*.
+    inherited_through: u64,
+    /// The number of the store's next change of a lease.
+    next_change: u64,
+    /// The id at which the scan of all leases continues, while there is one.
+    scan_from: Option<u64>,
+    /// Whether a new scan is needed, because the term is new or the store has forgotten changes.
+    needs_scan: bool,
+    /// Whether the last call of [`next_command`](Self::next_command) has left work for the next one.
+    lags: bool,
+    /// A tree, because a hash table moves all its items when it grows.
+    leases: BTreeMap<u64, Timed>,
     /// Sorted pairs of [`Timed::due`] and lease id. The first lease is the next one that needs a command.
     order: BTreeSet<(u64, u64)>,
+    /// Sorted pairs of the end and the id of the leases whose deadlines must be recorded.
+    late: BTreeSet<(u64, u64)>,
     /// The leases with a proposal in flight that records their deadline or expires them.
     proposed: HashSet<u64>,
 }
@@ -73,8 +96,6 @@ struct Timed {
     /// The lease as the store contains it.
     lease: Lease,
     end: u64,
-    /// Whether the lease is from an earlier term, and was not renewed since.
-    is_inherited: bool,
 }
 
 /// The result of a renewal.
@@ -94,24 +115,41 @@ pub(crate) enum Renewal {
 
 impl Times {
     /// Resets a lease to its full time to live. `now` is the cluster time. The store must have
-    /// applied all entries that were committed when the renewal arrived.
+    /// applied all entries about this lease that were committed when the renewal arrived.
     ///
     /// The result is valid only if the node leads in `term` both before it reads the store and
     /// after this call.
     pub(crate) fn renew(&mut self, term: Term, now: u64, lease: u64, store: &Store) -> Renewal {
         let Some(lease) = store.lease(lease) else { return Renewal::Unknown };
         let Lease { id, ttl_ms, granted, deadline } = lease;
+        // Before the first call of `next_command` in this term, that call gives the lease its full time to live.
+        if self.term == term {
+            self.set(lease, now + micros(ttl_ms));
+        }
         if self.proposed.contains(&id) {
             return Renewal::Waits;
         }
         if deadline != 0 {
             return Renewal::IsRecorded(Deadline { lease: id, granted, at: 0 });
         }
-        // A lease that is not in `leases` yet gets its full time to live in the next call of `next_command`.
-        if self.term == term && self.leases.contains_key(&id) {
-            self.set(lease, now + micros(ttl_ms), false);
-        }
         Renewal::Done { ttl_ms }
+    }
+
+    /// Gives a known lease its full time to live again, without any promise to its client.
+    pub(super) fn postpone(&mut self, term: Term, now: u64, lease: u64) {
+        if let Some(&Timed { lease, .. }) = self.leases.get(&lease).filter(|_| self.term == term) {
+            self.set(lease, now + micros(lease.ttl_ms));
+        }
+    }
+
+    /// Whether [`next_command`](Self::next_command) has more work at once, even if it has returned no command.
+    pub(super) const fn lags(&self) -> bool {
+        self.lags
+    }
+
+    /// Removes and returns the times, unless they belong to the term in which the node now leads.
+    pub(super) fn take_outdated(&mut self, leads_in: Option<Term>) -> Option<Self> {
+        (leads_in != Some(self.term)).then(|| std::mem::take(self)).filter(|old| !old.leases.is_empty())
     }
 
     /// Returns the cluster time at which a lease ends, or `None` if this time is not known.
@@ -125,24 +163,32 @@ impl Times {
     /// `now` is the cluster time, or 0 if this leader has not calculated it yet.
     pub(crate) fn next_command(&mut self, term: Term, now: u64, store: &Store) -> Option<Command<'static>> {
         if now == 0 {
+            self.lags = false;
             return None;
         }
-        let is_new = self.term != term;
-        if is_new {
-            *self = Self { term, began: now, ..Self::default() };
+        if self.term != term {
+            let (inherited_through, next_change) = (store.stats().applied_index.0, store.lease_changes());
+            *self = Self {
+                term,
+                began: now,
+                inherited_through,
+                next_change,
+                needs_scan: true,
+                ..Self::default()
+            };
         }
         self.proposed.clear();
-        self.follow(store.lease_list(), now, is_new);
-        let due = self.order.iter().take_while(|(due, _)| *due <= now).take(RECORDED_AT_ONCE);
-        let due = due.map(|(_, lease)| self.leases[lease]);
-        let (mut ended, late): (Vec<_>, Vec<_>) = due.partition(|timed| timed.lease.deadline != 0);
-        ended.truncate(ENDED_AT_ONCE);
-        let term = term.0;
-        if !ended.is_empty() {
+        self.lags = self.follow(now, store) | self.scan(now, store);
+        let (term, ended) = (term.0, self.find_ended(now, store));
+        let first_late = self.late.first().map_or(u64::MAX, |(end, _)| *end);
+        if ended.first().is_some_and(|first| first.end <= first_late) {
             self.proposed.extend(ended.iter().map(|timed| timed.lease.id));
             let leases = ended.iter().map(|Timed { lease, .. }| (lease.id, lease.granted)).collect();
             return Some(Command::ExpireLeases { term, leases });
         }
+        let count = if self.lags && first_late > now + URGENT { 0 } else { RECORDED_AT_ONCE };
+        let late: Vec<_> = self.late.iter().take(count).map(|(_, id)| *id).collect();
+        let late: Vec<_> = late.into_iter().filter_map(|id| self.unchanged(id, now, store)).collect();
         let written = store.stats().cluster_time_micros;
         let age = Duration::from_micros(now.saturating_sub(self.began));
         let interval = (age / 8).clamp(*WRITE_TIME_EVERY.start(), *WRITE_TIME_EVERY.end());
@@ -154,34 +200,105 @@ impl Times {
         (writes_time || !deadlines.is_empty()).then_some(Command::SetDeadlines { term, deadlines })
     }
 
-    /// Updates the times after the leases in the store have changed. New leases get their full time
-    /// to live, unless the store has a recorded deadline for them.
-    fn follow(&mut self, leases: LeaseList, now: u64, are_inherited: bool) {
-        let known = std::mem::replace(&mut self.known, leases.clone());
-        for (id, lease) in known.changes_to(&leases) {
-            match lease {
-                None => self.remove(id),
-                Some(lease) if self.leases.get(&id).is_some_and(|timed| timed.lease == lease) => {}
-                Some(lease @ Lease { deadline: 0, ttl_ms, .. }) => {
-                    self.set(lease, now + micros(ttl_ms), are_inherited)
+    /// Handles the next changes of leases in the store. Returns whether changes remain.
+    fn follow(&mut self, now: u64, store: &Store) -> bool {
+        for _ in 0..STEP {
+            let Some(id) = store.changed_lease(self.next_change) else {
+                self.needs_scan |= self.next_change != store.lease_changes();
+                self.next_change = store.lease_changes();
+                return false;
+            };
+            self.update(id, store.lease(id), now);
+            self.next_change += 1;
+        }
+        true
+    }
+
+    /// Compares the next leases with the store, if a scan is needed. Returns whether leases remain.
+    fn scan(&mut self, now: u64, store: &Store) -> bool {
+        let Some(from) = self.scan_from.or_else(|| std::mem::take(&mut self.needs_scan).then_some(0)) else {
+            return false;
+        };
+        let stored = store.leases_from(from).take(STEP + 1).map(|lease| (lease.id, Some(lease)));
+        let known = self.leases.range(from..).take(STEP + 1).map(|(id, _)| (*id, None));
+        let mut all: Vec<_> = stored.chain(known).collect();
+        // The sort is stable, so the stored lease remains if both lists have an id.
+        all.sort_by_key(|(id, _)| *id);
+        all.dedup_by_key(|(id, _)| *id);
+        self.scan_from = all.get(STEP).map(|(id, _)| *id);
+        all.into_iter().take(STEP).for_each(|(id, lease)| self.update(id, lease, now));
+        self.scan_from.is_some() || self.needs_scan
+    }
+
+    /// Returns the next leases that must end. Moves the due leases without a recorded deadline to `late`.
+    fn find_ended(&mut self, now: u64, store: &Store) -> Vec<Timed> {
+        let due: Vec<_> = self.order.range(..=(now, u64::MAX)).take(STEP).copied().collect();
+        self.lags |= due.len() == STEP;
+        let mut ended = Vec::new();
+        for (due, id) in due {
+            match self.unchanged(id, now, store) {
+                Some(timed) if timed.lease.deadline == 0 => {
+                    self.order.remove(&(due, id));
+                    self.late.insert((timed.end, id));
                 }
-                Some(lease) => self.set(lease, lease.deadline, false),
+                timed => ended.extend(timed),
             }
+            if ended.len() == ENDED_AT_ONCE {
+                break;
+            }
+        }
+        ended
+    }
+
+    /// Returns a known lease if it is the same in the store. Otherwise updates it.
+    fn unchanged(&mut self, id: u64, now: u64, store: &Store) -> Option<Timed> {
+        let (timed, stored) = (self.leases[&id], store.lease(id));
+        if stored == Some(timed.lease) {
+            return Some(timed);
+        }
+        self.update(id, stored, now);
+        None
+    }
+
+    /// Takes over the state of a lease from the store. A new lease gets its full time to live, unless the store
+    /// has a recorded deadline for it.
+    fn update(&mut self, id: u64, stored: Option<Lease>, now: u64) {
+        let Some(lease) = stored else { return self.remove(id) };
+        match self.leases.get(&id) {
+            Some(timed) if timed.lease == lease => {}
+            _ if lease.deadline != 0 => self.set(lease, lease.deadline),
+            None if lease.granted <= self.inherited_through => {
+                let end = self.began + micros(lease.ttl_ms);
+                self.leases.insert(id, Timed { lease, end });
+                self.late.insert((end, id));
+            }
+            _ => self.set(lease, now + micros(lease.ttl_ms)),
         }
     }
 
-    fn set(&mut self, lease: Lease, end: u64, is_inherited: bool) {
-        self.remove(lease.id);
-        let timed = Timed { lease, end, is_inherited };
+    /// Sets the end of a lease, unless it already has a later one.
+    fn set(&mut self, lease: Lease, end: u64) {
+        let timed =
+            self.leases.entry(lease.id).or_insert(Timed { lease: Lease { deadline: 0, ..lease }, end });
+        let old = *timed;
+        *timed =
+            Timed { lease, end: if old.lease.granted == lease.granted { end.max(old.end) } else { end } };
+        let due = timed.due();
+        self.unlist(old);
         self.recorded += usize::from(lease.deadline != 0);
-        self.order.insert((timed.due(), lease.id));
-        self.leases.insert(lease.id, timed);
+        self.order.insert((due, lease.id));
     }
 
     fn remove(&mut self, lease: u64) {
         if let Some(timed) = self.leases.remove(&lease) {
-            self.recorded -= usize::from(timed.lease.deadline != 0);
-            self.order.remove(&(timed.due(), lease));
+            self.unlist(timed);
+        }
+    }
+
+    fn unlist(&mut self, timed: Timed) {
+        self.recorded -= usize::from(timed.lease.deadline != 0);
+        if !self.order.remove(&(timed.due(), timed.lease.id)) {
+            self.late.remove(&(timed.end, timed.lease.id));
         }
     }
 }
@@ -192,7 +309,6 @@ impl Timed {
     /// deadline.
     const fn due(&self) -> u64 {
         match self.lease.deadline {
-            0 if self.is_inherited => 0,
             0 => self.end.saturating_sub(micros(self.lease.ttl_ms) / 2),
             _ => self.end,
         }

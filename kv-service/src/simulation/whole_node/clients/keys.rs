@@ -8,6 +8,7 @@ use kv_client::etcd::etcdserverpb::request_op::Request::{
 use kv_client::etcd::etcdserverpb::response_op::Response;
 use kv_client::etcd::etcdserverpb::*;
 use kv_client::etcd::mvccpb::event::EventType;
+use raft_core::state_machine::LONG_COST;
 
 use super::{Client, Code, OUT_OF_RANGE, end_of};
 use crate::simulation::whole_node::ledger::require;
@@ -92,6 +93,16 @@ impl Client {
         let request = transaction([self.put(key, 0), delete("k/long".into(), end_of(b"k/long"))]);
         _ = self.transact(node, &request).await;
         self.pause(6000).await;
+    }
+
+    /// Writes a key with so many comparisons that the nodes apply the command on another thread.
+    pub(super) async fn write_long(&mut self, node: usize) -> Result<(), Code> {
+        let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(0)));
+        let compare =
+            vec![Compare { key: "-".into(), target, target_union, ..Compare::default() }; LONG_COST as usize];
+        let key = self.key("a");
+        let request = TxnRequest { compare, ..transaction([self.put(key, 0)]) };
+        self.transact(node, &request).await
     }
 
     /// Runs a transaction, and checks the answer. A single operation uses its own call.

@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
-    LeaseRevokeResponse,
+    LeaseRevokeResponse, RangeRequest, RangeResponse,
 };
 use kv_client::etcd::v3electionpb::{CampaignRequest, CampaignResponse};
 use kv_client::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tokio::time::{Instant, timeout_at};
 
-use super::keys::transaction;
+use super::keys::{range, transaction};
 use super::{Client, Code, UNAVAILABLE};
 use crate::simulation::whole_node::ledger::require;
 
@@ -63,6 +63,40 @@ impl Client {
                 self.pause(200).await;
             }
         }
+    }
+
+    pub(super) async fn overtake_long_command(&mut self) {
+        let Ok(id) = self.grant(8).await else { return };
+        self.pause(1500).await;
+        let (node, before) = (self.any_node(), self.revision());
+        let is_slow = self.write_long(node).await.is_err() && self.revision() > before;
+        let (committed, read) = (self.revision(), RangeRequest { serializable: true, ..range("k/", 0) });
+        let read = self.call_at::<_, RangeResponse>(node, "etcdserverpb.KV/Range", &read).await;
+        let renewal = self.renew_once(id).await;
+        for (name, header) in [
+            ("reads beside a long command", read.ok().and_then(|read| read.header)),
+            ("renewals beside a long command", renewal.and_then(|renewal| renewal.header)),
+        ] {
+            if is_slow && header.is_some_and(|header| header.revision < committed) {
+                self.ledger.borrow_mut().count(name);
+            }
+        }
+        self.ledger.borrow_mut().revoking(id);
+        _ = self
+            .call::<_, LeaseRevokeResponse>("etcdserverpb.Lease/LeaseRevoke", &LeaseRevokeRequest { id })
+            .await;
+        self.renew_once(id).await;
+    }
+
+    /// Returns the answer if the cluster has renewed the lease.
+    async fn renew_once(&mut self, id: i64) -> Option<LeaseKeepAliveResponse> {
+        let (was_alive, sent_at) = (self.ledger.borrow().is_alive(id), self.now());
+        self.ledger.borrow_mut().renewing(id);
+        let answer = self.call("etcdserverpb.Lease/LeaseKeepAlive", &LeaseKeepAliveRequest { id }).await;
+        let answer = answer.ok().filter(|answer: &LeaseKeepAliveResponse| answer.ttl > 0)?;
+        require!(self.ledger.borrow(), was_alive, "LeaseEnds", "lease {id} was renewed after its end");
+        self.ledger.borrow_mut().promise(id, sent_at + Duration::from_secs(answer.ttl.cast_unsigned()));
+        Some(answer)
     }
 
     /// Renews leases on one stream, and removes those that have ended.

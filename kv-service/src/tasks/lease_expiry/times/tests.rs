@@ -143,3 +143,58 @@ fn a_lease_ends_within_its_bound_however_long_the_terms_are() {
         assert!(ticks * TICK >= ttl * SECOND);
     }
 }
+
+#[test]
+fn a_new_leader_indexes_leases_in_steps_and_ends_a_short_one_before_it_records_the_long_ones() {
+    let (mut store, mut times, short) = (Store::new(), Times::default(), 5 * STEP as u64);
+    for lease in 1..=short {
+        apply_at(
+            &mut store,
+            START,
+            &Command::GrantLease { lease, ttl_ms: if lease == short { 2000 } else { 60_000 } },
+        );
+    }
+    for step in 1..5 {
+        assert_eq!(times.next_command(TERM, START, &store), None);
+        assert_eq!((times.leases.len(), times.lags()), (step * STEP, true));
+    }
+    assert_eq!(times.renew(TERM, START + SECOND, short - 1, &store), Renewal::Done { ttl_ms: 60_000 });
+    for _ in 0..2 {
+        let command = times.next_command(TERM, START + 2 * SECOND, &store).unwrap();
+        apply_at(&mut store, START + 2 * SECOND, &command);
+    }
+    assert_eq!(store.lease(short), None);
+    run(&mut times, START + 2 * SECOND, &mut store);
+    assert_eq!(store.leases().filter(|lease| lease.deadline == 0).count(), 1);
+    assert_eq!(times.end(short - 1), Some(START + 61 * SECOND), "the scan keeps an earlier renewal");
+}
+
+#[test]
+fn a_leader_scans_the_leases_again_if_the_store_has_forgotten_changes() {
+    let (mut store, mut times) = leader();
+    run(&mut times, START, &mut store);
+    apply_at(&mut store, START, &Command::RevokeLease { lease: 1 });
+    apply_at(&mut store, START, &Command::GrantLease { lease: 3, ttl_ms: 1000 });
+    let deadlines = vec![Deadline { lease: 2, granted: 2, at: 0 }; 10_000];
+    while store.changed_lease(times.next_change).is_some() {
+        apply_at(&mut store, START, &Command::SetDeadlines { term: 1, deadlines: deadlines.clone() });
+    }
+    run(&mut times, START + 1, &mut store);
+    assert_eq!(
+        [1, 2, 3].map(|lease| times.end(lease)),
+        [None, Some(START + 5 * SECOND), Some(START + SECOND + 1)]
+    );
+}
+
+#[test]
+fn a_lease_does_not_end_while_its_renewal_waits_for_the_log() {
+    let (mut store, mut times) = leader();
+    run(&mut times, START, &mut store);
+    let recorded = times.next_command(TERM, START + SECOND / 2, &store).unwrap();
+    assert_eq!(times.renew(TERM, START + SECOND * 3 / 4, 1, &store), Renewal::Waits);
+    apply_at(&mut store, START + SECOND / 2, &recorded);
+    run(&mut times, START + SECOND * 3 / 2, &mut store);
+    assert_eq!(leases(&store), [1, 2]);
+    run(&mut times, START + SECOND * 7 / 4, &mut store);
+    assert_eq!(leases(&store), [2]);
+}

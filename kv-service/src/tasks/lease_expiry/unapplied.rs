@@ -1,0 +1,76 @@
+//! Finds the leases that committed entries will change when this node applies them.
+//!
+//! Invariant (no renewal after the end): another node may have applied such an entry, and shown its result to a
+//! client. So the leader answers no renewal of these leases until it has applied the entry too.
+
+use std::collections::BTreeMap;
+
+use kv_client::command::Command;
+use raft_core::block::{Block, EntryKind};
+use raft_core::types::LogIndex;
+
+use crate::store::{Store, other_command};
+
+/// With this number of changed leases, all renewals wait. The limit bounds the time of an update.
+const MOST_LEASES: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct Unapplied {
+    applied: LogIndex,
+    /// The last entry that was examined. Committed entries never change, so each one is examined once.
+    examined: LogIndex,
+    /// For each lease, the last entry that ends it or changes its deadline.
+    changes: BTreeMap<u64, LogIndex>,
+    /// The last entry that grants a lease.
+    last_grant: LogIndex,
+    /// The last entry for which all renewals wait.
+    barrier: LogIndex,
+}
+
+impl Unapplied {
+    /// Examines the committed entries that follow the state of `store`.
+    pub(super) fn update(&mut self, store: &Store, blocks: &[Block]) {
+        let (applied, examined) = (store.stats().applied_index, self.examined);
+        if std::mem::replace(&mut self.applied, applied) != applied {
+            self.changes.retain(|_, index| *index > applied);
+        }
+        self.examined = blocks.last().map_or(applied, Block::last_index).max(examined);
+        let new = &blocks[blocks.partition_point(|block| block.last_index() <= examined)..];
+        for entry in new.iter().flat_map(Block::entries).filter(|entry| entry.kind == EntryKind::Normal) {
+            if self.changes.len() >= MOST_LEASES {
+                self.barrier = self.examined;
+                break;
+            }
+            if let Some(command) = other_command(entry.payload) {
+                self.note(entry.id.index, &command);
+            }
+        }
+    }
+
+    fn note(&mut self, index: LogIndex, command: &Command<'_>) {
+        match command {
+            Command::RevokeLease { lease } => _ = self.changes.insert(*lease, index),
+            Command::ExpireLeases { leases, .. } => {
+                self.changes.extend(leases.iter().map(|(id, _)| (*id, index)))
+            }
+            Command::SetDeadlines { deadlines, .. } => {
+                self.changes.extend(deadlines.iter().map(|one| (one.lease, index)))
+            }
+            Command::GrantLease { .. } => self.last_grant = index,
+            Command::ChangeAccess { .. } => self.barrier = index,
+            Command::Transaction(_)
+            | Command::Compact { .. }
+            | Command::OpenSession
+            | Command::CloseSession { .. }
+            | Command::EndSessions { .. }
+            | Command::SkipRevisions { .. } => {}
+        }
+    }
+
+    /// Whether an entry can change the result of renewing this lease.
+    pub(super) fn concerns(&self, lease: u64, store: &Store) -> bool {
+        self.barrier > self.applied
+            || self.changes.contains_key(&lease)
+            || (self.last_grant > self.applied && store.lease(lease).is_none())
+    }
+}
