@@ -194,7 +194,7 @@ async fn judge(
     }
     let user = match &hello.credentials {
         None => UserId::NONE,
-        Some(credentials) => match service.log_in(credentials).await {
+        Some(credentials) => match service.log_in(credentials, None).await {
             Ok(user) => user,
             Err(refusal @ Refusal::Access(_)) => {
                 return Err(HelloRefusal::Credentials { name, reason: refusal.to_string() });

@@ -3,7 +3,10 @@
 //! The service refuses a request early if its client has not logged in. The store checks the
 //! permissions for keys, because only the store knows the users and roles at each log entry.
 
+mod queue;
+
 use std::collections::HashSet;
+use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,13 +18,13 @@ use kv_client::command::{
 use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_head};
 use raft_core::node::Consistency;
 use ring::{hmac, pbkdf2};
-use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::reply::Reply;
 use super::{Caller, Service};
 use crate::store::token::{token, user_of};
 use crate::store::{Access, SharedAccess};
+use queue::{Client, Queue};
 
 /// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
 const ITERATIONS: u32 = 600_000;
@@ -29,8 +32,8 @@ const ITERATIONS: u32 = 600_000;
 /// A hash that belongs to no password.
 const NO_PASSWORD: PasswordHash = PasswordHash { iterations: ITERATIONS, salt: [0; 16], hash: [0; 32] };
 
-/// The maximum number of clients that may queue for a password check.
-const MOST_WAITING: usize = 32;
+/// The minimum time between two warnings about failed logins.
+const QUIET: Duration = Duration::from_secs(5);
 
 /// The maximum number of remembered logins.
 const MOST_LOGINS: usize = 10_000;
@@ -45,7 +48,7 @@ const CHECK: Duration = Duration::from_millis(100);
 const SAVE_PAUSE: Duration = Duration::from_secs(5);
 
 /// A cache of checked passwords, so that a client that reconnects does not cause another slow PBKDF2 run.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Logins {
     right: Checked,
     /// The failed logins. They are cached so that clients that keep sending an old password do not
@@ -53,11 +56,31 @@ pub(super) struct Logins {
     wrong: Checked,
     /// Allows one calculation of a password's hash at a time, so that wrong passwords cannot
     /// overload the node.
-    turn: Arc<Semaphore>,
-    waiting: Semaphore,
+    queue: Queue,
+    /// A second queue only for existing users, see [`Logins::check`].
+    early: Queue,
+    failures: Mutex<Failures>,
     /// Whether this node has applied all entries that were committed before its start. Until then, it
     /// may not know that the cluster has users.
     is_up_to_date: AtomicBool,
+}
+
+/// Limits the warnings about failed logins.
+#[derive(Debug, Default)]
+struct Failures {
+    unreported: u64,
+    reported_at: Option<Instant>,
+}
+
+impl Failures {
+    /// Counts a failure. If a warning is due, returns the number of failures since the last one.
+    fn add(&mut self, now: Instant) -> Option<u64> {
+        self.unreported += 1;
+        self.reported_at.is_none_or(|at| now >= at + QUIET).then(|| {
+            self.reported_at = Some(now);
+            std::mem::take(&mut self.unreported)
+        })
+    }
 }
 
 /// A cache key: the user's id, and a hash of the name and password. A password change gives the
@@ -65,20 +88,8 @@ pub(super) struct Logins {
 type Login = (UserId, [u8; 32]);
 
 /// A bounded set of logins. A panic never leaves the set invalid, so a poisoned lock is safe to use.
-#[derive(Debug, Default)]
-struct Checked(Mutex<HashSet<Login>>);
-
-impl Default for Logins {
-    fn default() -> Self {
-        Self {
-            right: Checked::default(),
-            wrong: Checked::default(),
-            turn: Arc::new(Semaphore::new(1)),
-            waiting: Semaphore::new(MOST_WAITING),
-            is_up_to_date: AtomicBool::new(false),
-        }
-    }
-}
+#[derive(Clone, Debug, Default)]
+struct Checked(Arc<Mutex<HashSet<Login>>>);
 
 impl Service {
     /// The users and roles after the last entry that this node has applied.
@@ -137,15 +148,19 @@ impl Service {
     }
 
     /// Returns the user with these credentials. If access control is disabled, a client with wrong
-    /// credentials gets [`UserId::NONE`] instead of an error.
+    /// credentials gets [`UserId::NONE`] instead of an error. `source` is the client's address.
     ///
     /// # Errors
     /// The credentials are wrong, or this node could not check whether a recent change has made them valid.
-    pub(crate) async fn log_in(&self, credentials: &Credentials) -> Result<UserId, Refusal> {
+    pub(crate) async fn log_in(
+        &self,
+        credentials: &Credentials,
+        source: Option<IpAddr>,
+    ) -> Result<UserId, Refusal> {
         // If the node cannot catch up with the leader, it uses its own list of users, which may be
         // stale. So an operator can log in even while the cluster has no leader.
         let access = self.sure_access().await.unwrap_or_else(|_unsure| self.access());
-        if let Some(user) = self.identify(&access, credentials).await? {
+        if let Some(user) = self.identify(&access, credentials, source).await? {
             return Ok(user);
         }
         // This node may not have applied the entry that adds the user. So it catches up and checks again.
@@ -155,12 +170,15 @@ impl Service {
         let newer = self.access();
         let user = match newer.revision() == access.revision() {
             true => None,
-            false => self.identify(&newer, credentials).await?,
+            false => self.identify(&newer, credentials, source).await?,
         };
         match user {
             Some(user) => Ok(user),
             None if !newer.is_enabled() => Ok(UserId::NONE),
-            None => Err(Refusal::Access(AccessError::WrongPassword)),
+            None => {
+                self.logins.report_failure(&newer, credentials, source);
+                Err(Refusal::Access(AccessError::WrongPassword))
+            }
         }
     }
 
@@ -168,7 +186,12 @@ impl Service {
     ///
     /// # Errors
     /// [`Refusal::Busy`]: too many clients wait until their password is checked.
-    async fn identify(&self, access: &Access, credentials: &Credentials) -> Result<Option<UserId>, Refusal> {
+    async fn identify(
+        &self,
+        access: &Access,
+        credentials: &Credentials,
+        source: Option<IpAddr>,
+    ) -> Result<Option<UserId>, Refusal> {
         let Some(key) = access.secret() else { return Ok(None) };
         let (name, password) = match credentials {
             Credentials::Token(Secret(token)) => return Ok(user_of(access, token)),
@@ -180,21 +203,10 @@ impl Service {
         let (user, hash) = hash_of(access, name);
         let login = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &encode_head(&(name, password)));
         let login = (user, login.as_ref().try_into().expect("SHA-256 has 32 bytes"));
-        if let Some(is_right) = self.logins.is_right(&login) {
-            return Ok(is_right.then_some(user));
-        }
-        let _waiting = self.logins.waiting.try_acquire().map_err(|_all_taken| Refusal::Busy)?;
-        let turn = Arc::clone(&self.logins.turn).acquire_owned().await;
-        // Checks the cache again, because another client may have sent the same login during the wait.
-        if let Some(is_right) = self.logins.is_right(&login) {
-            return Ok(is_right.then_some(user));
-        }
-        let (hash, password) = (hash.clone(), password.clone());
-        // The closure owns the permit `turn`, because it keeps running even if the client cancels the call.
-        let verified = tokio::task::spawn_blocking(move || (verify(&hash, &password), turn)).await;
-        let (is_right, _turn) = verified.map_err(|_stopping| Refusal::Busy)?;
-        let checked = if is_right { &self.logins.right } else { &self.logins.wrong };
-        checked.insert(login);
+        let is_right = match self.logins.is_right(&login) {
+            Some(is_right) => is_right,
+            None => self.logins.check(Client::new(source, name), login, hash, password).await?,
+        };
         Ok(is_right.then_some(user))
     }
 
@@ -226,8 +238,9 @@ impl Service {
     pub(super) fn change_access(self: &Arc<Self>, change: AccessChange, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let hashed = tokio::task::spawn_blocking(|| change.map_password(|password| hash(&password)));
-            let Ok(change) = hashed.await else { return reply.send(service.refused(Refusal::Busy)) };
+            let Some(change) = service.logins.hash_password(change).await else {
+                return reply.send(service.refused(Refusal::Busy));
+            };
             let command =
                 Command::ChangeAccess { secret: Box::new(rand::random()), change: Box::new(change) };
             let mut body = Vec::new();
@@ -242,12 +255,10 @@ impl Service {
     pub(super) fn show_access(self: &Arc<Self>, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let list =
-                service.parts.node.read(Consistency::Linearizable, move |store| store.access().list(user));
-            let answered = match list.await {
+            let answered = match service.catch_up().await.map(|()| service.access().list(user)) {
                 Ok(Ok(list)) => service.answered(Ok(Answer::Access), encode_head(&list).into()),
                 Ok(Err(error)) => service.refused(Refusal::Access(error)),
-                Err(error) => service.refused(service.read_refusal(error)),
+                Err(refusal) => service.refused(refusal),
             };
             reply.send(answered);
         });
@@ -263,6 +274,86 @@ impl Service {
 }
 
 impl Logins {
+    /// Returns whether a password is right.
+    ///
+    /// Guesses with many unknown names can fill the queue from the address of a real user. So an existing user also
+    /// gets an early check, which counts only if the password is right. A refusal always comes from the main
+    /// queue. So it takes the same time, whether or not the user exists.
+    async fn check(
+        &self,
+        client: Client,
+        login: Login,
+        hash: &PasswordHash,
+        password: &Secret,
+    ) -> Result<bool, Refusal> {
+        if login.0 == UserId::NONE || !self.queue.delays_newcomer(client) {
+            return self.check_in_turn(client, login, hash, password).await;
+        }
+        let (turn, right, copies) =
+            (self.early.join(client), self.right.clone(), (hash.clone(), password.clone()));
+        // The task continues if the main queue refuses the client. The next attempt then finds the result.
+        let early = tokio::spawn(async move {
+            let turn = turn.await.ok()?;
+            let check = move || {
+                let _turn = turn;
+                (right.contains(&login) || verify(&copies.0, &copies.1)).then(|| right.insert(login))
+            };
+            tokio::task::spawn_blocking(check).await.ok()?
+        });
+        tokio::select! {
+            biased;
+            result = self.check_in_turn(client, login, hash, password) => result,
+            Ok(Some(())) = early => Ok(true),
+        }
+    }
+
+    async fn check_in_turn(
+        &self,
+        client: Client,
+        login: Login,
+        hash: &PasswordHash,
+        password: &Secret,
+    ) -> Result<bool, Refusal> {
+        let turn = self.queue.join(client).await.map_err(|_evicted| Refusal::Busy)?;
+        // Checks the cache again, because another client may have sent the same login during the wait.
+        if let Some(is_right) = self.is_right(&login) {
+            return Ok(is_right);
+        }
+        let (hash, password, right, wrong) =
+            (hash.clone(), password.clone(), self.right.clone(), self.wrong.clone());
+        // The closure owns the turn and saves the result, because it keeps running if the client cancels the call.
+        let check = move || {
+            let (_turn, is_right) = (turn, verify(&hash, &password));
+            (if is_right { right } else { wrong }).insert(login);
+            is_right
+        };
+        tokio::task::spawn_blocking(check).await.map_err(|_stopping| Refusal::Busy)
+    }
+
+    /// Replaces the password in a change with its hash. Returns `None` if too many changes wait.
+    async fn hash_password(&self, change: AccessChange) -> Option<AccessChange<PasswordHash>> {
+        let turn = match change {
+            AccessChange::AddUser { password: Some(_), .. } | AccessChange::SetPassword { .. } => {
+                Some(self.queue.join(Client::ADMINISTRATOR).await.ok()?)
+            }
+            _ => None,
+        };
+        let hashed = tokio::task::spawn_blocking(|| (change.map_password(|password| hash(&password)), turn));
+        Some(hashed.await.ok()?.0)
+    }
+
+    fn report_failure(&self, access: &Access, credentials: &Credentials, source: Option<IpAddr>) {
+        let due = self.failures.lock().unwrap_or_else(PoisonError::into_inner).add(Instant::now());
+        let Some(failures) = due else { return };
+        let user = match credentials {
+            Credentials::Password { user, .. } if access.find(user).is_some() => user,
+            // An unknown name can be a password in the wrong field.
+            Credentials::Password { .. } => "(unknown)",
+            Credentials::Token(_) => "(token)",
+        };
+        tracing::warn!(?user, source = source.map(tracing::field::display), failures, "a login has failed");
+    }
+
     /// Returns the cached result of a password check, or `None` if this login is not in the cache.
     fn is_right(&self, login: &Login) -> Option<bool> {
         let is_right = self.right.contains(login);
@@ -313,8 +404,45 @@ fn hash_of<'a>(access: &'a Access, name: &str) -> (UserId, &'a PasswordHash) {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
     use crate::store::tests::access_with_user;
+
+    #[tokio::test]
+    async fn only_a_right_password_is_answered_before_the_guesses_with_unknown_names() {
+        let (logins, mut hash) = (Logins::default(), PasswordHash { iterations: 1, ..NO_PASSWORD });
+        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, NonZeroU32::MIN, &hash.salt, b"right", &mut hash.hash);
+        let guesses: Vec<_> =
+            (0..40).map(|name| logins.queue.join(Client::new(None, &name.to_string()))).collect();
+        let [right, wrong] = ["right", "wrong"].map(|text| Secret(text.to_owned()));
+        let mut refused =
+            Box::pin(logins.check(Client::new(None, "bob"), (UserId(1), [1; 32]), &hash, &wrong));
+        assert!(refused.as_mut().now_or_never().is_none());
+        let accepted = logins.check(Client::new(None, "ann"), (UserId(2), [2; 32]), &hash, &right);
+        assert_eq!(timeout(Duration::from_secs(60), accepted).await, Ok(Ok(true)));
+        assert!(
+            refused.as_mut().now_or_never().is_none(),
+            "an early refusal would reveal that the user exists"
+        );
+        drop(guesses);
+        assert_eq!(refused.await, Ok(false));
+    }
+
+    #[tokio::test]
+    async fn only_a_change_with_a_password_needs_a_turn() {
+        let logins = Logins::default();
+        let _waiting: Vec<_> = (0..100).map(|_| logins.queue.join(Client::ADMINISTRATOR)).collect();
+        let change = AccessChange::SetPassword { name: "ann".to_owned(), password: Secret(String::new()) };
+        assert!(logins.hash_password(change).await.is_none());
+        assert!(logins.hash_password(AccessChange::Enable).await.is_some());
+    }
+
+    #[test]
+    fn one_warning_counts_all_failures_since_the_last_one() {
+        let (mut failures, now) = (Failures::default(), Instant::now());
+        assert_eq!([now, now, now, now + QUIET].map(|at| failures.add(at)), [Some(1), None, None, Some(3)]);
+    }
 
     #[test]
     fn a_name_without_a_password_needs_as_much_work_as_a_wrong_password() {

@@ -77,7 +77,7 @@ impl Api {
             return Ok(self);
         }
         if let Some(credentials) = headers.get(AUTHORIZATION).and_then(basic) {
-            match self.service.log_in(&credentials).await {
+            match self.service.log_in(&credentials, None).await {
                 Ok(user) => return Ok(self.for_user(user)),
                 Err(Refusal::Access(_)) => {}
                 Err(_busy_or_no_leader) => {
