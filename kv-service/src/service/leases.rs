@@ -103,24 +103,24 @@ impl Service {
         size: impl FnOnce(&Store) -> u64 + Send + 'static,
         look: impl FnOnce(&Store, u64) -> Result<T, AccessError> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let term = self.own_term()?;
-        let copy_if_short = move |store: &Store| (size(store) <= FEW).then(|| store.clone());
-        let copy = self.parts.node.read(Consistency::Linearizable, copy_if_short).await;
-        let (permit, store) = match copy.map_err(|error| self.read_refusal(error))? {
-            Some(store) => (None, store),
-            // The copy follows the wait, so that waiting requests keep no old state in memory.
-            None => (self.long_read().await, self.copy().await?),
-        };
-        self.seen.note(store.stats().revision, store.stats().applied_index);
-        let now = self.parts.shared.clock.micros(term);
-        let found = match permit {
-            None => look(&store, now),
-            Some(_) if reply.demand() != Demand::Wanted => return Err(Refusal::Busy),
-            Some(permit) => {
-                let looked = tokio::task::spawn_blocking(move || (look(&store, now), permit));
+        let (term, clock) = (self.own_term()?, self.parts.shared.clock.clone());
+        let look = move |store: &Store| (look(store, clock.micros(term)), store.stats());
+        let look_if_short = move |store: &Store| if size(store) <= FEW { Ok(look(store)) } else { Err(look) };
+        let looked = self.parts.node.read(Consistency::Linearizable, look_if_short).await;
+        let (found, stats) = match looked.map_err(|error| self.read_refusal(error))? {
+            Ok(looked) => looked,
+            Err(look) => {
+                let permit = self.long_read().await;
+                if reply.demand() != Demand::Wanted {
+                    return Err(Refusal::Busy);
+                }
+                // The copy follows the wait, so that waiting requests keep no old state in memory.
+                let store = self.copy().await?;
+                let looked = tokio::task::spawn_blocking(move || (look(&store), permit));
                 looked.await.map_err(|_stopping| Refusal::Busy)?.0
             }
         };
+        self.seen.note(stats.revision, stats.applied_index);
         found.map_err(Refusal::Access)
     }
 

@@ -116,7 +116,7 @@ impl Service {
             note,
             store,
             disk: disk(&self.parts.dir),
-            memory_bytes: Usage::now().memory_bytes,
+            memory_bytes: Usage::resident_bytes(),
             clock_ms: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX),
             durations: self.durations(),
             shared_settings: self.parts.shared_settings.clone(),

@@ -21,13 +21,24 @@ impl Usage {
     #[cfg(target_os = "linux")]
     pub(crate) fn now() -> Self {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        let memory = fs::read_to_string("/proc/self/statm").unwrap_or_default();
-        let pages = memory.split_ascii_whitespace().nth(1).and_then(|pages| pages.parse().ok());
         Self {
             cpu: cpu(&stat).unwrap_or_default(),
-            memory_bytes: pages.unwrap_or(0) * page_size() as u64,
+            memory_bytes: Self::resident_bytes(),
             open_files: fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64),
         }
+    }
+
+    /// Returns only the memory. Unlike [`now`](Self::now), the call does not list all open connections.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn resident_bytes() -> u64 {
+        let memory = fs::read_to_string("/proc/self/statm").unwrap_or_default();
+        let pages = memory.split_ascii_whitespace().nth(1).and_then(|pages| pages.parse().ok());
+        pages.unwrap_or(0) * page_size() as u64
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(crate) const fn resident_bytes() -> u64 {
+        0
     }
 
     /// Reports only the processor time, because the other values need `/proc`.

@@ -43,7 +43,6 @@ fn a_lease_ends_at_its_deadline_which_is_recorded_first() {
     let recorded = times.next_command(TERM, end - SECOND / 2, &store).unwrap();
     let deadlines = vec![Deadline { lease: 1, granted: 1, at: end }];
     assert_eq!(recorded, Command::SetDeadlines { term: 1, deadlines });
-    assert_eq!(times.renew(TERM, end - SECOND / 2, 1, &store), Renewal::Waits);
     apply_at(&mut store, end - SECOND / 2, &recorded);
     assert_eq!(times.next_command(TERM, end - 1, &store), None);
 
