@@ -1,0 +1,113 @@
+//! A careless client. Each method of [`Noise`] is one behaviour that must not hurt the other clients of a node.
+//!
+//! `hoarding` has the behaviours that take memory and connections, and `work` those that take processor
+//! time. This module uses no other part of the chaos program, so tests and benchmarks can include it.
+
+// The explicit paths keep the submodules in place when another program includes this file with `#[path]`.
+#[path = "noise/hoarding.rs"]
+mod hoarding;
+#[path = "noise/http2.rs"]
+pub(crate) mod http2;
+#[path = "noise/requests.rs"]
+pub(crate) mod requests;
+#[path = "noise/socket.rs"]
+mod socket;
+#[path = "noise/work.rs"]
+mod work;
+
+use std::io;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use http2::{Http2, Reading};
+use socket::Socket;
+
+/// The number of connections that open at the same time. More could overflow the node's listen queue.
+const CONNECTING: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Grpc,
+    Native,
+    /// The JSON gateway, over HTTP/1.1.
+    Json,
+}
+
+/// A careless client of one node. Its connections stay open until the caller drops it.
+pub(crate) struct Noise {
+    address: String,
+    /// The time limit of each behaviour.
+    limit: Duration,
+    sent: AtomicUsize,
+    connecting: Semaphore,
+    sockets: Mutex<Vec<Socket>>,
+    readers: Mutex<JoinSet<io::Result<()>>>,
+}
+
+impl Noise {
+    pub(crate) fn new(address: &str, limit: Duration) -> Self {
+        Self {
+            address: address.to_owned(),
+            limit,
+            sent: AtomicUsize::new(0),
+            connecting: Semaphore::new(CONNECTING),
+            sockets: Mutex::default(),
+            readers: Mutex::default(),
+        }
+    }
+
+    /// Returns the number of requests that the client has begun.
+    pub(crate) fn sent(&self) -> usize {
+        self.sent.load(Relaxed)
+    }
+
+    /// Returns the number of connections that the client holds, including those that the node has closed.
+    pub(crate) fn connections(&self) -> usize {
+        self.sockets.lock().expect("no code panics with this lock").len()
+    }
+
+    fn count(&self) {
+        self.sent.fetch_add(1, Relaxed);
+    }
+
+    async fn connect(&self) -> io::Result<Socket> {
+        let _turn = self.connecting.acquire().await;
+        Ok(self.hold(Socket::connect(&self.address).await?))
+    }
+
+    async fn connect_http2(&self, reading: Reading) -> io::Result<Http2> {
+        let _turn = self.connecting.acquire().await;
+        Http2::start(self.hold(Socket::connect(&self.address).await?), reading).await
+    }
+
+    fn hold(&self, socket: Socket) -> Socket {
+        self.sockets.lock().expect("no code panics with this lock").push(socket.clone());
+        socket
+    }
+
+    /// Runs `reader` until the caller drops the client.
+    fn keep_reading(&self, reader: impl Future<Output = io::Result<()>> + Send + 'static) {
+        self.readers.lock().expect("no code panics with this lock").spawn(reader);
+    }
+
+    /// Runs all connections until the time limit. Returns the results of the successful ones. A failure is
+    /// no error, because the node may stall or close a careless connection.
+    async fn together<T>(&self, all: impl Iterator<Item = impl Future<Output = io::Result<T>>>) -> Vec<T> {
+        let results = join_all(all.map(|connection| timeout(self.limit, connection))).await;
+        results.into_iter().flatten().flatten().collect()
+    }
+}
+
+/// Raises this process's limit of open files as far as possible. Returns the new limit.
+pub(crate) fn raise_descriptor_limit() -> io::Result<u64> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+    Ok(maximum.unwrap_or(u64::MAX))
+}

@@ -1,0 +1,206 @@
+//! The behaviours that take the memory and the connections of a node.
+//!
+//! Each method returns when it has sent everything, when the node accepts no more, or at the time limit. The
+//! node keeps the burden until the caller drops the [`Noise`].
+
+use std::io;
+use std::iter::repeat_n;
+use std::time::Duration;
+
+use kv_client::command::{Operation, Query, Transaction};
+use kv_client::etcd::etcdserverpb::range_request::SortTarget;
+use kv_client::etcd::etcdserverpb::request_op::Request as Step;
+use kv_client::protocol::{Body, Consistency, WatchQuery};
+use tokio::time::sleep;
+
+use super::http2::{Http2, Reading};
+use super::requests::{
+    KEEP_ALIVE, LARGE, PUT, RANGE, SMALL, TXN, WATCH, end, get, grpc, hello, json, native, native_write, put,
+    sorted, transaction, watch,
+};
+use super::socket::Socket;
+use super::{Noise, Protocol};
+
+/// The number of calls on one gRPC connection, and on one native connection. A node allows a few more.
+const GRPC_CALLS: usize = 16_000;
+const NATIVE_CALLS: usize = 1000;
+const WATCHES_OF_STREAM: usize = 5000;
+const SHORT_BYTES: usize = 4000;
+/// A slow reader sends this many gets. Then it reads [`SLOW_BYTES`] after each [`SLOW_PAUSE`].
+const SLOW_GETS: usize = 8;
+const SLOW_BYTES: u32 = 1024;
+const SLOW_PAUSE: Duration = Duration::from_millis(200);
+
+enum Connection {
+    Http2(Box<Http2>),
+    Plain(Socket),
+}
+
+impl Noise {
+    /// Sends transactions with a put and a get of the large value on one connection, and reads no answer.
+    /// [`Self::put_large`] must run first.
+    pub(crate) async fn unread_answers(&self, protocol: Protocol, count: usize) {
+        let etcd = transaction([Step::RequestPut(put(SMALL, "1")), Step::RequestRange(get(LARGE))]);
+        let own =
+            Transaction::of(Operation::put(SMALL.as_bytes(), b"1")).then(Operation::get(LARGE.as_bytes()));
+        let encode = |number| match protocol {
+            Protocol::Grpc => grpc(&etcd),
+            Protocol::Native => native_write(number, own.clone()),
+            Protocol::Json => json("kv/txn", &etcd),
+        };
+        self.together([self.send(protocol, TXN, (0..count).map(encode).collect())].into_iter()).await;
+    }
+
+    /// Opens connections that each get the large value several times. Half of them read slowly, and the others
+    /// read nothing. [`Self::put_large`] must run first.
+    pub(crate) async fn slow_readers(&self, protocol: Protocol, connections: usize) {
+        let query = Query::Get { key: LARGE.into(), revision: 0 };
+        let read = Body::Read { consistency: Consistency::Linearizable, min_revision: 0, query };
+        let encode = |number| match protocol {
+            Protocol::Grpc => grpc(&get(LARGE)),
+            Protocol::Native => native(number, read.clone(), Vec::new()),
+            Protocol::Json => json("kv/range", &get(LARGE)),
+        };
+        let readers =
+            (0..connections).map(|_| self.send(protocol, RANGE, (0..SLOW_GETS).map(encode).collect()));
+        for mut reader in self.together(readers).await.into_iter().step_by(2) {
+            self.keep_reading(async move {
+                loop {
+                    sleep(SLOW_PAUSE).await;
+                    match &mut reader {
+                        Connection::Http2(client) => client.read_some(SLOW_BYTES).await?,
+                        Connection::Plain(socket) => drop(socket.read(SLOW_BYTES as usize).await?),
+                    }
+                }
+            });
+        }
+    }
+
+    /// Sends short puts without their last byte. Except with gRPC, each of them needs its own connection.
+    pub(crate) async fn incomplete_requests(&self, protocol: Protocol, count: usize) {
+        let value = vec![b'x'; SHORT_BYTES];
+        let mut request = match protocol {
+            Protocol::Grpc => grpc(&put(SMALL, value)),
+            Protocol::Native => native_write(0, Transaction::of(Operation::put(SMALL.as_bytes(), &value))),
+            Protocol::Json => json("kv/put", &put(SMALL, value)),
+        };
+        request.pop();
+        if protocol == Protocol::Grpc {
+            self.together(shares(count, GRPC_CALLS).map(|calls| self.leave_open(&[PUT], &request, calls)))
+                .await;
+        } else {
+            self.together((0..count).map(|_| self.send(protocol, PUT, vec![request.clone()]))).await;
+        }
+    }
+
+    /// Opens gRPC streams for watches and for renewals, and sends nothing on them.
+    pub(crate) async fn idle_streams(&self, count: usize) {
+        self.together(
+            shares(count, GRPC_CALLS).map(|calls| self.leave_open(&[WATCH, KEEP_ALIVE], &[], calls)),
+        )
+        .await;
+    }
+
+    /// Requests the first `keys` numbered keys `count` times, and reads no answer. The ranges descend by key or
+    /// by value. Each has its own connection, and every third uses JSON.
+    pub(crate) async fn unread_ranges(&self, prefix: &str, keys: usize, count: usize) {
+        let ranges = (0..count).map(|number| {
+            let range = sorted(prefix, keys, [SortTarget::Key, SortTarget::Value][number % 2]);
+            match number % 3 {
+                2 => self.send(Protocol::Json, RANGE, vec![json("kv/range", &range)]),
+                _ => self.send(Protocol::Grpc, RANGE, vec![grpc(&range)]),
+            }
+        });
+        self.together(ranges).await;
+    }
+
+    /// Creates watches of one prefix, which a later [`Self::fill`] triggers. Half of the gRPC connections read
+    /// their events. With JSON, each watch needs its own connection.
+    pub(crate) async fn many_watches(&self, protocol: Protocol, prefix: &str, count: usize) {
+        match protocol {
+            Protocol::Grpc => {
+                let streams = shares(count, WATCHES_OF_STREAM).map(|watches| self.watcher(prefix, watches));
+                for mut client in self.together(streams).await.into_iter().step_by(2) {
+                    self.keep_reading(async move {
+                        loop {
+                            client.answer().await?;
+                        }
+                    });
+                }
+            }
+            Protocol::Native => {
+                let query =
+                    WatchQuery { start: prefix.into(), end: end(prefix).into(), ..WatchQuery::default() };
+                let encode = |number| native(number, Body::Watch(query.clone()), Vec::new());
+                let send = |watches| self.send(protocol, WATCH, (0..watches).map(encode).collect());
+                self.together(shares(count, NATIVE_CALLS).map(send)).await;
+            }
+            Protocol::Json => {
+                let requests = repeat_n(vec![json("watch", &watch(prefix))], count);
+                self.together(requests.map(|request| self.send(protocol, WATCH, request))).await;
+            }
+        }
+    }
+
+    /// Opens gRPC connections with one watch each. Returns those whose watch the node has answered.
+    pub(crate) async fn many_connections(&self, prefix: &str, count: usize) -> Vec<Http2> {
+        self.together((0..count).map(|_| self.watcher(prefix, 1))).await
+    }
+
+    /// Opens connections that send `greeting`, which may be empty, and nothing else.
+    pub(crate) async fn idle_connections(&self, greeting: &[u8], count: usize) {
+        self.together((0..count).map(|_| async move { self.connect().await?.write_all(greeting).await }))
+            .await;
+    }
+
+    /// Sends encoded requests on a new connection, and reads no answer. Only gRPC uses `path`.
+    async fn send(&self, protocol: Protocol, path: &str, requests: Vec<Vec<u8>>) -> io::Result<Connection> {
+        if protocol == Protocol::Grpc {
+            let mut client = self.connect_http2(Reading::Nothing).await?;
+            for request in requests {
+                let stream = client.open(path).await?;
+                client.send(stream, &request, true).await?;
+                self.count();
+            }
+            client.flush().await?;
+            return Ok(Connection::Http2(Box::new(client)));
+        }
+        let socket = self.connect().await?;
+        if protocol == Protocol::Native {
+            socket.write_all(&hello(None)).await?;
+        }
+        for request in requests {
+            socket.write_all(&request).await?;
+            self.count();
+        }
+        Ok(Connection::Plain(socket))
+    }
+
+    /// Starts calls on a new connection. Each call sends `bytes`, and does not end.
+    async fn leave_open(&self, paths: &[&str], bytes: &[u8], calls: usize) -> io::Result<()> {
+        let mut client = self.connect_http2(Reading::Nothing).await?;
+        for number in 0..calls {
+            let stream = client.open(paths[number % paths.len()]).await?;
+            client.send(stream, bytes, false).await?;
+            self.count();
+        }
+        client.flush().await
+    }
+
+    /// Creates watches on one stream of a new connection, and waits for an answer to each.
+    async fn watcher(&self, prefix: &str, watches: usize) -> io::Result<Http2> {
+        let mut client = self.connect_http2(Reading::Everything).await?;
+        let stream = client.open(WATCH).await?;
+        client.send(stream, &grpc(&watch(prefix)).repeat(watches), false).await?;
+        for _ in 0..watches {
+            client.answer().await?;
+            self.count();
+        }
+        Ok(client)
+    }
+}
+
+/// Splits `count` into parts of at most `most`.
+fn shares(count: usize, most: usize) -> impl Iterator<Item = usize> {
+    (0..count).step_by(most).map(move |first| most.min(count - first))
+}
