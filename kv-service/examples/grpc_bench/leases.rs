@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::cluster::{Cluster, Program, connect};
+use crate::requests::{GRANT, KEEP_ALIVE};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -63,7 +64,7 @@ struct Clients {
 struct Shared(Arc<Mutex<Clients>>);
 
 pub(crate) async fn run(args: &Args, kvd: &Program, folder: &Path) -> Result<()> {
-    let mut cluster = Cluster::start(kvd, folder, Duration::from_millis(args.delay_ms)).await?;
+    let mut cluster = Cluster::start(kvd, folder, Duration::from_millis(args.delay_ms), &[]).await?;
     let first = cluster.roles().await?;
     let (follower, confirmed) = (first.follower, vec![None; args.leases]);
     let clients = Shared(Arc::new(Mutex::new(Clients { follower, confirmed, ..Clients::default() })));
@@ -115,8 +116,7 @@ async fn grant(clients: &Shared, address: &str, shares: impl Iterator<Item = Ran
             granters.spawn(async move {
                 for lease in share.skip(granter).step_by(GRANTERS) {
                     let request = LeaseGrantRequest { id: id(lease), ttl: TTL.as_secs().cast_signed() };
-                    let granted =
-                        node.call::<_, LeaseGrantResponse>("etcdserverpb.Lease/LeaseGrant", &request);
+                    let granted = node.call::<_, LeaseGrantResponse>(GRANT, &request);
                     granted.await.with_context(|| format!("cannot grant the lease {}", request.id))?;
                     clients.lock().confirmed[lease] = Some(Instant::now());
                 }
@@ -142,8 +142,7 @@ async fn keep_alive(clients: Shared, leases: Range<usize>) {
 async fn run_stream(clients: &Shared, leases: &Range<usize>) -> Result<()> {
     let address = clients.lock().follower.clone();
     let node = connect(&address).await?.with_header("hasleader", "true".to_owned());
-    let mut stream =
-        node.open::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>("etcdserverpb.Lease/LeaseKeepAlive")?;
+    let mut stream = node.open::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(KEEP_ALIVE)?;
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -1,20 +1,28 @@
-//! Benchmarks that call followers over gRPC, as the clients of etcd do.
+//! Benchmarks that call the nodes over gRPC, as the clients of etcd do.
 //!
 //! Each benchmark starts its own clusters of three processes, with their data in the temporary folder.
 //! docs/performance.md has the commands and the results.
 
 mod cluster;
+mod compare;
+mod cpu;
 mod delay;
+mod http2;
 mod leases;
-mod puts;
+mod markdown;
+mod requests;
+mod turns;
+mod watches;
 
 use std::path::PathBuf;
+use std::thread;
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
+use tokio::runtime::{Builder, Runtime};
 
 #[derive(Debug, Parser)]
-#[command(about = "Benchmarks that call followers over gRPC")]
+#[command(about = "Benchmarks that call the nodes over gRPC")]
 struct Args {
     /// The folder that contains kvd
     #[arg(long, value_name = "DIR")]
@@ -25,21 +33,37 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Benchmark {
+    /// Measure kvd and etcd alternately, alone and beside a noisy client
+    Compare(compare::Args),
     /// Renew many leases through a follower and kill the leader; exit with 1 if a lease is lost
     Leases(leases::Args),
-    /// Measure the latency of one caller's puts at the leader and at a follower, of kvd and of etcd
-    Puts(puts::Args),
+    /// Measure the longest turn of the node's loop with many keys, leases or watches
+    Turns(turns::Args),
 }
 
-// One thread leaves the other cores to the nodes.
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
+fn main() -> Result<()> {
     let Args { bin_dir, benchmark } = Args::parse();
     let kvd = cluster::Program::Kvd(bin_dir.join("kvd"));
     let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
-    let result = match benchmark {
-        Benchmark::Leases(args) => leases::run(&args, &kvd, folder.path()).await,
-        Benchmark::Puts(args) => puts::run(&args, &kvd, folder.path()).await,
+    // The load leaves most cores to the nodes. The client libraries batch their writes best on one thread.
+    let threads = thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4));
+    let load = match benchmark {
+        Benchmark::Compare(_) => runtime("load", threads)?,
+        Benchmark::Leases(_) | Benchmark::Turns(_) => Builder::new_current_thread().enable_all().build()?,
     };
+    // A second client has its own thread, so that only the nodes can make one client wait for the other.
+    let second = runtime("second-client", 1)?;
+    let result = load.block_on(async {
+        match benchmark {
+            Benchmark::Compare(args) => compare::run(&args, &kvd, folder.path(), second.handle()).await,
+            Benchmark::Leases(args) => leases::run(&args, &kvd, folder.path()).await,
+            Benchmark::Turns(args) => turns::run(&args, &kvd, folder.path(), second.handle()).await,
+        }
+    });
     result.with_context(|| format!("the benchmark has failed; the logs are in {}", folder.keep().display()))
+}
+
+fn runtime(name: &str, threads: usize) -> Result<Runtime> {
+    let runtime = Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build();
+    runtime.context("cannot start the threads of the clients")
 }
