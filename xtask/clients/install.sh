@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs real clients of etcd in the current folder, from the registries that this machine uses.
 # Each client has its own folder. If a client cannot be installed, its folder is missing.
+# With the argument etcd-newest, installs only the server that `cargo xtask bench --etcd` measures.
 set -uo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
@@ -32,6 +33,7 @@ unpack() {
 
 etcd_3_4() { unpack "$1" bookworm etcd-client; }
 etcd_3_5() { unpack "$1" trixie etcd-client etcd-server; }
+etcd_newest() { unpack "$1" sid etcd-server; }
 
 python() {
     python3 -m venv "$1"
@@ -60,6 +62,12 @@ postgresql() {
     ln -s "$(dirname "$(ls /usr/lib/postgresql/*/bin/initdb | tail -n 1)")" "$1/bin"
 }
 
+if [ "${1-}" = etcd-newest ]; then
+    # An interrupted download leaves a folder without the program.
+    [ -x etcd-newest/bin/etcd ] || rm -rf etcd-newest
+    provide etcd-newest etcd_newest
+    exit 0
+fi
 provide etcd-3.4 etcd_3_4
 provide etcd-3.5 etcd_3_5
 provide python python

@@ -69,7 +69,7 @@ enum Command {
     Chaos(chaos::Args),
     /// Plant each seeded bug in a copy of its crate, and report which check notices it.
     Bugs(bugs::Args),
-    /// Measure puts and linearizable gets on the local cluster, which must run.
+    /// Measure puts and linearizable gets on the running local cluster, or compare kvd with etcd.
     Bench(bench::Args),
     /// Measure how long writes stop when the leader of the local cluster fails.
     Outages(outages::Args),

@@ -4,6 +4,8 @@
 //! CPU times before and after each measurement. The load generator shares the cores with the cluster, so
 //! compare results only with others from the same machine.
 
+mod grpc;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
@@ -17,14 +19,15 @@ use crate::cluster::{Cluster, LOOK_LIMIT, Location, columns};
 use crate::command::{echo, quoted};
 use crate::machine::Machine;
 
+const DEFAULT_SECONDS: u32 = 5;
 const VALUE_BYTES: &str = "256";
 const OPERATIONS: [&str; 2] = ["put", "get"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Duration of each measurement, in seconds
-    #[arg(long, default_value_t = 5)]
-    seconds: u32,
+    /// Duration of each measurement, in seconds [default: 5, or 1 with --etcd]
+    #[arg(long)]
+    seconds: Option<u32>,
     /// Numbers of concurrent callers
     #[arg(long, value_delimiter = ',', value_name = "N,N,..", default_values_t = [1, 64, 256], value_parser = clap::value_parser!(u32).range(1..))]
     callers: Vec<u32>,
@@ -37,6 +40,8 @@ pub(crate) struct Args {
     json: Option<PathBuf>,
     #[command(flatten)]
     location: Location,
+    #[command(flatten)]
+    grpc: grpc::GrpcArgs,
 }
 
 /// The output of `kvctl bench -o json`.
@@ -89,13 +94,17 @@ struct Report {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    if args.grpc.is_set() {
+        return grpc::run(&args.grpc, args.seconds);
+    }
+    let seconds = args.seconds.unwrap_or(DEFAULT_SECONDS);
     super::cluster_up::optimise(&args.location)?;
     let cluster = args.location.cluster()?;
     Counters::read(&cluster)?;
     let mut measurements = Vec::new();
     for op in OPERATIONS {
         for (callers, connections) in loads(&args.callers, args.connections) {
-            measurements.push(measure(&cluster, op, callers, connections, args.seconds)?);
+            measurements.push(measure(&cluster, op, callers, connections, seconds)?);
         }
     }
     let words: Vec<_> = std::env::args().skip(1).map(|word| quoted(&word)).collect();
