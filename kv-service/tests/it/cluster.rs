@@ -223,10 +223,27 @@ impl Node {
     }
 
     pub(crate) fn start(&mut self) {
+        self.spawn(self.command());
+    }
+
+    /// Starts the node with a hard limit of open files.
+    pub(crate) fn start_with_descriptors(&mut self, limit: usize) {
+        let (kvd, mut shell) = (self.command(), Command::new("sh"));
+        shell.args(["-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh"]);
+        shell.arg(kvd.get_program()).args(kvd.get_args());
+        for (name, value) in kvd.get_envs() {
+            match value {
+                Some(value) => shell.env(name, value),
+                None => shell.env_remove(name),
+            };
+        }
+        self.spawn(shell);
+    }
+
+    fn spawn(&mut self, mut command: Command) {
         assert!(self.child.is_none(), "{} runs already", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log_file).expect("a log file");
         let output = log.try_clone().expect("a log file");
-        let mut command = self.command();
         command.stdin(Stdio::null()).stdout(output).stderr(log);
         self.child = Some(command.spawn().expect("kvd starts"));
     }

@@ -17,6 +17,7 @@ mod fuzz;
 mod http;
 mod input;
 mod inspect;
+mod isolation;
 mod leader_kills;
 mod leases;
 mod limits;

@@ -1,0 +1,68 @@
+//! Tests that a careless client cannot hurt a node or its other clients.
+
+mod connections;
+mod memory;
+#[path = "../../chaos/noise.rs"]
+#[expect(dead_code, reason = "only the chaos program uses the behaviours that take long")]
+mod noise;
+mod work;
+
+use kv_client::TcpConnector;
+use kv_client::etcd::etcdserverpb::{RangeResponse, WatchResponse};
+use kv_client::grpc::{Grpc, GrpcError};
+use prost::Message;
+use tokio::time::timeout;
+
+use crate::cluster::{Cluster, Node, PATIENCE, eventually};
+use noise::Noise;
+use noise::requests::{LARGE, LARGE_BYTES, PUT, RANGE, WATCH, get, put, watch};
+
+const RESOURCE_EXHAUSTED: u16 = 8;
+
+/// Starts one node that has the large value. Returns it with a careless client.
+async fn start(flags: &[&str]) -> (Cluster, Noise) {
+    noise::raise_descriptor_limit().unwrap();
+    let cluster = Cluster::start_with(1, flags);
+    let noise = Noise::new(&cluster.nodes[cluster.leader().await].client, 2 * PATIENCE);
+    noise.put_large().await.unwrap();
+    (cluster, noise)
+}
+
+async fn connect(node: &Node) -> Grpc {
+    Grpc::connect(&TcpConnector, &node.client).await.expect("the node accepts a quiet client")
+}
+
+/// Returns `None` if the node asks a quiet client to retry. Panics on other errors, such as a closed connection.
+async fn unless_busy<T>(call: impl Future<Output = Result<T, GrpcError>>) -> Option<T> {
+    match timeout(PATIENCE, call).await.expect("the node answers a quiet client") {
+        Err(GrpcError::Status { code: RESOURCE_EXHAUSTED, .. }) => None,
+        result => Some(result.expect("the node serves a quiet client")),
+    }
+}
+
+async fn call<A: Message + Default>(grpc: &Grpc, path: &str, request: &impl Message) -> A {
+    eventually(path, async || unless_busy(grpc.call(path, request)).await).await
+}
+
+/// Checks that new clients get a watch, small puts and the large value.
+async fn assert_serves(node: &Node) {
+    let grpc = connect(node).await;
+    let mut events = eventually("a watch", async || {
+        let mut stream = grpc.open::<_, WatchResponse>(WATCH).unwrap();
+        stream.send(&watch("quiet"));
+        let answer = unless_busy(stream.next()).await??;
+        (answer.created && !answer.canceled).then_some(stream)
+    })
+    .await;
+    for value in ["1", "2", "3"] {
+        call::<()>(&grpc, PUT, &put("quiet", value)).await;
+        let answer = unless_busy(events.next()).await.flatten().expect("the watch continues");
+        assert_eq!(answer.events[0].kv.as_ref().unwrap().value, value);
+    }
+    let large: RangeResponse = call(&grpc, RANGE, &get(LARGE)).await;
+    assert_eq!(large.kvs[0].value.len(), LARGE_BYTES);
+
+    let native = node.own_client().with_deadline(PATIENCE);
+    native.put("quiet", "4").await.unwrap();
+    assert_eq!(native.get(LARGE).await.unwrap().value.unwrap().bytes.len(), LARGE_BYTES);
+}

@@ -1,0 +1,155 @@
+//! Tests that the memory of a node stays within its budget, and that the node still serves quiet clients.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use kv_client::TcpConnector;
+use kv_client::etcd::etcdserverpb::RangeResponse;
+use tokio::time::sleep;
+
+use super::noise::requests::{LARGE, LARGE_BYTES, RANGE, get};
+use super::noise::{Noise, Protocol};
+use super::{assert_serves, call, connect, start};
+use crate::cluster::{Node, PATIENCE, eventually};
+use crate::http;
+
+const MIB: u64 = 1 << 20;
+const SMALL_BUDGET: [&str; 2] = ["--request-memory", "16MiB"];
+/// The budget, its fixed addition, and the slack of the allocator.
+const ALLOWED: u64 = (16 + 64 + 100) * MIB;
+const CONNECTION_BYTES: u64 = 64 << 10;
+/// The longest time for which a careless client sends. On a slow machine, it sends less.
+const SENDING: Duration = Duration::from_secs(5);
+/// A node has handled the noise when its memory has not grown for this time.
+const STEADY: Duration = Duration::from_millis(300);
+
+async fn metric(node: &Node, name: &str) -> f64 {
+    let request = http::request("GET", "/metrics", b"", b"");
+    let page = http::exchange(&TcpConnector, &node.client, &request, PATIENCE).await;
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+    value.unwrap_or_else(|| panic!("the node has no metric {name}"))
+}
+
+/// Runs `work`. Fails as soon as the node has grown by more than its budget, which also protects the machine.
+async fn within_budget(node: &Node, connections: impl Fn() -> usize, work: impl Future<Output = ()>) {
+    let before = node.memory("VmHWM");
+    let check = || {
+        let grown = node.memory("VmHWM").saturating_sub(before);
+        let allowed = ALLOWED + connections() as u64 * CONNECTION_BYTES;
+        assert!(grown <= allowed, "the node has grown by {} MiB, not at most {}", grown / MIB, allowed / MIB);
+    };
+    let checking = async {
+        loop {
+            check();
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        () = work => check(),
+        () = checking => {}
+    }
+}
+
+/// Checks the memory and the quiet clients beside `behaviour`, and that the budget is free again afterwards.
+async fn assert_withstands(node: &Node, behaviour: impl AsyncFnOnce(&Noise)) {
+    let noise = Noise::new(&node.client, SENDING);
+    let work = async {
+        behaviour(&noise).await;
+        let (mut peak, mut since) = (0, Instant::now());
+        while since.elapsed() < STEADY {
+            sleep(STEADY / 10).await;
+            if node.memory("VmHWM") > peak + MIB {
+                (peak, since) = (node.memory("VmHWM"), Instant::now());
+            }
+        }
+        assert_serves(node).await;
+    };
+    within_budget(node, || noise.connections(), work).await;
+    assert!(noise.connections() > 0, "the careless client has not reached the node");
+    drop(noise);
+    eventually("a free budget", async || {
+        (metric(node, "kv_client_memory_bytes").await < (4 * MIB) as f64).then_some(())
+    })
+    .await;
+}
+
+async fn assert_new_node_withstands(behaviour: impl AsyncFnOnce(&Noise)) {
+    let (cluster, _) = start(&SMALL_BUDGET).await;
+    assert_withstands(&cluster.nodes[0], behaviour).await;
+}
+
+#[tokio::test]
+async fn unread_answers_of_grpc_transactions_stay_within_the_budget() {
+    assert_new_node_withstands(async |noise| noise.unread_answers(Protocol::Grpc, 1500).await).await;
+}
+
+#[tokio::test]
+async fn unread_answers_of_native_and_json_transactions_stay_within_the_budget() {
+    assert_new_node_withstands(async |noise| {
+        noise.unread_answers(Protocol::Native, 1500).await;
+        noise.unread_answers(Protocol::Json, 100).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn slow_grpc_readers_stay_within_the_budget() {
+    assert_new_node_withstands(async |noise| noise.slow_readers(Protocol::Grpc, 100).await).await;
+}
+
+#[tokio::test]
+async fn slow_native_and_json_readers_stay_within_the_budget() {
+    assert_new_node_withstands(async |noise| {
+        noise.slow_readers(Protocol::Native, 80).await;
+        noise.slow_readers(Protocol::Json, 10).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn incomplete_short_requests_stay_within_the_budget() {
+    assert_new_node_withstands(async |noise| {
+        noise.incomplete_requests(Protocol::Native, 100).await;
+        noise.incomplete_requests(Protocol::Json, 100).await;
+        noise.incomplete_requests(Protocol::Grpc, 48_000).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn idle_streams_stay_within_the_budget() {
+    assert_new_node_withstands(async |noise| noise.idle_streams(64_000).await).await;
+}
+
+#[tokio::test]
+async fn unread_sorted_ranges_stay_within_the_budget() {
+    let (cluster, writer) = start(&SMALL_BUDGET).await;
+    writer.fill("k/", 0..20_000, 400, 0).await.unwrap();
+    assert_withstands(&cluster.nodes[0], async |noise| noise.unread_ranges("k/", 20_000, 60).await).await;
+}
+
+#[tokio::test]
+async fn many_watches_of_a_large_transaction_stay_within_the_budget() {
+    let (cluster, writer) = start(&SMALL_BUDGET).await;
+    assert_withstands(&cluster.nodes[0], async |noise| {
+        noise.many_watches(Protocol::Native, "k/", 2000).await;
+        noise.many_watches(Protocol::Json, "k/", 20).await;
+        noise.many_watches(Protocol::Grpc, "k/", 20_000).await;
+        writer.fill("k/", 0..1000, 100, 0).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn honest_readers_that_need_more_than_the_budget_all_succeed() {
+    const READERS: usize = 200;
+    let (cluster, _) = start(&SMALL_BUDGET).await;
+    let node = &cluster.nodes[0];
+    let clients = join_all((0..READERS).map(|_| connect(node))).await;
+    let reads = clients.iter().map(async |grpc| {
+        let large: RangeResponse = call(grpc, RANGE, &get(LARGE)).await;
+        assert_eq!(large.kvs[0].value.len(), LARGE_BYTES);
+    });
+    within_budget(node, || READERS, async { drop(join_all(reads).await) }).await;
+    assert_eq!(metric(node, "kv_client_evictions_total").await, 0.0);
+}
