@@ -22,7 +22,7 @@ use crate::sandbox;
 /// cluster later.
 const FIRST_MEMBERS: usize = 3;
 /// Flags of `kvd` for frequent snapshots and small log files, so that even a short run creates many of both.
-const FLAGS: &str =
+pub(crate) const SMALL_FILES: &str =
     "--snapshot-bytes 256KiB --snapshot-every 64 --log-retain 256 --log-segment 1MiB --lease-drift 10";
 const CLIENT_PORT: u16 = 7101;
 const PEER_PORT: u16 = 7201;
@@ -40,6 +40,8 @@ pub(crate) struct Cluster {
     dir: PathBuf,
     /// The folder with `kvd` and `kvctl`.
     programs: PathBuf,
+    /// The additional flags of `kvd`, separated by spaces.
+    flags: String,
     /// Whether each node has its own network namespace.
     has_network: bool,
     /// The address of each node, without a port.
@@ -63,13 +65,14 @@ struct Node {
 
 impl Cluster {
     /// Starts the initial members, and waits for a leader.
-    pub(crate) fn start_all(dir: PathBuf, network: &str, runtime: Handle) -> Result<Self> {
+    pub(crate) fn start_all(dir: PathBuf, network: &str, flags: &str, runtime: Handle) -> Result<Self> {
         let addresses = (0..NODES).map(|node| format!("{network}.{}", node + 1)).collect::<Vec<_>>();
         let shared =
             Arc::new(Shared::new(addresses.iter().map(|host| format!("{host}:{CLIENT_PORT}")).collect()));
         let mut cluster = Self {
             dir,
             programs: programs()?,
+            flags: flags.to_owned(),
             client: shared.client(0, Duration::from_millis(500)),
             has_network: network == sandbox::NETWORK,
             addresses,
@@ -134,9 +137,13 @@ impl Cluster {
         if node.is_multiple_of(2) {
             command.arg("--log-page-cache");
         }
+        // The nodes n1, n3 and n5 serve all connections on worker threads, even on a small machine.
+        if node.is_multiple_of(2) {
+            command.env("KV_CLIENT_THREADS", "3");
+        }
         fs::create_dir_all(self.folder(node)).context("cannot create the folder of a node")?;
         let log = self.log(node)?;
-        command.args(FLAGS.split(' ')).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        command.args(self.flags.split(' ')).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.shared.starts[node].fetch_add(1, SeqCst);
         self.nodes[node].process = Some(command.spawn().context("cannot start kvd")?);
         Ok(())

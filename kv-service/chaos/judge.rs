@@ -1,8 +1,9 @@
 //! Checks that the store has kept its guarantees during the chaos test. Each submodule checks one part of the
-//! `Record`, which holds everything that the clients observed.
+//! `Record`, which holds everything that the clients observed. Only `isolation` checks a `Phase` of noise.
 
 mod calls;
 mod grpc;
+mod isolation;
 mod leases;
 mod locks;
 #[cfg(test)]
@@ -10,6 +11,7 @@ mod tests;
 mod watches;
 
 pub(crate) use grpc::GrpcCounts;
+pub(crate) use isolation::judge_noise;
 
 use crate::record::Record;
 

@@ -4,14 +4,20 @@
 //! The module `nemesis` injects faults into the `cluster`; `fault` lists their kinds. At the same time, the
 //! `clients` record all answers, and `history` reads every revision of the store. Then `judge` checks the
 //! answers and the history, and `report` shows the result.
+//!
+//! Before the faults, `isolation` runs the careless client of `noise` against a cluster of its own. It records
+//! a `phase` for each kind of noise.
 
 mod clients;
 mod cluster;
 mod fault;
 mod history;
+mod isolation;
 mod judge;
 mod nemesis;
 mod nodes;
+mod noise;
+mod phase;
 mod record;
 mod report;
 mod sandbox;
@@ -30,6 +36,7 @@ use tokio::runtime::Runtime;
 use clients::Clients;
 use cluster::Cluster;
 use history::Historian;
+use isolation::{Kind, Plan};
 use judge::GrpcCounts;
 use nemesis::{Fault, Nemesis};
 use nodes::{NODES, name};
@@ -39,6 +46,9 @@ use report::Report;
 /// and take a lock, over the native protocol and over etcd's gRPC API. Checks that the cluster serves
 /// again after each fault, and that all answers to clients are correct.
 ///
+/// Before the faults, a noisy client loads a cluster without faults. It must cause no election and no
+/// lost lease, and each node must stay within its memory budget.
+///
 /// Exit status: 0 no violation, 1 a violation, 2 wrong usage, or the run itself failed.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "chaos", bin_name = "cargo xtask chaos", after_help = fault::help())]
@@ -47,9 +57,19 @@ struct Args {
     /// machine supports]
     #[arg(long, value_name = "FAULT,..", value_delimiter = ',', value_parser = Fault::parse)]
     kinds: Vec<&'static Fault>,
-    /// Time during which faults are injected, in seconds
+    /// Time during which faults are injected, in seconds. With 0, only the noise runs
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// Kinds of noise, separated by commas [default: all]
+    #[arg(long, value_name = "KIND,..", value_delimiter = ',')]
+    noise: Vec<Kind>,
+    /// How often each kind of noise runs [default: once for each 300 of --seconds, and at least once;
+    /// 0 with --kinds but without --noise]
+    #[arg(long, value_name = "COUNT")]
+    noise_rounds: Option<u64>,
+    /// Size of the noise, in percent of its full size [default: a twelfth of --seconds, from 5 to 100]
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u64).range(1..=100))]
+    noise_size: Option<u64>,
     /// Seed for the random order of the faults. Two runs with the same seed differ in the exact
     /// times of the faults
     #[arg(long, default_value_t = 1)]
@@ -82,7 +102,8 @@ fn main() -> ExitCode {
 
 /// Runs the program. Returns `true` if there was no violation.
 fn run(mut args: Args) -> Result<bool> {
-    args.kinds = fault::choose(&args.kinds)?;
+    let plan = args.plan();
+    args.kinds = if args.seconds == 0 { Vec::new() } else { fault::choose(&args.kinds)? };
     let has_network = args.kinds.iter().any(|fault| fault.needs("ip"));
     if !args.isolated && args.kinds.iter().any(|fault| fault.needs_root()) {
         return Err(sandbox::enter(has_network)).context("cannot start unshare");
@@ -108,14 +129,19 @@ fn run(mut args: Args) -> Result<bool> {
         format!("127.{}.{low}", high | 128)
     };
     let runtime = Runtime::new()?;
-    let cluster = Cluster::start_all(nodes, &network, runtime.handle().clone())?;
-    let report = torment(&args, &runtime, cluster)?;
+    let (noise, violations) = plan.run(&nodes, &network, runtime.handle())?;
+    let mut report = Report { command: args.command(&plan), noise, violations, ..Report::default() };
+    if args.seconds > 0 {
+        let cluster = Cluster::start_all(nodes, &network, cluster::SMALL_FILES, runtime.handle().clone())?;
+        report = torment(&args, &runtime, cluster, report)?;
+    }
     report.write(&dir)?;
     Ok(report.violations.is_empty())
 }
 
-/// Injects faults while the clients run. Then checks the answers that the clients have received.
-fn torment(args: &Args, runtime: &Runtime, cluster: Cluster) -> Result<Report> {
+/// Injects faults while the clients run. Then checks the answers that the clients have received, and
+/// completes `report`.
+fn torment(args: &Args, runtime: &Runtime, cluster: Cluster, mut report: Report) -> Result<Report> {
     let shared = Arc::clone(&cluster.shared);
     let mut clients = Clients::start(runtime.handle(), args.callers, args.seed, &shared);
     let historian = runtime.spawn(Historian::new(Arc::clone(&shared)).run());
@@ -147,17 +173,34 @@ fn torment(args: &Args, runtime: &Runtime, cluster: Cluster) -> Result<Report> {
     cluster.violations.extend(shared.violations());
     cluster.violations.extend(GrpcCounts::of(&record).violations());
     cluster.finish()?;
-    let (violations, events) = (cluster.violations, cluster.events);
-    Ok(Report { command: args.command(), length, record, faults, events, violations })
+    report.violations.extend(cluster.violations);
+    Ok(Report { length, record, faults, events: cluster.events, ..report })
 }
 
 impl Args {
+    fn plan(&self) -> Plan {
+        let has_noise = self.kinds.is_empty() || !self.noise.is_empty();
+        let rounds = if has_noise { (self.seconds / 300).max(1) } else { 0 };
+        Plan {
+            kinds: self.noise.clone(),
+            rounds: self.noise_rounds.unwrap_or(rounds),
+            percent: self.noise_size.unwrap_or((self.seconds / 12).clamp(5, 100)),
+            seed: self.seed,
+        }
+    }
+
     /// Returns the command that repeats the run.
-    fn command(&self) -> String {
-        let Self { kinds, seconds, seed, disk, callers, .. } = self;
-        let kinds = kinds.iter().map(|fault| fault.name).collect::<Vec<_>>().join(",");
+    fn command(&self, plan: &Plan) -> String {
+        let Self { kinds, seconds, seed, disk, callers, noise, .. } = self;
+        let list = |flag: &str, names: Vec<String>| {
+            if names.is_empty() { String::new() } else { format!(" {flag} {}", names.join(",")) }
+        };
+        let kinds = list("--kinds", kinds.iter().map(|fault| fault.name.to_owned()).collect());
+        let noise = list("--noise", noise.iter().map(|kind| kind.name()).collect());
         format!(
-            "cargo xtask chaos --seconds {seconds} --seed {seed} --disk {disk} --callers {callers} --kinds {kinds}"
+            "cargo xtask chaos --seconds {seconds} --seed {seed} --disk {disk} --callers {callers}{kinds} \
+             --noise-rounds {} --noise-size {}{noise}",
+            plan.rounds, plan.percent
         )
     }
 }

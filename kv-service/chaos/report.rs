@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use crate::clients::GUARDED;
 use crate::judge::GrpcCounts;
 use crate::nemesis::Injected;
+use crate::phase::Phase;
 use crate::record::{Call, Outcome, Received, Record};
 
 const STYLE: &str = "\
@@ -26,6 +27,7 @@ vertical-align:top} td.n{text-align:right} pre,code{white-space:pre-wrap;overflo
 const CHART: (f64, f64) = (900.0, 160.0);
 const SHOWN_OUTAGES: usize = 10;
 
+#[derive(Default)]
 pub(crate) struct Report {
     /// The command that repeats the run.
     pub(crate) command: String,
@@ -33,6 +35,7 @@ pub(crate) struct Report {
     pub(crate) length: Duration,
     pub(crate) record: Record,
     pub(crate) faults: Vec<Injected>,
+    pub(crate) noise: Vec<Phase>,
     pub(crate) events: Vec<(Duration, String)>,
     pub(crate) violations: Vec<String>,
 }
@@ -48,6 +51,7 @@ impl Report {
             fs::write(dir.join("calls.txt"), calls).context("calls.txt")?;
         }
         println!("{}\n{}\n{}", self.verdict(), self.figures(), GrpcCounts::of(&self.record));
+        println!("{}", self.kinds_of_noise());
         for (outage, fault) in self.outages().iter().take(3) {
             println!("  {} ms without a write: {}", outage.as_millis(), fault.what);
         }
@@ -75,10 +79,17 @@ impl Report {
              {received} updates on {} watches; {} leases; {guarded} writes by holders of a lock",
             self.faults.len(),
             calls.len(),
-            answered as f64 / seconds,
+            answered as f64 / seconds.max(1.0),
             watched.len(),
             leases.len()
         )
+    }
+
+    fn kinds_of_noise(&self) -> String {
+        let mut counts = BTreeMap::<_, u32>::new();
+        self.noise.iter().for_each(|phase| *counts.entry(&phase.kind).or_default() += 1);
+        let kinds: Vec<_> = counts.iter().map(|(kind, count)| format!("{count} × {kind}")).collect();
+        if kinds.is_empty() { "no noise".to_owned() } else { format!("noise: {}", kinds.join(", ")) }
     }
 
     fn answered(&self) -> impl Iterator<Item = &Call> {
@@ -110,6 +121,8 @@ impl Report {
         });
         table(&mut page, "Longest times without a successful write", ["ms", "Fault at s", "Fault"], outages);
         table(&mut page, "Errors", ["Count", "First at s", "Error"], self.errors().into_iter());
+        let phases: String = self.noise.iter().map(|phase| format!("<li>{phase}")).collect();
+        _ = write!(page, "<h2>Noisy client</h2><p>{}</p><ol>{phases}</ol>", self.kinds_of_noise());
         page.push_str("<details><summary>All events</summary><pre>");
         for (time, event) in &self.events {
             _ = writeln!(page, "{:9.3} {}", time.as_secs_f64(), escape(event));

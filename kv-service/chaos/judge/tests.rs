@@ -2,6 +2,7 @@
 
 mod calls;
 mod grpc;
+mod isolation;
 mod leases;
 mod locks;
 mod watches;

@@ -1,0 +1,190 @@
+//! The kinds of noise, and their sizes.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+use futures_util::future::{join_all, try_join_all};
+use kv_client::Client;
+use kv_client::command::ROOT;
+use kv_client::etcd::etcdserverpb::LeaseKeepAliveRequest;
+use tokio::time::{sleep, timeout};
+
+use crate::noise::Noise;
+use crate::noise::Protocol::{Grpc, Json, Native};
+use crate::noise::http2::Http2;
+use crate::noise::requests::{KEEP_ALIVE, WATCH, watch};
+
+/// The prefix of the keys that the sorted ranges read, and that the large delete removes.
+const KEYS: &str = "noise/keys/";
+const WATCHED: &str = "noise/watched/";
+const LEASED: &str = "noise/leased/";
+/// The time limit of a step that must succeed.
+const WORK_LIMIT: Duration = Duration::from_secs(120);
+/// With 32 ranges of this many keys, a transaction stays just within the limit of visited keys.
+const ADMITTED_KEYS: usize = 62_000;
+
+/// The kinds run in this order. Data and connections raise the allowed memory, so their kinds come late.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Kind {
+    Burst,
+    UnreadAnswers,
+    IdleStreams,
+    SlowReaders,
+    IncompleteRequests,
+    ManyWatches,
+    UnreadRanges,
+    SortedTransaction,
+    LargeDelete,
+    LargeRevocation,
+    ManyConnections,
+    ManyLeases,
+    WrongPasswords,
+}
+
+impl Kind {
+    pub(super) fn all() -> impl Iterator<Item = Self> {
+        Self::value_variants().iter().copied()
+    }
+
+    pub(crate) fn name(self) -> String {
+        self.to_possible_value().expect("no kind is hidden").get_name().to_owned()
+    }
+
+    /// Returns how often the kind moves leadership.
+    pub(super) fn transfers(self) -> u64 {
+        (self == Self::ManyLeases).into()
+    }
+
+    /// Returns the time to live of the quiet leases. A node may need 3 s to close a connection that hoards.
+    pub(super) const fn lease_ttl(self) -> Duration {
+        Duration::from_secs(if self.hoards() { 4 } else { 2 })
+    }
+
+    const fn hoards(self) -> bool {
+        self.only_hoards() || matches!(self, Self::ManyWatches | Self::UnreadRanges)
+    }
+
+    /// Whether the kind hoards, and has no step that must succeed.
+    const fn only_hoards(self) -> bool {
+        matches!(self, Self::UnreadAnswers | Self::IdleStreams | Self::SlowReaders | Self::IncompleteRequests)
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Scale {
+    pub(super) percent: usize,
+    /// The limit of open files of this program and of the nodes.
+    pub(super) descriptors: usize,
+}
+
+impl Scale {
+    const fn of(self, full: usize) -> usize {
+        (full * self.percent).div_ceil(100)
+    }
+
+    /// Scales to at least a quarter. With less, the slack of the memory limit would hide an unbounded node.
+    fn hoard(self, full: usize) -> usize {
+        self.of(full).max(full / 4)
+    }
+
+    pub(super) fn budget_mib(self) -> usize {
+        self.hoard(256)
+    }
+
+    /// Returns the time for which the noisy client keeps its connections after it has sent everything.
+    fn hold(self) -> Duration {
+        Duration::from_millis(self.of(5000).max(500) as u64)
+    }
+
+    pub(super) fn limit(self, kind: Kind) -> Duration {
+        if kind.only_hoards() || kind == Kind::WrongPasswords { 2 * self.hold() } else { WORK_LIMIT }
+    }
+}
+
+/// The state that the kinds of one round share.
+pub(super) struct Stage {
+    pub(super) scale: Scale,
+    /// The number of keys with the prefix [`KEYS`].
+    keys: usize,
+}
+
+impl Stage {
+    pub(super) const fn new(scale: Scale) -> Self {
+        Self { scale, keys: 0 }
+    }
+
+    /// Makes one kind of noise. The client `operator` moves leadership.
+    pub(super) async fn make(&mut self, kind: Kind, noise: &Noise, operator: &Client) -> Result<()> {
+        let scale = self.scale;
+        match kind {
+            Kind::Burst => {
+                noise.burst(WATCH, &watch("k"), 5000).await?;
+                noise.burst(KEEP_ALIVE, &LeaseKeepAliveRequest { id: noise.grant().await? }, 5000).await?;
+            }
+            Kind::UnreadAnswers => {
+                join_all([Grpc, Native, Json].map(|via| noise.unread_answers(via, scale.hoard(1500)))).await;
+            }
+            Kind::IdleStreams => noise.idle_streams(scale.hoard(128_000)).await,
+            Kind::SlowReaders => {
+                let readers = [(Grpc, 300), (Native, 60), (Json, 20)];
+                join_all(readers.map(|(via, count)| noise.slow_readers(via, scale.hoard(count)))).await;
+            }
+            Kind::IncompleteRequests => {
+                let requests = [(Grpc, 128_000), (Native, 200), (Json, 200)];
+                join_all(requests.map(|(via, count)| noise.incomplete_requests(via, scale.hoard(count))))
+                    .await;
+            }
+            Kind::ManyWatches => {
+                for (via, count) in [(Json, 100), (Native, 4000), (Grpc, 20_000)] {
+                    noise.many_watches(via, WATCHED, scale.of(count)).await;
+                }
+                noise.fill(WATCHED, 0..1000, 8, 0).await?;
+            }
+            Kind::UnreadRanges => noise.unread_ranges(KEYS, self.grow(noise, 500_000).await?, 30).await,
+            Kind::SortedTransaction => {
+                noise.sorted_transaction(KEYS, self.grow(noise, 500_000).await?).await?;
+                let is_applied = noise.sorted_transaction(KEYS, scale.of(ADMITTED_KEYS)).await?;
+                ensure!(is_applied, "the node refuses a transaction within the limit of visited keys");
+            }
+            Kind::LargeDelete => {
+                let keys = self.grow(noise, 1_000_000).await?;
+                self.keys = 0;
+                let deleted = noise.large_delete(KEYS).await?;
+                ensure!(deleted == keys, "the node has deleted {deleted} keys, expected {keys}");
+            }
+            Kind::LargeRevocation => noise.large_revocation(LEASED, scale.of(400_000)).await?,
+            Kind::ManyConnections => {
+                noise.idle_connections(b"", scale.hoard(200)).await;
+                connect(noise, scale.hoard(10_000).min(scale.descriptors / 2)).await?;
+            }
+            Kind::ManyLeases => {
+                noise.many_leases(scale.of(1_500_000)).await?;
+                operator.move_leader(None).await.context("cannot move leadership")?;
+            }
+            Kind::WrongPasswords => noise.wrong_passwords(ROOT, scale.hoard(40)).await,
+        }
+        if kind.hoards() || kind.transfers() > 0 {
+            sleep(scale.hold()).await;
+        }
+        Ok(())
+    }
+
+    /// Adds keys up to the scaled value of `full`. Returns their number.
+    async fn grow(&mut self, noise: &Noise, full: usize) -> Result<usize> {
+        let keys = self.scale.of(full).max(self.keys);
+        noise.fill(KEYS, self.keys..keys, 8, 0).await?;
+        self.keys = keys;
+        Ok(keys)
+    }
+}
+
+/// Opens connections with a watch each. All of them must get an event.
+async fn connect(noise: &Noise, count: usize) -> Result<()> {
+    let mut watchers = noise.many_connections(WATCHED, count).await;
+    ensure!(watchers.len() == count, "the node serves {} connections, expected {count}", watchers.len());
+    noise.fill(WATCHED, 0..1, 8, 0).await?;
+    let events = try_join_all(watchers.iter_mut().map(Http2::answer));
+    timeout(WORK_LIMIT, events).await.context("a watch gets no event")??;
+    Ok(())
+}

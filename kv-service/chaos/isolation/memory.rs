@@ -1,0 +1,68 @@
+//! Samples the memory of the nodes from outside, because a stalled node does not report its status.
+
+use std::fs;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+const INTERVAL: Duration = Duration::from_millis(20);
+/// The sampler kills a node with more memory, to protect the machine.
+const MOST_BYTES: u64 = 2_000_000_000;
+
+#[derive(Clone, Default)]
+pub(super) struct Sample {
+    pub(super) peak: u64,
+    /// How the process has ended, or `None` if it runs.
+    pub(super) end: Option<&'static str>,
+}
+
+pub(super) struct Sampler {
+    running: Sender<()>,
+    thread: JoinHandle<Vec<Sample>>,
+}
+
+impl Sampler {
+    /// Starts sampling. The caller must not reap the processes before [`Self::stop`], so their ids stay valid.
+    pub(super) fn start(processes: Vec<Pid>) -> Self {
+        let (running, stopped) = mpsc::channel();
+        let thread = thread::spawn(move || {
+            let mut samples = vec![Sample::default(); processes.len()];
+            loop {
+                let is_last = stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout);
+                samples.iter_mut().zip(&processes).for_each(|(sample, process)| sample.update(*process));
+                if is_last {
+                    return samples;
+                }
+            }
+        });
+        Self { running, thread }
+    }
+
+    pub(super) fn stop(self) -> Vec<Sample> {
+        drop(self.running);
+        self.thread.join().expect("the sampler does not panic")
+    }
+}
+
+impl Sample {
+    fn update(&mut self, process: Pid) {
+        let Some(bytes) = resident(process) else {
+            self.end.get_or_insert("has ended by itself");
+            return;
+        };
+        self.peak = self.peak.max(bytes);
+        if bytes > MOST_BYTES && kill_process(process, Signal::KILL).is_ok() {
+            self.end = Some("was killed, because it used more than 2 GB");
+        }
+    }
+}
+
+/// Returns the resident memory of a running process. It excludes mapped files, such as the log, because the
+/// kernel can reclaim their pages.
+pub(super) fn resident(process: Pid) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero())).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+}

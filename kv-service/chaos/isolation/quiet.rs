@@ -1,0 +1,159 @@
+//! The well-behaved clients beside the noise. At each node, they write, read the status and renew short leases.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use futures_util::future::try_join_all;
+use kv_client::etcd::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use kv_client::grpc::{Grpc, GrpcError};
+use kv_client::protocol::Credentials;
+use kv_client::{Client, Error, Options, Rejection, TcpConnector};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::nodes::name;
+use crate::noise::requests::KEEP_ALIVE;
+use crate::phase::Phase;
+
+pub(super) const KEY: &str = "quiet";
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The highest values that the writer at one node has seen.
+#[derive(Default)]
+pub(super) struct Seen {
+    pub(super) term: u64,
+    pub(super) data: u64,
+    longest_put: Duration,
+    failure: Option<anyhow::Error>,
+}
+
+pub(super) struct Quiet {
+    /// A client of the first node.
+    pub(super) client: Client,
+    running: watch::Sender<()>,
+    writers: Vec<JoinHandle<Seen>>,
+    /// The name of each owner of a lease, and its task. The task returns whether the lease has lasted.
+    owners: Vec<(String, JoinHandle<Result<bool>>)>,
+}
+
+/// Paces a client. The client takes a last step after the noise, which shows any late damage.
+struct Pace(Option<watch::Receiver<()>>);
+
+impl Pace {
+    async fn has_step(&mut self) -> bool {
+        let Some(running) = &mut self.0 else { return false };
+        if timeout(PAUSE, running.changed()).await.is_ok() {
+            self.0 = None;
+        }
+        true
+    }
+}
+
+/// Creates a client that uses only one node.
+pub(super) fn client(address: &str, login: Option<&Credentials>) -> Result<Client> {
+    let options = Options {
+        deadline: PATIENCE,
+        endpoints_only: true,
+        credentials: login.cloned(),
+        ..Options::default()
+    };
+    Ok(Client::new([address], options)?)
+}
+
+impl Quiet {
+    pub(super) async fn start(
+        addresses: &[String],
+        login: Option<&Credentials>,
+        ttl: Duration,
+    ) -> Result<Self> {
+        let clients = addresses.iter().map(|address| client(address, login)).collect::<Result<Vec<_>>>()?;
+        try_join_all(clients.iter().map(|client| client.put(KEY, ""))).await?;
+        let (running, mut writers, mut owners) = (watch::Sender::new(()), Vec::new(), Vec::new());
+        let pace = || Pace(Some(running.subscribe()));
+        for (node, (address, client)) in addresses.iter().zip(&clients).enumerate() {
+            writers.push(tokio::spawn(write(client.clone(), address.clone(), pace())));
+            let lease = client.grant_lease(0, ttl).await?.value;
+            let owner = tokio::spawn(renew(client.clone(), lease, pace()));
+            owners.push((format!("the native client of {}", name(node)), owner));
+            if login.is_none() {
+                let grpc = Grpc::connect(&TcpConnector, address).await?;
+                let lease = client.grant_lease(0, ttl).await?.value;
+                let owner = tokio::spawn(keep_alive(grpc, lease, pace()));
+                owners.push((format!("the gRPC client of {}", name(node)), owner));
+            }
+        }
+        Ok(Self { client: clients[0].clone(), running, writers, owners })
+    }
+
+    /// Stops the clients, and adds their observations to `phase`. Returns what the writers have seen.
+    pub(super) async fn stop(self, phase: &mut Phase) -> Result<Vec<Seen>> {
+        drop(self.running);
+        for (owner, task) in self.owners {
+            match task.await? {
+                Ok(true) => {}
+                Ok(false) => phase.lost_leases.push(owner),
+                Err(error) => phase.failures.push(format!("{owner} cannot renew its lease: {error:#}")),
+            }
+        }
+        let all = try_join_all(self.writers).await?;
+        for (node, seen) in all.iter().enumerate() {
+            phase.longest_put = phase.longest_put.max(seen.longest_put);
+            if let Some(error) = &seen.failure {
+                phase.failures.push(format!("{} does not serve a quiet client: {error:#}", name(node)));
+            }
+        }
+        Ok(all)
+    }
+}
+
+async fn write(client: Client, address: String, mut pace: Pace) -> Seen {
+    let mut seen = Seen::default();
+    while seen.failure.is_none() && pace.has_step().await {
+        let began = Instant::now();
+        match client.put(KEY, "").await {
+            Ok(answer) => seen.term = seen.term.max(answer.term),
+            Err(error) => seen.failure = Some(error.into()),
+        }
+        seen.longest_put = seen.longest_put.max(began.elapsed());
+        // The client does not retry this request, so a busy node can refuse it.
+        if let Ok(status) = client.status(&address).await {
+            seen.term = seen.term.max(status.term);
+            seen.data = seen.data.max(status.store.quota_used + status.store.history_bytes);
+        }
+    }
+    seen
+}
+
+async fn renew(client: Client, lease: u64, mut pace: Pace) -> Result<bool> {
+    while pace.has_step().await {
+        match client.renew_lease(lease).await {
+            Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => return Ok(false),
+            result => _ = result?,
+        }
+    }
+    Ok(true)
+}
+
+/// Renews a lease on a stream. Opens a new stream after a refusal, as etcd's clients do.
+async fn keep_alive(grpc: Grpc, lease: u64, mut pace: Pace) -> Result<bool> {
+    let mut stream = grpc.open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE)?;
+    while pace.has_step().await {
+        let renewing = async {
+            loop {
+                stream.send(&LeaseKeepAliveRequest { id: lease.cast_signed() });
+                match stream.next().await {
+                    Ok(Some(answer)) => return Ok(answer.ttl),
+                    Ok(None) | Err(GrpcError::Status { .. }) => stream = grpc.open(KEEP_ALIVE)?,
+                    Err(error) => return Err(error),
+                }
+                sleep(PAUSE).await;
+            }
+        };
+        if timeout(PATIENCE, renewing).await.context("no answer")?? <= 0 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
