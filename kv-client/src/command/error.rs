@@ -70,6 +70,8 @@ pub enum Field {
     Name,
     /// A password.
     Password,
+    /// The number of keys that the comparisons and reads of a writing transaction visit.
+    VisitedKeys,
 }
 
 impl fmt::Display for Field {
@@ -106,6 +108,7 @@ impl fmt::Display for Field {
             Self::Access => "change of users and roles",
             Self::Name => "name",
             Self::Password => "password",
+            Self::VisitedKeys => "number of visited keys in a transaction that writes",
         })
     }
 }
@@ -193,7 +196,7 @@ impl CommandError {
 
 const fn unit(field: Field) -> &'static str {
     match field {
-        Field::Operations | Field::Depth | Field::Ranges | Field::Revision => "",
+        Field::Operations | Field::Depth | Field::Ranges | Field::Revision | Field::VisitedKeys => "",
         Field::TimeToLive => " ms",
         _ => " bytes",
     }

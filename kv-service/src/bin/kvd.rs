@@ -73,7 +73,7 @@ fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
     }
     let config = check(settings)
         .unwrap_or_else(|error| usage(&format!("{error}; kvd config shows where each setting comes from")));
-    match daemon::run(config) {
+    match daemon::run_with(config, &invocation.extra) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             match tracing::enabled!(Level::ERROR) {

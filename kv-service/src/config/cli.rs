@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 use kv_client::format::Format;
 
-use super::{DataDir, Settings, TlsSettings};
+use super::{DataDir, ExtraSettings, Settings, TlsSettings};
 
 /// `kvd`: a node of the replicated key-value store.
 #[derive(Clone, Debug, Parser)]
@@ -60,6 +60,7 @@ pub enum Command {
 
 /// The command line of `kvd run` and `kvd config`.
 #[derive(Clone, Debug, Args)]
+#[command(args = ExtraSettings::flags())]
 pub struct RunArgs {
     /// The option with the path of the settings file.
     #[command(flatten)]

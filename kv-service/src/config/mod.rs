@@ -34,7 +34,7 @@ pub use crate::replica::network::Encryption;
 pub use cli::{Cli, Command, FileArg, InspectArgs, InspectCommand, RecoverArgs, RunArgs, SnapshotCommand};
 pub use file::{FileError, Place};
 pub use logging::LogFormat;
-pub use settings::{DataDir, Settings, TlsSettings};
+pub use settings::{DataDir, ExtraSettings, Settings, TlsSettings};
 pub use size::{ByteSize, ByteSizeError};
 pub use sources::Invocation;
 
@@ -65,8 +65,8 @@ pub struct Config {
     pub request_timeout: Duration,
     /// The maximum number of connected clients.
     pub max_clients: u32,
-    /// The memory for the requests of all clients together, in bytes. Requests of at most 4 KiB use
-    /// a separate pool, whose size is a quarter of this value.
+    /// The memory for the requests, answers, streams and watches of all clients together, in bytes. The
+    /// node adds 64 MiB that long requests cannot use.
     pub request_memory: usize,
     /// The limits for the size of the store, and for the size and the age of its history.
     pub limits: Limits,

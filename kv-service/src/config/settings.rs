@@ -74,11 +74,11 @@ pub struct Settings {
     #[arg(long, env = "KV_REQUEST_TIMEOUT", value_name = "TIME", default_value = "10s",
           value_parser = humantime::parse_duration)]
     pub request_timeout: Duration,
-    /// Maximum number of connected clients.
-    #[arg(long, env = "KV_MAX_CLIENTS", value_name = "COUNT", default_value_t = 1024)]
+    /// Maximum number of connected clients. The node serves fewer if its limit of open files is too low.
+    #[arg(long, env = "KV_MAX_CLIENTS", value_name = "COUNT", default_value_t = 65536)]
     pub max_clients: u32,
-    /// Memory for the requests of all clients together. Further requests wait while this memory is
-    /// in use. An additional quarter of this size is reserved for short requests.
+    /// Memory for the requests, answers, streams and watches of all clients together. The node adds
+    /// 64 MiB that long requests cannot use.
     #[arg(long, env = "KV_REQUEST_MEMORY", value_name = "SIZE", default_value = "256MiB")]
     pub request_memory: ByteSize,
     /// Maximum age of the history, or unlimited. Reads of older revisions fail.
@@ -118,6 +118,25 @@ pub struct Settings {
     pub log_format: LogFormat,
 }
 
+/// Further settings of a node. Unlike [`Settings`], this type can get new fields.
+#[derive(Clone, Debug, Default, Args)]
+#[command(about = None, long_about = None)]
+#[non_exhaustive]
+pub struct ExtraSettings {
+    /// Number of threads that serve clients [default: one for each core; with one or two cores, the
+    /// consensus thread also serves the connections that cause little work]
+    #[arg(long, env = "KV_CLIENT_THREADS", value_name = "COUNT")]
+    pub client_threads: Option<u32>,
+}
+
+impl ExtraSettings {
+    /// The flags, for a command whose released type has no field for them.
+    pub(super) fn flags() -> Vec<clap::Arg> {
+        let flags = Self::augment_args(clap::Command::new("kvd"));
+        flags.get_arguments().map(|flag| flag.clone().display_order(None)).collect()
+    }
+}
+
 /// The setting of the data folder, which several commands use.
 #[derive(Clone, Debug, Args)]
 pub struct DataDir {
@@ -151,7 +170,7 @@ pub struct TlsSettings {
 impl Settings {
     /// Returns the definitions of all settings as flags of `clap`.
     pub(super) fn definitions() -> clap::Command {
-        Self::augment_args(clap::Command::new("kvd"))
+        Self::augment_args(clap::Command::new("kvd")).args(ExtraSettings::flags())
     }
 }
 

@@ -15,16 +15,20 @@ use kv_client::escape::{printable, printable_json};
 use kv_client::input::arguments::{innermost, printable_error};
 
 use super::file::{Kind, SettingsFile};
-use super::{Address, Cli, Command, Config, Settings, SnapshotCommand, plausibility, values};
+use super::{Address, Cli, Command, Config, ExtraSettings, Settings, SnapshotCommand, plausibility, values};
 
 /// The column at which [`Invocation::effective`] prints where each value comes from.
 const ORIGIN_COLUMN: usize = 40;
+
+const MOST_THREADS: u32 = 1024;
 
 /// The parsed command line, and the origins of its settings.
 #[derive(Debug)]
 pub struct Invocation {
     /// The subcommand with its settings.
     pub command: Command,
+    /// The further settings of `kvd run` and `kvd config`.
+    pub extra: ExtraSettings,
     matches: ArgMatches,
     file: Option<SettingsFile>,
 }
@@ -57,7 +61,15 @@ impl Invocation {
         let Cli { mut command } = Cli::from_arg_matches(&matches)?;
         remove_blank_items(&mut command)?;
         let (_name, matches) = matches.remove_subcommand().expect("the command line has a subcommand");
-        Ok(Self { command, matches, file })
+        let extra = match command {
+            Command::Run(_) | Command::Config(_) => ExtraSettings::from_arg_matches(&matches)?,
+            _ => ExtraSettings::default(),
+        };
+        if let Some(count) = extra.client_threads.filter(|count| !(1..=MOST_THREADS).contains(count)) {
+            let message = format!("--client-threads is {count} (expected 1 to {MOST_THREADS})");
+            return Err(Cli::command().error(ErrorKind::ValueValidation, message));
+        }
+        Ok(Self { command, extra, matches, file })
     }
 
     /// Returns a warning for each setting whose value is probably a mistake, such as a size without a unit.

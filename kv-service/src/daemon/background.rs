@@ -21,8 +21,8 @@ pub(super) async fn run(
     log_reserve: Reserve,
     note: Note,
 ) -> Infallible {
-    let Parts { node, local, connector, dir, shared, election_timeout, .. } = service.parts();
-    let Shared { clock, quota, leases, watches, health, .. } = shared.clone();
+    let Parts { node, local, connector, dir, shared, election_timeout, budget, .. } = service.parts();
+    let Shared { clock, quota, leases, watches, health, workers, .. } = shared.clone();
     let membership = async {
         if local.cluster_id.is_none() {
             join_cluster(local.clone(), Arc::clone(connector), node.clone(), &note).await;
@@ -35,7 +35,8 @@ pub(super) async fn run(
         clock::run(clock.clone(), node.clone(), *election_timeout),
         retention::run(limits, quota, clock.clone(), node.clone()),
         health.run(node.clone(), watches.clone(), *election_timeout),
-        watches.run(node.clone()),
+        watches.run(node.clone(), workers.clone()),
+        workers.run(Arc::clone(budget).evict_hoarders()),
         leases.run(node.clone(), clock),
         disk_space::run(fs, dir.clone(), node.clone(), log_reserve),
         service.detect_divergence(),

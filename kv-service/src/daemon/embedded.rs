@@ -13,9 +13,8 @@ use raft_net::connector::{Accepted, Listener};
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Daemon, Ports, RunError, StartError};
-use crate::config::{Address, Config};
-use crate::daemon;
+use super::{Daemon, Ports, RunError, StartError, threads};
+use crate::config::{Address, Config, ExtraSettings};
 use crate::replica::Os;
 use crate::replica::network::Network;
 
@@ -40,7 +39,7 @@ const STREAM_BYTES: usize = 64 << 10;
 /// # Ok(())
 /// # }
 /// ```
-/// The node runs on its own thread, so a busy program does not delay its heartbeats.
+/// The node runs on its own threads, so a busy program does not delay its heartbeats.
 pub struct Node {
     /// The address of the node. Clients in this program reach the node through an in-memory stream.
     address: Address,
@@ -82,7 +81,7 @@ impl Node {
         let (started, is_started) = oneshot::channel();
         let (stop, stopped) = oneshot::channel::<()>();
         let (end, ended) = oneshot::channel();
-        let serve = async move {
+        let serve = async move |workers| {
             let started_daemon = async {
                 let bound = match has_ports {
                     true => Some(Ports::bind(&config, network.clone()).await?),
@@ -92,7 +91,7 @@ impl Node {
                     bound.map_or((None, None), |ports| (Some(ports.client), Some(ports.peer)));
                 let client = Box::new(Entrance { port: client, arriving: Some(arriving) });
                 let peer = Box::new(Entrance { port: peer, arriving: None });
-                Daemon::start(&Os, config, Ports { client, peer, network }).await
+                Daemon::start(&Os, config, Ports { client, peer, network }, workers).await
             };
             match started_daemon.await {
                 Err(error) => drop(started.send(Err(error))),
@@ -107,7 +106,7 @@ impl Node {
             Ok(())
         };
         let thread = thread::Builder::new().name("kv-node".to_owned());
-        thread.spawn(|| daemon::block_on(serve)).map_err(StartError::Threads)?;
+        thread.spawn(|| threads::block_on(&ExtraSettings::default(), serve)).map_err(StartError::Threads)?;
         is_started.await.unwrap_or_else(|_| Err(StartError::Runtime(io::ErrorKind::Other.into())))?;
         Ok(Self { address, clients, connector, stop, ended })
     }

@@ -5,10 +5,11 @@
 //! compares its contents with the options. Threads and tasks start last. So a failed start may have
 //! created the folder or repaired it after a crash, but has changed nothing else in it.
 //!
-//! The network, the consensus module and the store run on one thread. The log and the snapshots
-//! have their own threads.
+//! The consensus thread runs Raft, the connections to other nodes and short applies. Workers serve the
+//! clients. The log and the snapshots have their own threads.
 
 mod background;
+mod descriptors;
 pub(crate) mod embedded;
 mod error;
 mod migration;
@@ -16,6 +17,7 @@ mod notify;
 mod peers;
 mod recovery;
 mod signals;
+mod threads;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -29,8 +31,6 @@ use raft_core::node::{self, NodeHandle, NodeTask, Sinks};
 use raft_core::types::{ClusterId, NodeId};
 use raft_net::Local;
 use raft_net::connector::{Connector, Listener};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::runtime::Builder;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -39,15 +39,17 @@ pub use crate::replica::data_folder::FolderError;
 pub use error::RunError;
 
 use crate::CLUSTER_VERSION;
-use crate::config::{Address, Config};
+use crate::config::{Address, Config, ExtraSettings};
 use crate::replica::data_folder::{DataFolder, Opened, Peers};
 use crate::replica::network::Network;
 use crate::replica::wiring::{Connected, Wired, transfer_leadership};
 use crate::replica::{Host, Os, calls};
-use crate::server::{OPEN_BYTES, Server, ServerContext};
+use crate::server::{Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::Store;
 use crate::tasks::clock::ClusterClock;
+use crate::tasks::workers::Workers;
+use descriptors::Connections;
 use migration::Migration;
 use notify::{State, Supervisor};
 use signals::Signals;
@@ -56,8 +58,6 @@ use signals::Signals;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum time to wait until the clients have received the last answers.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The maximum time to wait for background threads after the node has stopped.
-const THREADS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a node until the process receives SIGTERM or SIGINT. A second signal ends the process
 /// immediately.
@@ -65,12 +65,20 @@ const THREADS_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// [`RunError`] if the node could not start, or had to stop.
 pub fn run(config: Config) -> Result<(), RunError> {
-    block_on(async {
+    run_with(config, &ExtraSettings::default())
+}
+
+/// Like [`run`], with further settings.
+///
+/// # Errors
+/// The errors of [`run`].
+pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
+    threads::block_on(extra, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
-        raise_file_limit();
+        descriptors::raise_limit();
         let network = Network::new(config.encryption.as_ref()).map_err(StartError::Tls)?;
         let ports = Ports::bind(&config, network).await?;
-        let daemon = Daemon::start(&Os, config, ports).await?;
+        let daemon = Daemon::start(&Os, config, ports, workers).await?;
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
         let stop = async {
             let signal = signals.next().await;
@@ -86,23 +94,6 @@ pub fn run(config: Config) -> Result<(), RunError> {
             never = supervisor.run_watchdog(async || node.status().await.is_some()) => match never {},
         }
     })
-}
-
-/// Runs a node on this thread.
-pub(crate) fn block_on(node: impl Future<Output = Result<(), RunError>>) -> Result<(), RunError> {
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(StartError::Runtime)?;
-    let result = runtime.block_on(node);
-    runtime.shutdown_timeout(THREADS_TIMEOUT);
-    result
-}
-
-/// Raises the limit of open files to its maximum, because each client needs an open file.
-fn raise_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, ..limit };
-    if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, current = limit.current, "cannot raise the limit of open files");
-    }
 }
 
 /// The sockets on which the node listens.
@@ -141,7 +132,6 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     pub(crate) node: NodeHandle<Store>,
     task: NodeTask,
     server: Server,
-    clients: Box<dyn Listener>,
     stopping: watch::Sender<bool>,
     election_timeout: Duration,
     /// The background tasks, which run while [`serve`](Self::serve) polls them.
@@ -186,6 +176,7 @@ impl<F: Fs> Daemon<F> {
         host: &impl Host<Fs = F>,
         config: Config,
         ports: Ports,
+        workers: Workers,
     ) -> Result<Self, StartError> {
         let (folder, connector, channels) =
             (host.lock(&config.dir)?, ports.network.connector(), node::channels());
@@ -193,13 +184,15 @@ impl<F: Fs> Daemon<F> {
         let local = local(&config, opened.node_id, opened.cluster_id());
         announce(&config, &opened, &local);
         let (election_timeout, shared_settings) = (config.raft.election_timeout, config.shared_settings());
-        let shared = Shared { clock: ClusterClock::on(host.clock()), ..Shared::default() };
+        let limits = Connections::of_process(config.max_clients);
+        let shared = Shared { clock: ClusterClock::on(host.clock()), workers, ..Shared::default() };
         let connected = Connected {
             opened,
             local: local.clone(),
             connector: Arc::clone(&connector),
             listener: ports.peer,
             transport,
+            max_incoming: limits.peers,
             channels,
             raft: config.raft,
             snapshots: config.snapshots,
@@ -222,6 +215,7 @@ impl<F: Fs> Daemon<F> {
             ancestors,
             note: noted,
             shared,
+            budget: Budget::new(config.request_memory),
             request_timeout: config.request_timeout,
             quota: config.limits.quota,
             shared_settings,
@@ -229,49 +223,30 @@ impl<F: Fs> Daemon<F> {
             stopping: stop.clone(),
             tls: ports.network.tls(),
         }));
-        let server = Server::new(ServerContext {
-            service: Arc::clone(&service),
-            budget: Budget::new(config.request_memory),
-            open: Budget::new(OPEN_BYTES),
-            max_clients: config.max_clients,
-            stopping: stop,
-        });
+        let context = ServerContext { service: Arc::clone(&service), stopping: stop };
+        let server = Server::new(context, ports.client, limits.clients, limits.turned_away);
         let _peers = JoinSet::from_iter([calls::serve(streams, Arc::clone(&service))]);
         let background =
             Box::pin(background::run(service, folder.fs().clone(), config.limits, log_reserve, note));
-        let clients = ports.client;
-        Ok(Self {
-            node,
-            task,
-            server,
-            clients,
-            stopping,
-            election_timeout,
-            background,
-            _peers,
-            _folder: folder,
-        })
+        Ok(Self { node, task, server, stopping, election_timeout, background, _peers, _folder: folder })
     }
 
     /// Runs the node until `stop` completes, and then stops it. Returns an error if the node fails.
     pub(crate) async fn serve(mut self, stop: impl Future<Output = ()>) -> Result<(), RunError> {
+        let accepting = self.server.start();
         tokio::select! {
             ended = &mut self.task => return Err(RunError::of(ended)),
             () = stop => {}
-            never = self.server.accept(&mut *self.clients) => match never {},
             never = self.background => match never {},
         }
-        tokio::select! {
-            () = transfer_leadership(&self.node, self.election_timeout) => {}
-            never = self.server.accept(&mut *self.clients) => match never {},
-        }
-        drop(self.clients);
+        transfer_leadership(&self.node, self.election_timeout).await;
         // Unlike `send`, the method `send_replace` also changes the value if the channel has no receiver.
         self.stopping.send_replace(true);
-        self.server.drain(DRAIN_TIMEOUT).await;
+        let mut clients = accepting.await.unwrap_or_default();
+        clients.drain(DRAIN_TIMEOUT).await;
         self.node.shutdown().await;
         let ended = self.task.await;
-        self.server.drain(CLOSE_TIMEOUT).await;
+        clients.drain(CLOSE_TIMEOUT).await;
         match ended {
             Ok(Ok(())) => {
                 tracing::info!("stopped");

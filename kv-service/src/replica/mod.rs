@@ -350,5 +350,18 @@ async fn connect(
         join: replicas,
     };
     let (connector, transport) = (network.connector(), raft_net::ExtraOptions::default());
-    Ok((Connected { opened, local, connector, listener, transport, channels, raft, snapshots }, folder))
+    Ok((
+        Connected {
+            max_incoming: raft_net::Options::default().max_incoming,
+            opened,
+            local,
+            connector,
+            listener,
+            transport,
+            channels,
+            raft,
+            snapshots,
+        },
+        folder,
+    ))
 }

@@ -27,6 +27,8 @@ pub(crate) struct Connected<F: Fs> {
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) listener: Box<dyn Listener>,
     pub(crate) transport: raft_net::ExtraOptions,
+    /// The maximum number of connections to the peer port.
+    pub(crate) max_incoming: usize,
     pub(crate) channels: (Sinks, Events),
     pub(crate) raft: raft_core::Options,
     pub(crate) snapshots: SnapshotPolicy,
@@ -56,8 +58,17 @@ impl<F: Fs> Connected<F> {
         state_machine: M,
         mut extra: ExtraParts<M>,
     ) -> Result<Wired<M>, StartError> {
-        let Self { opened, local, connector, listener, mut transport, channels, raft, snapshots: policy } =
-            self;
+        let Self {
+            opened,
+            local,
+            connector,
+            listener,
+            mut transport,
+            max_incoming,
+            channels,
+            raft,
+            snapshots: policy,
+        } = self;
         let ((sinks, events), id, election_timeout) = (channels, opened.node_id, raft.election_timeout);
         let (recovered, log, snapshots) = opened.into_stores();
         let (log_stats, log_reserve) = (log.stats(), log.reserve());
@@ -65,7 +76,14 @@ impl<F: Fs> Connected<F> {
         let (calls, inbox) = (Calls::new(local.clone(), Arc::clone(&connector)), sinks.transport.clone());
         let (accepted, streams) = mpsc::channel(WAITING_STREAMS);
         transport.streams = Some(accepted);
-        let options = raft_net::Options { jitter_seed: host.seed(), ..raft_net::Options::default() };
+        // Silent connections must leave most places to the members.
+        let max_pending_handshakes = max_incoming.div_ceil(4);
+        let options = raft_net::Options {
+            jitter_seed: host.seed(),
+            max_incoming,
+            max_pending_handshakes,
+            ..raft_net::Options::default()
+        };
         let transport =
             NetTransport::start_with(local, options, transport, connector, listener, sinks.transport);
         let (seed, traffic) = (host.seed(), transport.statistics());

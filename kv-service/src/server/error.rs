@@ -45,6 +45,10 @@ pub(crate) enum ConnectionError {
     /// An answer was too long for a frame, so the client would never receive it.
     #[error("a reply exceeded the limits of the protocol")]
     Unanswerable,
+    #[error(
+        "the client holds memory that other clients need, in unread answers, incomplete requests or open streams"
+    )]
+    Evicted,
     #[error(transparent)]
     Http(#[from] hyper::Error),
     #[error(transparent)]
@@ -69,6 +73,7 @@ impl ConnectionError {
             | Self::Head(_)
             | Self::Frame(_)
             | Self::Answer(_)
+            | Self::Evicted
             | Self::Unanswerable => true,
         }
     }

@@ -1,5 +1,7 @@
 //! The start of a connection: detects the protocol and performs the handshake.
 
+use std::net::IpAddr;
+
 use bytes::{Buf, BytesMut};
 use kv_client::command::UserId;
 use kv_client::protocol::{
@@ -12,8 +14,11 @@ use raft_net::preamble::{Preamble, PreambleError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
+use super::close::close_gracefully;
 use super::error::ConnectionError;
-use super::limits::{CLOSE_TIMEOUT, HELLO_LIMITS, HELLO_TIMEOUT, READ_BYTES, REPLY_LIMITS, REQUEST_LIMITS};
+use super::limits::{
+    CLOSE_TIMEOUT, HELLO_LIMITS, HELLO_TIMEOUT, IDLE_READ_BYTES, REPLY_LIMITS, REQUEST_LIMITS,
+};
 use crate::server::http::Version;
 use crate::service::{self, Service};
 
@@ -77,6 +82,7 @@ pub(crate) async fn introduce(
     access: &Access,
     service: &Service,
     capacity: Capacity,
+    source: Option<IpAddr>,
 ) -> Result<Caller, ConnectionError> {
     let decoder = FrameDecoder::new(HELLO_LIMITS);
     let mut caller = Introduced {
@@ -86,7 +92,7 @@ pub(crate) async fn introduce(
         caller: service::Caller::default(),
         secret: None,
     };
-    match timeout(HELLO_TIMEOUT, caller.exchange(access, service, capacity)).await {
+    match timeout(HELLO_TIMEOUT, caller.exchange(access, service, capacity, source)).await {
         Ok(Ok(Protocol::Native)) => Ok(Caller::Native(caller)),
         Ok(Ok(Protocol::Http(version))) => {
             Ok(Caller::Http { version, stream: caller.stream, first: caller.inbox })
@@ -107,6 +113,7 @@ impl Introduced {
         access: &Access,
         service: &Service,
         capacity: Capacity,
+        source: Option<IpAddr>,
     ) -> Result<Protocol, ConnectionError> {
         let first = self.first_bytes().await?;
         match (recognise(first), capacity) {
@@ -120,7 +127,7 @@ impl Introduced {
         let (client, node) =
             (ClientHello::versions(&head).unwrap_or(ProtocolRange::OURS), ProtocolRange::OURS);
         let judged = match node.common(client) {
-            Some(protocol) => judge(&decode_head(&head)?, protocol, access, service, capacity).await,
+            Some(protocol) => judge(&decode_head(&head)?, protocol, access, service, capacity, source).await,
             None => Err(HelloRefusal::Protocol { name: service.local().name.clone(), client, node }),
         };
         self.secret = service.access().secret().copied();
@@ -167,7 +174,7 @@ impl Introduced {
     }
 
     async fn read(&mut self) -> Result<(), ConnectionError> {
-        self.inbox.reserve(READ_BYTES);
+        self.inbox.reserve(IDLE_READ_BYTES);
         match self.stream.read_buf(&mut self.inbox).await? {
             0 => Err(ConnectionError::Left),
             _ => Ok(()),
@@ -182,6 +189,7 @@ async fn judge(
     access: &Access,
     service: &Service,
     capacity: Capacity,
+    source: Option<IpAddr>,
 ) -> Result<(Welcome, service::Caller), HelloRefusal> {
     let local = service.local();
     let name = local.name.clone();
@@ -194,7 +202,7 @@ async fn judge(
     }
     let user = match &hello.credentials {
         None => UserId::NONE,
-        Some(credentials) => match service.log_in(credentials, None).await {
+        Some(credentials) => match service.log_in(credentials, source).await {
             Ok(user) => user,
             Err(refusal @ Refusal::Access(_)) => {
                 return Err(HelloRefusal::Credentials { name, reason: refusal.to_string() });
@@ -205,14 +213,4 @@ async fn judge(
     let cluster_id = service.cluster_id().map(|cluster_id| cluster_id.0);
     let caller = service::Caller { user, forwards: hello.forward, ..service::Caller::default() };
     Ok((Welcome { protocol, cluster_id, node_id: local.node_id.get(), name }, caller))
-}
-
-/// Closes the node's side of the stream, and waits until the client closes the other side. Without
-/// this wait, the system would reset a connection with unread bytes, and the client might not
-/// receive the reason for the refusal.
-async fn close_gracefully(mut stream: BoxStream) {
-    let mut ignored = vec![0; 4096];
-    if stream.shutdown().await.is_ok() {
-        while matches!(stream.read(&mut ignored).await, Ok(1..)) {}
-    }
 }

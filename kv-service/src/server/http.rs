@@ -1,9 +1,9 @@
 //! HTTP on the client port: the connections, the routes of the etcd API, and the pages for operators.
 
-mod authority;
 mod calls;
 mod connection;
 mod health;
+mod http2;
 mod pages;
 mod routes;
 mod ui;

@@ -5,16 +5,20 @@ use std::time::Duration;
 use kv_client::FRAME_LIMITS;
 use raft_net::frame::{FrameLimits, HEADER_BYTES};
 
-/// The maximum number of connections above `--max-clients` that the node keeps open to send a refusal.
-/// Further connections are closed without an answer.
-pub(crate) const MAX_TURNED_AWAY: usize = 64;
-
 /// The maximum number of unanswered requests on one connection. At this limit, the node stops
 /// reading from the connection until it has answered a request.
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;
 
-/// The size of the buffer for one read, in bytes. An idle connection keeps a buffer of about this
-/// size.
+/// The maximum length of the headers of an HTTP request, in bytes.
+pub(crate) const HTTP_HEADER_BYTES: usize = 16 << 10;
+
+/// The approximate memory of a running request, besides its own bytes.
+pub(crate) const REQUEST_BYTES: usize = 1 << 10;
+
+/// The size of the buffer with which an idle connection waits, in bytes.
+pub(crate) const IDLE_READ_BYTES: usize = 16 << 10;
+
+/// The size of the buffer for one read of a busy connection, in bytes.
 pub(crate) const READ_BYTES: usize = 64 << 10;
 
 /// The limits for the client's hello message.

@@ -4,12 +4,12 @@
 //!  exchange: requests ─► handler ─► call ─► Service
 //!            responses ◄───┘
 //! ```
-//! Invariant (bounded memory): requests of the etcd API and of the node's own protocol share one [`Budget`].
-//! Open streams and watches use a second budget, because they can hold their memory indefinitely. [`Backpressure`]
+//! Invariant (bounded memory): requests, answers, streams and watches count towards the memory of the [`Client`]. [`Backpressure`]
 //! limits the size of the answers that a client has not read. A watch does not queue changes in memory. It
 //! reads the next changes from the history of the store when its client has read enough of the earlier
 //! changes.
 
+pub(super) mod body;
 pub(super) mod call;
 pub(super) mod errors;
 pub(super) mod exchange;
@@ -22,15 +22,15 @@ pub(super) mod status;
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use kv_client::command::UserId;
 
-use crate::service::{Backpressure, Budget, Service};
+use crate::service::{Backpressure, Client, Service, Share, Use};
 use status::Status;
 
-/// The memory for the open streams and watches of all clients, in bytes.
-pub(crate) const OPEN_BYTES: usize = 256 << 20;
+/// The maximum number of reads that a connection repeats at the same time.
+const RETRIES_AT_ONCE: usize = 8;
 
 /// Which requests a connection may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,12 +62,11 @@ pub(crate) struct Api {
     /// The user whose permissions apply to the call.
     pub(super) user: UserId,
     pub(super) scope: Scope,
-    /// The memory for the requests of all clients.
-    pub(super) budget: Budget,
-    /// Limits how much of `budget` the partly received requests of this connection can hold.
-    arriving: Budget,
-    /// The memory for the open streams and watches of all clients.
-    pub(super) open: Budget,
+    pub(super) client: Arc<Client>,
+    /// How the memory of a partly received request counts.
+    arriving: Use,
+    /// The reads that were refused for their long answers take turns, so that they do not all run again at once.
+    retries: Arc<Semaphore>,
     /// Counts the bytes of answers that the client has not read. Watch events are counted separately.
     pub(super) backpressure: Backpressure,
     /// Counts the bytes of watch events that the client has not read. Watches have their own
@@ -80,23 +79,26 @@ pub(crate) struct Api {
 impl Api {
     pub(crate) fn new(
         service: Arc<Service>,
-        budget: Budget,
-        open: Budget,
+        client: Arc<Client>,
         scope: Scope,
         stopping: watch::Receiver<bool>,
     ) -> Self {
-        let (backpressure, watch_backpressure) = (Backpressure::default(), Backpressure::default());
-        let arriving = budget.for_one_connection();
+        let [backpressure, watch_backpressure] = [(); 2].map(|()| Backpressure::new(Arc::clone(&client)));
         Self {
             service,
             user: UserId::NONE,
             scope,
-            budget,
-            arriving,
-            open,
+            client,
+            arriving: Use::Arriving,
+            retries: Arc::new(Semaphore::new(RETRIES_AT_ONCE)),
             backpressure,
             watch_backpressure,
             stopping,
         }
+    }
+
+    /// Reserves memory, or refuses the call.
+    pub(super) fn reserve(&self, purpose: Use, bytes: usize) -> Result<Share, Status> {
+        self.client.memory.try_take(purpose, bytes).ok_or_else(errors::too_many_requests)
     }
 }

@@ -6,26 +6,30 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
+use super::budget::Use;
+use super::client::Client;
+
 /// While a client has more unread bytes than this limit, the node does not read the store for that client.
 const MOST: usize = 4 << 20;
 
 /// Like `MOST`, but for one of several streams, see [`Backpressure::part`].
 const MOST_IN_PART: usize = MOST / 8;
 
-/// Answers with fewer bytes than this number are not counted. Their total size is still bounded, because the
-/// number of concurrent calls is limited.
-const COUNTED: usize = 16 << 10;
+/// Answers with fewer bytes than this number are not counted, because the memory of their call includes them.
+const COUNTED: usize = 1 << 10;
 
-/// The number of bytes of answers that a client has not read yet. All clones share the same counter.
+/// The number of bytes of answers that a client has not read yet. All clones share the same counter. The bytes also
+/// count towards the memory budget of the node.
 ///
-/// Invariant (bounded answers): the node's task compares the counter with the limit before each
-/// read of the store, and adds the answer's length to the counter directly after the read. So at
-/// most one answer exceeds the limit, even if the client sends many requests at once.
-#[derive(Clone, Debug, Default)]
+/// Invariant (bounded answers): a thread compares the counter with the limit directly before it adds an answer. So
+/// at most one answer for each thread exceeds the limit, even if the client sends many requests at once.
+#[derive(Clone, Debug)]
 pub(crate) struct Backpressure(Arc<Counter>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Counter {
+    client: Arc<Client>,
+    most: usize,
     bytes: AtomicUsize,
     fewer: Notify,
     /// For the counter of a single stream, the parent counter that covers all streams of the
@@ -41,26 +45,55 @@ struct Counted<T: AsRef<[u8]>> {
 }
 
 impl Backpressure {
+    pub(crate) fn new(client: Arc<Client>) -> Self {
+        Self::with_limit(client, MOST, None)
+    }
+
+    fn with_limit(client: Arc<Client>, most: usize, whole: Option<Self>) -> Self {
+        Self(Arc::new(Counter { client, most, bytes: AtomicUsize::new(0), fewer: Notify::new(), whole }))
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.0.client
+    }
+
+    /// This counter, and the one of which it is a part.
+    fn counters(&self) -> impl Iterator<Item = &Counter> {
+        [Some(self), self.0.whole.as_ref()].into_iter().flatten().map(|counter| &*counter.0)
+    }
+
     /// Returns a counter for one stream. This counter has a lower limit, so that one unread stream cannot
     /// block the client's other streams.
     pub(crate) fn part(&self) -> Self {
-        Self(Arc::new(Counter { whole: Some(self.clone()), ..Counter::default() }))
+        Self::with_limit(Arc::clone(&self.0.client), MOST_IN_PART, Some(self.clone()))
     }
 
     /// Whether the unsent bytes are within the limit, so that the node may serve more reads for this client.
     pub(crate) fn is_ready(&self) -> bool {
-        let bytes = self.0.bytes.load(Ordering::Relaxed);
-        self.0.whole.as_ref().map_or(bytes <= MOST, |whole| bytes <= MOST_IN_PART && whole.is_ready())
+        self.full().is_none()
     }
 
-    /// Waits until the client has read enough of its earlier answers.
-    pub(crate) async fn ready(&self) {
-        loop {
-            let fewer = self.0.whole.as_ref().unwrap_or(self).0.fewer.notified();
-            if self.is_ready() {
-                return;
+    fn full(&self) -> Option<&Counter> {
+        self.counters().find(|counter| counter.is_full())
+    }
+
+    /// Whether the client has read enough, and the budget has memory for an answer of this length.
+    pub(crate) fn admits(&self, bytes: usize) -> bool {
+        self.is_ready() && self.0.client.memory.admits(Use::Answers, bytes)
+    }
+
+    /// Waits until [`admits`](Self::admits) is true.
+    pub(crate) async fn ready(&self, bytes: usize) {
+        let memory = &self.0.client.memory;
+        while !self.admits(bytes) {
+            let Some(counter) = self.full() else {
+                memory.poll_until(|| memory.admits(Use::Answers, bytes).then_some(())).await;
+                continue;
+            };
+            let fewer = counter.fewer.notified();
+            if counter.is_full() {
+                fewer.await;
             }
-            fewer.await;
         }
     }
 
@@ -77,22 +110,40 @@ impl Backpressure {
     /// the counter again, the caller later passes the buffer to [`counted`](Self::counted), or
     /// calls [`remove`](Self::remove).
     pub(crate) fn add(&self, bytes: usize) {
-        self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.0.whole.iter().for_each(|whole| whole.add(bytes));
+        self.0.client.memory.add(Use::Answers, bytes);
+        for counter in self.counters() {
+            counter.bytes.fetch_add(bytes, Ordering::SeqCst);
+        }
     }
 
     /// Decreases the counter by `bytes`.
     pub(crate) fn remove(&self, bytes: usize) {
-        if self.0.bytes.fetch_sub(bytes, Ordering::Relaxed) > MOST_IN_PART {
-            self.0.fewer.notify_waiters();
+        self.0.client.memory.remove(Use::Answers, bytes);
+        for counter in self.counters() {
+            let before = counter.bytes.fetch_sub(bytes, Ordering::SeqCst);
+            if (before - bytes..before).contains(&counter.most) {
+                counter.fewer.notify_waiters();
+            }
         }
-        self.0.whole.iter().for_each(|whole| whole.remove(bytes));
     }
 
     /// Wraps `data`, so that dropping it decreases the counter. The caller must already have
     /// counted `data` with [`add`](Self::add).
     pub(crate) fn counted<T: AsRef<[u8]> + Send + 'static>(&self, data: T) -> Bytes {
         Bytes::from_owner(Counted { data, backpressure: self.clone() })
+    }
+}
+
+impl Counter {
+    fn is_full(&self) -> bool {
+        self.bytes.load(Ordering::SeqCst) > self.most
+    }
+}
+
+#[cfg(test)]
+impl Default for Backpressure {
+    fn default() -> Self {
+        Self::new(Client::new(&super::Budget::new(256 << 20), None))
     }
 }
 
@@ -130,11 +181,11 @@ mod tests {
     async fn a_read_waits_until_the_client_has_read_enough() {
         let backpressure = Backpressure::default();
         let first = backpressure.count(vec![0; MOST]);
-        backpressure.ready().await;
+        backpressure.ready(0).await;
         let second = backpressure.count(vec![0; COUNTED]);
-        assert!(timeout(Duration::from_millis(1), backpressure.ready()).await.is_err());
+        assert!(timeout(Duration::from_millis(1), backpressure.ready(0)).await.is_err());
         let waiting = backpressure.clone();
-        let waiting = tokio::spawn(async move { waiting.ready().await });
+        let waiting = tokio::spawn(async move { waiting.ready(0).await });
         tokio::task::yield_now().await;
         drop(first);
         waiting.await.unwrap();

@@ -1,107 +1,334 @@
-//! Limits the memory that the requests of all clients use at the same time.
+//! The memory budget of a node: all memory that it holds for its clients.
+//!
+//! Each connection has an [`Account`]. An account can grow only while it holds less than the budget has free. So one
+//! connection gets at most half of the budget, and the connections that hold the most are the first to wait. If
+//! many connections fill the budget together, [`eviction`] closes those that do not release their memory.
+//!
+//! The counters have no common lock. So each thread can exceed a limit by one request or one answer.
 
-use std::sync::Arc;
+mod eviction;
+#[cfg(test)]
+mod tests;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use std::collections::BTreeMap;
+use std::ops::Index;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::sleep;
+
+/// The part of the budget that long requests cannot use, in bytes.
+const BESIDE_REQUESTS: usize = 64 << 20;
+
+/// Each connection gets this many bytes for requests and answers, even if the budget is used up.
+const GUARANTEED: usize = 16 << 10;
+
+/// Only connections that hold at most this many bytes can use the last sixteenth of the budget.
+const MODEST: usize = 256 << 10;
 
 /// The maximum length of a short request, in bytes.
-const SHORT: u32 = 4 << 10;
+const SHORT: usize = 8 << 10;
 
 /// The memory for the long requests of all clients that have not logged in, in bytes.
 const ANONYMOUS: usize = 32 << 20;
 
-/// The limit for the memory that the requests of all clients use. All clones share the same limit.
-///
-/// Short requests have a separate pool, so that long requests from slow clients cannot starve them.
-#[derive(Clone, Debug)]
+/// The longest pause of a connection that waits for memory.
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+
+/// What memory is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Use {
+    /// A request that has not arrived completely.
+    Arriving,
+    /// Like `Arriving`, from a client that must log in first.
+    Anonymous,
+    /// A request that the node executes.
+    Running,
+    /// The results that a running write may return.
+    Results,
+    /// An answer that the client has not read.
+    Answers,
+    /// A stream, a watch or a waiting lock, which can stay open indefinitely.
+    Open,
+}
+
+/// Bytes for each [`Use`].
+#[derive(Debug, Default)]
+struct Counters([AtomicUsize; Use::Open as usize + 1]);
+
+impl Index<Use> for Counters {
+    type Output = AtomicUsize;
+
+    fn index(&self, purpose: Use) -> &AtomicUsize {
+        &self.0[purpose as usize]
+    }
+}
+
+impl Counters {
+    fn sum(&self, purposes: &[Use]) -> usize {
+        purposes.iter().map(|purpose| self[*purpose].load(Relaxed)).sum()
+    }
+}
+
+impl Use {
+    const REQUESTS: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Running];
+    const CALLS: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Running, Self::Results, Self::Answers];
+    /// The uses that end only when the client sends or reads.
+    const WAITING_FOR_CLIENT: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Answers];
+}
+
+/// The memory for all clients of a node.
+#[derive(Debug)]
 pub(crate) struct Budget {
-    short: Arc<Semaphore>,
-    long: Arc<Semaphore>,
-    /// Replaces `long` for clients that have not logged in.
-    anonymous: Arc<Semaphore>,
-    /// The whole memory for long requests, in bytes.
+    /// The part of the budget that long requests can use, in bytes.
+    request_bytes: usize,
+    used: Counters,
+    accounts: Mutex<BTreeMap<u64, Weak<Account>>>,
+    last_id: AtomicU64,
+    /// Notified when an account does not get the memory that it asks for.
+    shortage: Notify,
+    /// Whether a connection has closed after it had lacked memory: for a call, and for [`Use::Open`].
+    left_lacking: [AtomicBool; 2],
+    evictions: AtomicU64,
+}
+
+/// The memory of one connection.
+#[derive(Debug)]
+pub(crate) struct Account {
+    budget: Arc<Budget>,
+    id: u64,
+    held: Counters,
+    /// The total of the released bytes that had waited for the client.
+    released: AtomicUsize,
+    /// Whether the account has lacked memory for a call, or for [`Use::Open`], since the last search for hoarders.
+    lacks_for_calls: AtomicBool,
+    lacks_for_open: AtomicBool,
+    /// Only one task of a connection polls for memory, and the others wait here in their order.
+    polling: Semaphore,
+    evicted: Notify,
+}
+
+/// Memory of an [`Account`]. Dropping the share releases it.
+#[derive(Debug)]
+pub(crate) struct Share {
+    account: Option<Arc<Account>>,
+    purpose: Use,
     bytes: usize,
 }
 
-/// The part of the [`Budget`] that is reserved for one request. Dropping the share releases the
-/// reservation.
-#[derive(Debug)]
-pub(crate) struct Share {
-    bytes: Option<OwnedSemaphorePermit>,
+impl Budget {
+    /// Creates the budget for this value of `--request-memory`.
+    pub(crate) fn new(request_bytes: usize) -> Arc<Self> {
+        Arc::new(Self {
+            request_bytes,
+            used: Counters::default(),
+            accounts: Mutex::default(),
+            last_id: AtomicU64::new(0),
+            shortage: Notify::new(),
+            left_lacking: Default::default(),
+            evictions: AtomicU64::new(0),
+        })
+    }
+
+    /// The size of the budget in bytes.
+    pub(crate) const fn total(&self) -> usize {
+        self.request_bytes.saturating_add(BESIDE_REQUESTS)
+    }
+
+    pub(crate) fn used(&self) -> usize {
+        self.used.sum(Use::CALLS) + self.used.sum(&[Use::Open])
+    }
+
+    /// The number of connections that were closed because they held memory that others needed.
+    pub(crate) fn evictions(&self) -> u64 {
+        self.evictions.load(Relaxed)
+    }
+
+    pub(crate) fn open_account(self: &Arc<Self>) -> Arc<Account> {
+        let account = Arc::new(Account {
+            budget: Arc::clone(self),
+            id: self.last_id.fetch_add(1, Relaxed),
+            held: Counters::default(),
+            released: AtomicUsize::new(0),
+            lacks_for_calls: AtomicBool::new(false),
+            lacks_for_open: AtomicBool::new(false),
+            polling: Semaphore::new(1),
+            evicted: Notify::new(),
+        });
+        self.accounts().insert(account.id, Arc::downgrade(&account));
+        account
+    }
+
+    fn accounts(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<Account>>> {
+        // A panic never leaves the map invalid, so a poisoned lock is safe to use.
+        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Account {
+    pub(crate) fn held(&self, purposes: &[Use]) -> usize {
+        self.held.sum(purposes)
+    }
+
+    /// Whether the clients together hold more than the budget.
+    pub(super) fn is_overdrawn(&self) -> bool {
+        self.budget.used() > self.budget.total()
+    }
+
+    /// Whether the account may hold `bytes` more.
+    pub(crate) fn admits(&self, purpose: Use, bytes: usize) -> bool {
+        self.admits_part(purpose, bytes, bytes)
+    }
+
+    /// Whether the account may hold `bytes` more of something that then has `length` bytes.
+    fn admits_part(&self, purpose: Use, bytes: usize, length: usize) -> bool {
+        let (Budget { used, request_bytes, shortage, .. }, total) = (&*self.budget, self.budget.total());
+        let held = bytes + self.held(if purpose == Use::Open { &[Use::Open] } else { Use::CALLS });
+        if held <= GUARANTEED && purpose != Use::Open {
+            return true;
+        }
+        let fits_requests = || used.sum(Use::REQUESTS) + bytes <= *request_bytes;
+        let fits_purpose = match purpose {
+            Use::Open => used.sum(&[purpose]) + bytes <= total / 4 * 3,
+            Use::Anonymous if length > SHORT => used.sum(&[purpose]) + bytes <= ANONYMOUS && fits_requests(),
+            Use::Arriving | Use::Running if length > SHORT => fits_requests(),
+            _ => true,
+        };
+        let reserve = if held <= MODEST { 0 } else { total / 16 };
+        let fits = fits_purpose && held + reserve <= total.saturating_sub(self.budget.used());
+        let lacks = if purpose == Use::Open { &self.lacks_for_open } else { &self.lacks_for_calls };
+        if !fits && !lacks.swap(true, Relaxed) {
+            shortage.notify_one();
+        }
+        fits
+    }
+
+    /// Counts memory that is already in use.
+    pub(crate) fn charge(self: &Arc<Self>, purpose: Use, bytes: usize) -> Share {
+        self.add(purpose, bytes);
+        Share { account: Some(Arc::clone(self)), purpose, bytes }
+    }
+
+    pub(crate) fn try_take(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Share> {
+        self.admits(purpose, bytes).then(|| self.charge(purpose, bytes))
+    }
+
+    /// Waits until the account may hold `bytes` more, and reserves them.
+    pub(crate) async fn take(self: &Arc<Self>, purpose: Use, bytes: usize) -> Share {
+        self.poll_until(|| self.try_take(purpose, bytes)).await
+    }
+
+    /// Repeats `attempt` until it succeeds. Waiting connections poll, because a queue would put a small request
+    /// behind the large ones, and waking all of them at each release would cost too much.
+    pub(crate) async fn poll_until<T>(&self, mut attempt: impl FnMut() -> Option<T>) -> T {
+        if let Some(done) = attempt() {
+            return done;
+        }
+        Box::pin(async {
+            let (_polling, mut pause) = (self.polling.acquire().await, Duration::from_millis(1));
+            loop {
+                if let Some(done) = attempt() {
+                    return done;
+                }
+                sleep(pause).await;
+                pause = LONGEST_PAUSE.min(2 * pause);
+            }
+        })
+        .await
+    }
+
+    /// Returns when the connection must close, because it holds memory that others need.
+    pub(crate) async fn evicted(&self) {
+        self.evicted.notified().await;
+    }
+
+    pub(super) fn add(&self, purpose: Use, bytes: usize) {
+        if bytes > 0 {
+            self.held[purpose].fetch_add(bytes, Relaxed);
+            self.budget.used[purpose].fetch_add(bytes, Relaxed);
+        }
+    }
+
+    pub(super) fn remove(&self, purpose: Use, bytes: usize) {
+        if bytes > 0 {
+            self.held[purpose].fetch_sub(bytes, Relaxed);
+            self.budget.used[purpose].fetch_sub(bytes, Relaxed);
+            if Use::WAITING_FOR_CLIENT.contains(&purpose) {
+                self.released.fetch_add(bytes, Relaxed);
+            }
+        }
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        let was_evicted = self.budget.accounts().remove(&self.id).is_none();
+        for (left, lacks) in
+            self.budget.left_lacking.iter().zip([&self.lacks_for_calls, &self.lacks_for_open])
+        {
+            left.fetch_or(lacks.load(Relaxed) && !was_evicted, Relaxed);
+        }
+    }
 }
 
 impl Share {
-    /// Creates an empty share, for a small request of the node itself.
+    /// Creates a share that counts nothing, for a request of a node.
     pub(crate) const fn none() -> Self {
-        Self { bytes: None }
-    }
-}
-
-impl Budget {
-    /// Creates a budget of `bytes` bytes for long requests, and of a quarter of `bytes` for short
-    /// requests. `bytes` must be at least the length of the longest request.
-    pub(crate) fn new(bytes: usize) -> Self {
-        let [short, long, anonymous] = [bytes / 4, bytes, ANONYMOUS]
-            .map(|bytes| Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))));
-        Self { short, long, anonymous, bytes }
+        Self { account: None, purpose: Use::Running, bytes: 0 }
     }
 
-    /// Returns the budget for a client that must log in first. Its long requests use a separate
-    /// pool, so they cannot delay clients that have logged in.
-    pub(crate) fn before_login(&self) -> Self {
-        Self { long: Arc::clone(&self.anonymous), ..self.clone() }
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
     }
 
-    /// Returns a separate budget for the partly received requests of one connection. It is half as
-    /// large as this budget, but always large enough for a single request.
-    pub(crate) fn for_one_connection(&self) -> Self {
-        Self::new((self.bytes / 2).max(8 << 20))
-    }
-
-    fn part(&self, bytes: u32) -> Arc<Semaphore> {
-        Arc::clone(if bytes <= SHORT { &self.short } else { &self.long })
-    }
-
-    /// Reserves `bytes` bytes, if enough memory is free and no other connection is waiting for memory.
-    pub(crate) fn try_take(&self, bytes: u32) -> Option<Share> {
-        self.part(bytes).try_acquire_many_owned(bytes).ok().map(|bytes| Share { bytes: Some(bytes) })
-    }
-
-    /// Grows the reservation of a long request to `total` bytes, if enough memory is free and no
-    /// other connection waits. The share must have started as [`Share::none`].
-    pub(crate) fn try_extend(&self, share: &mut Share, total: u32) -> bool {
-        let reserved = share.bytes.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let missing = total.saturating_sub(u32::try_from(reserved).unwrap_or(u32::MAX));
-        let Ok(more) = Arc::clone(&self.long).try_acquire_many_owned(missing) else { return false };
-        match &mut share.bytes {
-            Some(bytes) => bytes.merge(more),
-            None => share.bytes = Some(more),
+    /// Sets the size of memory that is already in use.
+    pub(crate) fn resize(&mut self, bytes: usize) {
+        if let Some(account) = &self.account {
+            account.add(self.purpose, bytes.saturating_sub(self.bytes));
+            account.remove(self.purpose, self.bytes.saturating_sub(bytes));
         }
-        true
+        self.bytes = bytes;
     }
 
-    /// Waits until `bytes` bytes are free, and reserves them. Callers are served in FIFO order.
-    pub(crate) async fn take(self, bytes: u32) -> Share {
-        let bytes = self.part(bytes).acquire_many_owned(bytes).await;
-        Share { bytes: Some(bytes.expect("the semaphore is never closed")) }
+    /// Sets the size, if the account may hold that much.
+    pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
+        let admits = |account: &Arc<Account>| account.admits_part(self.purpose, bytes - self.bytes, bytes);
+        let fits = bytes <= self.bytes || self.account.as_ref().is_none_or(admits);
+        if fits {
+            self.resize(bytes);
+        }
+        fits
+    }
+
+    pub(crate) fn use_for(&mut self, purpose: Use) {
+        if let Some(account) = self.account.as_ref().filter(|_| purpose != self.purpose) {
+            account.add(purpose, self.bytes);
+            account.remove(self.purpose, self.bytes);
+        }
+        self.purpose = purpose;
+    }
+
+    /// Keeps the share until the last slice of `data` is dropped.
+    pub(crate) fn attach(self, data: Bytes) -> Bytes {
+        struct Counted {
+            data: Bytes,
+            _share: Share,
+        }
+        impl AsRef<[u8]> for Counted {
+            fn as_ref(&self) -> &[u8] {
+                &self.data
+            }
+        }
+        Bytes::from_owner(Counted { data, _share: self })
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn shares_are_granted_in_order_and_released() {
-        let budget = Budget::new(100_000);
-        let first = budget.try_take(70_000).unwrap();
-        assert!(budget.try_take(30_001).is_none());
-        let second = tokio::spawn(budget.clone().take(30_001));
-        tokio::task::yield_now().await;
-        assert!(budget.try_take(SHORT + 1).is_none(), "the second request must be served first");
-        assert!(budget.try_take(SHORT).is_some(), "short requests do not wait for long ones");
-        drop(first);
-        drop(second.await.unwrap());
-        assert!(budget.try_take(100_000).is_some());
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.resize(0);
     }
 }

@@ -6,10 +6,10 @@ use kv_client::protocol::Refusal;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::Service;
 use super::backpressure::Backpressure;
 use super::reply::{Answered, CallId, Demand, Outlet, Reply};
 use super::request::Request;
+use super::{Client, Service};
 
 /// Receives the answer to a single request.
 struct Call {
@@ -30,6 +30,10 @@ impl Call {
 }
 
 impl Outlet for Call {
+    fn client(&self) -> &Client {
+        self.backpressure.client()
+    }
+
     fn demand(&self, _call: CallId) -> Demand {
         let is_over = self.state().answer.as_ref().is_none_or(oneshot::Sender::is_closed);
         match () {

@@ -65,7 +65,7 @@ impl Service {
                     Route::OldLeader => {
                         service.forward_to_old_leader(user, &request.body, &request.command, deadline).await
                     }
-                    Route::Here if reply.demand() == Demand::Over => return,
+                    Route::Here if reply.demand(0) == Demand::Over => return,
                     Route::Here => return service.execute(request, reply).await,
                 };
             let waits = has_entry(&request.body) && answered.result.is_ok();

@@ -8,8 +8,8 @@ use raft_core::RoleName;
 use raft_core::node::Consistency;
 use raft_core::types::Term;
 
-use super::Service;
 use super::reply::{Demand, Reply};
+use super::{Service, Work};
 use crate::store::{Lease, Store};
 use crate::tasks::lease_expiry::LeaseTimes;
 
@@ -110,8 +110,8 @@ impl Service {
         let (found, stats) = match looked.map_err(|error| self.read_refusal(error))? {
             Ok(looked) => looked,
             Err(look) => {
-                let permit = self.long_read().await;
-                if reply.demand() != Demand::Wanted {
+                let permit = self.permit(reply.client(), Work::LongRead).await;
+                if reply.demand(0) != Demand::Wanted {
                     return Err(Refusal::Busy);
                 }
                 // The copy follows the wait, so that waiting requests keep no old state in memory.

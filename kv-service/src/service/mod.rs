@@ -6,17 +6,20 @@
 //! ```
 //! The service does not depend on a protocol. Each protocol (native or etcd) checks and decodes its requests,
 //! and its [`Outlet`] encodes the answers. The node's task, which runs Raft and applies entries, calls the
-//! outlet directly with each result. So a write or a short read needs no task of its own.
+//! outlet directly with each result. So a write or a short read needs no task of its own. The methods
+//! of the service run on any thread.
 
+mod admission;
 mod availability;
 mod backpressure;
 mod budget;
 mod call;
+mod client;
 mod divergence;
+mod fairness;
 mod forward;
 mod leases;
 mod login;
-mod long_writes;
 mod members;
 mod metrics;
 mod peers;
@@ -55,12 +58,14 @@ use tokio::time::Instant;
 
 pub(crate) use availability::{Condition, Health};
 pub(crate) use backpressure::Backpressure;
-pub(crate) use budget::{Budget, Share};
+pub(crate) use budget::{Account, Budget, Share, Use};
+pub(crate) use client::Client;
+use fairness::Permits;
+pub(crate) use fairness::{Permit, Work};
 use forward::OldLeader;
 pub(crate) use leases::AFTER_ALL_KEYS;
 use login::Logins;
 use login::own_credentials;
-use long_writes::LongWrites;
 use members::MemberRequest;
 use reads::{Read, Subject};
 pub(crate) use renewals::{RENEWED_AT_ONCE, Renewed};
@@ -75,29 +80,15 @@ use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;
 use crate::tasks::notifier::Notifier;
 use crate::tasks::retention::Quota;
-use metrics::{Kind, Requests};
+use crate::tasks::workers::Workers;
+use metrics::Requests;
 
 /// The longest time limit that a client can set for a request. If the node's default time limit is
 /// longer, the default is the maximum instead.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
-/// The maximum number of long reads that run at the same time. A long read visits many keys, so it runs on
-/// its own thread.
-const LONG_READS_AT_ONCE: usize = 2;
-
 /// The maximum number of backups that the node sends at the same time. Each one uses its own thread.
 const DOWNLOADS_AT_ONCE: usize = 2;
-
-/// The maximum number of in-flight writes that copy existing values, such as appends. One short
-/// request can copy several MiB, and the quota includes these bytes only after the entry is
-/// applied. Without this limit, a burst of such writes could far exceed the quota.
-const COPIES_AT_ONCE: usize = 128;
-
-/// The maximum number of watches that search the history in one iteration of the node's loop.
-const SEARCHES_AT_ONCE: usize = 16;
-
-/// See [`Service::long_responses`].
-const LONG_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Executes the requests of all clients of a node.
 pub(crate) struct Service {
@@ -112,15 +103,11 @@ pub(crate) struct Service {
     logins: Logins,
     /// Whether members have different data after the same log entry.
     has_diverged: AtomicBool,
-    /// Limits the number of long reads, so that they do not slow down writes.
-    long_reads: Arc<Semaphore>,
-    copies: Arc<Semaphore>,
-    searches: Semaphore,
+    permits: Permits,
+    /// All other nodes together count as one client.
+    peers: Arc<Client>,
     /// Limits the number of backups that the node sends at the same time.
     pub(crate) downloads: Arc<Semaphore>,
-    /// The memory for long JSON responses of watches that the node sends in one piece, in bytes.
-    pub(crate) long_responses: Semaphore,
-    pub(crate) long_writes: LongWrites,
 }
 
 /// The parts of a node that a [`Service`] uses.
@@ -141,6 +128,7 @@ pub(crate) struct Parts {
     /// The reason why this node does not serve requests, or `None` while it serves them.
     pub(crate) note: Receiver<Option<String>>,
     pub(crate) shared: Shared,
+    pub(crate) budget: Arc<Budget>,
     /// The time limit for a request whose client sets no time limit.
     pub(crate) request_timeout: Duration,
     /// The maximum size of the store in bytes.
@@ -163,6 +151,7 @@ pub(crate) struct Shared {
     pub(crate) watches: Notifier,
     pub(crate) health: Health,
     pub(crate) access: SharedAccess,
+    pub(crate) workers: Workers,
 }
 
 /// The newest revision and log index that this node has reported in an answer. The node repeats these values
@@ -178,6 +167,8 @@ impl Service {
         Self {
             observed: parts.node.observe(),
             rng: Mutex::new(Rng::new(parts.seed)),
+            peers: Client::new(&parts.budget, None),
+            permits: Permits::of_node(parts.shared.workers.count()),
             parts,
             started: Instant::now(),
             seen: Seen::default(),
@@ -185,11 +176,6 @@ impl Service {
             old_leader: OldLeader::default(),
             logins: Logins::default(),
             has_diverged: AtomicBool::new(false),
-            long_reads: Arc::new(Semaphore::new(LONG_READS_AT_ONCE)),
-            copies: Arc::new(Semaphore::new(COPIES_AT_ONCE)),
-            searches: Semaphore::new(SEARCHES_AT_ONCE),
-            long_responses: Semaphore::new(LONG_RESPONSE_BYTES),
-            long_writes: LongWrites::new(),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_AT_ONCE)),
         }
     }
@@ -205,6 +191,23 @@ impl Service {
 
     pub(crate) const fn health(&self) -> &Health {
         &self.parts.shared.health
+    }
+
+    pub(crate) const fn workers(&self) -> &Workers {
+        &self.parts.shared.workers
+    }
+
+    /// Waits until it is the turn of `client` for expensive work.
+    pub(crate) async fn permit(&self, client: &Client, work: Work) -> Permit {
+        self.permits.acquire(&client.permits, work).await
+    }
+
+    fn try_permit(&self, client: &Client, work: Work) -> Option<Permit> {
+        self.permits.try_acquire(&client.permits, work)
+    }
+
+    pub(crate) fn term(&self) -> u64 {
+        self.observed.borrow().term.0
     }
 
     /// Whether the nodes use TLS.
@@ -232,11 +235,15 @@ impl Service {
     /// Executes one request. The returned future completes when the node has accepted the request.
     /// The service sends the answer through `reply`.
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
-        let reply = reply.measured(&self.requests, Kind::of(&request.body), request.context.began);
-        self.execute(request, reply)
+        let reply = reply.for_request(&self.requests, &request);
+        if request.is_expensive_write() {
+            self.admit_write(request, reply)
+        } else {
+            self.execute(request, reply)
+        }
     }
 
-    /// Like [`perform`](Self::perform), without measuring the request.
+    /// Like [`perform`](Self::perform), for a request that is already measured and admitted.
     fn execute(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let user = request.context.caller.user;
         if let Err(refusal) = self.check(&request) {
@@ -253,9 +260,6 @@ impl Service {
         match body {
             Body::Write { .. } if effect == Effect::None => {
                 return self.read(Read::new(Subject::Transaction(command), user, deadline, share, reply));
-            }
-            Body::Write { tag } if effect == Effect::Copies => {
-                return self.write_copy(tag, caller, command, share, reply);
             }
             Body::Write { tag } => return self.write(tag, caller, command, share, reply),
             Body::Read { consistency, min_revision, query } => {
@@ -323,38 +327,13 @@ impl Service {
         self.parts.shared.quota.is_reached() || self.observed.borrow().lacks_room
     }
 
-    /// Proposes a write that copies values, as soon as fewer than [`COPIES_AT_ONCE`] such writes are in
-    /// progress.
-    fn write_copy(
-        self: &Arc<Self>,
-        tag: Option<SessionTag>,
-        caller: Caller,
-        body: Bytes,
-        share: Share,
-        reply: Reply,
-    ) -> Submitted {
-        if let Ok(permit) = Arc::clone(&self.copies).try_acquire_owned() {
-            return self.write(tag, caller, body, (share, permit), reply);
-        }
-        let service = Arc::clone(self);
-        tokio::spawn(async move {
-            let permit = Arc::clone(&service.copies).acquire_owned().await;
-            if service.lacks_room() {
-                reply.send(service.refused(Refusal::NoRoom));
-            } else if reply.demand() != Demand::Over {
-                service.write(tag, caller, body, (share, permit), reply).await;
-            }
-        });
-        Submitted::done()
-    }
-
     /// Proposes a command. Holds `share`, the request's reserved memory, until the outcome is known.
     fn write(
         self: &Arc<Self>,
         tag: Option<SessionTag>,
         caller: Caller,
         body: Bytes,
-        share: impl Send + 'static,
+        share: Share,
         reply: Reply,
     ) -> Submitted {
         let envelope = Envelope { tag, user: caller.user, cluster_time_micros: self.cluster_time() };
@@ -403,7 +382,7 @@ impl Service {
     fn answered(&self, result: Result<Answer, Refusal>, data: Bytes) -> Answered {
         Answered {
             revision: self.seen.revision.load(Ordering::Relaxed),
-            term: self.observed.borrow().term.0,
+            term: self.term(),
             index: self.seen.index.load(Ordering::Relaxed),
             result,
             data,

@@ -1,6 +1,6 @@
 //! The requests of other nodes: forwarded requests of their clients, and requests for the status.
 //!
-//! These requests arrive at the peer port, so the limits for clients do not apply. The node trusts the user that
+//! These requests arrive at the peer port, so the limit of connections does not apply. The node trusts the user that
 //! a member names, as it trusts the member's entries.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::reply::{Answered, CallId, Demand, Outlet, Reply};
-use super::{Caller, Request, RequestContext, Service, Share, own_credentials};
+use super::{Caller, Request, RequestContext, Service, Use, own_credentials};
 use crate::replica::calls::{CallError, Handler, Message, Origin, Responder, Verdict};
 
 /// The time limit for the status of another node.
@@ -50,6 +50,7 @@ pub(super) fn decode_answer(Message { head, tail }: Message) -> Option<Answered>
 
 /// Sends the answer to one request of another node.
 struct Peer {
+    client: Arc<super::Client>,
     responder: Responder,
     deadline: Instant,
     /// Whether a successful answer names the entry of the request.
@@ -57,6 +58,10 @@ struct Peer {
 }
 
 impl Outlet for Peer {
+    fn client(&self) -> &super::Client {
+        &self.client
+    }
+
     fn demand(&self, _: CallId) -> Demand {
         if self.responder.is_closed() || self.deadline <= Instant::now() {
             Demand::Over
@@ -75,7 +80,12 @@ impl Outlet for Peer {
             _ => Verdict::Done { committed: None },
         };
         let head = encode_head(&protocol::Reply { id: 0, revision, term, index, result });
-        self.responder.send(verdict, Message { head: head.into(), tail: data });
+        let tail = if data.is_empty() {
+            data
+        } else {
+            self.client.memory.charge(Use::Results, data.len()).attach(data)
+        };
+        self.responder.send(verdict, Message { head: head.into(), tail });
     }
 
     /// Does nothing, because the calling node answers its client at the time limit.
@@ -98,8 +108,12 @@ impl Handler for Service {
     fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted {
         let (service, began) = (Arc::clone(self), Instant::now());
         let is_member = origin.is_member(&self.observed.borrow());
-        let reply =
-            |deadline, has_entry| Reply::new(Arc::new(Peer { responder, deadline, has_entry }), CallId(0));
+        let reply = |deadline, has_entry| {
+            Reply::new(
+                Arc::new(Peer { client: Arc::clone(&self.peers), responder, deadline, has_entry }),
+                CallId(0),
+            )
+        };
         match decode_head(&request.head) {
             Ok(PeerRequest::Status) => {
                 let reply = reply(began + STATUS_TIMEOUT, false);
@@ -108,11 +122,8 @@ impl Handler for Service {
             Ok(PeerRequest::Forward { deadline_ms, user, wants_whole_results, body }) if is_member => {
                 let (deadline, has_entry) = (began + self.time_limit(deadline_ms), has_entry(&body));
                 let caller = Caller { user, wants_whole_results, ..Caller::default() };
-                match Request::new(
-                    body,
-                    request.tail,
-                    RequestContext { began, deadline, caller, share: Share::none() },
-                ) {
+                let share = self.peers.memory.charge(Use::Running, request.tail.len());
+                match Request::new(body, request.tail, RequestContext { began, deadline, caller, share }) {
                     Ok(request) => {
                         let reply = reply(deadline, has_entry && request.needs_leader());
                         return self.perform(request, reply);

@@ -1,9 +1,9 @@
 //! Reads the store.
 //!
-//! Short reads run on the node's task, which also runs Raft. A long read, which visits many keys,
-//! waits for one of [`LONG_READS_AT_ONCE`](super::LONG_READS_AT_ONCE) permits, and then runs on
-//! another thread with a copy of the store. The service copies the store only after this wait, so
-//! waiting reads do not keep old versions of the store in memory.
+//! A read of a few keys runs on the consensus thread, because that costs less than a copy of the store. Each other
+//! read waits for a [`Permit`], and then runs with a copy on a worker. If it turns out to be long, it waits for a second
+//! permit, and runs on its own thread. The service copies the store only after each wait, so waiting reads do not
+//! keep old versions of the store in memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,16 @@ use raft_core::node::{self, Submitted};
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, LogIndex};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
 use super::budget::Share;
+use super::fairness::{Permit, Work};
 use super::reply::{Answered, Demand, Reply};
 use crate::store::{self, Rights, Store};
+
+/// The consensus thread executes no transaction that is longer than this.
+const TINY_COMMAND_BYTES: usize = 4 << 10;
 
 /// A read of the store.
 pub(super) struct Read {
@@ -38,8 +41,8 @@ pub(super) struct Read {
     /// The memory reserved for the request, which is released after the read.
     _share: Share,
     reply: Reply,
-    /// The permit for a long read, or `None` if the read has no permit yet.
-    permit: Option<OwnedSemaphorePermit>,
+    /// The permit for work on another thread, or `None` if the read has no permit yet.
+    permit: Option<(Work, Permit)>,
     /// The pause before the next attempt, if the node has not applied the revision yet.
     pause: Duration,
 }
@@ -99,9 +102,8 @@ impl Service {
         self.parts.node.submit_read(consistency, move |state| service.look(read, state))
     }
 
-    /// Executes a short read on the node's task. A long read first waits for a permit, and then
-    /// runs on another thread.
-    fn look(self: &Arc<Self>, read: Read, state: Result<(&Store, EntryId), ReadError>) {
+    /// Executes a read of a few keys on the node's task, and passes each other read to another thread.
+    fn look(self: &Arc<Self>, mut read: Read, state: Result<(&Store, EntryId), ReadError>) {
         let Some((store, applied)) = self.readable(&read.reply, state) else { return };
         let rights = store.access().rights(read.user);
         if let Err(error) = rights.and_then(|rights| read.subject.check(rights)) {
@@ -130,18 +132,24 @@ impl Service {
             let (term, index) = (applied.term.0, applied.index.0);
             Answered { revision, term, index, result: Ok(answer), data }
         };
-        if let Some(found) = read.subject.look_up(store) {
-            read.reply.send(answered(found));
-        } else if read.permit.is_some() {
-            let store = store.clone();
-            tokio::task::spawn_blocking(move || {
-                read.reply.send(answered(read.subject.look_through(&store)));
-                // Makes the closure capture all of `read`, so that its permit and its reserved
-                // memory are held until the read ends.
-                drop(read);
-            });
-        } else {
-            self.read_with_permit(read);
+        if read.permit.is_none() {
+            if let Some(found) = read.subject.look_up(store, None) {
+                return read.reply.send(answered(found));
+            }
+            read.permit = self.try_permit(read.reply.client(), Work::Read).map(|permit| (Work::Read, permit));
+        }
+        let Some((work, permit)) = read.permit.take() else { return self.read_with_permit(read, Work::Read) };
+        let (service, store) = (Arc::clone(self), store.clone());
+        let run = move || {
+            match read.subject.look_up(&store, Some(work)) {
+                Some(found) => read.reply.send(answered(found)),
+                None => service.read_with_permit(read, Work::LongRead),
+            }
+            drop(permit);
+        };
+        match work {
+            Work::LongRead => drop(self.workers().runtime().spawn_blocking(run)),
+            _ => drop(self.workers().spawn(async move { run() })),
         }
     }
 
@@ -149,7 +157,7 @@ impl Service {
     /// attempts increase, so that many reads of a future revision cannot overload the node.
     fn read_later(self: &Arc<Self>, mut read: Read, seen: LogIndex) {
         let service = Arc::clone(self);
-        tokio::spawn(async move {
+        self.workers().spawn(async move {
             let applied = async {
                 sleep(read.pause).await;
                 service.parts.node.wait_applied(seen.next()).await
@@ -161,14 +169,14 @@ impl Service {
         });
     }
 
-    /// Waits for a permit for a long read, and then repeats the read. The first attempt has already
+    /// Waits for a permit, and then repeats the read. The first attempt has already
     /// met the requested consistency, and the applied state only advances. So the second attempt
     /// can use `Serializable`, which only reads the local state.
-    fn read_with_permit(self: &Arc<Self>, read: Read) {
+    fn read_with_permit(self: &Arc<Self>, read: Read, work: Work) {
         let service = Arc::clone(self);
-        tokio::spawn(async move {
-            let permit = Arc::clone(&service.long_reads).acquire_owned().await.ok();
-            if read.reply.demand() != Demand::Over {
+        self.workers().spawn(async move {
+            let permit = Some((work, service.permit(read.reply.client(), work).await));
+            if read.reply.demand(0) != Demand::Over {
                 service.read(Read { permit, consistency: Consistency::Serializable, ..read }).await;
             }
         });
@@ -192,11 +200,6 @@ impl Service {
         frozen.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)
     }
 
-    /// Waits for a permit to read many keys on another thread.
-    pub(crate) async fn long_read(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.long_reads).acquire_owned().await.ok()
-    }
-
     /// Returns a copy of the store, in constant time. The copy does not change.
     pub(crate) async fn copy(&self) -> Result<Store, Refusal> {
         let copied = self.parts.node.read(node::Consistency::Serializable, Store::clone).await;
@@ -211,7 +214,7 @@ impl Service {
     ) -> Option<(&'a Store, EntryId)> {
         let refusal = match state {
             Err(error) => self.read_refusal(error),
-            Ok((store, applied)) => match (self.nothing_to_read(applied.index), reply.demand()) {
+            Ok((store, applied)) => match (self.nothing_to_read(applied.index), reply.demand(0)) {
                 (Some(reason), _) => Refusal::NotApplied(reason),
                 (None, Demand::Full) => Refusal::Busy,
                 (None, Demand::Over) => return None,
@@ -265,35 +268,33 @@ impl Subject {
         }
     }
 
-    /// Reads the store. Returns `None` if the read would block the node's task for too long.
-    fn look_up(&self, store: &Store) -> Option<(Answer, Bytes)> {
+    /// Reads the store. Returns `None` if the read needs more than `work`, which is `None` on the consensus thread.
+    fn look_up(&self, store: &Store, work: Option<Work>) -> Option<(Answer, Bytes)> {
         match self {
             Self::Query(Query::Get { key, revision }) => Some(match store.get_at(key, *revision) {
                 Some(found) => (Answer::Value(Some(found.meta)), found.value),
                 None => (Answer::Value(None), Bytes::new()),
             }),
-            Self::Query(Query::Range(range)) => store.quick_range(range).map(page),
-            Self::Transaction(command) => match Command::parse(command) {
-                Ok(Command::Transaction(transaction)) => store.quick_read(&transaction).map(applied),
-                _ => Some((Answer::Applied(Outcome::Malformed), Bytes::new())),
+            Self::Query(Query::Range(range)) => match work {
+                None => store.tiny_range(range).map(page),
+                Some(Work::LongRead) => Some(page(store.range(range))),
+                Some(_) => store.quick_range(range).map(page),
             },
-            Self::Hash(revision) => (*revision == 0).then(|| hash(store, 0)),
-        }
-    }
-
-    /// Executes the whole read, however many keys it must visit.
-    fn look_through(&self, store: &Store) -> (Answer, Bytes) {
-        match self {
-            Self::Query(Query::Range(range)) => return page(store.range(range)),
+            Self::Transaction(command) if work.is_none() && command.len() > TINY_COMMAND_BYTES => None,
             Self::Transaction(command) => {
-                if let Ok(Command::Transaction(transaction)) = Command::parse(command) {
-                    return applied(store.read(&transaction));
+                let Ok(Command::Transaction(transaction)) = Command::parse(command) else {
+                    return Some((Answer::Applied(Outcome::Malformed), Bytes::new()));
+                };
+                match work {
+                    None => store.tiny_read(&transaction).map(applied),
+                    Some(Work::LongRead) => Some(applied(store.read(&transaction))),
+                    Some(_) => store.quick_read(&transaction).map(applied),
                 }
             }
-            Self::Hash(revision) => return hash(store, *revision),
-            Self::Query(Query::Get { .. }) => {}
+            Self::Hash(revision) => {
+                (*revision == 0 || work == Some(Work::LongRead)).then(|| hash(store, *revision))
+            }
         }
-        self.look_up(store).expect("the other reads are short")
     }
 }
 

@@ -3,9 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_client::command::{KEPT_RESULT_BYTES, Outcome};
 use kv_client::protocol::{Answer, Refusal};
 use tokio::time::Instant;
 
+use super::admission::Admitted;
+use super::budget::Use;
+use super::client::Client;
+use super::request::Request;
 use crate::service::metrics::{Kind, Requests};
 
 /// The answer to a request.
@@ -27,7 +32,7 @@ pub(crate) struct Answered {
 pub(crate) enum Demand {
     /// The read should be executed.
     Wanted,
-    /// The client has too many unread answers, so the service refuses to read the store for it.
+    /// The client has too many unread answers, or no memory for another one. So the service refuses its reads.
     Full,
     /// The time limit of the read has passed, or the client has closed the connection.
     Over,
@@ -39,6 +44,9 @@ pub(crate) struct CallId(pub(crate) u64);
 
 /// Sends answers to a client. Each protocol has its own implementation.
 pub(crate) trait Outlet: Send + Sync + 'static {
+    /// The connection of the requests.
+    fn client(&self) -> &Client;
+
     /// Whether a read should still be executed.
     fn demand(&self, call: CallId) -> Demand;
 
@@ -57,25 +65,64 @@ pub(crate) struct Reply {
     outlet: Arc<dyn Outlet>,
     call: CallId,
     measured: Option<(Arc<Requests>, Kind, Instant)>,
+    /// Whether the request has no effect, so that the client can repeat it.
+    is_read: bool,
+    admitted: Option<Arc<Admitted>>,
 }
 
 impl Reply {
     pub(crate) fn new(outlet: Arc<dyn Outlet>, call: CallId) -> Self {
-        Self { outlet, call, measured: None }
+        Self { outlet, call, measured: None, is_read: false, admitted: None }
     }
 
-    /// Measures the time from `began` until the answer.
-    pub(super) fn measured(self, requests: &Arc<Requests>, kind: Kind, began: Instant) -> Self {
-        Self { measured: Some((Arc::clone(requests), kind, began)), ..self }
+    /// Measures the time until the answer to `request`.
+    pub(super) fn for_request(self, requests: &Arc<Requests>, request: &Request) -> Self {
+        let measured = Some((Arc::clone(requests), Kind::of(&request.body), request.context.began));
+        Self { measured, is_read: !request.is_change(), ..self }
     }
 
-    /// See [`Outlet::demand`].
-    pub(super) fn demand(&self) -> Demand {
-        self.outlet.demand(self.call)
+    pub(super) fn holding(self, admitted: Admitted) -> Self {
+        Self { admitted: Some(Arc::new(admitted)), ..self }
+    }
+
+    /// See [`Outlet::client`].
+    pub(super) fn client(&self) -> &Client {
+        self.outlet.client()
+    }
+
+    /// Whether the client can take an answer with `bytes` bytes of data. The share of a request covers short data.
+    pub(super) fn demand(&self, bytes: usize) -> Demand {
+        let lacks_memory = || !self.client().memory.admits(Use::Answers, bytes);
+        match self.outlet.demand(self.call) {
+            Demand::Wanted if bytes > KEPT_RESULT_BYTES && lacks_memory() => Demand::Full,
+            demand => demand,
+        }
+    }
+
+    /// Removes long data for which the client has no memory.
+    fn fit(&self, answered: &mut Answered) {
+        let (client, bytes) = (self.client(), answered.data.len());
+        if self.is_read && bytes > KEPT_RESULT_BYTES && self.demand(bytes) == Demand::Full {
+            (answered.result, answered.data) = (Err(Refusal::Busy), Bytes::new());
+        }
+        let Some(reserved) = self.admitted.as_ref().and_then(|admitted| admitted.results.as_ref()) else {
+            return;
+        };
+        client.note_results(bytes);
+        // `Busy` would tell the client that its write was not applied. So a client that does not read gets the
+        // outcome without the results.
+        if bytes > reserved.bytes()
+            && client.memory.is_overdrawn()
+            && self.outlet.demand(self.call) == Demand::Full
+            && let Ok(Answer::Applied(Outcome::Ran { dropped, .. })) = &mut answered.result
+        {
+            (*dropped, answered.data) = (true, Bytes::new());
+        }
     }
 
     /// See [`Outlet::answer`].
-    pub(super) fn send(&self, answered: Answered) {
+    pub(super) fn send(&self, mut answered: Answered) {
+        self.fit(&mut answered);
         if let Some((requests, kind, began)) = &self.measured {
             requests.answered(*kind, *began, answered.result.as_ref().err());
         }

@@ -1,7 +1,7 @@
 //! Checks the requests of clients.
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, UserId};
+use kv_client::command::{Command, CommandError, Delete, Keys, Operation, Put, Query, Transaction, UserId};
 use kv_client::protocol::{Body, Reason, Refusal};
 use tokio::time::Instant;
 
@@ -12,6 +12,7 @@ pub(crate) struct Request {
     pub(super) body: Body,
     pub(super) command: Bytes,
     pub(super) effect: Effect,
+    pub(super) costs: Costs,
     /// The lowest cluster version that supports the request.
     pub(super) needed_version: u32,
     pub(super) context: RequestContext,
@@ -55,21 +56,57 @@ pub(super) enum Effect {
     Copies,
 }
 
+/// Why a transaction can cost more than its length shows.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Costs {
+    pub(super) returns_values: bool,
+    /// Whether a comparison or a read has a range of keys.
+    pub(super) reads_ranges: bool,
+}
+
+impl Costs {
+    fn add(&mut self, transaction: &Transaction<'_>) {
+        self.reads_ranges |= transaction.compare.iter().any(|compare| matches!(compare.keys, Keys::Range(_)));
+        for operation in transaction.then.iter().chain(&transaction.or_else) {
+            match operation {
+                Operation::Transaction(nested) => self.add(nested),
+                Operation::Read(query) => {
+                    self.returns_values = true;
+                    self.reads_ranges |= matches!(query, Query::Range(_));
+                }
+                Operation::Put(Put { previous, .. }) | Operation::Delete(Delete { previous, .. }) => {
+                    self.returns_values |= previous
+                }
+                Operation::Append { .. } | Operation::Increment { .. } => {}
+            }
+        }
+    }
+}
+
 impl Request {
     /// Checks the command, the session tag or the query of a request.
     ///
     /// # Errors
     /// The reason why the request is invalid.
     pub(crate) fn new(body: Body, command: Bytes, context: RequestContext) -> Result<Self, CommandError> {
-        let (effect, needed_version) = check(&body, &command)?;
-        Ok(Self { body, command, effect, needed_version, context })
+        let (effect, costs, needed_version) = check(&body, &command)?;
+        Ok(Self { body, command, effect, costs, needed_version, context })
+    }
+
+    /// Whether the request can have an effect. All other requests can be repeated.
+    pub(crate) fn is_change(&self) -> bool {
+        self.body.is_write() && self.effect != Effect::None
+    }
+
+    pub(super) fn is_expensive_write(&self) -> bool {
+        self.is_change()
+            && (self.effect == Effect::Copies || self.costs.returns_values || self.costs.reads_ranges)
     }
 
     /// The refusal that the client receives if the request times out.
     pub(crate) fn late_refusal(&self) -> Refusal {
-        let is_change = self.body.is_write() && self.effect != Effect::None;
         let late = Reason::DeadlinePassed;
-        if is_change { Refusal::Unknown(late) } else { Refusal::NotApplied(late) }
+        if self.is_change() { Refusal::Unknown(late) } else { Refusal::NotApplied(late) }
     }
 
     /// Whether only the leader can serve the request.
@@ -82,8 +119,9 @@ impl Request {
     }
 }
 
-/// Returns the effect of a request, and the cluster version that it needs.
-fn check(body: &Body, command: &[u8]) -> Result<(Effect, u32), CommandError> {
+/// Returns the effect and the costs of a request, and the cluster version that it needs.
+fn check(body: &Body, command: &[u8]) -> Result<(Effect, Costs, u32), CommandError> {
+    let mut costs = Costs::default();
     let effect = match body {
         Body::Write { tag } => {
             let command = Command::validate(command)?;
@@ -96,7 +134,10 @@ fn check(body: &Body, command: &[u8]) -> Result<(Effect, u32), CommandError> {
                 command if command.needs_room() => Effect::Grows,
                 _ => Effect::Shrinks,
             };
-            return Ok((effect, command.needed_version()));
+            if let Command::Transaction(transaction) = &command {
+                costs.add(transaction);
+            }
+            return Ok((effect, costs, command.needed_version()));
         }
         _ if !command.is_empty() => {
             return Err(CommandError::TrailingBytes { found: command.len() as u64 });
@@ -106,5 +147,5 @@ fn check(body: &Body, command: &[u8]) -> Result<(Effect, u32), CommandError> {
         Body::ChangeAccess(change) => change.check().map(|()| Effect::Shrinks)?,
         _ => Effect::Shrinks,
     };
-    Ok((effect, 0))
+    Ok((effect, costs, 0))
 }

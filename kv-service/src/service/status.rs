@@ -49,6 +49,7 @@ impl Service {
             node: self.parts.node.clone(),
             requests: Arc::clone(&self.requests),
             log: Arc::clone(&self.parts.log),
+            budget: Arc::clone(&self.parts.budget),
             traffic: Arc::clone(&self.parts.traffic),
             certificate_ends: self.parts.tls.as_ref().and_then(|tls| tls.expires_at()),
             has_diverged: self.has_diverged.load(Ordering::Relaxed),

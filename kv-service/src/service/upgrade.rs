@@ -45,7 +45,8 @@ pub(crate) async fn report(service: Arc<Service>, id: NodeId, newest_version: u3
         };
         let request =
             Request::new(body, Bytes::new(), context).expect("a change of the members has no command");
-        match service.call(request, &Backpressure::default()).await.result {
+        let backpressure = Backpressure::new(Arc::clone(&service.peers));
+        match service.call(request, &backpressure).await.result {
             Ok(_) => tracing::info!(newest_version, "reported the newest cluster version of this program"),
             Err(refusal) => {
                 tracing::debug!(%refusal, "cannot report the version of this program yet; retrying")

@@ -8,15 +8,14 @@ use kv_client::command::UserId;
 use kv_client::protocol::{Answer, Reason, Refusal, WatchQuery};
 use raft_core::error::ReadError;
 use raft_core::node::Consistency;
-use raft_core::types::EntryId;
-use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
 use super::availability::Condition;
-use super::budget::Share;
+use super::budget::{Share, Use};
+use super::fairness::Work;
 use super::reply::{Answered, Demand, Reply};
-use crate::store::{Changed, Position, Store};
+use crate::store::{Changed, Feed, Position, Store};
 use crate::tasks::notifier::{Inbox, Notifier, Registration};
 
 /// The initial and the maximum backoff while a watch waits for its client to read earlier answers.
@@ -26,6 +25,9 @@ const MOST_PAUSE: Duration = Duration::from_secs(1);
 /// The longest time for which a watch request waits for a change. This limit also ensures that the
 /// request of a disconnected client does not wait indefinitely.
 const LONGEST_POLL: Duration = Duration::from_secs(10);
+
+/// The approximate memory of a waiting watch request, besides the request itself, in bytes.
+const WAITING_BYTES: usize = 2 << 10;
 
 /// The result of reading the next changes.
 enum Look {
@@ -49,9 +51,13 @@ impl Service {
         share: Share,
         reply: Reply,
     ) {
+        let bytes = WAITING_BYTES + share.bytes() + 2 * (query.start.len() + query.end.len());
+        let Some(share) = reply.client().memory.try_take(Use::Open, bytes) else {
+            return reply.send(self.refused(Refusal::Busy));
+        };
         let service = Arc::clone(self);
-        tokio::spawn(async move {
-            let _until_answered = share;
+        self.workers().spawn(async move {
+let _until_answered = share;
             let now = Instant::now();
             let longest = deadline.saturating_duration_since(now).min(LONGEST_POLL);
             // The waiting time is random. Otherwise, watches that start together would keep timing
@@ -75,31 +81,18 @@ impl Service {
         &self.parts.shared.watches
     }
 
-    /// Waits until a watch that is behind may search the history.
-    pub(crate) async fn search_permit(&self) -> Option<SemaphorePermit<'_>> {
-        self.searches.acquire().await.ok()
-    }
-
-    /// Calls `look` with the applied state on the node's task, or with the reason why clients cannot read the state.
-    /// Returns `None` if the node has stopped.
-    pub(crate) async fn with_store<R: Send + 'static>(
-        self: &Arc<Self>,
-        consistency: Consistency,
-        look: impl FnOnce(Result<&Store, Refusal>) -> R + Send + 'static,
-    ) -> Option<R> {
-        let ((done, looked), service) = (oneshot::channel(), Arc::clone(self));
-        let read = move |state: Result<(&Store, EntryId), ReadError>| {
-            let store = state.map_err(|error| service.read_refusal(error)).and_then(|(store, applied)| {
-                service.seen.note(store.stats().revision, applied.index);
-                service
-                    .nothing_to_read(applied.index)
-                    .map_or(Ok(store), |reason| Err(Refusal::NotApplied(reason)))
-            });
-            // The send fails if the caller has stopped waiting, which is harmless.
-            drop(done.send(look(store)));
-        };
-        self.parts.node.submit_read(consistency, read).await;
-        looked.await.ok()
+    /// Calls `look` with a feed of the applied state, while the notifier is paused. The caller runs on a worker.
+    ///
+    /// # Errors
+    /// The reason why clients cannot read the state.
+    pub(crate) async fn with_feed<R>(&self, look: impl FnOnce(&Feed) -> R) -> Result<R, Refusal> {
+        let (_paused, watches) = (self.watches().pause().await, self.watches().clone());
+        let copy = move |store: &Store| (watches.follow(store), store.stats().applied_index);
+        let copied = self.parts.node.read(Consistency::Serializable, copy).await;
+        let (feed, applied) = copied.map_err(|error| self.read_refusal(error))?;
+        self.seen.note(feed.revision(), applied);
+        self.nothing_to_read(applied)
+            .map_or_else(|| Ok(look(&feed)), |reason| Err(Refusal::NotApplied(reason)))
     }
 
     /// Waits for the next changes, at most until the time `until`. Returns the answer, or `None` if
@@ -118,13 +111,10 @@ impl Service {
         // library buffers that revision's changes until it learns that the revision is complete. So
         // the node must answer at the end of the revision, even if no more changes match.
         let continues = !query.after.is_empty();
-        let (mut pause, mut is_behind, inbox) = (LEAST_PAUSE, false, Arc::<Inbox>::default());
+        let (mut pause, inbox) = (LEAST_PAUSE, Arc::<Inbox>::default());
         loop {
             let starts = query.revision == 0;
-            let permit = if is_behind { self.search_permit().await } else { None };
-            let looked = self.look_for_changes(query.clone(), user, &inbox, reply).await;
-            drop(permit);
-            let registration = match looked {
+            let registration = match self.look_for_changes(&query, user, &inbox, reply).await {
                 Ok(Look::Over) => return None,
                 Ok(Look::Full) => {
                     sleep(pause).await;
@@ -137,7 +127,6 @@ impl Service {
                 }
                 Err(refusal) => return Some(self.refused(refusal)),
             };
-            is_behind = registration.is_none();
             let is_complete = starts || (continues && query.after.is_empty());
             if let Some(registration) = registration.filter(|_| !is_complete) {
                 let may_miss_changes = |now: &Condition| now.misses_leader || now.is_stuck || now.is_removed;
@@ -158,52 +147,53 @@ impl Service {
         }
     }
 
-    /// Reads the next changes, and sends them as the answer. The node's task does both in one step.
-    /// So the answer already counts towards the client's limit of unsent bytes when the next watch
-    /// checks that limit.
+    /// Reads the next changes, and sends them as the answer.
     async fn look_for_changes(
-        self: &Arc<Self>,
-        query: WatchQuery,
+        &self,
+        query: &WatchQuery,
         user: UserId,
         inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<Look, Refusal> {
-        let (service, inbox, reply) = (Arc::clone(self), Arc::clone(inbox), reply.clone());
-        // A new watch must start after all acknowledged writes, so its first read is linearizable.
-        let consistency =
-            if query.revision == 0 { Consistency::Linearizable } else { Consistency::Serializable };
-        let look = move |store: Result<&Store, _>| service.changes(&query, user, store?, &inbox, &reply);
-        self.with_store(consistency, look).await.unwrap_or(Ok(Look::Over))
+        // A new watch must start after all acknowledged writes.
+        if query.revision == 0 {
+            self.parts.node.read_index().await.map_err(|error| self.read_refusal(error))?;
+        }
+        let _permit = self.permit(reply.client(), Work::Watch).await;
+        self.with_feed(|feed| self.changes(query, user, feed, inbox, reply)).await?
     }
 
     fn changes(
         &self,
         query: &WatchQuery,
         user: UserId,
-        store: &Store,
+        feed: &Feed,
         inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<Look, Refusal> {
-        store.may_watch(user, query).map_err(Refusal::Access)?;
-        let newest = store.stats().revision;
+        feed.may_watch(user, query).map_err(Refusal::Access)?;
+        let newest = feed.revision();
         if query.revision == 0 {
             return Ok(Look::Nothing(Position { revision: newest + 1, after: Vec::new() }, None));
         }
-        match reply.demand() {
+        match reply.demand(0) {
             Demand::Over => return Ok(Look::Over),
             Demand::Full => return Ok(Look::Full),
             Demand::Wanted => {}
         }
-        let Some(Changed { records, count, next }) = store.changes(query) else {
-            return Err(Refusal::Compacted { wanted: query.revision, oldest: store.oldest_watchable() });
+        let Some(Changed { records, count, next }) = feed.changes(query) else {
+            return Err(Refusal::Compacted { wanted: query.revision, oldest: feed.oldest_watchable() });
         };
         if count == 0 {
             let registration =
-                (next.revision > newest).then(|| self.watches().register(store, query, inbox, 0));
+                (next.revision > newest).then(|| self.watches().register(feed, query, inbox, 0));
             return Ok(Look::Nothing(
                 next.clone(),
                 registration.filter(|watch| watch.wait_from(next.revision)),
             ));
+        }
+        if reply.demand(records.len()) == Demand::Full {
+            return Ok(Look::Full);
         }
         let Position { revision: next, after } = next;
         reply.send(self.answered(Ok(Answer::Changes { count, next, after }), records.into()));

@@ -12,7 +12,6 @@ use kv_client::command::{
     AccessChange, AccessError, AccessList, Command, KeyRange, Keys, Operation, PasswordHash, Permission,
     Query, ROOT, Transaction, UserId,
 };
-use kv_client::protocol::WatchQuery;
 use serde::{Deserialize, Serialize};
 
 use super::Store;
@@ -372,11 +371,6 @@ impl Rights<'_> {
 }
 
 impl Store {
-    /// Whether the user may read all keys of a watch.
-    pub(crate) fn may_watch(&self, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
-        self.access().rights(user)?.read(Keys::Range(KeyRange { start: &query.start, end: &query.end }))
-    }
-
     /// Whether the user may write all keys of a lease, and therefore renew it.
     pub(crate) fn may_renew(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
         self.access().rights(user)?.check_lease(Use::Write, &self.state.keys.leases, lease)

@@ -7,12 +7,12 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::keys::Keys;
-use super::{Position, Store};
+use super::{Feed, Position};
 
 /// The maximum number of copies. It bounds the memory if the notifier cannot keep up with the writes.
 const MOST_COPIES: usize = 16;
 
-/// The copies of the keys from before recent compactions. Clones share the same copies.
+/// The copies of the history from before recent compactions. Clones share the same copies.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backlog(Arc<Mutex<State>>);
 
@@ -30,9 +30,17 @@ impl Backlog {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts to keep the changes from `revision` on. With `None`, stops keeping changes.
-    pub(crate) fn keep_from(&self, revision: Option<u64>) {
-        *self.state() = State { needed_from: revision, copies: VecDeque::new() };
+    /// Starts to keep the changes from `revision` on. Returns `false` if the backlog has already started.
+    pub(crate) fn start(&self, revision: u64) -> bool {
+        let mut state = self.state();
+        let starts = state.needed_from.is_none();
+        state.needed_from.get_or_insert(revision);
+        starts
+    }
+
+    pub(crate) fn stop(&self) {
+        // The copies are dropped without the lock, which the consensus thread needs.
+        let _copies = std::mem::take(&mut *self.state());
     }
 
     /// Keeps `before` if `after`, the result of a compaction, lacks changes that the notifier needs.
@@ -41,20 +49,38 @@ impl Backlog {
         let is_needed = |from| from < after.oldest_watchable() && from <= before.revision();
         let removes = before.history_start() < after.history_start();
         if removes && state.needed_from.is_some_and(is_needed) && state.copies.len() < MOST_COPIES {
-            state.copies.push_back(before);
+            state.copies.push_back(before.only_history());
         }
     }
-}
 
-impl Store {
-    /// Like [`visit_changes`](Self::visit_changes), but also visits the compacted changes in the backlog.
-    /// Returns `None` if the changes at `from` are lost, for example because the store has loaded a snapshot.
-    pub(crate) fn visit_backlog(&self, from: &Position, visit: impl FnMut(u64, &[u8])) -> Option<Position> {
-        let mut state = self.backlog.state();
-        let keys = state.copies.front().unwrap_or(&self.state.keys);
-        let next = (from.revision >= keys.oldest_watchable()).then(|| keys.visit_changes(from, visit))?;
-        while state.copies.pop_front_if(|copy| copy.revision() < next.revision).is_some() {}
+    /// Passes the keys and revisions of at most a thousand changes from `next` on to `visit`, and advances `next`, at most
+    /// to the end of `feed`. If the changes are lost, for example because the store has loaded a snapshot, skips to the
+    /// end of `feed`, and returns the first lost revision.
+    pub(crate) fn visit(
+        &self,
+        feed: &Feed,
+        next: &mut Position,
+        visit: impl FnOnce(Vec<(&[u8], u64)>),
+    ) -> Option<u64> {
+        let copy = {
+            let state = self.state();
+            if let Some(revision) = state.needed_from.filter(|from| *from > next.revision) {
+                *next = Position { revision, after: Vec::new() };
+            }
+            state.copies.front().filter(|_| next.revision < feed.oldest_watchable()).cloned()
+        };
+        let (keys, mut changes) = (copy.as_ref().unwrap_or(&feed.keys), Vec::new());
+        let lost = Some(next.revision).filter(|revision| *revision < keys.oldest_watchable());
+        *next = match lost {
+            Some(_) => Position { revision: feed.revision() + 1, after: Vec::new() },
+            None => keys.visit_changes(next, |revision, key| changes.push((key, revision))),
+        };
+        visit(changes);
+        let mut state = self.state();
+        let finished = state.copies.partition_point(|copy| copy.revision() < next.revision);
+        let finished: Vec<_> = state.copies.drain(..finished).collect();
         state.needed_from = Some(next.revision);
-        Some(next)
+        drop((state, finished));
+        lost
     }
 }

@@ -304,7 +304,11 @@ impl Keys {
 
     /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns
     /// only those whose keys are greater than `after`.
-    pub(super) fn changes_from(&self, revision: u64, after: &[u8]) -> impl Iterator<Item = &Change> {
+    pub(super) fn changes_from<'a>(
+        &'a self,
+        revision: u64,
+        after: &[u8],
+    ) -> impl Iterator<Item = &'a Change> + use<'a> {
         self.changes.from(revision, after)
     }
 

@@ -69,6 +69,7 @@ pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
 use state::{Parsed, State};
 use transaction::LongResults;
+pub(crate) use watch::Feed;
 pub use watch::{Changed, Position};
 
 /// The number of log entries between two saved state hashes. The store saves its state hash at each

@@ -1,12 +1,13 @@
 //! Reads the changes of keys that watches return to clients.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use kv_client::command::{ChangeRecord, KeyRange};
+use kv_client::command::{AccessError, ChangeRecord, KeyRange, Keys as Selection, UserId};
 use kv_client::protocol::WatchQuery;
 
-use super::Store;
 use super::keys::{Change, Keys, Version};
+use super::{Access, Store};
 
 /// The maximum number of changes that one read visits, so that the read is quick.
 const QUICK_CHANGES: usize = 1000;
@@ -49,21 +50,81 @@ impl Store {
     /// Returns `None` if changes that may match the query were removed from the history.
     #[must_use]
     pub fn changes(&self, query: &WatchQuery) -> Option<Changed> {
+        self.state.keys.changes(query)
+    }
+
+    /// Calls `visit` with the revision and the key of each of the next changes, for at most a
+    /// thousand changes. Returns the position after the last visited change.
+    pub fn visit_changes(&self, from: &Position, visit: impl FnMut(u64, &[u8])) -> Position {
+        self.state.keys.visit_changes(from, visit)
+    }
+
+    /// Returns a feed that can serve every watch, in constant time.
+    pub(crate) fn feed(&self) -> Feed {
+        Feed { keys: self.state.keys.clone(), has_keys: true, access: Arc::clone(&self.state.access) }
+    }
+
+    /// Returns a feed for the watches that are up to date. While a copy of the keys exists, each write copies a path of
+    /// their tree. This feed has only the history, so it can stay alive at little cost.
+    pub(crate) fn history_feed(&self) -> Feed {
+        Feed { keys: self.state.keys.only_history(), has_keys: false, access: Arc::clone(&self.state.access) }
+    }
+}
+
+/// A copy of what watches need from the store, for other threads.
+#[derive(Clone, Debug)]
+pub(crate) struct Feed {
+    pub(super) keys: Keys,
+    has_keys: bool,
+    access: Arc<Access>,
+}
+
+impl Feed {
+    pub(crate) fn revision(&self) -> u64 {
+        self.keys.revision()
+    }
+
+    /// The oldest revision from which every watch can start.
+    pub(crate) const fn oldest_watchable(&self) -> u64 {
+        self.keys.oldest_watchable()
+    }
+
+    /// Whether the user may read the watched keys.
+    pub(crate) fn may_watch(&self, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
+        self.access.rights(user)?.read(Selection::Range(KeyRange { start: &query.start, end: &query.end }))
+    }
+
+    /// See [`Store::changes`]. A feed without keys serves no query from before [`oldest_watchable`](Self::oldest_watchable).
+    pub(crate) fn changes(&self, query: &WatchQuery) -> Option<Changed> {
+        match self.has_keys {
+            true => self.keys.changes(query),
+            false => (query.revision >= self.oldest_watchable()).then(|| self.keys.search_history(query)),
+        }
+    }
+}
+
+impl Keys {
+    fn changes(&self, query: &WatchQuery) -> Option<Changed> {
         let range = KeyRange { start: &query.start, end: &query.end };
-        let (keys, newest) = (&self.state.keys, self.state.keys.revision());
-        if !keys.has_changes_from(query.revision, range) {
+        let newest = self.revision();
+        if !self.has_changes_from(query.revision, range) {
             return None;
         }
         if newest.saturating_sub(query.revision) > QUICK_KEYS as u64
-            && keys.count_with_deleted(range) <= QUICK_KEYS
-            && keys.last_change(range) < query.revision
+            && self.count_with_deleted(range) <= QUICK_KEYS
+            && self.last_change(range) < query.revision
         {
             let next = Position { revision: newest + 1, after: Vec::new() };
             return Some(Changed { next, ..Changed::default() });
         }
+        Some(self.search_history(query))
+    }
+
+    fn search_history(&self, query: &WatchQuery) -> Changed {
+        let range = KeyRange { start: &query.start, end: &query.end };
         let (mut records, mut count) = (Vec::new(), 0);
         let from = Position { revision: query.revision, after: query.after.clone() };
-        let next = keys.walk(&from, |Change { new, old, .. }| {
+        let next = self.walk(&from, |Change { new, old, .. }| {
             let is_skipped = if new.is_tombstone() { query.skip_deletes } else { query.skip_puts };
             if is_skipped || !range.contains(new.key()) {
                 return ControlFlow::Continue(());
@@ -79,30 +140,21 @@ impl Store {
             count += 1;
             ControlFlow::Continue(())
         });
-        Some(Changed { records, count, next })
+        Changed { records, count, next }
     }
 
-    /// Calls `visit` with the revision and the key of each of the next changes, for at most a
-    /// thousand changes. Returns the position after the last visited change.
-    pub fn visit_changes(&self, from: &Position, visit: impl FnMut(u64, &[u8])) -> Position {
-        self.state.keys.visit_changes(from, visit)
-    }
-
-    /// The oldest revision from which every watch can start.
-    pub(crate) const fn oldest_watchable(&self) -> u64 {
-        self.state.keys.oldest_watchable()
-    }
-}
-
-impl Keys {
-    pub(super) fn visit_changes(&self, from: &Position, mut visit: impl FnMut(u64, &[u8])) -> Position {
+    pub(super) fn visit_changes<'a>(
+        &'a self,
+        from: &Position,
+        mut visit: impl FnMut(u64, &'a [u8]),
+    ) -> Position {
         self.walk(from, |Change { new, .. }| {
             visit(new.revision(), new.key());
             ControlFlow::Continue(())
         })
     }
 
-    fn walk(&self, from: &Position, mut visit: impl FnMut(&Change) -> ControlFlow<()>) -> Position {
+    fn walk<'a>(&'a self, from: &Position, mut visit: impl FnMut(&'a Change) -> ControlFlow<()>) -> Position {
         let newest = self.revision();
         if from.revision > newest {
             return from.clone();

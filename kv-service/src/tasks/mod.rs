@@ -6,3 +6,4 @@ pub mod clock;
 pub(crate) mod lease_expiry;
 pub(crate) mod notifier;
 pub mod retention;
+pub(crate) mod workers;

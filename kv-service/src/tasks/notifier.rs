@@ -10,24 +10,31 @@
 //!
 //! A waiting watch needs no history, and a woken watch continues at the change that has woken it. So a
 //! compaction cancels a watch only if the compaction passes one of its changes, or if the watch is behind.
+//!
+//! The notifier and the watches run on the workers, and read a [`Feed`]. The consensus thread only creates the feeds,
+//! and never takes the lock of the watches.
+//!
+//! Invariant (paused): a watch registers and reads only while the notifier is [paused](Notifier::pause), with a feed
+//! that contains all changes that the notifier has processed.
 
 mod ranges;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kv_client::protocol::WatchQuery;
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle};
-use raft_core::types::LogIndex;
-use smallvec::SmallVec;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, RwLock, RwLockReadGuard};
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::store::{Backlog, Position, Store};
+use super::workers::Workers;
+use crate::store::{Backlog, Feed, Position, Store};
 use ranges::Ranges;
 
 /// The notifier goes idle after this much time without a watch.
@@ -43,6 +50,10 @@ pub(crate) struct Notifier(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
+    /// The feed whose changes the notifier processes, or `None` while it is idle.
+    feed: RwLock<Option<Feed>>,
+    /// The number of registered watches.
+    count: AtomicU64,
     /// Wakes the idle notifier when a watch has registered.
     wanted: Notify,
     backlog: Backlog,
@@ -50,13 +61,11 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Whether the notifier is matching changes against watches, rather than idle.
-    is_running: bool,
     /// The position of the first change that the notifier has not processed yet.
     next: Position,
     last_id: u64,
     watches: BTreeMap<u64, Watch>,
-    by_key: HashMap<Vec<u8>, SmallVec<[u64; 2]>>,
+    by_key: BTreeMap<Vec<u8>, BTreeSet<u64>>,
     ranges: Ranges,
 }
 
@@ -117,11 +126,12 @@ impl Inbox {
 }
 
 impl Watch {
-    /// Records that the revisions `first..=last` may contain a change of the watched keys.
-    fn changed(&mut self, first: u64, last: u64) {
+    /// Records changes of the watched keys through the revision `last`. `first_from` returns the first of them from a
+    /// revision on.
+    fn changed(&mut self, last: u64, first_from: impl FnOnce(u64) -> u64) {
         self.quiet_from = self.quiet_from.max(last + 1);
         if let Some(from) = self.waits_from.take_if(|from| *from <= last) {
-            self.woken_at = first.max(from);
+            self.woken_at = first_from(from);
             self.inbox.push(self.label);
         }
     }
@@ -140,41 +150,51 @@ impl Notifier {
 
     /// The number of registered watches.
     pub(crate) fn count(&self) -> u64 {
-        self.state().watches.len() as u64
+        self.0.count.load(Ordering::Relaxed)
     }
 
-    /// Registers a watch for the changes after the current revision of `store`. This method must run on the
-    /// node's task, so that the notifier has not processed any of these changes.
+    /// Stops the notifier until the result is dropped. The result is the feed with the changes that have woken watches.
+    pub(crate) async fn pause(&self) -> RwLockReadGuard<'_, Option<Feed>> {
+        self.0.feed.read().await
+    }
+
+    /// Returns a feed with which watches can register. This method must run on the node's task while the notifier is
+    /// paused, so that the notifier gets all later changes.
+    pub(crate) fn follow(&self, store: &Store) -> Feed {
+        let feed = store.feed();
+        if self.0.backlog.start(feed.revision() + 1) {
+            self.0.wanted.notify_one();
+        }
+        feed
+    }
+
+    /// Registers a watch for the changes after `feed`, which [`follow`](Self::follow) has returned in the same pause.
     pub(crate) fn register(
         &self,
-        store: &Store,
+        feed: &Feed,
         query: &WatchQuery,
         inbox: &Arc<Inbox>,
         label: i64,
     ) -> Registration {
-        let quiet_from = store.stats().revision + 1;
-        let State { is_running, next, last_id, watches, by_key, ranges } = &mut *self.state();
-        if !std::mem::replace(is_running, true) {
-            *next = Position { revision: quiet_from, after: Vec::new() };
-            self.0.backlog.keep_from(Some(quiet_from));
-            self.0.wanted.notify_one();
-        }
+        let quiet_from = feed.revision() + 1;
+        let State { last_id, watches, by_key, ranges, .. } = &mut *self.state();
+        self.0.count.fetch_add(1, Ordering::Relaxed);
         *last_id += 1;
         let (id, key) = (*last_id, query.single().map(<[u8]>::to_vec));
         watches
             .insert(id, Watch { inbox: Arc::clone(inbox), label, quiet_from, waits_from: None, woken_at: 0 });
         match &key {
-            Some(key) => by_key.entry(key.clone()).or_default().push(id),
+            Some(key) => _ = by_key.entry(key.clone()).or_default().insert(id),
             None => ranges.add(query.start.clone(), query.end.clone(), id, |id| watches.contains_key(&id)),
         }
         Registration { watches: self.clone(), id, key }
     }
 
     /// Runs the notifier. Returns when the node has stopped.
-    pub(crate) async fn run(self, node: NodeHandle<Store>) {
+    pub(crate) async fn run(self, node: NodeHandle<Store>, workers: Workers) {
         loop {
             self.0.wanted.notified().await;
-            if self.notify_until_idle(&node).await.is_none() {
+            if self.notify_until_idle(&node, &workers).await.is_none() {
                 return;
             }
         }
@@ -182,44 +202,71 @@ impl Notifier {
 
     /// Matches changes against the watches until the time [`IDLE`] has passed without any watch. Returns `None`
     /// if the node has stopped.
-    async fn notify_until_idle(&self, node: &NodeHandle<Store>) -> Option<()> {
+    async fn notify_until_idle(&self, node: &NodeHandle<Store>, workers: &Workers) -> Option<()> {
         let mut busy_at = Instant::now();
         loop {
-            let watches = self.clone();
-            match node.read(Consistency::Serializable, move |store| watches.compare(store)).await {
-                Ok(Some(applied)) => drop(timeout(IDLE, node.wait_applied(applied.next())).await),
-                Ok(None) => {}
+            let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
+            match node.read(Consistency::Serializable, copy).await {
+                Ok((feed, applied)) => {
+                    workers.run(self.clone().process(feed)).await?;
+                    drop(timeout(IDLE, node.wait_applied(applied.next())).await);
+                }
                 Err(ReadError::Stopped) => return None,
                 Err(_loading) => sleep(PAUSE).await,
             }
-            let mut state = self.state();
-            if !state.watches.is_empty() {
+            if self.count() > 0 {
                 busy_at = Instant::now();
-            } else if busy_at.elapsed() >= IDLE {
-                *state = State { last_id: state.last_id, ..State::default() };
-                self.0.backlog.keep_from(None);
+            } else if busy_at.elapsed() >= IDLE && workers.run(self.clone().go_idle()).await? {
                 return Some(());
             }
         }
     }
 
-    /// Wakes the watches that match the next changes. If all changes are processed, returns the index of the last
-    /// applied entry.
-    fn compare(&self, store: &Store) -> Option<LogIndex> {
+    /// Releases all memory, unless a watch has registered.
+    async fn go_idle(self) -> bool {
+        let (mut feed, mut state) = (self.0.feed.write().await, self.state());
+        if state.watches.is_empty() {
+            (*feed, *state) = (None, State { last_id: state.last_id, ..State::default() });
+            self.0.backlog.stop();
+        }
+        state.watches.is_empty()
+    }
+
+    /// Matches all changes of `feed` against the watches.
+    async fn process(self, feed: Feed) {
+        while !self.compare(self.0.feed.write().await.insert(feed.clone())) {
+            yield_now().await;
+        }
+    }
+
+    /// Wakes the watches that match the next changes. Returns whether all changes are processed. Visits each watch at
+    /// most once, however many of the changes match it.
+    fn compare(&self, feed: &Feed) -> bool {
         let State { next, watches, by_key, ranges, .. } = &mut *self.state();
-        let stats = store.stats();
-        let visited = store.visit_backlog(next, |revision, key| {
-            let mut wake = |id| _ = watches.get_mut(&id).map(|watch| watch.changed(revision, revision));
-            by_key.get(key).into_iter().flatten().copied().for_each(&mut wake);
-            ranges.find(key, wake);
+        let lost = self.0.backlog.visit(feed, next, |mut changes| {
+            changes.sort_unstable();
+            let (keys, revisions): (Vec<_>, Vec<_>) = changes.into_iter().unzip();
+            let mut wake = |id, revisions: &[u64]| {
+                let (Some(watch), Some(last)) = (watches.get_mut(&id), revisions.iter().copied().max())
+                else {
+                    return;
+                };
+                watch.changed(last, |from| {
+                    revisions.iter().copied().filter(|at| *at >= from).fold(last, u64::min)
+                });
+            };
+            let mut rest = &revisions[..];
+            for same in keys.chunk_by(PartialEq::eq) {
+                let revisions = rest.split_off(..same.len()).expect("each key has a revision");
+                by_key.get(same[0]).into_iter().flatten().for_each(|id| wake(*id, revisions));
+            }
+            ranges.find(&keys, |id, positions| wake(id, &revisions[positions]));
         });
-        *next = visited.unwrap_or_else(|| {
-            // The changes are lost, and any watch may be affected. Each one reads the store to find out.
-            watches.values_mut().for_each(|watch| watch.changed(next.revision, stats.revision));
-            self.0.backlog.keep_from(Some(stats.revision + 1));
-            Position { revision: stats.revision + 1, after: Vec::new() }
-        });
-        (next.revision > stats.revision).then_some(stats.applied_index)
+        if let Some(first) = lost {
+            // Any watch may be affected. Each one reads the store to find out.
+            watches.values_mut().for_each(|watch| watch.changed(feed.revision(), |from| from.max(first)));
+        }
+        next.revision > feed.revision()
     }
 }
 
@@ -254,10 +301,11 @@ impl Drop for Registration {
     fn drop(&mut self) {
         let mut state = self.watches.state();
         state.watches.remove(&self.id);
+        self.watches.0.count.fetch_sub(1, Ordering::Relaxed);
         if let Some(key) = &self.key
             && let Some(ids) = state.by_key.get_mut(key)
         {
-            ids.retain(|id| *id != self.id);
+            ids.remove(&self.id);
             if ids.is_empty() {
                 state.by_key.remove(key);
             }

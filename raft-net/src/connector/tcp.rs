@@ -22,6 +22,10 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// closing the connection.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 
+/// The number of connections that wait to be accepted. All clients of a failed node connect at the same time, and
+/// each one above this number loses a second.
+const BACKLOG: i32 = 4096;
+
 /// Connects a client to a node over TCP.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpConnector;
@@ -63,7 +67,9 @@ impl TcpListener {
     /// # Errors
     /// The operating system's error: the port is in use, the address does not exist, or permission is denied.
     pub async fn bind(address: &str) -> io::Result<Self> {
-        Ok(Self { listener: tokio::net::TcpListener::bind(address).await?, limit: CLIENT_TIMEOUT })
+        let listener = tokio::net::TcpListener::bind(address).await?;
+        rustix::net::listen(&listener, BACKLOG)?;
+        Ok(Self { listener, limit: CLIENT_TIMEOUT })
     }
 
     /// Like [`bind`](Self::bind), for connections from other nodes. Detects a failed connection sooner.

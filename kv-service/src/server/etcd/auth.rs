@@ -34,7 +34,10 @@ pub(crate) async fn authenticate(
         return Err(Status::new(Code::FailedPrecondition, "etcdserver: authentication is not enabled"));
     }
     let credentials = Credentials::Password { user: request.name, password: Secret(request.password) };
-    let user = service.log_in(&credentials, None).await.map_err(|refusal| errors::refused(&refusal))?;
+    let user = service
+        .log_in(&credentials, call.api.client.source)
+        .await
+        .map_err(|refusal| errors::refused(&refusal))?;
     let Secret(token) = token(&service.access(), user).ok_or_else(unexpected)?;
     Ok(AuthenticateResponse { header: Some(call.header().await?), token })
 }

@@ -20,7 +20,7 @@ use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::service::{AFTER_ALL_KEYS, RENEWED_AT_ONCE, Renewed, Share};
+use crate::service::{AFTER_ALL_KEYS, RENEWED_AT_ONCE, Renewed, Share, Use};
 
 /// The minimum time to live of a lease, in seconds. The node replaces a shorter time by this value.
 const SHORTEST: i64 = 1;
@@ -73,6 +73,7 @@ pub(crate) async fn keep_alive(
     let (mut waiting, mut end, mut has_renewed) = (VecDeque::new(), None, false);
     loop {
         if waiting.is_empty() {
+            waiting.shrink_to(16);
             match end {
                 Some(result) => return result,
                 None => take(requests.next().await, &mut waiting, &mut end),
@@ -80,6 +81,7 @@ pub(crate) async fn keep_alive(
             continue;
         }
         let leases: Vec<_> = waiting.drain(..waiting.len().min(RENEWED_AT_ONCE)).collect();
+        let _memory = api.client.memory.charge(Use::Running, size_of::<u64>() * waiting.capacity());
         let mut renewing =
             pin!(api.service.renew(&leases, api.user, Instant::now() + api.service.time_limit(0)));
         let renewed = loop {
@@ -122,6 +124,7 @@ pub(crate) async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
     let mut response = LeaseTimeToLiveResponse { id: request.id, ttl: NO_TIME, ..Default::default() };
+    let mut memory = Vec::new();
     let (mut after, mut bytes) = (if request.keys { Vec::new() } else { AFTER_ALL_KEYS.to_vec() }, 0);
     loop {
         let body = Body::Lease { lease: request.id.cast_unsigned(), after };
@@ -136,6 +139,9 @@ pub(crate) async fn time_to_live(
         if !request.keys {
             return Ok(response);
         }
+        // A copy does not count as unread, so that it does not delay the next page.
+        let data = Bytes::copy_from_slice(&data);
+        memory.push(call.api.reserve(Use::Results, 3 * data.len())?);
         let mut keys = Reader::new(&data);
         while let Some(key) = keys.bytes_u16() {
             response.keys.push(data.slice_ref(key));
@@ -153,7 +159,7 @@ pub(crate) async fn time_to_live(
 }
 
 pub(crate) async fn leases(mut call: Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
-    let mut all = Vec::new();
+    let (mut all, mut memory) = (Vec::new(), Vec::new());
     loop {
         let after = all.last().map_or(0, |last: &LeaseStatus| last.id.cast_unsigned());
         let Served { data, header, .. } = call.ask(Body::Leases { after }).await?;
@@ -161,6 +167,7 @@ pub(crate) async fn leases(mut call: Call, _: LeaseLeasesRequest) -> Result<Leas
         if page.is_empty() {
             return Ok(LeaseLeasesResponse { header: Some(header), leases: all });
         }
+        memory.push(call.api.reserve(Use::Results, 2 * page.len() * size_of::<LeaseStatus>())?);
         all.extend(page.iter().map(|status| LeaseStatus { id: status.lease.cast_signed() }));
     }
 }

@@ -40,9 +40,6 @@ use crate::server::rpc::{Api, errors};
 /// The pause before the node repeats a step that has failed, for example during an election.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The approximate memory of a stream that observes an election, in bytes.
-const OBSERVER_BYTES: u32 = 16 << 10;
-
 pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
     let (header, LeaderKey { key, .. }) = win(call, request.name, request.lease, Bytes::new()).await?;
     Ok(LockResponse { header: Some(header), key })
@@ -97,7 +94,6 @@ pub(crate) async fn observe(
         return Ok(());
     };
     drop(requests);
-    let _memory = api.open.try_take(OBSERVER_BYTES).ok_or_else(errors::too_many_requests)?;
     let mut sent = 0;
     loop {
         let Err(status) = follow(&api, &name, &answers, &mut sent).await;
@@ -136,7 +132,7 @@ async fn follow(
         'reign: loop {
             for event in next_changes(api, &mut query).await? {
                 let (EventType::Put, Some(pair)) = (event.r#type(), event.kv) else { break 'reign };
-                answers.ready().await;
+                answers.ready(pair.value.len()).await;
                 send(ResponseHeader { revision: pair.mod_revision, ..header }, pair);
             }
         }

@@ -52,7 +52,7 @@ impl Download {
     async fn pass_on(mut self, answers: &Answers, pass: impl Fn(Vec<u8>, u64)) -> Result<(), Status> {
         let mut left = self.length;
         while let Some(part) = self.parts.recv().await {
-            answers.ready_or_stalled().await?;
+            answers.ready_or_stalled(part.len()).await?;
             left -= part.len() as u64;
             pass(part, left);
         }
@@ -78,7 +78,7 @@ pub(crate) fn stream(
     requests: Requests<SnapshotRequest>,
     answers: Answers,
 ) -> impl Future<Output = Result<(), Status>> {
-    in_task(send(api, requests, answers))
+    in_task(&api.service.workers().clone(), send(api, requests, answers))
 }
 
 async fn send(
@@ -103,7 +103,9 @@ pub(crate) async fn file(api: &Api) -> Response<Outgoing> {
     };
     let length = download.length;
     let mut response = Encoding::Json.stream(api.backpressure.clone(), |answers| {
-        in_task(async move { download.pass_on(&answers, |part, _left| answers.send_part(&part)).await })
+        in_task(api.service.workers(), async move {
+            download.pass_on(&answers, |part, _left| answers.send_part(&part)).await
+        })
     });
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));

@@ -21,19 +21,19 @@ use std::time::Duration;
 use kv_client::command::AccessError;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
-use raft_core::node::Consistency;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 
 pub(crate) use events::events;
-use watcher::{Found, WATCH_BYTES, Watcher};
+use watcher::{Found, Watcher};
 
+use crate::server::rpc::Api;
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
-use crate::server::rpc::{Api, errors};
-use crate::service::Share;
-use crate::store::Store;
+use crate::service::{Share, Work};
+use crate::store::Feed;
 use crate::tasks::notifier::Inbox;
 
 /// The pause before the node checks again whether it can send a requested progress report. The pause grows with
@@ -46,7 +46,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which a watch without changes reports its progress, if the client has asked for that.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
 
-/// The maximum number of watches that read their changes in one iteration of the node's loop.
+/// The maximum number of watches that read their changes before the stream lets other tasks run.
 const READ_AT_ONCE: usize = 64;
 
 /// The maximum number of requests that the node handles together.
@@ -68,6 +68,10 @@ struct Stream {
     answers: Answers,
     inbox: Arc<Inbox>,
     open: Open,
+    /// The newest revision that the stream has read. The feed of the notifier can be older.
+    revision: u64,
+    /// The memory that the next changes need.
+    needed_bytes: usize,
 }
 
 /// The open watches of a stream.
@@ -85,8 +89,8 @@ pub(crate) async fn serve(
     mut requests: Requests<WatchRequest>,
     answers: Answers,
 ) -> Result<(), Status> {
-    let _memory = api.open.try_take(WATCH_BYTES as u32).ok_or_else(errors::too_many_requests)?;
-    let mut stream = Stream { api, answers, inbox: Arc::default(), open: Open::default() };
+    let mut stream =
+        Stream { api, answers, inbox: Arc::default(), open: Open::default(), revision: 0, needed_bytes: 0 };
     let (mut waiting, mut is_over, mut report_at) = (Batch::new(), false, Instant::now() + REPORT_EVERY);
     let mut confirming: Option<Pin<Box<dyn Future<Output = Batch> + Send>>> = None;
     loop {
@@ -111,13 +115,13 @@ pub(crate) async fn serve(
             },
             Some(batch) = async { Some(confirming.as_mut()?.await) } => {
                 confirming = None;
-                stream.handle(batch).await?;
+                stream.handle(batch).await;
             }
             () = sleep_until(report_at) => {
                 report_at = Instant::now() + REPORT_EVERY;
                 stream.report_idle_watches();
             }
-            () = async { stream.inbox.filled().await; stream.answers.ready().await } => stream.deliver().await?,
+            () = async { stream.inbox.filled().await; stream.answers.ready(stream.needed_bytes).await } => stream.deliver().await?,
             () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
     }
@@ -126,7 +130,7 @@ pub(crate) async fn serve(
 /// Waits until the node can handle `batch`. New watches start after all acknowledged writes, and one read confirms
 /// that for all of them. Without a leader, they start after the changes that this node has applied, as in etcd.
 async fn confirm(api: Arc<Api>, answers: Answers, batch: Batch) -> Batch {
-    answers.ready().await;
+    answers.ready(0).await;
     if batch.iter().any(|(request, _)| matches!(request, RequestUnion::CreateRequest(_))) {
         let mut call = Call::within(&api);
         while call.catch_up().await.is_err()
@@ -144,59 +148,45 @@ impl Stream {
         Some(header(&self.api, revision))
     }
 
-    /// Handles requests in their order, on the node's task. So a new watch is registered at the revision of its
-    /// response, and no compaction comes in between.
-    async fn handle(&mut self, mut batch: Batch) -> Result<(), Status> {
-        while !batch.is_empty() {
-            let (api, inbox, mut open) =
-                (Arc::clone(&self.api), Arc::clone(&self.inbox), mem::take(&mut self.open));
-            let handle = move |store: Result<&Store, _>| {
-                let responses = store.map(|store| {
-                    batch
-                        .drain(..)
-                        .filter_map(|(request, _)| open.handle(&api, &inbox, store, request))
-                        .collect::<Vec<_>>()
-                });
-                (open, batch, responses)
-            };
-            let responses;
-            (self.open, batch, responses) = self
-                .api
-                .service
-                .with_store(Consistency::Serializable, handle)
-                .await
-                .ok_or_else(errors::stopped)?;
-            match responses {
-                Ok(responses) => responses.iter().for_each(|response| self.answers.send(response)),
-                Err(_no_state) => sleep(PAUSE).await,
-            }
+    /// Handles requests in their order. A new watch is registered at the revision of its response.
+    async fn handle(&mut self, mut batch: Batch) {
+        let Self { api, answers, inbox, open, revision, .. } = self;
+        let _permit = api.service.permit(&api.client, Work::Watch).await;
+        let mut handle = |feed: &Feed| {
+            *revision = feed.revision();
+            let responses = batch.drain(..).filter_map(|(request, _)| open.handle(api, inbox, feed, request));
+            responses.for_each(|response| answers.send(&response));
+        };
+        while api.service.with_feed(&mut handle).await.is_err() {
+            sleep(PAUSE).await;
         }
-        Ok(())
+    }
+
+    /// Reads the next changes of each watch. Returns `None` if the node has no state to read.
+    async fn read(&mut self, batch: &mut [Watcher]) -> Option<Vec<Found>> {
+        let (Api { service, client, user, .. }, backpressure) = (&*self.api, self.answers.backpressure());
+        let _permit = service.permit(client, Work::Watch).await;
+        if batch.len() == READ_AT_ONCE {
+            yield_now().await;
+        }
+        let mut read = |batch: &mut [Watcher], feed: &Feed| {
+            self.revision = self.revision.max(feed.revision());
+            batch.iter_mut().map(|watcher| watcher.read(feed, *user, backpressure)).collect()
+        };
+        if let Some(feed) = &*service.watches().pause().await
+            && batch.iter().all(|watcher| watcher.can_read(feed))
+        {
+            return Some(read(batch, feed));
+        }
+        service.with_feed(|feed| read(batch, feed)).await.ok()
     }
 
     /// Reads and sends the next changes of the watches in the inbox.
     async fn deliver(&mut self) -> Result<(), Status> {
         let labels = self.inbox.take(READ_AT_ONCE);
         let mut batch: Vec<_> = labels.iter().filter_map(|id| self.open.watchers.remove(id)).collect();
-        let (service, user, backpressure) =
-            (Arc::clone(&self.api.service), self.api.user, self.answers.backpressure());
-        let permit = if batch.iter().any(Watcher::is_behind) { service.search_permit().await } else { None };
-        let read = move |store: Result<&Store, _>| {
-            let found = store.map(|store| {
-                (
-                    store.stats().revision,
-                    batch
-                        .iter_mut()
-                        .map(|watcher| watcher.read(store, user, &backpressure))
-                        .collect::<Vec<_>>(),
-                )
-            });
-            (batch, found)
-        };
-        let (batch, found) =
-            service.with_store(Consistency::Serializable, read).await.ok_or_else(errors::stopped)?;
-        drop(permit);
-        let Ok((revision, found)) = found else {
+        self.needed_bytes = 0;
+        let Some(found) = self.read(&mut batch).await else {
             for mut watcher in batch {
                 watcher.wait();
                 self.open.watchers.insert(watcher.id, watcher);
@@ -208,15 +198,15 @@ impl Stream {
         let (long, short): (Vec<_>, Vec<_>) =
             batch.into_iter().zip(found).partition(|(_, found)| matches!(found, Found::Long(_)));
         for (watcher, found) in short.into_iter().chain(long) {
-            self.send(watcher, found, revision).await?;
+            self.send(watcher, found).await?;
         }
         Ok(())
     }
 
-    /// Sends what a watch has found in the store at `revision`.
-    async fn send(&mut self, mut watcher: Watcher, found: Found, revision: u64) -> Result<(), Status> {
+    /// Sends what a watch has found.
+    async fn send(&mut self, mut watcher: Watcher, found: Found) -> Result<(), Status> {
         let response =
-            WatchResponse { header: self.header(revision), watch_id: watcher.id, ..Default::default() };
+            WatchResponse { header: self.header(self.revision), watch_id: watcher.id, ..Default::default() };
         // As in etcd, a cancellation by the server has no revision.
         let canceled = WatchResponse {
             header: self.header(0),
@@ -233,6 +223,7 @@ impl Stream {
                     self.answers.send(&WatchResponse { events, ..response });
                 }
             }
+            Found::Blocked(bytes) => self.needed_bytes = self.needed_bytes.max(bytes),
             Found::Long(long) => {
                 if long.send(&self.api, &self.answers, response, watcher.accepts_fragments).await? {
                     watcher.has_sent(watcher.position() - 1);
@@ -291,13 +282,13 @@ impl Open {
         &mut self,
         api: &Api,
         inbox: &Arc<Inbox>,
-        store: &Store,
+        feed: &Feed,
         request: RequestUnion,
     ) -> Option<WatchResponse> {
-        let revision = store.stats().revision;
+        let revision = feed.revision();
         let response = WatchResponse { header: Some(header(api, revision)), ..Default::default() };
         match request {
-            RequestUnion::CreateRequest(request) => Some(match self.create(api, inbox, store, &request) {
+            RequestUnion::CreateRequest(request) => Some(match self.create(api, inbox, feed, &request) {
                 Ok(watch_id) => WatchResponse { watch_id, created: true, ..response },
                 Err(cancel_reason) => WatchResponse {
                     watch_id: NO_WATCH,
@@ -323,14 +314,14 @@ impl Open {
         &mut self,
         api: &Api,
         inbox: &Arc<Inbox>,
-        store: &Store,
+        feed: &Feed,
         request: &WatchCreateRequest,
     ) -> Result<i64, String> {
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default();
         }
-        let mut watcher = Watcher::new(api, inbox, store, request, id)?;
+        let mut watcher = Watcher::new(api, inbox, feed, request, id)?;
         if self.watchers.contains_key(&id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
         }
@@ -344,5 +335,5 @@ impl Open {
 }
 
 fn header(api: &Api, revision: u64) -> ResponseHeader {
-    api.header(revision, api.service.observe().borrow().term.0)
+    api.header(revision, api.service.term())
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hyper::body::Incoming;
+use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Request, Response, StatusCode};
 use serde_json::json;
@@ -10,6 +10,7 @@ use serde_json::json;
 use super::{health, ui};
 use crate::server::etcd::{ETCD_VERSION, snapshot};
 use crate::server::rpc::Api;
+use crate::server::rpc::body::Incoming;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::{Outgoing, text};
 
@@ -33,7 +34,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
         "/livez" => health::livez(&api),
         "/readyz" => health::readyz(&api).await,
         "/metrics" => match api.service.metrics().await {
-            Some(page) => metrics(page),
+            Some(page) => metrics(api.backpressure.count(page.into_bytes())),
             None => text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"),
         },
         "/snapshot" => snapshot::file(&api).await,
@@ -42,8 +43,8 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
     }
 }
 
-fn metrics(page: String) -> Response<Outgoing> {
-    let mut response = Response::new(Outgoing::Text(page.into()));
+fn metrics(page: Bytes) -> Response<Outgoing> {
+    let mut response = Response::new(Outgoing::Text(page));
     let openmetrics = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(openmetrics));
     response

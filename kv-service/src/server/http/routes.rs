@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use hyper::body::Incoming;
-use hyper::header::CONTENT_TYPE;
 use hyper::{Method, Request, Response, StatusCode};
 
 use super::calls::{Route, Row, answered, boxed, unknown};
 use super::pages;
+use crate::server::rpc::body::Incoming;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::{Outgoing, text};
@@ -22,7 +21,12 @@ pub(super) fn answer(api: Arc<Api>, request: Request<Incoming>) -> impl Future<O
             answered(encoding(is_json || request.method() != Method::POST).failed(&status))
         }
         _ if request.method() == Method::GET && !is_json => boxed(pages::answer(api, request)),
-        _ if request.method() == Method::POST && !is_json && !is_grpc(&request) => not_found(),
+        _ if request.method() == Method::POST
+            && !is_json
+            && Encoding::of(request.headers()) != Encoding::Grpc =>
+        {
+            not_found()
+        }
         _ if api.is_early(request.headers()) => boxed(async move {
             match api.service.sure_access().await {
                 Ok(_access) => call(api, request).follow().await,
@@ -37,10 +41,6 @@ pub(super) fn answer(api: Arc<Api>, request: Request<Incoming>) -> impl Future<O
 /// Returns the part of a path after the version, if the path belongs to the JSON API.
 fn json_call(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
-}
-
-fn is_grpc(request: &Request<Incoming>) -> bool {
-    request.headers().get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
 const fn encoding(is_json: bool) -> Encoding {

@@ -1,4 +1,4 @@
-//! Reserves memory for each frame before its body is read. A reservation is a [`Share`] of the [`Budget`].
+//! Reserves memory for each frame before its body is read. A reservation is a [`Share`] of the [`Account`].
 //!
 //! The memory is released when the node no longer needs the request. If not enough memory is free,
 //! the connection waits and reads nothing more from its client.
@@ -9,16 +9,19 @@
 
 use std::future::{Future, pending};
 use std::pin::Pin;
+use std::sync::Arc;
 
 use raft_net::frame::HEADER_BYTES;
 use tokio::time::Instant;
 
-use crate::server::limits::LARGEST_FRAME;
-use crate::service::{Budget, Share};
+use crate::server::limits::{LARGEST_FRAME, REQUEST_BYTES};
+use crate::service::{Account, Share, Use};
 
 /// Reserves memory for the frames of one connection, one frame after the other.
 pub(crate) struct Admission {
-    budget: Budget,
+    account: Arc<Account>,
+    /// How the memory of a partly received frame counts.
+    arriving: Use,
     state: State,
 }
 
@@ -33,8 +36,8 @@ enum State {
 }
 
 impl Admission {
-    pub(crate) const fn new(budget: Budget) -> Self {
-        Self { budget, state: State::Idle }
+    pub(crate) const fn new(account: Arc<Account>, arriving: Use) -> Self {
+        Self { account, arriving, state: State::Idle }
     }
 
     /// Whether the first frame in `inbox` can be read and decoded. If not, the caller must wait for
@@ -44,10 +47,14 @@ impl Admission {
             // Two cases need no reservation: the header is still incomplete, or it announces an
             // oversized frame, which the decoder refuses.
             let Some(bytes) = announced(inbox).filter(|bytes| *bytes <= LARGEST_FRAME) else { return true };
-            let bytes = u32::try_from(bytes).expect("the limits are a few MiB");
-            self.state = match self.budget.try_take(bytes) {
+            let purpose = if inbox.len() < bytes { self.arriving } else { Use::Running };
+            let bytes = (bytes + REQUEST_BYTES).min(LARGEST_FRAME);
+            self.state = match self.account.try_take(purpose, bytes) {
                 Some(share) => State::Admitted(share, Instant::now()),
-                None => State::Waiting(Box::pin(self.budget.clone().take(bytes))),
+                None => {
+                    let account = Arc::clone(&self.account);
+                    State::Waiting(Box::pin(async move { account.take(purpose, bytes).await }))
+                }
             };
         }
         !self.is_waiting()
@@ -59,7 +66,7 @@ impl Admission {
     }
 
     /// Returns when memory has been reserved for the waiting frame. Never returns if no frame
-    /// waits. If the caller drops the future, the frame keeps its place in the queue for memory.
+    /// waits. Cancel-safe.
     pub(crate) async fn granted(&mut self) {
         match &mut self.state {
             State::Waiting(share) => self.state = State::Admitted(share.await, Instant::now()),
@@ -86,7 +93,10 @@ impl Admission {
     /// Returns the memory reservation of the frame that was just decoded.
     pub(crate) fn take(&mut self) -> Share {
         match std::mem::replace(&mut self.state, State::Idle) {
-            State::Admitted(share, _) => share,
+            State::Admitted(mut share, _) => {
+                share.use_for(Use::Running);
+                share
+            }
             State::Idle | State::Waiting(_) => unreachable!("a frame is decoded only after it has a share"),
         }
     }

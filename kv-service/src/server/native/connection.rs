@@ -24,11 +24,13 @@ use super::requests;
 use crate::server::ServerContext;
 use crate::server::error::ConnectionError;
 use crate::server::handshake::Introduced;
-use crate::server::limits::{FRAME_TIMEOUT, MAX_IN_FLIGHT, READ_BYTES, REPLY_LIMITS, STALL_TIMEOUT};
-use crate::service::{Caller, Service};
+use crate::server::limits::{
+    FRAME_TIMEOUT, IDLE_READ_BYTES, MAX_IN_FLIGHT, READ_BYTES, REPLY_LIMITS, STALL_TIMEOUT,
+};
+use crate::service::{Caller, Client, Service, Share, Use};
 
 /// The maximum size of a write buffer that a connection keeps after use, in bytes.
-const KEPT_BYTES: usize = 64 << 10;
+const KEPT_BYTES: usize = 16 << 10;
 /// The duration of the timer if no timeout is scheduled.
 const LONG: Duration = Duration::from_secs(3600);
 
@@ -47,6 +49,7 @@ pub(crate) struct Connection {
     /// The bytes that are being written.
     outgoing: WriteBuffer,
     outgoing_bytes: usize,
+    outgoing_memory: Share,
     /// Whether there are unsent bytes, in `outgoing` or in the buffer of the stream.
     is_writing: bool,
     /// The times of the last successful read and write.
@@ -73,14 +76,12 @@ enum Event {
 }
 
 impl Connection {
-    pub(crate) fn new(introduced: Introduced, context: &ServerContext) -> Self {
+    pub(crate) fn new(introduced: Introduced, context: &ServerContext, client: Arc<Client>) -> Self {
         let Introduced { stream, inbox, decoder, caller, secret } = introduced;
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
-        let admission = Admission::new(match context.service.needs_login(caller.user) {
-            true => context.budget.before_login(),
-            false => context.budget.clone(),
-        });
+        let arriving = if context.service.needs_login(caller.user) { Use::Anonymous } else { Use::Arriving };
+        let admission = Admission::new(Arc::clone(&client.memory), arriving);
         Self {
             service: Arc::clone(&context.service),
             caller,
@@ -90,7 +91,8 @@ impl Connection {
             decoder,
             inbox,
             admission,
-            outbox: Arc::new(Outbox::new()),
+            outgoing_memory: client.memory.charge(Use::Answers, 0),
+            outbox: Arc::new(Outbox::new(client)),
             outgoing: WriteBuffer::new(REPLY_LIMITS),
             outgoing_bytes: 0,
             is_writing: false,
@@ -151,7 +153,13 @@ impl Connection {
                 self.decoder.finish(&self.inbox)?;
                 self.closing = true;
             }
-            Event::Read(_) => self.read_at = Instant::now(),
+            Event::Read(bytes) => {
+                self.read_at = Instant::now();
+                // A client that sends without a pause must not keep the thread.
+                if bytes > IDLE_READ_BYTES {
+                    tokio::task::yield_now().await;
+                }
+            }
             Event::Stop => self.closing = true,
         }
         Ok(())
@@ -180,7 +188,7 @@ impl Connection {
         if self.outgoing.has_remaining() {
             return Ok(());
         }
-        if !self.outbox.take_frames(&mut self.outgoing) {
+        if !self.outbox.take_frames(&mut self.outgoing, &mut self.outgoing_memory) {
             return Err(ConnectionError::Unanswerable);
         }
         self.outgoing_bytes = self.outgoing.remaining();
@@ -191,7 +199,7 @@ impl Connection {
     }
 
     fn prepare_to_read(&mut self) {
-        self.inbox.reserve(READ_BYTES);
+        self.inbox.reserve(if self.inbox.is_empty() { IDLE_READ_BYTES } else { READ_BYTES });
         if !self.reading {
             // The node resumes reading. The client did not cause the pause, so the read timeouts restart.
             self.read_at = Instant::now();
@@ -201,6 +209,7 @@ impl Connection {
 
     fn on_written(&mut self) {
         self.written_at = Instant::now();
+        self.outgoing_memory.resize(self.outgoing.remaining());
         if !self.outgoing.has_remaining() && self.outgoing_bytes > KEPT_BYTES {
             self.outgoing = WriteBuffer::new(REPLY_LIMITS);
         }

@@ -9,7 +9,7 @@
 //! refuses that client's read requests with `Busy`. Writes are still applied and return their results, until
 //! [`FULL_FOR_WRITES`] bytes wait. All other answers are small, and the number of waiting requests is limited.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
 use kv_client::command::{KEPT_RESULT_BYTES, Outcome};
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::waiting::{Waiter, Waiting};
 use crate::server::limits::REPLY_LIMITS;
-use crate::service::{Answered, CallId, Demand, Outlet};
+use crate::service::{Answered, CallId, Client, Demand, Outlet, Share, Use};
 
 /// The number of unsent bytes of one connection above which the node refuses reads.
 const FULL: usize = 4 << 20;
@@ -31,6 +31,7 @@ const FULL_FOR_WRITES: usize = 32 << 20;
 /// The waiting requests and the unsent answers of one connection.
 #[derive(Debug)]
 pub(crate) struct Outbox {
+    client: Arc<Client>,
     state: Mutex<State>,
     filled: Notify,
 }
@@ -39,6 +40,8 @@ pub(crate) struct Outbox {
 struct State {
     waiting: Waiting,
     frames: WriteBuffer,
+    /// The memory of `frames`.
+    memory: Share,
     /// The buffer in which each head is encoded, so that an answer needs no allocation.
     head: Vec<u8>,
     /// Whether an answer was too long for a frame, so that the connection must be closed.
@@ -57,10 +60,11 @@ pub(crate) struct View {
 }
 
 impl Outbox {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(client: Arc<Client>) -> Self {
+        let memory = client.memory.charge(Use::Answers, 0);
         let frames = WriteBuffer::new(REPLY_LIMITS);
-        let state = State { waiting: Waiting::default(), frames, head: Vec::new(), broken: false };
-        Self { state: Mutex::new(state), filled: Notify::new() }
+        let state = State { waiting: Waiting::default(), frames, memory, head: Vec::new(), broken: false };
+        Self { client, state: Mutex::new(state), filled: Notify::new() }
     }
 
     /// A panic never leaves the state invalid, so a poisoned lock is safe to use.
@@ -93,12 +97,13 @@ impl Outbox {
         self.state().push(id, answered);
     }
 
-    /// Moves the unsent answers into the empty buffer `out`. Returns false if the connection must
-    /// be closed.
-    pub(crate) fn take_frames(&self, out: &mut WriteBuffer) -> bool {
+    /// Moves the unsent answers into the empty buffer `out`, and their memory into the empty share
+    /// `memory`. Returns false if the connection must be closed.
+    pub(crate) fn take_frames(&self, out: &mut WriteBuffer, memory: &mut Share) -> bool {
         let mut state = self.state();
         debug_assert!(!out.has_remaining(), "the earlier answers must be written first");
         std::mem::swap(&mut state.frames, out);
+        std::mem::swap(&mut state.memory, memory);
         !state.broken
     }
 
@@ -109,11 +114,18 @@ impl Outbox {
 
     /// Removes all requests, because the connection has ended. Later answers are dropped.
     pub(crate) fn close(&self) {
-        self.state().waiting.clear();
+        let mut state = self.state();
+        state.waiting.clear();
+        state.frames = WriteBuffer::new(REPLY_LIMITS);
+        state.memory.resize(0);
     }
 }
 
 impl Outlet for Outbox {
+    fn client(&self) -> &Client {
+        &self.client
+    }
+
     fn demand(&self, call: CallId) -> Demand {
         let mut state = self.state();
         match state.waiting.get_mut(call).is_some() {
@@ -166,6 +178,8 @@ impl State {
             tracing::error!(%error, "a reply exceeds the limits of the protocol; closing the connection");
             self.broken = true;
         }
+        // Whole pages change the shared counters less often.
+        self.memory.resize(self.frames.remaining().next_multiple_of(4 << 10));
     }
 }
 
@@ -176,6 +190,10 @@ mod tests {
     use kv_client::protocol::Reason;
 
     use super::*;
+
+    fn outbox() -> Outbox {
+        Outbox::new(Client::new(&crate::service::Budget::new(256 << 20), None))
+    }
 
     fn answered(length: usize) -> Answered {
         let result = Ok(Answer::Value(None));
@@ -189,13 +207,13 @@ mod tests {
 
     fn taken(outbox: &Outbox) -> usize {
         let mut out = WriteBuffer::new(REPLY_LIMITS);
-        assert!(outbox.take_frames(&mut out));
+        assert!(outbox.take_frames(&mut out, &mut Share::none()));
         out.remaining()
     }
 
     #[test]
     fn a_request_is_answered_once_by_its_outcome_or_by_its_deadline() {
-        let outbox = Outbox::new();
+        let outbox = outbox();
         let (first, second) = (outbox.add(request(1, 60_000)), outbox.add(request(2, 0)));
         outbox.answer(first, answered(0));
         assert!(taken(&outbox) > 0);
@@ -210,7 +228,7 @@ mod tests {
 
     #[test]
     fn values_are_refused_while_a_client_does_not_read() {
-        let outbox = Outbox::new();
+        let outbox = outbox();
         let calls = [1, 2, 3].map(|id| outbox.add(request(id, 60_000)));
         for call in &calls[..2] {
             assert_eq!(outbox.demand(*call), Demand::Wanted);
@@ -223,7 +241,7 @@ mod tests {
 
     #[test]
     fn short_results_are_sent_after_long_values() {
-        let outbox = Outbox::new();
+        let outbox = outbox();
         for length in [FULL / 2, FULL / 2, KEPT_RESULT_BYTES] {
             outbox.answer_now(1, answered(length));
         }
@@ -232,14 +250,14 @@ mod tests {
 
     #[test]
     fn an_answer_that_is_too_long_closes_only_the_connection() {
-        let outbox = Outbox::new();
+        let outbox = outbox();
         outbox.answer_now(1, answered(REPLY_LIMITS.tail_bytes as usize + 1));
-        assert!(!outbox.take_frames(&mut WriteBuffer::new(REPLY_LIMITS)));
+        assert!(!outbox.take_frames(&mut WriteBuffer::new(REPLY_LIMITS), &mut Share::none()));
     }
 
     #[test]
     fn the_answer_to_an_expired_request_can_change() {
-        let outbox = Outbox::new();
+        let outbox = outbox();
         let call = outbox.add(request(1, 0));
         let then = Refusal::RevisionNotReached { wanted: 9, found: 4 };
         outbox.set_late_refusal(call, then.clone());

@@ -40,7 +40,7 @@ use crate::server::limits::{
 };
 use crate::server::*;
 use crate::service::upgrade::report;
-use crate::service::{Parts, Shared};
+use crate::service::{Budget, Parts, Shared};
 use crate::store::Store;
 
 /// The size of a stream's buffer.
@@ -170,6 +170,7 @@ impl Node {
             ancestors: Vec::new(),
             note,
             shared: Shared::default(),
+            budget: Budget::new(LARGEST_FRAME),
             request_timeout: Duration::from_secs(10),
             quota: 1 << 30,
             shared_settings: BTreeMap::new(),
@@ -177,9 +178,7 @@ impl Node {
             stopping: stop.clone(),
             tls: None,
         });
-        let (service, budget) = (Arc::new(service), Budget::new(LARGEST_FRAME));
-        let open = budget.clone();
-        Self { context: ServerContext { service, budget, open, max_clients: 1, stopping: stop }, stopping }
+        Self { context: ServerContext { service: Arc::new(service), stopping: stop }, stopping }
     }
 
     /// Opens a connection. Returns the client's side, and the task that serves it.
@@ -187,7 +186,13 @@ impl Node {
         let (client, server) = duplex(STREAM_BYTES);
         (
             client,
-            tokio::spawn(serve(Box::new(server), Access::default(), Capacity::Free, self.context.clone())),
+            tokio::spawn(serve(
+                Box::new(server),
+                Access::default(),
+                Capacity::Free,
+                Client::new(&self.context.service.parts().budget, None),
+                self.context.clone(),
+            )),
         )
     }
 

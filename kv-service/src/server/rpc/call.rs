@@ -2,18 +2,27 @@
 
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::{
-    Command, Operation, OperationResult, Outcome, Query, Transaction, TransactionResult, UserId,
+    Command, MAX_RESULT_BYTES, Operation, OperationResult, Outcome, Query, Transaction, TransactionResult,
+    UserId,
 };
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use kv_client::protocol::{Answer, Body, Consistency, Reason, Refusal};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::status::{Code, Status};
 use super::{Api, errors};
-use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share};
+use crate::server::placement::leave_consensus_thread;
+use crate::service::{Answered, Caller, Condition, Permit, Request, RequestContext, Share, Use, Work};
+
+/// The longest pause before the node repeats a read for whose answer the client has no memory.
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+
+/// The consensus thread converts no answer that is longer than this.
+const LONG_ANSWER_BYTES: usize = 256 << 10;
 
 /// A call of an etcd client, with its time limit and the memory reserved for its request.
 pub(crate) struct Call {
@@ -53,23 +62,41 @@ impl Call {
 
     /// Like [`ask`](Self::ask), but with the permissions of `user`.
     pub(crate) async fn ask_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
-        loop {
-            let answered = self.send(user, body.clone(), Bytes::new(), false)?.await;
-            if !self.must_wait(&answered) {
-                return self.served(answered);
-            }
-            self.wait_for_client().await?;
+        self.perform(user, body, Bytes::new(), false).await
+    }
+
+    async fn perform(
+        &mut self,
+        user: UserId,
+        body: Body,
+        command: Bytes,
+        wants_whole_results: bool,
+    ) -> Result<Served, Status> {
+        let (api, deadline) = (&*self.api, self.deadline);
+        let caller = Caller { user, forwards: true, needs_revision_now: true, wants_whole_results };
+        let send = |share| {
+            let context = RequestContext { began: Instant::now(), deadline, caller, share };
+            let request = Request::new(body.clone(), command.clone(), context)
+                .map_err(|error| errors::command(&error))?;
+            Ok((
+                request.is_change() || matches!(body, Body::Watch(_)),
+                api.service.call(request, &api.backpressure),
+            ))
+        };
+        let bytes = self.share.bytes();
+        let (is_final, answered) = send(mem::replace(&mut self.share, Share::none()))?;
+        let mut answered = answered.await;
+        if !is_final && answered.result == Err(Refusal::Busy) {
+            let _request = api.client.memory.charge(Use::Running, bytes);
+            let repeated =
+                Box::pin(timeout_at(deadline, api.repeat_read(|| Ok(send(Share::none())?.1)))).await;
+            answered = repeated
+                .map_err(|_elapsed| errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed)))??;
         }
-    }
-
-    /// Whether the service has refused a read because the client has not read its earlier answers.
-    fn must_wait(&self, answered: &Answered) -> bool {
-        matches!(answered.result, Err(Refusal::Busy)) && !self.api.backpressure.is_ready()
-    }
-
-    async fn wait_for_client(&self) -> Result<(), Status> {
-        let late = || errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
-        timeout_at(self.deadline, self.api.backpressure.ready()).await.map_err(|_elapsed| late())
+        if answered.data.len() > LONG_ANSWER_BYTES {
+            leave_consensus_thread().await;
+        }
+        self.served(answered)
     }
 
     /// Waits until this node has applied all writes that were acknowledged before this call. The user needs
@@ -98,19 +125,10 @@ impl Call {
         command: &Command<'_>,
         wants_whole_results: bool,
     ) -> Result<Served<Outcome>, Status> {
-        let mut bytes = Vec::with_capacity(128);
+        let mut bytes = Vec::with_capacity(512);
         command.encode(&mut bytes).map_err(|error| errors::command(&error))?;
-        let bytes = Bytes::from(bytes);
-        let answered = loop {
-            let answered = self
-                .send(self.api.user, Body::Write { tag: None }, bytes.clone(), wants_whole_results)?
-                .await;
-            if !self.must_wait(&answered) {
-                break answered;
-            }
-            self.wait_for_client().await?;
-        };
-        let Served { answer, data, header } = self.served(answered)?;
+        let Served { answer, data, header } =
+            self.perform(self.api.user, Body::Write { tag: None }, bytes.into(), wants_whole_results).await?;
         match answer {
             Answer::Applied(outcome) => Ok(Served { answer: outcome, data, header }),
             _ => Err(unexpected()),
@@ -130,7 +148,7 @@ impl Call {
             match short.filter(|short| !matches!(short.answer, Outcome::CopiesTooMuch { .. })) {
                 Some(served) => served,
                 None => {
-                    let permit = timeout_at(self.deadline, self.api.service.long_writes.permit()).await;
+                    let permit = Box::pin(timeout_at(self.deadline, self.api.permit_long_results())).await;
                     let _permit = permit.map_err(|_elapsed| errors::too_many_requests())?;
                     self.apply_with(&command, true).await?
                 }
@@ -144,20 +162,6 @@ impl Call {
             Outcome::Ran { dropped: true, .. } => Err(results_too_long(header.revision)),
             other => Err(errors::outcome(other)),
         }
-    }
-
-    fn send(
-        &mut self,
-        user: UserId,
-        body: Body,
-        command: Bytes,
-        wants_whole_results: bool,
-    ) -> Result<impl Future<Output = Answered> + use<>, Status> {
-        let share = mem::replace(&mut self.share, Share::none());
-        let caller = Caller { user, forwards: true, needs_revision_now: true, wants_whole_results };
-        let context = RequestContext { began: Instant::now(), deadline: self.deadline, caller, share };
-        let request = Request::new(body, command, context).map_err(|error| errors::command(&error))?;
-        Ok(self.api.service.call(request, &self.api.backpressure))
     }
 
     fn served(&self, answered: Answered) -> Result<Served, Status> {
@@ -184,6 +188,34 @@ pub(crate) struct Needs {
 }
 
 impl Api {
+    /// Repeats a read that the service has refused, each time when the client has read its earlier answers.
+    async fn repeat_read<F: Future<Output = Answered>>(
+        &self,
+        send: impl Fn() -> Result<F, Status>,
+    ) -> Result<Answered, Status> {
+        let (_turn, mut pause) = (self.retries.acquire().await, Duration::from_millis(1));
+        loop {
+            self.backpressure.ready(0).await;
+            let answered = send()?.await;
+            if answered.result != Err(Refusal::Busy) {
+                return Ok(answered);
+            }
+            sleep(pause).await;
+            pause = LONGEST_PAUSE.min(2 * pause);
+        }
+    }
+
+    /// Waits until a write with results of any length may start. A client that does not read holds no permit.
+    async fn permit_long_results(&self) -> Permit {
+        loop {
+            self.backpressure.ready(MAX_RESULT_BYTES).await;
+            let permit = self.service.permit(&self.client, Work::LongResults).await;
+            if self.backpressure.admits(MAX_RESULT_BYTES) {
+                return permit;
+            }
+        }
+    }
+
     /// Runs `call` until it ends, or until the node cannot serve it. The error makes the client use another node.
     pub(crate) async fn while_serving<T>(
         &self,

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::{Request, Response};
 use prost::Message;
@@ -13,13 +12,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
+use super::body::Incoming;
 use super::call::{Call, Needs};
 use super::framing::Encoding;
 use super::requests::{Check, Requests};
 use super::responses::{Answers, Outgoing, Stream, in_task};
 use super::status::{Status, add_result};
 use super::{Api, errors, json};
-use crate::service::Backpressure;
+use crate::service::{Backpressure, Use};
+
+/// The approximate memory of an open stream, besides the future of its handler, in bytes.
+const STREAM_BYTES: usize = 6 << 10;
 
 /// A call that the node has not answered yet.
 pub(crate) struct Exchange {
@@ -61,7 +64,7 @@ impl Exchange {
             Ok(answer) => {
                 let mut bytes = Vec::new();
                 encoding.write(&answer, &mut bytes);
-                encoding.whole(api.backpressure.count(api.service.long_writes.count(bytes)))
+                encoding.whole(api.backpressure.count(bytes))
             }
             Err(status) => encoding.failed(&status),
         }
@@ -115,7 +118,9 @@ impl Exchange {
             (self.api.watch_backpressure.part(), Needs { leader: self.needs_leader, changes: true });
         let mut response = self.encoding.stream(backpressure, |answers| {
             let handler = handler(Arc::clone(&self.api), requests, answers);
-            in_task(async move { self.api.while_serving(needs, handler).await })
+            in_task(&self.api.service.workers().clone(), async move {
+                self.api.while_serving(needs, handler).await
+            })
         });
         // Delays the headers until the first answer is ready. JSON clients such as etcd3gw assume
         // that the watch exists as soon as the headers arrive.
@@ -160,9 +165,13 @@ impl Encoding {
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
+        let Some(memory) = backpressure.client().memory.try_take(Use::Open, STREAM_BYTES + size_of::<F>())
+        else {
+            return self.failed(&errors::too_many_requests());
+        };
         let answers = Answers::new(self, backpressure);
         let handler = Box::pin(handler(answers.clone()));
-        self.response(Outgoing::Stream(Box::new(Stream::new(handler, answers))))
+        self.response(Outgoing::Stream(Box::new(Stream::new(handler, answers, memory))))
     }
 
     fn response(self, body: Outgoing) -> Response<Outgoing> {

@@ -6,6 +6,7 @@
 //! JSON     one object; in a stream, a line {"result": message} for each message
 //! ```
 
+use hyper::header::{CONTENT_TYPE, HeaderMap};
 use kv_client::command::MAX_COMMAND_BYTES;
 use prost::Message;
 use serde::Serialize;
@@ -27,6 +28,13 @@ pub(crate) enum Encoding {
 }
 
 impl Encoding {
+    /// The encoding that the headers of a request name.
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
+        let is_grpc =
+            headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+        if is_grpc { Self::Grpc } else { Self::Json }
+    }
+
     /// Encodes a complete message, and appends it to `out`.
     pub(crate) fn write<M: Message + Serialize>(self, message: &M, out: &mut Vec<u8>) {
         match self {

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
 use hyper::{Method, Request, Response, StatusCode};
 use kv_client::command::{Secret, UserId};
 use kv_client::protocol::{Credentials, Refusal};
 
+use super::body::Incoming;
 use super::responses::{Outgoing, text};
 use super::status::{Code, Status};
 use super::{Api, errors};
+use crate::service::Use;
 use crate::store::Rights;
 use crate::store::token::user_of;
 
@@ -60,7 +61,7 @@ impl Api {
             return Ok(self);
         }
         if !needs_login {
-            return Ok(Arc::new(Self { budget: self.budget.before_login(), ..Self::clone(&self) }));
+            return Ok(Arc::new(Self { arriving: Use::Anonymous, ..Self::clone(&self) }));
         }
         let token = token(headers).ok_or_else(errors::no_user)?.to_str().unwrap_or_default();
         let user = user_of(&access, token).ok_or_else(errors::logged_out)?;
@@ -77,7 +78,7 @@ impl Api {
             return Ok(self);
         }
         if let Some(credentials) = headers.get(AUTHORIZATION).and_then(basic) {
-            match self.service.log_in(&credentials, None).await {
+            match self.service.log_in(&credentials, self.client.source).await {
                 Ok(user) => return Ok(self.for_user(user)),
                 Err(Refusal::Access(_)) => {}
                 Err(_busy_or_no_leader) => {

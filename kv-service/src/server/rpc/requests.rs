@@ -1,40 +1,32 @@
 //! Reads the requests of a call from the body of an HTTP request.
 //!
-//! The node reserves memory for a long request as its bytes arrive, and refuses the request if no memory is
-//! free. The node does not wait for memory, because waiting could deadlock. The unread bytes of a waiting
-//! request would fill the HTTP/2 flow-control window of the connection. Other requests on that connection
-//! could then never arrive in full, and would never release their memory.
-//!
-//! A short request (at most `SHORT_BYTES`) is received in full first, and then waits for memory. In
-//! a JSON stream, short requests reserve no memory at all.
+//! The node reserves memory for a request as its bytes arrive, and refuses the request if the connection gets no more.
+//! The node does not wait for that memory, because partly received requests could then wait for each other.
+//! A complete short request (at most `SHORT_BYTES`) waits for the memory that its execution needs.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
-use std::mem;
-use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use hyper::body::{Body, Incoming};
+use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
+use super::body::{INCLUDED_BYTES, Incoming};
 use super::errors::{invalid, too_many_requests};
 use super::framing::{Encoding, MOST_BYTES, PREFIX_BYTES, announced, complete, too_long};
 use super::status::{Code, Status};
 use super::{Api, json};
-use crate::service::{Budget, Share};
+use crate::server::limits::REQUEST_BYTES;
+use crate::service::{Account, Share, Use};
 
 /// The maximum length of a request in a JSON stream, in bytes.
 const MOST_STREAM_BYTES: usize = 64 << 10;
 
-/// The node copies requests that are shorter than this number of bytes, so that they do not keep
-/// the whole read buffer in memory.
-const COPY_BELOW: usize = 4096;
-
-/// Requests up to this length reserve no memory before they are complete.
+/// The maximum length of a short request.
 const SHORT_BYTES: usize = 4096;
 
 /// The time in which the rest of a request must arrive, once its length is known.
@@ -50,11 +42,9 @@ pub(crate) type Check = fn(Encoding, &[u8]) -> bool;
 pub(crate) struct Requests<M> {
     body: Incoming,
     encoding: Encoding,
-    budget: Budget,
-    /// See [`Api::arriving`].
-    arriving: Budget,
-    /// The memory reserved from `budget` and from `arriving` for a partly received long request.
-    reserved: (Share, Share),
+    account: Arc<Account>,
+    /// The memory of `rest`.
+    reserved: Share,
     /// The bytes that have arrived, but are not decoded yet.
     rest: BytesMut,
     is_over: bool,
@@ -67,9 +57,8 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         Self {
             body,
             encoding,
-            budget: api.budget.clone(),
-            arriving: api.arriving.clone(),
-            reserved: (Share::none(), Share::none()),
+            account: Arc::clone(&api.client.memory),
+            reserved: api.client.memory.charge(api.arriving, 0),
             rest: BytesMut::new(),
             is_over: false,
             is_refused: |_, _| false,
@@ -85,18 +74,17 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     /// Reads the request of a call that has exactly one request.
     pub(crate) async fn only(mut self) -> Result<(M, Share), Status> {
         if self.encoding == Encoding::Grpc
-            && let Some(data) = self.arrived()
+            && let Poll::Ready(Some(mut data)) =
+                self.body.poll_data(&mut Context::from_waker(Waker::noop()))?
         {
-            // Fast path: most requests arrive completely in the first frame of the body.
-            if let Some(length) = complete(&data)
-                && let Some(share) = self.budget.try_take(bytes(length))
+            // Most requests have arrived completely when their handler starts.
+            if complete(&data) == Some(data.len())
+                && let Some(share) = self.account.try_take(Use::Running, running_bytes(data.len()))
             {
-                let message = data.slice(PREFIX_BYTES..length);
-                let is_short = length < COPY_BELOW;
-                let own = if is_short { Bytes::copy_from_slice(&message) } else { message };
-                return Ok((self.decode(own)?, share));
+                data.advance(PREFIX_BYTES);
+                return Ok((self.decode(data)?, share));
             }
-            self.rest.extend_from_slice(&data);
+            self.append(&data)?;
         }
         Box::pin(self.rest_of_only()).await
     }
@@ -128,7 +116,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
                     false => Err(invalid("the call ends within a request")),
                 };
             };
-            self.rest.extend_from_slice(&data);
+            self.append(&data)?;
         }
     }
 
@@ -142,92 +130,71 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             Ok::<_, Status>(())
         };
         within(REST_TIMEOUT, rest).await?;
-        let share = self.share(length).await?;
-        let message = self.rest.split_to(length).freeze();
-        if length > SHORT_BYTES {
-            // Moves the remaining bytes to a new buffer. An open stream would otherwise keep the
-            // large buffer alive after its memory reservation (`share`) is released.
-            self.rest = BytesMut::from(&self.rest[..]);
-        }
-        Ok(Some((self.decode(message.slice(PREFIX_BYTES..))?, share)))
+        let share = self.share(length).await;
+        // A copy does not keep the whole buffer in memory.
+        let message = Bytes::copy_from_slice(&self.rest[PREFIX_BYTES..length]);
+        self.rest.advance(length);
+        self.shrink();
+        Ok(Some((self.decode(message)?, share)))
     }
 
     /// Reads the next request of a JSON stream. Once a request exceeds `SHORT_BYTES`, the rest of
     /// it must arrive within [`REST_TIMEOUT`].
     async fn next_text(&mut self) -> Result<Option<(M, Share)>, Status> {
-        let is_long = self.rest.len() > SHORT_BYTES;
+        if self.rest.is_empty() {
+            return Ok(None);
+        }
+        let mut share = self.share(0).await;
         let read = async {
             loop {
+                let before = self.rest.len();
                 match json::read_next(&mut self.rest)? {
                     None if self.rest.len() > MOST_STREAM_BYTES => {
                         return Err(too_long(self.rest.len(), MOST_STREAM_BYTES));
                     }
                     None if self.rest.len() > SHORT_BYTES => self.continue_request().await?,
-                    message => return Ok(message),
+                    message => {
+                        share.resize(running_bytes(before - self.rest.len()));
+                        return Ok(message);
+                    }
                 }
             }
         };
         let message = within(REST_TIMEOUT, read).await?;
-        if is_long && self.rest.len() <= SHORT_BYTES {
-            self.rest = BytesMut::from(&self.rest[..]);
-            self.reserved = (Share::none(), Share::none());
-        }
-        Ok(message.map(|message| (message, Share::none())))
+        self.shrink();
+        Ok(message.map(|message| (message, share)))
     }
 
-    /// Reserves memory for an incomplete request, and waits for more of its bytes.
+    /// Waits for more bytes of an incomplete request.
     async fn continue_request(&mut self) -> Result<(), Status> {
-        self.reserve(self.rest.len())?;
         let data = self.data().await?;
-        self.rest.extend_from_slice(&data.ok_or_else(|| invalid("the call ends within a request"))?);
-        Ok(())
+        self.append(&data.ok_or_else(|| invalid("the call ends within a request"))?)
     }
 
     async fn text(&mut self) -> Result<(M, Share), Status> {
-        let length = self.body.size_hint().exact().map_or(MOST_BYTES, |exact| exact as usize);
+        let length = self.body.length().map_or(MOST_BYTES, |exact| exact as usize);
         if length > MOST_BYTES {
             return Err(too_long(length, MOST_BYTES));
         }
         while let Some(data) = self.data().await? {
-            self.rest.extend_from_slice(&data);
+            self.append(&data)?;
             if self.rest.len() > MOST_BYTES {
                 return Err(too_long(self.rest.len(), MOST_BYTES));
             }
-            self.reserve(self.rest.len())?;
         }
-        let share = self.share(self.rest.len()).await?;
+        let share = self.share(self.rest.len()).await;
         self.check(&self.rest)?;
         Ok((json::read(&self.rest)?, share))
     }
 
-    /// Returns the next bytes of the body if they have already arrived.
-    fn arrived(&mut self) -> Option<Bytes> {
-        let frame = Pin::new(&mut self.body).poll_frame(&mut Context::from_waker(Waker::noop()));
-        match frame {
-            Poll::Ready(Some(Ok(frame))) => frame.into_data().ok(),
-            _ => None,
-        }
-    }
-
     /// Reads the next bytes of the body. Returns `None` at the end of the body.
     async fn data(&mut self) -> Result<Option<Bytes>, Status> {
-        while !self.is_over {
-            match poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await {
-                Some(Ok(frame)) => {
-                    if let Ok(data) = frame.into_data() {
-                        return Ok(Some(data));
-                    }
-                }
-                Some(Err(error)) => {
-                    return Err(Status::new(
-                        Code::Unavailable,
-                        format!("the request cannot be read: {error}"),
-                    ));
-                }
-                None => self.is_over = true,
-            }
+        if self.is_over {
+            return Ok(None);
         }
-        Ok(None)
+        let data = poll_fn(|context| self.body.poll_data(context)).await?;
+        self.is_over = data.is_none();
+        Ok(data)
     }
 
     fn check(&self, message: &[u8]) -> Result<(), Status> {
@@ -242,25 +209,36 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         M::decode(message).map_err(|error| invalid(format!("the request is not valid: {error}")))
     }
 
-    /// Reserves memory for the `length` bytes of a request that have arrived, if they exceed `SHORT_BYTES`.
-    fn reserve(&mut self, length: usize) -> Result<(), Status> {
-        let (share, arriving) = &mut self.reserved;
-        let fits = length <= SHORT_BYTES
-            || (self.arriving.try_extend(arriving, bytes(length))
-                && self.budget.try_extend(share, bytes(length)));
-        fits.then_some(()).ok_or_else(too_many_requests)
+    /// Adds bytes that have arrived, if the connection has memory for them.
+    fn append(&mut self, data: &[u8]) -> Result<(), Status> {
+        let length = self.rest.len() + data.len();
+        if !self.reserved.try_resize(length.saturating_sub(INCLUDED_BYTES)) {
+            return Err(too_many_requests());
+        }
+        if length > self.rest.capacity() {
+            // The usual doubling would need twice the reserved memory.
+            let mut larger = BytesMut::with_capacity(length + self.rest.len() / 4);
+            larger.extend_from_slice(&self.rest);
+            self.rest = larger;
+        }
+        self.rest.extend_from_slice(data);
+        Ok(())
     }
 
-    /// Returns the memory reservation for a fully received request.
-    async fn share(&mut self, length: usize) -> Result<Share, Status> {
-        if length <= SHORT_BYTES {
-            return Ok(match self.budget.try_take(bytes(length)) {
-                Some(share) => share,
-                None => self.budget.clone().take(bytes(length)).await,
-            });
+    /// Releases the memory of the decoded requests, once they are half of the buffer.
+    fn shrink(&mut self) {
+        if self.rest.len() <= self.reserved.bytes() / 2 {
+            self.rest = BytesMut::from(&self.rest[..]);
+            self.reserved.resize(self.rest.len().saturating_sub(INCLUDED_BYTES));
         }
-        self.reserve(length)?;
-        Ok(mem::replace(&mut self.reserved, (Share::none(), Share::none())).0)
+    }
+
+    /// Returns the memory for executing a complete request.
+    async fn share(&self, length: usize) -> Share {
+        match length {
+            ..=SHORT_BYTES => self.account.take(Use::Running, running_bytes(length)).await,
+            _ => self.account.charge(Use::Running, running_bytes(length)),
+        }
     }
 }
 
@@ -270,7 +248,7 @@ async fn within<T>(limit: Duration, read: impl Future<Output = Result<T, Status>
     timeout(limit, read).await.map_err(late)?
 }
 
-/// Returns the number of bytes to reserve for a request of this length.
-fn bytes(length: usize) -> u32 {
-    u32::try_from(length).expect("the limits are a few MiB")
+/// The memory of a running request of this length. The node holds the request, and the command that it creates from it.
+const fn running_bytes(length: usize) -> usize {
+    REQUEST_BYTES + 2 * length
 }

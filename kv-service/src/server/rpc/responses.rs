@@ -13,12 +13,12 @@ use hyper::header::HeaderMap;
 use hyper::{Response, StatusCode};
 use prost::Message;
 use serde::Serialize;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::framing::Encoding;
 use super::status::{Code, Status, add_result};
-use crate::service::Backpressure;
+use crate::service::{Backpressure, Share};
+use crate::tasks::workers::Workers;
 
 /// How long a handler waits for a client that has stopped reading. See [`Answers::ready_or_stalled`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,6 +46,7 @@ pub(crate) struct Stream {
     answers: Answers,
     /// The gRPC trailers, which follow the last answer. `None` until the handler has ended.
     trailers: Option<HeaderMap>,
+    _memory: Share,
 }
 
 /// Collects the answers of a stream until the connection sends them. All clones add answers to the
@@ -76,14 +77,15 @@ pub(crate) fn text(status: StatusCode, text: &'static str) -> Response<Outgoing>
     response
 }
 
-/// Runs a handler as its own task, which ends when the returned future is dropped. A handler that
+/// Runs a handler as a task of the workers, which ends when the returned future is dropped. A handler that
 /// calls [`Answers::ready_or_stalled`] needs its own task, because the connection stops polling a stream
 /// while the client does not read. Without the task, the timeout in `ready_or_stalled` would never fire.
-pub(crate) fn in_task(
-    handler: impl Future<Output = Result<(), Status>> + Send + 'static,
-) -> impl Future<Output = Result<(), Status>> {
-    let mut task = JoinSet::from_iter([handler]);
-    async move { task.join_next().await.and_then(Result::ok).unwrap_or_else(|| Err(super::errors::stopped())) }
+pub(crate) fn in_task<F: Future<Output = Result<(), Status>> + Send + 'static>(
+    workers: &Workers,
+    handler: F,
+) -> impl Future<Output = Result<(), Status>> + use<F> {
+    let task = workers.run(handler);
+    async move { task.await.unwrap_or_else(|| Err(super::errors::stopped())) }
 }
 
 impl Answers {
@@ -92,8 +94,8 @@ impl Answers {
     }
 
     /// The counter for the bytes of this stream that the client has not read yet.
-    pub(crate) fn backpressure(&self) -> Backpressure {
-        self.0.backpressure.clone()
+    pub(crate) fn backpressure(&self) -> &Backpressure {
+        &self.0.backpressure
     }
 
     pub(crate) fn encoding(&self) -> Encoding {
@@ -118,16 +120,16 @@ impl Answers {
         self.add(|state| state.bytes.extend_from_slice(part));
     }
 
-    /// Waits until the client has read enough of its earlier answers. See [`Backpressure::ready`].
-    pub(crate) async fn ready(&self) {
-        self.0.backpressure.ready().await;
+    /// Waits until the client can take an answer of this length. See [`Backpressure::ready`].
+    pub(crate) async fn ready(&self, bytes: usize) {
+        self.0.backpressure.ready(bytes).await;
     }
 
     /// Like [`ready`](Self::ready), but fails if the client reads nothing for a minute. The handler then ends,
     /// and releases the copy of the store from which it was answering.
-    pub(crate) async fn ready_or_stalled(&self) -> Result<(), Status> {
+    pub(crate) async fn ready_or_stalled(&self, bytes: usize) -> Result<(), Status> {
         let late = |_elapsed| Status::new(Code::DeadlineExceeded, "the client does not read the answer");
-        timeout(STALL_TIMEOUT, self.ready()).await.map_err(late)
+        timeout(STALL_TIMEOUT, self.ready(bytes)).await.map_err(late)
     }
 
     fn add(&self, write: impl FnOnce(&mut State)) {
@@ -183,8 +185,8 @@ impl Drop for Buffer {
 }
 
 impl Stream {
-    pub(crate) fn new(handler: Handler, answers: Answers) -> Self {
-        Self { handler: Some(handler), answers, trailers: None }
+    pub(crate) fn new(handler: Handler, answers: Answers, _memory: Share) -> Self {
+        Self { handler: Some(handler), answers, trailers: None, _memory }
     }
 
     /// Runs the handler until it has added an answer, or has ended.
@@ -271,9 +273,9 @@ mod tests {
     async fn a_handler_releases_its_data_although_its_stream_is_never_polled() {
         let (answers, data) = (Answers::new(Encoding::Grpc, Backpressure::default()), Arc::new([0; 1 << 16]));
         let kept = Arc::downgrade(&data);
-        let stream = in_task(async move {
+        let stream = in_task(&Workers::default(), async move {
             loop {
-                answers.ready_or_stalled().await?;
+                answers.ready_or_stalled(0).await?;
                 answers.send_part(&*data);
             }
         });

@@ -14,6 +14,7 @@ use raft_net::Statistics;
 use super::process::Usage;
 use super::writer::Writer;
 use super::{Kind, Node, REASONS, Requests};
+use crate::service::Budget;
 
 /// The data from which the page `/metrics` is created.
 #[derive(Debug)]
@@ -21,6 +22,7 @@ pub(crate) struct Page {
     pub(crate) status: NodeStatus,
     pub(crate) node: Node,
     pub(crate) requests: Arc<Requests>,
+    pub(crate) budget: Arc<Budget>,
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
     /// The time at which the node's certificate expires.
@@ -130,6 +132,22 @@ impl Page {
         to.gauge("kv_store_lacks_room", help, store.lacks_room)?;
         to.gauge("kv_leases", "The number of leases", store.leases)?;
         to.gauge("kv_sessions", "The number of open sessions", store.sessions)?;
+        let Self { budget, .. } = self;
+        to.gauge(
+            "kv_client_memory_bytes",
+            "The memory that the node holds for its clients",
+            budget.used() as u64,
+        )?;
+        to.gauge(
+            "kv_client_memory_limit_bytes",
+            "The budget for kv_client_memory_bytes",
+            budget.total() as u64,
+        )?;
+        to.counter(
+            "kv_client_evictions",
+            "Connections closed because they held memory that others needed",
+            budget.evictions(),
+        )?;
         to.gauge("kv_watches", "The number of watches that wait for a change", store.watches)?;
 
         to.gauge("etcd_debugging_mvcc_keys_total", "The same as kv_store_keys", store.keys)?;

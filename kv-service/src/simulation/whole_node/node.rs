@@ -107,7 +107,7 @@ impl Node {
         let (handle, stop) = (Rc::<OnceCell<_>>::default(), Rc::<Notify>::default());
         let (started, stops) = (Rc::clone(&handle), Rc::clone(&stop));
         let main = machine.spawn(async move {
-            let daemon = Daemon::start(&host, config, ports).await?;
+            let daemon = Daemon::start(&host, config, ports, Default::default()).await?;
             started.get_or_init(|| daemon.node.clone());
             daemon.serve(stops.notified()).await
         });

@@ -43,6 +43,12 @@ impl Keys {
         self.changes.oldest()
     }
 
+    /// Returns a copy that has the history, but no keys and no leases.
+    pub(in crate::store) fn only_history(&self) -> Self {
+        let (live, leases) = (Tree::default(), super::Leases::default());
+        Self { gone: live.clone(), live, changes: self.changes.clone(), leases, ..*self }
+    }
+
     /// The oldest revision from which every watch can start.
     pub(in crate::store) const fn oldest_watchable(&self) -> u64 {
         let Horizon { oldest, forgotten } = self.horizon;

@@ -1,4 +1,4 @@
-//! Finds the ranges that contain a key.
+//! Finds the ranges that contain any of a list of keys.
 //!
 //! The ranges are sorted by their start. The list is also a binary search tree, whose root is the middle
 //! element. Each element records the greatest range end in its subtree, so a search skips subtrees that end
@@ -66,10 +66,16 @@ impl Ranges {
         self.trees.push(tree);
     }
 
-    /// Calls `found` with the id of each range that contains the key. Some of these ranges may
-    /// already be removed.
-    pub(super) fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
-        self.trees.iter().for_each(|tree| tree.find(0, tree.sorted.len(), key, &mut found));
+    /// Calls `found` once for each range that contains any of the sorted `keys`, with its id and the positions of these
+    /// keys. Some of the ranges may already be removed.
+    pub(super) fn find(&self, keys: &[&[u8]], mut found: impl FnMut(u64, std::ops::Range<usize>)) {
+        for (at, key) in keys.iter().enumerate() {
+            let mut found =
+                |range: &Range| found(range.id, at..keys.partition_point(|key| range.end.is_after(key)));
+            for tree in &self.trees {
+                tree.find(0, tree.sorted.len(), keys[..at].last().copied(), key, &mut found);
+            }
+        }
     }
 }
 
@@ -87,19 +93,29 @@ impl Tree {
         Some(last)
     }
 
-    /// Searches the subtree of the positions `from..to`.
-    fn find(&self, from: usize, to: usize, key: &[u8], found: &mut impl FnMut(u64)) {
+    /// Searches the subtree of the positions `from..to` for the ranges that contain `key`, but not the `previous` key.
+    fn find(
+        &self,
+        from: usize,
+        to: usize,
+        previous: Option<&[u8]>,
+        key: &[u8],
+        found: &mut impl FnMut(&Range),
+    ) {
         let root = from.midpoint(to);
         if from == to || !self.sorted[self.last_end[root]].end.is_after(key) {
             return;
         }
-        self.find(from, root, key, found);
         let range = &self.sorted[root];
+        let is_new = previous < Some(&range.start[..]);
+        if is_new {
+            self.find(from, root, previous, key, found);
+        }
         if &range.start[..] <= key {
-            if range.end.is_after(key) {
-                found(range.id);
+            if is_new && range.end.is_after(key) {
+                found(range);
             }
-            self.find(root + 1, to, key, found);
+            self.find(root + 1, to, previous, key, found);
         }
     }
 }
@@ -120,11 +136,14 @@ mod tests {
             for (id, (start, end)) in (0..).zip(&ranges) {
                 tree.add(start.clone(), end.clone(), id, |id| id % 3 != 0);
             }
-            for key in keys {
+            let mut keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+            keys.sort_unstable();
+            let mut all = std::collections::BTreeMap::new();
+            tree.find(&keys, |id, positions| assert!(all.insert(id, positions).is_none(), "each range is found once"));
+            for (at, key) in keys.iter().map(|key| key.to_vec()).enumerate() {
                 let contains = |(start, end): &(Vec<u8>, Vec<u8>)| *start <= key && (end.is_empty() || key < *end);
                 let wanted = (0..).zip(&ranges).filter(|(id, range)| id % 3 != 0 && contains(range));
-                let mut found = Vec::new();
-                tree.find(&key, |id| found.push(id));
+                let mut found: Vec<_> = all.keys().copied().filter(|id| all[id].contains(&at)).collect();
                 found.retain(|id| id % 3 != 0);
                 found.sort_unstable();
                 prop_assert_eq!(found, wanted.map(|(id, _)| id).collect::<Vec<u64>>());

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::Response;
 use kv_client::Record;
-use kv_client::command::{KeyRange, KeyValues, Keys, MAX_PAGE_BYTES, Order, Outcome, Query, RangeQuery};
+use kv_client::command::{
+    KeyRange, KeyValues, Keys, MAX_PAGE_BYTES, Order, Outcome, Query, RangeQuery, RevisionBounds, SortBy,
+};
 use kv_client::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use kv_client::etcd::mvccpb::KeyValue;
 use kv_client::protocol::{Answer, Body, Consistency};
@@ -24,7 +26,8 @@ use crate::server::rpc::framing::{Encoding, prefix};
 use crate::server::rpc::responses::{Answers, Outgoing, in_task};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::store::Store;
+use crate::service::{Share, Use, Work};
+use crate::store::{Sorted, Store};
 
 /// The maximum length of a gRPC message, in bytes.
 const MOST_BYTES: usize = u32::MAX as usize;
@@ -67,9 +70,9 @@ pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
             encoding.write(&response, &mut bytes);
             encoding.whole(api.backpressure.count(bytes))
         }
-        Ok(Found::Long(long)) => {
-            encoding.stream(api.backpressure.clone(), |answers| in_task(long.send(encoding, answers)))
-        }
+        Ok(Found::Long(long)) => encoding.stream(api.backpressure.clone(), |answers| {
+            in_task(api.service.workers(), long.send(encoding, answers))
+        }),
         Err(status) => encoding.failed(&status),
     }
 }
@@ -148,9 +151,10 @@ impl Long {
     }
 
     async fn send(mut self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
-        let permit = self.api.service.long_read().await;
+        answers.ready_or_stalled(0).await?;
+        let permit = self.api.service.permit(&self.api.client, Work::LongRead).await;
         let measure = move || {
-            let pages = Pages::new(&self);
+            let pages = Pages::new(&self)?;
             let length = self.measure(pages.clone())?;
             // The closure owns the permit, so that the permit is held until the work ends, even if
             // the client cancels the call.
@@ -172,13 +176,7 @@ impl Long {
         // messages as one merged message.
         answers.send_part(&prefix(length));
         answers.send_part(&head.encode_to_vec());
-        let mut following = pages.read().await?;
-        while let Some((kvs, pages)) = following {
-            answers.ready_or_stalled().await?;
-            answers.send_part(&part(kvs).encode_to_vec());
-            following = pages.read().await?;
-        }
-        Ok(())
+        pages.send(&answers, |kvs| part(kvs).encode_to_vec()).await
     }
 }
 
@@ -191,18 +189,17 @@ async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Res
     Encoding::Json.write(head, &mut text);
     text.pop();
     text.extend_from_slice(br#","kvs":["#);
-    let (mut is_first, mut following) = (true, pages.read().await?);
-    while let Some((kvs, pages)) = following {
+    let mut is_first = true;
+    let encode = move |kvs| {
         for pair in kvs {
             if !mem::take(&mut is_first) {
                 text.push(b',');
             }
             Encoding::Json.write(&pair, &mut text);
         }
-        answers.ready_or_stalled().await?;
-        answers.send_part(&mem::take(&mut text));
-        following = pages.read().await?;
-    }
+        mem::take(&mut text)
+    };
+    pages.send(answers, encode).await?;
     answers.send_part(b"]}");
     Ok(())
 }
@@ -210,6 +207,7 @@ async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Res
 /// Reads the pages of a range one after the other. A clone takes constant time.
 #[derive(Clone)]
 struct Pages {
+    api: Arc<Api>,
     store: Store,
     query: Arc<RangeQuery>,
     /// The position of the next page, or `None` after the last page.
@@ -221,27 +219,50 @@ struct Pages {
 /// The keys of the range that were not read yet.
 #[derive(Clone)]
 enum Rest {
-    /// All keys after this one, in ascending order.
+    /// All keys that follow this one, if the range is sorted by key.
     After(Vec<u8>),
-    /// All keys in the requested order, and the position of the next one. This variant is used for
-    /// every order except ascending by key.
-    Keys(Arc<[Bytes]>, usize),
+    /// The keys in any other order with their memory, and the position of the next one.
+    Sorted(Arc<(Sorted, Share)>, usize),
 }
 
 impl Pages {
-    fn new(long: &Long) -> Self {
-        let rest = match long.query.order == Order::default() {
-            true => Rest::After(Vec::new()),
-            false => Rest::Keys(long.store.keys_in_order(&long.query).into(), 0),
+    fn new(Long { api, store, query, limit, .. }: &Long) -> Result<Self, Status> {
+        let rest = if query.order.by == SortBy::Key {
+            Rest::After(Vec::new())
+        } else {
+            let sorted = store.sorted(query, *limit);
+            let memory = api.reserve(Use::Answers, sorted.len() * size_of::<usize>())?;
+            Rest::Sorted(Arc::new((sorted, memory)), 0)
         };
-        let (store, query) = (long.store.clone(), Arc::new(long.query.clone()));
-        Self { store, query, rest: Some(rest), left: long.limit }
+        Ok(Self {
+            api: Arc::clone(api),
+            store: store.clone(),
+            query: Arc::new(query.clone()),
+            rest: Some(rest),
+            left: *limit,
+        })
     }
 
-    /// Reads the next page on another thread, because filling a page can require scanning many keys.
-    async fn read(mut self) -> Result<Option<(Vec<KeyValue>, Self)>, Status> {
-        let read = move || Ok(self.next()?.map(|(kvs, _more)| (kvs, self)));
-        spawn_blocking(read).await.map_err(|_panicked| unexpected())?
+    /// Reads each page only when the client can take it, so a waiting range holds no page.
+    async fn send(
+        mut self,
+        answers: &Answers,
+        mut encode: impl FnMut(Vec<KeyValue>) -> Vec<u8>,
+    ) -> Result<(), Status> {
+        // With a filter, one page can visit any number of keys.
+        let work = if self.query.bounds == RevisionBounds::default() { Work::Read } else { Work::LongRead };
+        while self.rest.is_some() {
+            answers.ready_or_stalled(MAX_PAGE_BYTES).await?;
+            let permit = self.api.service.permit(&self.api.client, work).await;
+            if answers.backpressure().admits(MAX_PAGE_BYTES) {
+                let (page, _permit);
+                (page, self, _permit) = spawn_blocking(move || (self.next(), self, permit))
+                    .await
+                    .map_err(|_panicked| unexpected())?;
+                answers.send_part(&encode(page?.unwrap_or_default().0));
+            }
+        }
+        Ok(())
     }
 
     /// Reads the next page. Returns its keys, and whether more keys follow.
@@ -255,9 +276,10 @@ impl Pages {
                 let last = kvs.last().filter(|_| page.more).map(|last| Rest::After(last.key.to_vec()));
                 (kvs, last)
             }
-            Some(Rest::Keys(keys, at)) => {
-                let (kvs, next) = self.named(&keys, at, limit as usize);
-                (kvs, (next < keys.len()).then_some(Rest::Keys(keys, next)))
+            Some(Rest::Sorted(keys, at)) => {
+                let kvs = self.sorted_page(&keys.0, at, limit as usize);
+                let next = at + kvs.len();
+                (kvs, (next < keys.0.len() || keys.0.more()).then_some(Rest::Sorted(keys, next)))
             }
         };
         self.left -= kvs.len();
@@ -266,18 +288,16 @@ impl Pages {
         Ok(Some((kvs, more)))
     }
 
-    /// Reads one page of key-value pairs, starting at `keys[at]`. Returns the pairs and the index
-    /// of the first key that was not read.
-    fn named(&self, keys: &[Bytes], mut at: usize, limit: usize) -> (Vec<KeyValue>, usize) {
+    /// Copies one page of `keys`, from the position `first` on.
+    fn sorted_page(&self, keys: &Sorted, first: usize, limit: usize) -> Vec<KeyValue> {
         let (mut kvs, mut bytes) = (Vec::new(), 0);
-        while let Some(key) = keys.get(at).filter(|_| kvs.len() < limit && bytes <= MAX_PAGE_BYTES) {
-            if let Some(found) = self.store.get_at(key, self.query.revision) {
-                bytes += found.value.len();
-                let value = if self.query.keys_only { Bytes::new() } else { found.value };
-                kvs.push(key_value(key.clone(), value, found.meta));
-            }
-            at += 1;
+        while let Some(found) =
+            keys.get(first + kvs.len()).filter(|_| kvs.len() < limit && bytes <= MAX_PAGE_BYTES)
+        {
+            let value = if self.query.keys_only { &[] } else { found.value };
+            bytes += found.key.len() + value.len();
+            kvs.push(key_value(Bytes::copy_from_slice(found.key), Bytes::copy_from_slice(value), found.meta));
         }
-        (kvs, at)
+        kvs
     }
 }

@@ -23,6 +23,10 @@ use super::{PAUSE, is_repeatable, next_changes, oldest, prefix};
 use crate::server::rpc::call::{Call, Needs, unexpected};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
+use crate::service::{Share, Use};
+
+/// The approximate memory of a waiting candidate, besides its request, in bytes.
+const WAITING_BYTES: usize = 4 << 10;
 
 /// The time to live of a lease that the node creates for a candidate without a lease, in
 /// milliseconds.
@@ -55,6 +59,9 @@ pub(super) async fn win(
     lease: i64,
     value: Bytes,
 ) -> Result<(ResponseHeader, LeaderKey), Status> {
+    // The call can wait indefinitely, so it counts like a stream.
+    let _memory = call.api.reserve(Use::Open, WAITING_BYTES + call.share.bytes())?;
+    call.share = Share::none();
     let own_lease = lease.cast_unsigned();
     let lease = if own_lease == 0 { grant(&mut call).await? } else { own_lease };
     let key = [&prefix(&name)[..], format!("{lease:x}").as_bytes()].concat().into();

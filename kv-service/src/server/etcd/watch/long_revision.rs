@@ -18,7 +18,8 @@ use crate::server::rpc::call::unexpected;
 use crate::server::rpc::framing::{Encoding, prefix};
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
-use crate::store::{Changed, Store};
+use crate::service::{Use, Work};
+use crate::store::{Changed, Feed};
 
 /// Clients of gRPC refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
 const MOST_BYTES: usize = i32::MAX as usize - 1024;
@@ -26,9 +27,12 @@ const MOST_BYTES: usize = i32::MAX as usize - 1024;
 /// The JSON text of events needs at most about this many times the memory of their Protobuf encoding.
 const JSON_FACTOR: usize = 8;
 
+/// Decoded events need about this many times the memory of their records.
+const DECODED_FACTOR: usize = 3;
+
 /// One revision of a watch.
 pub(super) struct LongRevision {
-    pub(super) store: Store,
+    pub(super) feed: Feed,
     /// The query from the start of the revision.
     pub(super) query: WatchQuery,
 }
@@ -36,6 +40,7 @@ pub(super) struct LongRevision {
 /// Reads the events of the revision in parts.
 struct Parts<'a> {
     long: &'a LongRevision,
+    api: &'a Api,
     next: WatchQuery,
 }
 
@@ -44,11 +49,19 @@ impl Parts<'_> {
     async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
         let wanted = self.long.query.revision;
         while self.next.revision == wanted {
-            // The consensus module runs on the same thread.
+            let Api { service, client, .. } = self.api;
+            let permit = service.permit(client, Work::Watch).await;
             yield_now().await;
-            let Changed { records, next, .. } = self.long.store.changes(&self.next).ok_or_else(unexpected)?;
+            let Changed { records, next, .. } = self.long.feed.changes(&self.next).ok_or_else(unexpected)?;
+            drop(permit);
+            let bytes = DECODED_FACTOR * records.len();
+            let Some(memory) = client.memory.try_take(Use::Answers, bytes) else {
+                drop(records);
+                client.memory.poll_until(|| client.memory.admits(Use::Answers, bytes).then_some(())).await;
+                continue;
+            };
             (self.next.revision, self.next.after) = (next.revision, next.after);
-            let mut events = events(&records.into())?;
+            let mut events = events(&memory.attach(records.into()))?;
             events.truncate(events.partition_point(|event| revision(event) == wanted));
             if !events.is_empty() {
                 return Ok(Some(events));
@@ -59,8 +72,8 @@ impl Parts<'_> {
 }
 
 impl LongRevision {
-    fn parts(&self) -> Parts<'_> {
-        Parts { long: self, next: self.query.clone() }
+    fn parts<'a>(&'a self, api: &'a Api) -> Parts<'a> {
+        Parts { long: self, api, next: self.query.clone() }
     }
 
     /// Sends the events in responses like `head`. Returns whether the revision has any events for the watch.
@@ -71,32 +84,36 @@ impl LongRevision {
         head: WatchResponse,
         accepts_fragments: bool,
     ) -> Result<bool, Status> {
-        let length = if accepts_fragments { usize::MAX } else { self.measure().await? };
+        let length = if accepts_fragments { usize::MAX } else { self.measure(api).await? };
         match answers.encoding() {
             _ if length == 0 => return Ok(false),
-            _ if length > MOST_BYTES => return self.send_fragments(answers, head).await,
-            Encoding::Grpc => self.send_grpc(answers, &head, length).await?,
+            _ if length > MOST_BYTES => return self.send_fragments(api, answers, head).await,
+            Encoding::Grpc => self.send_grpc(api, answers, &head, length).await?,
             Encoding::Json => {
                 // Clients such as etcd3gw need each response in one HTTP chunk. They get it while memory is free.
-                let bytes = u32::try_from(length * JSON_FACTOR).unwrap_or(u32::MAX);
-                let memory = api.service.long_responses.try_acquire_many(bytes).ok();
-                self.send_json(answers, &head, memory.is_some()).await?;
+                let memory = api.client.memory.try_take(Use::Answers, length * JSON_FACTOR);
+                self.send_json(api, answers, &head, memory.is_some()).await?;
             }
         }
         Ok(true)
     }
 
     /// The length of all events in a Protobuf response, in bytes.
-    async fn measure(&self) -> Result<usize, Status> {
-        let (mut parts, mut length) = (self.parts(), 0);
+    async fn measure(&self, api: &Api) -> Result<usize, Status> {
+        let (mut parts, mut length) = (self.parts(api), 0);
         while let Some(events) = parts.next().await? {
             length += WatchResponse { events, ..Default::default() }.encoded_len();
         }
         Ok(length)
     }
 
-    async fn send_fragments(&self, answers: &Answers, head: WatchResponse) -> Result<bool, Status> {
-        let mut parts = self.parts();
+    async fn send_fragments(
+        &self,
+        api: &Api,
+        answers: &Answers,
+        head: WatchResponse,
+    ) -> Result<bool, Status> {
+        let mut parts = self.parts(api);
         let Some(mut events) = parts.next().await? else { return Ok(false) };
         loop {
             wait_for_client(answers).await?;
@@ -107,11 +124,17 @@ impl LongRevision {
         }
     }
 
-    async fn send_grpc(&self, answers: &Answers, head: &WatchResponse, length: usize) -> Result<(), Status> {
+    async fn send_grpc(
+        &self,
+        api: &Api,
+        answers: &Answers,
+        head: &WatchResponse,
+        length: usize,
+    ) -> Result<(), Status> {
         // Protobuf decodes concatenated messages as one merged message.
         answers.send_part(&prefix(head.encoded_len() + length));
         answers.send_part(&head.encode_to_vec());
-        let mut parts = self.parts();
+        let mut parts = self.parts(api);
         while let Some(events) = parts.next().await? {
             answers.send_part(&WatchResponse { events, ..Default::default() }.encode_to_vec());
             wait_for_client(answers).await?;
@@ -121,11 +144,12 @@ impl LongRevision {
 
     async fn send_json(
         &self,
+        api: &Api,
         answers: &Answers,
         head: &WatchResponse,
         is_one_piece: bool,
     ) -> Result<(), Status> {
-        let (mut text, mut parts, mut is_first) = (br#"{"result":"#.to_vec(), self.parts(), true);
+        let (mut text, mut parts, mut is_first) = (br#"{"result":"#.to_vec(), self.parts(api), true);
         Encoding::Json.write(head, &mut text);
         text.pop();
         text.extend_from_slice(br#","events":["#);
@@ -150,5 +174,5 @@ impl LongRevision {
 /// Waits until the client has read enough. If it reads nothing for a long time, the stream ends, and releases its copy
 /// of the store. The code of the error makes the client resume its watches.
 async fn wait_for_client(answers: &Answers) -> Result<(), Status> {
-    answers.ready_or_stalled().await.map_err(|status| Status { code: Code::Unavailable, ..status })
+    answers.ready_or_stalled(0).await.map_err(|status| Status { code: Code::Unavailable, ..status })
 }

@@ -13,13 +13,13 @@ use super::DENIED;
 use super::long_revision::LongRevision;
 use crate::server::etcd::kv;
 use crate::server::rpc::{Api, errors};
-use crate::service::{Backpressure, Share};
-use crate::store::{Changed, Store};
+use crate::service::{Backpressure, Share, Use};
+use crate::store::{Changed, Feed};
 use crate::tasks::notifier::{Inbox, Registration};
 
-/// The approximate memory that one open stream or one watch uses, in bytes. The watched keys are
+/// The approximate memory that one watch uses, in bytes. The watched keys are
 /// counted separately.
-pub(super) const WATCH_BYTES: usize = 4 << 10;
+const WATCH_BYTES: usize = 1 << 10;
 
 /// The cancel reason for a watch whose user must log in again. Clients of etcd log in again when
 /// they receive this text.
@@ -47,6 +47,8 @@ pub(super) enum Found {
     /// Encoded changes. Those before the new position of the watch form whole revisions. The watch reads the
     /// others again.
     Changes(Bytes),
+    /// The client must first have memory for this many bytes.
+    Blocked(usize),
     /// The next revision is too long for one read.
     Long(Box<LongRevision>),
     /// The next changes are lost. `oldest` is the oldest revision from which a watch can start.
@@ -57,15 +59,15 @@ pub(super) enum Found {
 }
 
 impl Watcher {
-    /// Creates a watch, or returns the reason why it is refused. Must run on the node's task.
+    /// Creates a watch, or returns the reason why it is refused. The notifier must be paused.
     pub(super) fn new(
         api: &Api,
         inbox: &Arc<Inbox>,
-        store: &Store,
+        feed: &Feed,
         request: &WatchCreateRequest,
         id: i64,
     ) -> Result<Self, String> {
-        let newest = store.stats().revision;
+        let newest = feed.revision();
         // A negative start revision means the start of the history.
         let (start, least_report) = match u64::try_from(request.start_revision).unwrap_or(1) {
             0 => (newest + 1, newest),
@@ -73,19 +75,21 @@ impl Watcher {
         };
         let query = WatchQuery { revision: start, ..query(request) };
         query.check().map_err(|error| errors::command(&error).text.into_owned())?;
-        store
-            .may_watch(api.user, &query)
+        feed.may_watch(api.user, &query)
             .map_err(|error| if error == AccessError::LoggedOut { LOGGED_OUT } else { DENIED })?;
         if !query.end.is_empty() && query.end <= query.start {
             return Err("mvcc: watcher range is empty".to_owned());
         }
-        let bytes =
-            u32::try_from(WATCH_BYTES + 4 * (query.start.len() + query.end.len())).unwrap_or(u32::MAX);
+        let bytes = WATCH_BYTES + 4 * (query.start.len() + query.end.len());
         Ok(Self {
             id,
             accepts_fragments: request.fragment,
-            _memory: api.open.try_take(bytes).ok_or_else(|| errors::too_many_requests().text.into_owned())?,
-            registration: api.service.watches().register(store, &query, inbox, id),
+            _memory: api
+                .client
+                .memory
+                .try_take(Use::Open, bytes)
+                .ok_or_else(|| errors::too_many_requests().text.into_owned())?,
+            registration: api.service.watches().register(feed, &query, inbox, id),
             query,
             least_report,
             reports_progress: request.progress_notify,
@@ -99,9 +103,9 @@ impl Watcher {
         self.query.revision
     }
 
-    /// Whether the watch must search the history for its next change.
-    pub(super) const fn is_behind(&self) -> bool {
-        self.is_behind
+    /// Whether the feed of the notifier, which has no keys, is enough for the next read.
+    pub(super) fn can_read(&self, feed: &Feed) -> bool {
+        !self.is_behind && self.sent_through() + 1 >= feed.oldest_watchable()
     }
 
     /// Waits for the next change, or returns to the inbox if the watch has more to read.
@@ -110,29 +114,32 @@ impl Watcher {
         self.is_behind = !self.registration.wait_from(self.query.revision);
     }
 
-    /// Reads the next changes, and waits for those after them. Must run on the node's task. So no compaction comes
-    /// between the two steps, and the changes count towards `backpressure` before another watch checks that limit.
-    pub(super) fn read(&mut self, store: &Store, user: UserId, backpressure: &Backpressure) -> Found {
-        let found = self.advance(store, user, backpressure);
+    /// Reads the next changes, and waits for those after them. The notifier must be paused, so that it
+    /// passes no change between the two steps.
+    pub(super) fn read(&mut self, feed: &Feed, user: UserId, backpressure: &Backpressure) -> Found {
+        let found = self.advance(feed, user, backpressure);
         self.wait();
         found
     }
 
-    fn advance(&mut self, store: &Store, user: UserId, backpressure: &Backpressure) -> Found {
-        if let Err(error) = store.may_watch(user, &self.query) {
+    fn advance(&mut self, feed: &Feed, user: UserId, backpressure: &Backpressure) -> Found {
+        if let Err(error) = feed.may_watch(user, &self.query) {
             return Found::Denied(error);
         }
         if !backpressure.is_ready() {
-            return Found::Changes(Bytes::new());
+            return Found::Blocked(0);
         }
         self.query.revision = self.registration.skip_quiet(self.query.revision);
-        let Some(Changed { records, next, .. }) = store.changes(&self.query) else {
-            return Found::Compacted { oldest: store.oldest_watchable() };
+        let Some(Changed { records, next, .. }) = feed.changes(&self.query) else {
+            return Found::Compacted { oldest: feed.oldest_watchable() };
         };
         if next.revision == self.query.revision && !next.after.is_empty() {
-            let long = LongRevision { store: store.clone(), query: self.query.clone() };
+            let long = LongRevision { feed: feed.clone(), query: self.query.clone() };
             self.query.revision += 1;
             return Found::Long(Box::new(long));
+        }
+        if !backpressure.admits(records.len()) {
+            return Found::Blocked(records.len());
         }
         self.query.revision = next.revision;
         Found::Changes(backpressure.count(records))

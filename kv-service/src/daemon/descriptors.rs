@@ -1,0 +1,66 @@
+//! Divides the file descriptors of the process. The node must stop if it cannot open a file of its log, so
+//! connections get only the descriptors that remain.
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The descriptors for the log, the snapshots, the runtimes and the connections to other nodes. A mapped segment needs
+/// no descriptor.
+const OWN: u64 = 192;
+
+/// The maximum number of connections to the peer port.
+const PEERS: u64 = 256;
+
+/// The maximum number of connections above the limit of clients, which get a refusal or a health check.
+const TURNED_AWAY: u64 = 64;
+
+/// The maximum number of accepted connections of each kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Connections {
+    pub(super) peers: usize,
+    pub(super) clients: u32,
+    pub(super) turned_away: usize,
+}
+
+impl Connections {
+    /// Returns the limits for this process, with at most `max_clients` clients.
+    pub(super) fn of_process(max_clients: u32) -> Self {
+        let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let limits = Self::within(open_files, max_clients);
+        if limits.clients < max_clients {
+            tracing::info!(
+                "the node serves at most {} clients, because the process may open {open_files} files: for more, raise \
+                 ulimit -n or LimitNOFILE",
+                limits.clients
+            );
+        }
+        limits
+    }
+
+    fn within(open_files: u64, max_clients: u32) -> Self {
+        let (own, peers) = (OWN.min(open_files / 2), PEERS.min(open_files / 4));
+        let turned_away = TURNED_AWAY.min(open_files / 16);
+        let clients = (open_files - own - peers - turned_away).min(max_clients.into());
+        Self { peers: peers as usize, clients: clients as u32, turned_away: turned_away as usize }
+    }
+}
+
+/// Raises the limit of open files to its maximum.
+pub(super) fn raise_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.maximum, ..limit };
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        tracing::warn!(%error, current = limit.current, "cannot raise the limit of open files");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_get_the_descriptors_that_remain() {
+        assert_eq!(Connections::within(256, 65_536), Connections { peers: 64, clients: 48, turned_away: 16 });
+        assert_eq!(Connections::within(65_536, 65_536).clients, 65_024);
+        assert_eq!(Connections::within(u64::MAX, 7), Connections { peers: 256, clients: 7, turned_away: 64 });
+    }
+}

@@ -1,0 +1,195 @@
+//! Serves an HTTP/2 connection. `[RFC 9113]`
+//!
+//! One task reads the frames, runs the handlers of all calls, and writes their responses with one system call. Each
+//! call and each waiting byte counts towards the memory budget. ADR 0026 states why the node uses no library for this.
+
+mod frames;
+mod hpack;
+mod huffman;
+mod session;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod wakers;
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Buf, BytesMut};
+use hyper::{Request, Response};
+use raft_net::connector::{BoxStream, write_some};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
+use tokio::task::coop::unconstrained;
+use tokio::task::yield_now;
+use tokio::time::{sleep, timeout};
+
+use crate::server::close::close_gracefully;
+use crate::server::limits::READ_BYTES;
+use crate::server::rpc::body::Incoming;
+use crate::server::rpc::responses::Outgoing;
+use crate::service::{Account, Share, Use};
+use frames::{Code, Violation};
+use session::Session;
+use stream::OUTPUT_BYTES;
+
+/// After a whole interval without bytes from the client, the node sends a ping. After a second one, it closes the
+/// connection.
+const PING_EVERY: Duration = Duration::from_secs(20);
+
+/// How long a closing connection waits until the client has got the last frames.
+const LINGER: Duration = Duration::from_millis(200);
+
+/// Serves a client until it closes the connection. If the node stops, returns after all open calls were answered.
+///
+/// # Errors
+/// The connection has failed, or the client has violated the protocol.
+pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
+    socket: BoxStream,
+    account: Arc<Account>,
+    mut stopping: watch::Receiver<bool>,
+    answer: impl Fn(Request<Incoming>) -> F,
+) -> io::Result<()> {
+    let mut connection = Connection {
+        socket,
+        input: BytesMut::new(),
+        buffers: account.charge(Use::Answers, 0),
+        session: Session::new(account, answer),
+        needs_input: true,
+        is_writing: false,
+        silent_intervals: 0,
+    };
+    let (mut interval, mut stop, mut stops) = (pin!(sleep(PING_EVERY)), pin!(stopping.changed()), false);
+    let ended = loop {
+        tokio::select! {
+            biased;
+            _ = &mut stop, if !stops => {
+                stops = true;
+                connection.session.close(Code::NoError, "the node stops");
+            }
+            () = &mut interval => {
+                interval.set(sleep(PING_EVERY));
+                connection.check_silence()?;
+            }
+            // A step limits its own work. tokio's limit would make the later calls of each step wait without progress.
+            step = unconstrained(poll_fn(|context| connection.step(context))) => match step? {
+                Step::Busy => yield_now().await,
+                Step::Left => return Ok(()),
+                Step::Closed => break Ok(()),
+                Step::Violated(violation @ Violation(code, reason)) => {
+                    connection.session.close(code, reason);
+                    break Err(io::Error::new(io::ErrorKind::InvalidData, violation));
+                }
+            },
+        }
+    };
+    let close = async move {
+        if connection.socket.write_all_buf(&mut connection.session.out.bytes).await.is_ok() {
+            close_gracefully(connection.socket).await;
+        }
+    };
+    _ = timeout(LINGER, close).await;
+    ended
+}
+
+struct Connection<A, F> {
+    socket: BoxStream,
+    session: Session<A, F>,
+    input: BytesMut,
+    /// Whether `input` has no complete frame.
+    needs_input: bool,
+    /// Whether the socket may hold bytes that need a flush.
+    is_writing: bool,
+    /// The memory of the frames that wait.
+    buffers: Share,
+    silent_intervals: u8,
+}
+
+enum Step {
+    /// The connection has more work.
+    Busy,
+    /// The client has closed the connection.
+    Left,
+    /// All calls are answered, and no more are accepted.
+    Closed,
+    Violated(Violation),
+}
+
+impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Connection<A, F> {
+    /// Reads, runs calls and writes, each up to a limit.
+    fn step(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Step>> {
+        let mut has_input = true;
+        if self.may_read() {
+            let read = if self.needs_input { self.read(context)? } else { Poll::Ready(true) };
+            let mut rest = &self.input[..];
+            self.needs_input = match self.session.receive(&mut rest) {
+                Err(violation) => return Poll::Ready(Ok(Step::Violated(violation))),
+                Ok(true) if read == Poll::Ready(false) && rest.len() == self.input.len() => {
+                    return Poll::Ready(Ok(Step::Left));
+                }
+                Ok(needs_input) => needs_input,
+            };
+            self.input.advance(self.input.len() - rest.len());
+            has_input = read.is_ready() || !self.needs_input;
+        }
+        self.session.run_calls();
+        self.write(context)?;
+        if self.session.is_closed() && !self.is_writing {
+            return Poll::Ready(Ok(Step::Closed));
+        }
+        if has_input && self.may_read() || !self.session.wait(context.waker()) {
+            return Poll::Ready(Ok(Step::Busy));
+        }
+        // A waiting connection keeps no empty buffers.
+        self.input = BytesMut::from(&self.input[..]);
+        let output = &mut self.session.out.bytes;
+        if output.is_empty() {
+            *output = BytesMut::new();
+        }
+        self.buffers.resize(self.input.len() + output.capacity());
+        Poll::Pending
+    }
+
+    /// Frames such as pings cause output without a window, so the node stops reading from a client that does not read.
+    fn may_read(&self) -> bool {
+        self.session.out.bytes.len() < 4 * OUTPUT_BYTES
+    }
+
+    /// Reads until the socket has no more bytes, or the buffer is full. Returns `false` at the end of the socket.
+    fn read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        self.input.reserve(READ_BYTES.saturating_sub(self.input.len()));
+        while self.input.len() < READ_BYTES {
+            if std::task::ready!(pin!(self.socket.read_buf(&mut self.input)).poll(context))? == 0 {
+                return Poll::Ready(Ok(false));
+            }
+            self.silent_intervals = 0;
+        }
+        Poll::Ready(Ok(true))
+    }
+
+    fn write(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        self.is_writing |= !self.session.out.bytes.is_empty();
+        while self.is_writing
+            && let Poll::Ready(more) =
+                pin!(write_some(&mut self.socket, &mut self.session.out.bytes)).poll(context)?
+        {
+            self.is_writing = more;
+            self.buffers.resize(0);
+        }
+        Ok(())
+    }
+
+    fn check_silence(&mut self) -> io::Result<()> {
+        self.silent_intervals += 1;
+        match self.silent_intervals {
+            ..=1 => {}
+            2 => self.session.out.frame(frames::PING, 0, 0, &[0; 8]),
+            _ => return Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not answer a ping")),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,162 @@
+//! The frames of HTTP/2. `[RFC 9113 §4, §6]`
+
+use bytes::{BufMut, BytesMut};
+use hyper::{HeaderMap, StatusCode};
+
+use super::hpack;
+
+/// The bytes with which a client starts.
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+const HEAD_BYTES: usize = 9;
+
+/// The maximum length of a payload, in both directions.
+pub(super) const PAYLOAD_BYTES: usize = 16 << 10;
+
+/// The size of each flow-control window before any setting or update.
+pub(super) const FIRST_WINDOW: u32 = 65_535;
+
+/// The mask of a number with 31 bits, and the maximum size of a window.
+pub(super) const MAX_31: u32 = u32::MAX >> 1;
+
+// The kinds of frames.
+pub(super) const DATA: u8 = 0;
+pub(super) const HEADERS: u8 = 1;
+pub(super) const RST_STREAM: u8 = 3;
+pub(super) const SETTINGS: u8 = 4;
+pub(super) const PUSH_PROMISE: u8 = 5;
+pub(super) const PING: u8 = 6;
+pub(super) const GOAWAY: u8 = 7;
+pub(super) const WINDOW_UPDATE: u8 = 8;
+pub(super) const CONTINUATION: u8 = 9;
+
+// The flags.
+pub(super) const END_STREAM: u8 = 0x1;
+pub(super) const ACK: u8 = 0x1;
+pub(super) const END_HEADERS: u8 = 0x4;
+pub(super) const PADDED: u8 = 0x8;
+pub(super) const PRIORITY: u8 = 0x20;
+
+// The settings.
+pub(super) const HEADER_TABLE_SIZE: u16 = 1;
+pub(super) const MAX_CONCURRENT_STREAMS: u16 = 3;
+pub(super) const INITIAL_WINDOW_SIZE: u16 = 4;
+pub(super) const MAX_HEADER_LIST_SIZE: u16 = 6;
+
+/// Why a stream or a connection ends. `[RFC 9113 §7]`
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Code {
+    NoError = 0,
+    Protocol = 1,
+    FlowControl = 3,
+    StreamClosed = 5,
+    FrameSize = 6,
+    RefusedStream = 7,
+    Compression = 9,
+}
+
+/// A mistake of the client that ends its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the client violates HTTP/2: {1}")]
+pub(super) struct Violation(pub(super) Code, pub(super) &'static str);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Frame<'a> {
+    pub(super) kind: u8,
+    pub(super) flags: u8,
+    pub(super) stream: u32,
+    pub(super) payload: &'a [u8],
+}
+
+impl<'a> Frame<'a> {
+    /// Removes the first frame from `bytes`, if it is complete.
+    pub(super) fn split(bytes: &mut &'a [u8]) -> Result<Option<Self>, Violation> {
+        let Some(&[a, b, c, kind, flags, stream @ ..]) = bytes.first_chunk::<HEAD_BYTES>() else {
+            return Ok(None);
+        };
+        let (length, stream) =
+            (u32::from_be_bytes([0, a, b, c]) as usize, u32::from_be_bytes(stream) & MAX_31);
+        if length > PAYLOAD_BYTES {
+            return Err(Violation(Code::FrameSize, "a frame is longer than 16 KiB"));
+        }
+        Ok(bytes.split_off(..HEAD_BYTES + length).map(|frame| Self {
+            kind,
+            flags,
+            stream,
+            payload: &frame[HEAD_BYTES..],
+        }))
+    }
+
+    pub(super) const fn has(&self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+
+    /// The payload of `DATA` or `HEADERS` without padding and priority.
+    pub(super) fn content(&self) -> Result<&'a [u8], Violation> {
+        let padding =
+            self.payload.first().filter(|_| self.has(PADDED)).map_or(0, |length| usize::from(*length));
+        let start =
+            usize::from(self.has(PADDED)) + if self.kind == HEADERS && self.has(PRIORITY) { 5 } else { 0 };
+        let content = self.payload.len().checked_sub(padding).and_then(|end| self.payload.get(start..end));
+        content.ok_or(Violation(Code::Protocol, "a frame is shorter than its padding"))
+    }
+
+    /// The payload of a frame that has a fixed length.
+    pub(super) fn fixed<const N: usize>(&self) -> Result<[u8; N], Violation> {
+        self.payload
+            .try_into()
+            .map_err(|_other| Violation(Code::FrameSize, "a control frame has a wrong length"))
+    }
+}
+
+/// The frames that wait for the socket.
+#[derive(Default)]
+pub(super) struct Output {
+    pub(super) bytes: BytesMut,
+    /// Whether the next headers must confirm that the client has changed the size of its table. `[RFC 7541 §4.2]`
+    pub(super) confirms_table_size: bool,
+}
+
+impl Output {
+    pub(super) fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+        let ([_, a, b, c], [d, e, f, g]) = ((payload.len() as u32).to_be_bytes(), stream.to_be_bytes());
+        self.bytes.reserve((HEAD_BYTES + payload.len()).max(1024));
+        self.bytes.extend_from_slice(&[a, b, c, kind, flags, d, e, f, g]);
+        self.bytes.extend_from_slice(payload);
+    }
+
+    /// Adds headers, or trailers if there is no status. Those of the node always fit into one frame.
+    pub(super) fn headers(
+        &mut self,
+        stream: u32,
+        status: Option<StatusCode>,
+        headers: &HeaderMap,
+        is_last: bool,
+    ) {
+        let start = self.bytes.len();
+        self.frame(HEADERS, END_HEADERS | if is_last { END_STREAM } else { 0 }, stream, &[]);
+        if std::mem::take(&mut self.confirms_table_size) {
+            self.bytes.put_u8(hpack::NO_TABLE);
+        }
+        hpack::encode(status, headers, &mut self.bytes);
+        let length = (self.bytes.len() - start - HEAD_BYTES) as u32;
+        self.bytes[start..start + 3].copy_from_slice(&length.to_be_bytes()[1..]);
+    }
+
+    pub(super) fn reset(&mut self, stream: u32, code: Code) {
+        self.frame(RST_STREAM, 0, stream, &(code as u32).to_be_bytes());
+    }
+
+    pub(super) fn window_update(&mut self, stream: u32, bytes: u32) {
+        self.frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
+    }
+
+    pub(super) fn go_away(&mut self, last_stream: u32, code: Code, reason: &str) {
+        self.frame(
+            GOAWAY,
+            0,
+            0,
+            &[&last_stream.to_be_bytes(), &(code as u32).to_be_bytes(), reason.as_bytes()].concat(),
+        );
+    }
+}

@@ -1,0 +1,227 @@
+//! Decodes and encodes the headers of HTTP/2. `[RFC 7541]`
+//!
+//! The tables hold parsed headers, so a repeated header costs no parsing and no copy. The encoder uses no table of
+//! its own, because responses have few and short headers.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::sync::LazyLock;
+
+use bytes::{Buf, BufMut, BytesMut};
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use hyper::{Method, Request, StatusCode, Uri};
+
+use super::huffman;
+use crate::server::limits::HTTP_HEADER_BYTES;
+
+/// The maximum size of the dynamic table. `[RFC 9113 §6.5.2]`
+const TABLE_BYTES: usize = 4096;
+
+/// The size of an entry, besides its name and its value. `[RFC 7541 §4.1]`
+const ENTRY_BYTES: usize = 32;
+
+/// The instruction that sets the size of the encoder's table to 0, which is within the limit of every client.
+pub(super) const NO_TABLE: u8 = 0x20;
+
+/// The static table, with the values that the node uses. `[RFC 7541 Appendix A]`
+const STATIC: &str = ":authority :method=GET :method=POST :path=/ :path=/index.html :scheme :scheme :status :status \
+    :status :status :status :status :status accept-charset accept-encoding accept-language accept-ranges accept \
+    access-control-allow-origin age allow authorization cache-control content-disposition content-encoding \
+    content-language content-length content-location content-range content-type cookie date etag expect expires from \
+    host if-match if-modified-since if-none-match if-range if-unmodified-since last-modified link location \
+    max-forwards proxy-authenticate proxy-authorization range referer refresh retry-after server set-cookie \
+    strict-transport-security transfer-encoding user-agent vary via www-authenticate";
+
+/// Positions in the static table.
+const STATUS_OK: usize = 8;
+const CONTENT_TYPE_AT: usize = 31;
+
+static STATIC_TABLE: LazyLock<Vec<Entry>> = LazyLock::new(|| {
+    let pairs = STATIC.split(' ').map(|entry| entry.split_once('=').unwrap_or((entry, "")));
+    pairs
+        .map(|(name, value)| Entry::new(Field::named(name.as_bytes()), name.len(), value.as_bytes()))
+        .collect()
+});
+
+/// A header. Its value is `None` if it is invalid.
+#[derive(Clone)]
+enum Field {
+    Method(Option<Method>),
+    Path(Option<Uri>),
+    Header(HeaderName, Option<HeaderValue>),
+    Ignored,
+    InvalidName,
+}
+
+impl Field {
+    fn named(name: &[u8]) -> Self {
+        match name {
+            b":method" => Self::Method(None),
+            b":path" => Self::Path(None),
+            // Old clients of etcd send a URL as the authority, which is invalid. etcd ignores it too.
+            b":authority" | b":scheme" | b"te" | b"user-agent" | b"accept-encoding" => Self::Ignored,
+            _ => HeaderName::from_lowercase(name).map_or(Self::InvalidName, |name| Self::Header(name, None)),
+        }
+    }
+}
+
+struct Entry {
+    field: Field,
+    name_bytes: usize,
+    bytes: usize,
+}
+
+impl Entry {
+    fn new(named: Field, name_bytes: usize, value: &[u8]) -> Self {
+        let field = match named {
+            Field::Method(_) => Field::Method(Method::from_bytes(value).ok()),
+            Field::Path(_) => Field::Path(Uri::try_from(value).ok()),
+            Field::Header(name, _) => Field::Header(name, HeaderValue::from_bytes(value).ok()),
+            other => other,
+        };
+        Self { field, name_bytes, bytes: ENTRY_BYTES + name_bytes + value.len() }
+    }
+}
+
+/// The decoded headers of a request.
+#[derive(Default)]
+pub(super) struct Head {
+    method: Option<Method>,
+    path: Option<Uri>,
+    headers: HeaderMap,
+    pub(super) bytes: usize,
+    is_invalid: bool,
+}
+
+impl Head {
+    fn add(&mut self, entry: &Entry) {
+        self.bytes += entry.bytes;
+        match &entry.field {
+            _ if self.bytes > HTTP_HEADER_BYTES => {}
+            Field::Method(Some(method)) if self.method.is_none() => self.method = Some(method.clone()),
+            Field::Path(Some(path)) if self.path.is_none() => self.path = Some(path.clone()),
+            Field::Header(name, Some(value)) => _ = self.headers.append(name, value.clone()),
+            Field::Ignored => {}
+            _ => self.is_invalid = true,
+        }
+    }
+
+    /// Returns the request, or the status with which the node refuses it.
+    pub(super) fn into_request(self) -> Result<Request<()>, StatusCode> {
+        if self.bytes > HTTP_HEADER_BYTES {
+            return Err(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
+        }
+        let (method, path) =
+            self.method.zip(self.path).filter(|_| !self.is_invalid).ok_or(StatusCode::BAD_REQUEST)?;
+        let mut request = Request::new(());
+        (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method, path, self.headers);
+        Ok(request)
+    }
+}
+
+/// The dynamic table of a connection. The newest entry comes first.
+pub(super) struct Decoder {
+    table: VecDeque<Entry>,
+    bytes: usize,
+    most_bytes: usize,
+}
+
+impl Decoder {
+    pub(super) const fn new() -> Self {
+        Self { table: VecDeque::new(), bytes: 0, most_bytes: TABLE_BYTES }
+    }
+
+    /// Decodes a block of headers. After `None`, the table is unknown, and the connection must end.
+    pub(super) fn decode(&mut self, mut block: &[u8]) -> Option<Head> {
+        let mut head = Head::default();
+        // Each kind of instruction starts with its own bits. `[RFC 7541 §6]`
+        while let Some(first) = block.first() {
+            match first {
+                0x80.. => head.add(self.entry(number(&mut block, 7)?)?),
+                0x40.. => {
+                    let entry = self.literal(&mut block, 6)?;
+                    head.add(&entry);
+                    self.bytes += entry.bytes;
+                    self.table.push_front(entry);
+                }
+                0x20.. => self.most_bytes = number(&mut block, 5).filter(|bytes| *bytes <= TABLE_BYTES)?,
+                _ => head.add(&self.literal(&mut block, 4)?),
+            }
+            while self.bytes > self.most_bytes {
+                self.bytes -= self.table.pop_back()?.bytes;
+            }
+        }
+        Some(head)
+    }
+
+    fn entry(&self, position: usize) -> Option<&Entry> {
+        let at = position.checked_sub(1)?;
+        STATIC_TABLE.get(at).or_else(|| self.table.get(at - STATIC_TABLE.len()))
+    }
+
+    fn literal(&self, block: &mut &[u8], bits: u32) -> Option<Entry> {
+        let (named, name_bytes) = match number(block, bits)? {
+            0 => text(block).map(|name| (Field::named(&name), name.len()))?,
+            position => self.entry(position).map(|entry| (entry.field.clone(), entry.name_bytes))?,
+        };
+        Some(Entry::new(named, name_bytes, &text(block)?))
+    }
+}
+
+/// Reads an integer with a prefix of `bits` bits. `[RFC 7541 §5.1]`
+fn number(from: &mut &[u8], bits: u32) -> Option<usize> {
+    let most = (1 << bits) - 1;
+    let mut number = usize::from(from.try_get_u8().ok()?) & most;
+    if number < most {
+        return Some(number);
+    }
+    for shift in [0, 7, 14, 21] {
+        let byte = usize::from(from.try_get_u8().ok()?);
+        number += (byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+/// Reads a string. `[RFC 7541 §5.2]`
+fn text<'a>(from: &mut &'a [u8]) -> Option<Cow<'a, [u8]>> {
+    let (is_coded, length) = (*from.first()? >= 0x80, number(from, 7)?);
+    let text = from.split_off(..length)?;
+    if is_coded { huffman::decode(text).map(Cow::Owned) } else { Some(Cow::Borrowed(text)) }
+}
+
+/// Encodes the headers of a response, or trailers if there is no status.
+pub(super) fn encode(status: Option<StatusCode>, headers: &HeaderMap, out: &mut BytesMut) {
+    match status {
+        Some(StatusCode::OK) => out.put_u8(0x80 | STATUS_OK as u8),
+        Some(status) => {
+            put_number(STATUS_OK, 4, out);
+            put_text(status.as_str().as_bytes(), out);
+        }
+        None => {}
+    }
+    for (name, value) in headers {
+        if name == CONTENT_TYPE {
+            put_number(CONTENT_TYPE_AT, 4, out);
+        } else {
+            put_number(0, 4, out);
+            put_text(name.as_ref(), out);
+        }
+        put_text(value.as_bytes(), out);
+    }
+}
+
+fn put_number(number: usize, bits: u32, out: &mut BytesMut) {
+    let most = (1 << bits) - 1;
+    out.put_u8(number.min(most) as u8);
+    if let Some(rest) = number.checked_sub(most) {
+        prost::encoding::encode_varint(rest as u64, out);
+    }
+}
+
+fn put_text(text: &[u8], out: &mut BytesMut) {
+    put_number(text.len(), 7, out);
+    out.extend_from_slice(text);
+}

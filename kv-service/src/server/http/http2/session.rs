@@ -1,0 +1,313 @@
+//! The state of an HTTP/2 connection, without I/O: takes the frames of the client, and runs its calls.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+use std::sync::Arc;
+use std::task::Waker;
+
+use hyper::{HeaderMap, Request, Response};
+
+use super::frames::{
+    self, ACK, Code, END_HEADERS, END_STREAM, FIRST_WINDOW, Frame, MAX_31, Output, Violation,
+};
+use super::hpack::{Decoder, Head};
+use super::stream::{OUTPUT_BYTES, Progress, Stream, Windows};
+use super::wakers::Woken;
+use crate::server::limits::HTTP_HEADER_BYTES;
+use crate::server::rpc::body::{Incoming, WINDOW};
+use crate::server::rpc::errors;
+use crate::server::rpc::framing::Encoding;
+use crate::server::rpc::responses::Outgoing;
+use crate::service::{Account, Use};
+
+/// The maximum number of concurrent calls on one connection. The client delays further calls. The limit is
+/// high because some clients use one connection for everything, and open a call for each watch and each
+/// waiting lock.
+const MOST_CALLS: usize = 1 << 14;
+
+/// The window for all requests of a connection, in bytes. The node renews it when bytes arrive, so a call that does not
+/// read cannot block the others. The memory budget limits the bytes that wait.
+const CONNECTION_WINDOW: u32 = 1 << 20;
+
+/// The maximum number of calls that run before the connection lets other tasks run.
+const CALLS_AT_ONCE: usize = 256;
+
+pub(super) struct Session<A, F> {
+    answer: A,
+    account: Arc<Account>,
+    pub(super) out: Output,
+    decoder: Decoder,
+    streams: BTreeMap<u32, Box<Stream<F>>>,
+    woken: Arc<Woken>,
+    ready: VecDeque<u32>,
+    /// The streams that are [`Progress::Blocked`]. They take turns.
+    blocked: VecDeque<u32>,
+    windows: Windows,
+    /// Whether the client has raised the windows of all streams since they last ran.
+    has_larger_windows: bool,
+    /// The bytes of requests for which the connection has got no window update.
+    received: u32,
+    last_stream: u32,
+    /// Headers that wait for a `CONTINUATION`: their stream, whether they end it, and their bytes so far.
+    partial: Option<(u32, bool, Vec<u8>)>,
+    has_preface: bool,
+    is_closing: bool,
+}
+
+impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Session<A, F> {
+    pub(super) fn new(account: Arc<Account>, answer: A) -> Self {
+        let settings = [
+            (frames::MAX_CONCURRENT_STREAMS, MOST_CALLS),
+            (frames::INITIAL_WINDOW_SIZE, WINDOW),
+            (frames::MAX_HEADER_LIST_SIZE, HTTP_HEADER_BYTES),
+        ];
+        let settings =
+            settings.map(|(id, value)| [&id.to_be_bytes()[..], &(value as u32).to_be_bytes()].concat());
+        let mut out = Output::default();
+        out.frame(frames::SETTINGS, 0, 0, &settings.concat());
+        out.window_update(0, CONNECTION_WINDOW - FIRST_WINDOW);
+        Self {
+            answer,
+            account,
+            out,
+            decoder: Decoder::new(),
+            streams: BTreeMap::new(),
+            woken: Arc::default(),
+            ready: VecDeque::new(),
+            blocked: VecDeque::new(),
+            windows: Windows { connection: FIRST_WINDOW.into(), initial: FIRST_WINDOW.into() },
+            has_larger_windows: false,
+            received: 0,
+            last_stream: 0,
+            partial: None,
+            has_preface: false,
+            is_closing: false,
+        }
+    }
+
+    /// Handles frames from the start of `input`, and removes them. Returns `true` if it needs more bytes, and `false`
+    /// if calls must run first.
+    pub(super) fn receive(&mut self, input: &mut &[u8]) -> Result<bool, Violation> {
+        if !self.has_preface {
+            let Some(preface) = input.split_off(..frames::PREFACE.len()) else { return Ok(true) };
+            if preface != frames::PREFACE {
+                return Err(Violation(Code::Protocol, "the connection does not start with the preface"));
+            }
+            self.has_preface = true;
+        }
+        self.woken.take(&mut self.ready);
+        // The limit counts only new calls, so that busy streams cannot keep the frames of the client waiting.
+        let most = self.ready.len() + if self.ready.len() < CALLS_AT_ONCE { CALLS_AT_ONCE } else { 16 };
+        while self.ready.len() < most {
+            let Some(frame) = Frame::split(input)? else { return Ok(true) };
+            self.on_frame(frame)?;
+        }
+        Ok(false)
+    }
+
+    fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
+        if let Some((stream, is_last, mut block)) = self.partial.take() {
+            block.extend_from_slice(frame.payload);
+            return match frame.kind == frames::CONTINUATION && frame.stream == stream {
+                true => self.on_headers(frame, is_last, block),
+                false => Err(Violation(Code::Protocol, "a frame interrupts the headers of a call")),
+            };
+        }
+        let is_known = (1..=self.last_stream).contains(&frame.stream);
+        match frame.kind {
+            frames::DATA if is_known => self.on_data(frame)?,
+            frames::HEADERS if frame.stream % 2 == 1 => {
+                self.on_headers(frame, frame.has(END_STREAM), frame.content()?)?
+            }
+            frames::RST_STREAM if is_known => frame.fixed::<4>().map(|_code| self.remove(frame.stream))?,
+            frames::WINDOW_UPDATE if is_known || frame.stream == 0 => self.on_window_update(frame)?,
+            frames::SETTINGS | frames::PING if frame.stream == 0 && frame.has(ACK) => {}
+            frames::SETTINGS if frame.stream == 0 => self.on_settings(frame.payload)?,
+            frames::PING if frame.stream == 0 => self.out.frame(frames::PING, ACK, 0, &frame.fixed::<8>()?),
+            frames::GOAWAY => self.close(Code::NoError, ""),
+            frames::DATA
+            | frames::HEADERS
+            | frames::RST_STREAM
+            | frames::WINDOW_UPDATE
+            | frames::SETTINGS
+            | frames::PING
+            | frames::PUSH_PROMISE
+            | frames::CONTINUATION => {
+                return Err(Violation(Code::Protocol, "a frame is not allowed on its stream"));
+            }
+            // Priorities and extensions have no effect. `[RFC 9113 §5.5]`
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_data(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
+        self.received += frame.payload.len() as u32;
+        if self.received >= CONNECTION_WINDOW / 4 {
+            self.out.window_update(0, mem::take(&mut self.received));
+        }
+        let data = frame.content()?;
+        self.pass(frame.stream, data, frame.payload.len() - data.len(), frame.has(END_STREAM));
+        Ok(())
+    }
+
+    /// Passes a part of a request to its stream. A stream may have ended while the part was on its way.
+    fn pass(&mut self, id: u32, data: &[u8], padding: usize, is_last: bool) {
+        if let Some(Err(code)) =
+            self.streams.get_mut(&id).map(|stream| stream.receive(data, padding, is_last))
+        {
+            self.out.reset(id, code);
+            self.remove(id);
+        }
+    }
+
+    fn remove(&mut self, id: u32) {
+        self.streams.remove(&id);
+        // A client that cancels blocked calls must not make their queue grow without a limit.
+        if self.blocked.len() > 2 * self.streams.len() + CALLS_AT_ONCE {
+            self.blocked.retain(|id| self.streams.contains_key(id));
+        }
+    }
+
+    fn on_headers(
+        &mut self,
+        frame: Frame<'_>,
+        is_last: bool,
+        block: impl AsRef<[u8]> + Into<Vec<u8>>,
+    ) -> Result<(), Violation> {
+        if block.as_ref().len() > 2 * HTTP_HEADER_BYTES {
+            return Err(Violation(Code::Protocol, "the headers of a call are longer than 16 KiB"));
+        }
+        if !frame.has(END_HEADERS) {
+            self.partial = Some((frame.stream, is_last, block.into()));
+            return Ok(());
+        }
+        let head = self
+            .decoder
+            .decode(block.as_ref())
+            .ok_or(Violation(Code::Compression, "the headers cannot be decoded"))?;
+        if frame.stream > self.last_stream {
+            self.last_stream = frame.stream;
+            if let Err(code) = self.open(frame.stream, head)
+                && (code != Code::NoError || !is_last)
+            {
+                self.out.reset(frame.stream, code);
+            }
+        }
+        if is_last {
+            self.pass(frame.stream, &[], 0, true);
+        }
+        Ok(())
+    }
+
+    /// Starts a call. The error is [`Code::NoError`] if the call is refused with a response.
+    fn open(&mut self, id: u32, head: Head) -> Result<(), Code> {
+        if self.is_closing || self.streams.len() >= MOST_CALLS {
+            return Err(Code::RefusedStream);
+        }
+        let bytes = Stream::<F>::BYTES + head.bytes;
+        let mut refuse = |status, headers: &HeaderMap| {
+            self.out.headers(id, Some(status), headers, true);
+            Code::NoError
+        };
+        let request = head.into_request().map_err(|status| refuse(status, &HeaderMap::new()))?;
+        let memory = self.account.try_take(Use::Arriving, bytes).ok_or_else(|| {
+            let response = Encoding::of(request.headers()).failed(&errors::too_many_requests());
+            refuse(response.status(), response.headers())
+        })?;
+        let stream = Stream::new((id, request), (&self.account, memory), &self.woken, &self.answer);
+        self.streams.insert(id, Box::new(stream));
+        self.ready.push_back(id);
+        Ok(())
+    }
+
+    fn on_window_update(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
+        let bytes = i64::from(u32::from_be_bytes(frame.fixed()?) & MAX_31);
+        let window = if frame.stream == 0 {
+            self.windows.connection += bytes;
+            self.windows.connection
+        } else {
+            let Some(stream) = self.streams.get_mut(&frame.stream) else { return Ok(()) };
+            stream.credit += bytes;
+            stream.waker.wake_by_ref();
+            self.windows.initial + stream.credit
+        };
+        check_window(window)
+    }
+
+    fn on_settings(&mut self, payload: &[u8]) -> Result<(), Violation> {
+        let (settings, []) = payload.as_chunks::<6>() else {
+            return Err(Violation(Code::FrameSize, "a setting is incomplete"));
+        };
+        for &[a, b, value @ ..] in settings {
+            let value = i64::from(u32::from_be_bytes(value));
+            match u16::from_be_bytes([a, b]) {
+                frames::HEADER_TABLE_SIZE => self.out.confirms_table_size = true,
+                frames::INITIAL_WINDOW_SIZE => {
+                    check_window(value)?;
+                    self.has_larger_windows |= mem::replace(&mut self.windows.initial, value) < value;
+                }
+                _ => {}
+            }
+        }
+        self.out.frame(frames::SETTINGS, ACK, 0, &[]);
+        Ok(())
+    }
+
+    /// Runs some of the calls that can continue. Handlers also run while the client does not read, because they can
+    /// hold permits that other clients need.
+    pub(super) fn run_calls(&mut self) {
+        if mem::take(&mut self.has_larger_windows) {
+            self.streams.values().for_each(|stream| stream.waker.wake_by_ref());
+        }
+        while self.can_unblock()
+            && let Some(id) = self.blocked.pop_front()
+        {
+            self.advance(id, true);
+        }
+        self.woken.take(&mut self.ready);
+        for _ in 0..CALLS_AT_ONCE {
+            let Some(id) = self.ready.pop_front() else { break };
+            self.advance(id, false);
+        }
+    }
+
+    fn can_unblock(&self) -> bool {
+        !self.blocked.is_empty() && self.windows.connection > 0 && self.out.bytes.len() < OUTPUT_BYTES
+    }
+
+    fn advance(&mut self, id: u32, is_unblocked: bool) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        stream.is_blocked &= !is_unblocked;
+        match stream.advance(&mut self.out, &mut self.windows) {
+            Progress::Blocked if !mem::replace(&mut stream.is_blocked, true) => self.blocked.push_back(id),
+            Progress::Blocked | Progress::Waits => {}
+            Progress::Done => self.remove(id),
+        }
+    }
+
+    /// Makes the next call that can continue wake `task`. Returns `false` if a call can continue now.
+    pub(super) fn wait(&self, task: &Waker) -> bool {
+        self.ready.is_empty() && !self.can_unblock() && self.woken.wait(task)
+    }
+
+    /// Tells the client to start no more calls. After an error, also ends the open calls.
+    pub(super) fn close(&mut self, code: Code, reason: &str) {
+        if !mem::replace(&mut self.is_closing, true) {
+            self.out.go_away(self.last_stream, code, reason);
+        }
+        if code != Code::NoError {
+            self.streams.clear();
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closing && self.streams.is_empty()
+    }
+}
+
+fn check_window(bytes: i64) -> Result<(), Violation> {
+    (bytes <= MAX_31.into())
+        .then_some(())
+        .ok_or(Violation(Code::FlowControl, "a window is larger than 2 GiB"))
+}

@@ -1,0 +1,177 @@
+//! One call of an HTTP/2 connection: runs its handler, and sends its response within the flow-control windows.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Buf, Bytes};
+use hyper::body::Body;
+use hyper::{Method, Request, Response};
+
+use super::frames::{Code, DATA, END_STREAM, Output, PAYLOAD_BYTES};
+use super::wakers::{StreamWaker, Woken};
+use crate::server::rpc::body::{Incoming, Pipe, WINDOW};
+use crate::server::rpc::responses::Outgoing;
+use crate::service::{Account, Share, Use};
+
+/// No stream adds data while this many bytes wait for the socket.
+pub(super) const OUTPUT_BYTES: usize = 64 << 10;
+
+pub(super) struct Stream<F> {
+    id: u32,
+    state: State<F>,
+    pipe: Arc<Pipe>,
+    queued: Arc<StreamWaker>,
+    pub(super) waker: Waker,
+    /// The window for the response, minus the client's initial window. So a new setting changes all windows at once.
+    pub(super) credit: i64,
+    /// The bytes of the request for which the client has got no window update.
+    received: usize,
+    has_whole_request: bool,
+    omits_body: bool,
+    /// Whether the stream is in the queue for the connection's window.
+    pub(super) is_blocked: bool,
+    memory: Share,
+}
+
+enum State<F> {
+    Running(Pin<Box<F>>),
+    /// The body of the response, and its data that is not sent yet.
+    Sending(Outgoing, Bytes),
+}
+
+/// The windows for the data of responses, in bytes.
+pub(super) struct Windows {
+    pub(super) connection: i64,
+    /// The client's setting for each stream.
+    pub(super) initial: i64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// The stream waits for its handler or for its own window.
+    Waits,
+    /// The stream waits for the socket or for the window of the connection.
+    Blocked,
+    Done,
+}
+
+impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
+    /// The approximate memory of a call with a short request and a short answer, in bytes.
+    pub(super) const BYTES: usize = size_of::<Self>() + size_of::<F>() + (2 << 10);
+
+    pub(super) fn new(
+        (id, request): (u32, Request<()>),
+        (account, memory): (&Arc<Account>, Share),
+        woken: &Arc<Woken>,
+        answer: impl FnOnce(Request<Incoming>) -> F,
+    ) -> Self {
+        let queued = StreamWaker::queued(id, woken);
+        let waker = Waker::from(Arc::clone(&queued));
+        let (pipe, omits_body) = (Pipe::new(account, waker.clone()), request.method() == Method::HEAD);
+        let state = State::Running(Box::pin(answer(request.map(|()| Incoming::Http2(Arc::clone(&pipe))))));
+        Self {
+            id,
+            state,
+            pipe,
+            queued,
+            waker,
+            credit: 0,
+            received: 0,
+            has_whole_request: false,
+            omits_body,
+            is_blocked: false,
+            memory,
+        }
+    }
+
+    /// Passes bytes of the request to the handler. `padding` counts only for the window.
+    pub(super) fn receive(&mut self, data: &[u8], padding: usize, is_last: bool) -> Result<(), Code> {
+        self.received += data.len() + padding;
+        if self.has_whole_request {
+            return Err(Code::StreamClosed);
+        }
+        if self.received > WINDOW {
+            return Err(Code::FlowControl);
+        }
+        self.has_whole_request = is_last;
+        if is_last && matches!(self.state, State::Running(_)) {
+            self.memory.use_for(Use::Running);
+        }
+        self.pipe.push(data, padding, is_last);
+        Ok(())
+    }
+
+    /// Runs the handler, and adds as much of the response to `out` as the windows allow.
+    pub(super) fn advance(&mut self, out: &mut Output, windows: &mut Windows) -> Progress {
+        self.queued.dequeue();
+        let progress = self.respond(out, windows);
+        match progress {
+            _ if self.has_whole_request => {}
+            // The client can stop sending. `[RFC 9113 §8.1]`
+            Progress::Done => out.reset(self.id, Code::NoError),
+            Progress::Waits | Progress::Blocked => {
+                if let Some(bytes) = self.pipe.window_update() {
+                    self.received -= bytes;
+                    out.window_update(self.id, bytes as u32);
+                }
+            }
+        }
+        if progress != Progress::Done && matches!(self.state, State::Sending(..)) {
+            self.memory.use_for(Use::Answers);
+        }
+        progress
+    }
+
+    fn respond(&mut self, out: &mut Output, windows: &mut Windows) -> Progress {
+        let mut context = Context::from_waker(&self.waker);
+        loop {
+            match &mut self.state {
+                State::Running(handler) => {
+                    let Poll::Ready(response) = handler.as_mut().poll(&mut context) else {
+                        return Progress::Waits;
+                    };
+                    let is_last = self.omits_body || response.body().is_end_stream();
+                    out.headers(self.id, Some(response.status()), response.headers(), is_last);
+                    if is_last {
+                        return Progress::Done;
+                    }
+                    if let Outgoing::Stream(_) = response.body() {
+                        // A stream of answers has its own share.
+                        self.memory.resize(0);
+                    }
+                    self.state = State::Sending(response.into_body(), Bytes::new());
+                }
+                State::Sending(_, data) if !data.is_empty() => {
+                    let Ok(own @ 1..) = usize::try_from(windows.initial + self.credit) else {
+                        return Progress::Waits;
+                    };
+                    if windows.connection == 0 || out.bytes.len() >= OUTPUT_BYTES {
+                        return Progress::Blocked;
+                    }
+                    let length = data.len().min(PAYLOAD_BYTES).min(own).min(windows.connection as usize);
+                    out.frame(DATA, 0, self.id, &data[..length]);
+                    data.advance(length);
+                    self.credit -= length as i64;
+                    windows.connection -= length as i64;
+                }
+                State::Sending(body, data) => {
+                    // An empty slice still holds its memory, for which the handler may wait.
+                    *data = Bytes::new();
+                    let Poll::Ready(frame) = Pin::new(body).poll_frame(&mut context) else {
+                        return Progress::Waits;
+                    };
+                    let Some(Ok(frame)) = frame else {
+                        out.frame(DATA, END_STREAM, self.id, &[]);
+                        return Progress::Done;
+                    };
+                    if let Some(trailers) = frame.trailers_ref() {
+                        out.headers(self.id, None, trailers, true);
+                        return Progress::Done;
+                    }
+                    *data = frame.into_data().unwrap_or_default();
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,160 @@
+use std::task::Waker;
+
+use proptest::prelude::*;
+use tokio::io::duplex;
+
+use super::frames::*;
+use super::*;
+use crate::server::rpc::body::WINDOW;
+use crate::service::Budget;
+
+type Answer = std::pin::Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
+
+/// The headers `:method: POST`, `:scheme: http` and `:path: /`.
+const POST: &[u8] = &[0x83, 0x86, 0x84];
+
+/// Answers with the header `token` and the body of the request.
+fn echo(mut request: Request<Incoming>) -> Answer {
+    Box::pin(async move {
+        let mut body = request.headers().get("token").map_or(Vec::new(), |token| token.as_bytes().to_vec());
+        while let Ok(Some(data)) = poll_fn(|context| request.body_mut().poll_data(context)).await {
+            body.extend_from_slice(&data);
+        }
+        Response::new(Outgoing::Message(body.into()))
+    })
+}
+
+struct Peer {
+    session: Session<fn(Request<Incoming>) -> Answer, Answer>,
+    budget: Arc<Budget>,
+}
+
+impl Peer {
+    fn new() -> Self {
+        let budget = Budget::new(8 << 20);
+        let mut session = Session::new(budget.open_account(), echo as _);
+        session.receive(&mut &*PREFACE).unwrap();
+        session.out.bytes.clear();
+        Self { session, budget }
+    }
+
+    fn try_send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Result<bool, Violation> {
+        let mut frame = Output::default();
+        frame.frame(kind, flags, stream, payload);
+        self.session.receive(&mut &frame.bytes[..])
+    }
+
+    fn send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+        self.try_send(kind, flags, stream, payload).unwrap();
+    }
+
+    /// Runs the calls, and returns the joined payloads of the node's frames of this kind.
+    fn take(&mut self, kind: u8) -> Vec<u8> {
+        let mut payloads = Vec::new();
+        loop {
+            self.session.run_calls();
+            let mut rest = &self.session.out.bytes.split()[..];
+            while let Some(frame) = Frame::split(&mut rest).unwrap() {
+                payloads.extend(frame.payload.iter().filter(|_| frame.kind == kind));
+            }
+            if self.session.wait(Waker::noop()) {
+                return payloads;
+            }
+        }
+    }
+}
+
+#[test]
+fn padding_priorities_continuations_and_trailers_are_accepted() {
+    let mut peer = Peer::new();
+    peer.send(HEADERS, PADDED | PRIORITY, 1, &[2, 0, 0, 0, 0, 9, 0x83, 0, 0]);
+    peer.send(CONTINUATION, END_HEADERS, 1, &POST[1..]);
+    peer.send(0x42, 0, 1, b"an extension");
+    peer.send(DATA, PADDED, 1, b"\x03abc\0\0\0");
+    peer.send(HEADERS, END_HEADERS | END_STREAM, 1, b"\0\x01a\x01b");
+    assert_eq!((peer.take(DATA), peer.budget.used()), (b"abc".to_vec(), 0));
+}
+
+#[test]
+fn each_call_can_have_a_url_as_its_authority_and_refer_to_earlier_headers() {
+    let mut peer = Peer::new();
+    peer.send(HEADERS, END_HEADERS | END_STREAM, 1, &[POST, b"\x40\x05token\x01t"].concat());
+    assert_eq!(peer.take(DATA), b"t");
+    for stream in (3..1000).step_by(2) {
+        // The new token uses the name of the previous one, and old entries leave the table.
+        let headers = [POST, b"\x41\x0ahttp://a:1", &[0x7f, 0, 1, b'a' + (stream % 26) as u8]].concat();
+        peer.send(HEADERS, END_HEADERS | END_STREAM, stream, &headers);
+        assert_eq!(peer.take(DATA), headers[headers.len() - 1..]);
+    }
+    assert_eq!(peer.try_send(HEADERS, END_HEADERS, 1001, &[0xff, 100]).unwrap_err().0, Code::Compression);
+}
+
+#[test]
+fn a_response_stays_within_both_windows() {
+    let mut peer = Peer::new();
+    peer.send(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 10]);
+    peer.send(HEADERS, END_HEADERS, 1, POST);
+    (0..10).for_each(|part| peer.send(DATA, u8::from(part == 9), 1, &[7; 10_000]));
+    assert_eq!(peer.take(DATA).len(), 10);
+    peer.send(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
+    peer.send(WINDOW_UPDATE, 0, 1, &15_u32.to_be_bytes());
+    assert_eq!(peer.take(DATA).len(), 5, "the window was negative");
+    peer.send(SETTINGS, 0, 0, &[0, 4, 1, 0, 0, 0]);
+    assert_eq!(peer.take(DATA).len(), 65_535 - 15);
+    peer.send(WINDOW_UPDATE, 0, 0, &1_000_000_u32.to_be_bytes());
+    assert_eq!((peer.take(DATA).len(), peer.budget.used()), (100_000 - 65_535, 0));
+}
+
+#[test]
+fn a_mistake_in_one_call_ends_only_that_call() {
+    let mut peer = Peer::new();
+    peer.send(HEADERS, END_HEADERS, 1, POST);
+    (0..=WINDOW / 1000).for_each(|_| peer.send(DATA, 0, 1, &[0; 1000]));
+    assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::FlowControl as u8]);
+    peer.send(HEADERS, END_HEADERS, 3, &POST[1..]);
+    assert_eq!(peer.take(HEADERS), b"\x08\x03400");
+    peer.send(HEADERS, END_HEADERS, 5, &[POST, &[0x93; 1000]].concat());
+    assert_eq!((peer.take(HEADERS), peer.budget.used()), (b"\x08\x03431".to_vec(), 0));
+}
+
+#[test]
+fn a_closing_connection_answers_open_calls_and_refuses_new_ones() {
+    let mut peer = Peer::new();
+    peer.send(HEADERS, END_HEADERS, 1, POST);
+    peer.session.close(Code::NoError, "");
+    assert_eq!(peer.take(GOAWAY), [0, 0, 0, 1, 0, 0, 0, 0]);
+    peer.send(HEADERS, END_HEADERS, 3, POST);
+    assert_eq!((peer.take(RST_STREAM), peer.session.is_closed()), (vec![0, 0, 0, 7], false));
+    peer.send(DATA, END_STREAM, 1, b"late");
+    assert_eq!((peer.take(DATA), peer.session.is_closed()), (b"late".to_vec(), true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_sends_pings_without_reading_needs_little_memory_and_is_disconnected() {
+    let ((mut client, socket), budget) = (duplex(4096), Budget::new(8 << 20));
+    let (_stop, stopping) = watch::channel(false);
+    let served = tokio::spawn(serve(Box::new(socket), budget.open_account(), stopping, echo));
+    let mut pings = Output::default();
+    (0..100_000).for_each(|_| pings.frame(PING, 0, 0, &[0; 8]));
+    assert!(timeout(PING_EVERY, client.write_all(&[PREFACE, &pings.bytes].concat())).await.is_err());
+    assert!((OUTPUT_BYTES..1 << 20).contains(&budget.used()));
+    assert_eq!((served.await.unwrap().unwrap_err().kind(), budget.used()), (io::ErrorKind::TimedOut, 0));
+}
+
+proptest! {
+    #[test]
+    fn random_frames_cause_no_panic_and_leak_no_memory(
+        frames in prop::collection::vec((0..11_u8, any::<u8>(), 0..8_u32, prop::collection::vec(any::<u8>(), 0..13)), 0..200),
+    ) {
+        let mut peer = Peer::new();
+        for stream in [1, 3] {
+            peer.send(HEADERS, END_HEADERS, stream, POST);
+        }
+        for (kind, flags, stream, payload) in frames {
+            _ = peer.try_send(kind, flags, stream, &payload);
+            peer.take(DATA);
+        }
+        drop(peer.session);
+        prop_assert_eq!(peer.budget.used(), 0);
+    }
+}

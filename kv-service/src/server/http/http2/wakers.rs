@@ -1,0 +1,75 @@
+//! Tells the task of a connection which of its calls can continue.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Wake, Waker};
+
+/// The streams that were woken, in that order.
+#[derive(Default)]
+pub(super) struct Woken(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    streams: VecDeque<u32>,
+    /// The task of the connection, while it waits. Only the first answer of a batch wakes it.
+    task: Option<Waker>,
+}
+
+impl Woken {
+    fn state(&self) -> MutexGuard<'_, State> {
+        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Moves the woken streams to the end of `ready`.
+    pub(super) fn take(&self, ready: &mut VecDeque<u32>) {
+        let mut state = self.state();
+        state.task = None;
+        ready.append(&mut state.streams);
+    }
+
+    /// Makes the next woken stream wake `task`. Returns `false` if a stream was woken already.
+    pub(super) fn wait(&self, task: &Waker) -> bool {
+        let mut state = self.state();
+        state.task = state.streams.is_empty().then(|| task.clone());
+        state.task.is_some()
+    }
+}
+
+/// The waker of one stream.
+pub(super) struct StreamWaker {
+    stream: u32,
+    is_queued: AtomicBool,
+    woken: Arc<Woken>,
+}
+
+impl StreamWaker {
+    /// Creates the waker of a stream that is already in the queue of its connection.
+    pub(super) fn queued(stream: u32, woken: &Arc<Woken>) -> Arc<Self> {
+        Arc::new(Self { stream, is_queued: AtomicBool::new(true), woken: Arc::clone(woken) })
+    }
+
+    /// Records that the connection polls the stream now.
+    pub(super) fn dequeue(&self) {
+        self.is_queued.swap(false, Ordering::AcqRel);
+    }
+}
+
+impl Wake for StreamWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if self.is_queued.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let mut state = self.woken.state();
+        state.streams.push_back(self.stream);
+        if let Some(task) = state.task.take() {
+            drop(state);
+            task.wake();
+        }
+    }
+}

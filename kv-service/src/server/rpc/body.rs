@@ -1,0 +1,132 @@
+//! The body of an HTTP request.
+
+use std::mem;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::Bytes;
+use hyper::body::Body;
+
+use super::errors::too_many_requests;
+use super::status::{Code, Status};
+use crate::service::{Account, Share, Use};
+
+/// The HTTP/2 flow-control window of one request, in bytes.
+pub(crate) const WINDOW: usize = 256 << 10;
+
+/// The client gets a window update when the handler has read this many bytes.
+const UPDATE_BYTES: usize = WINDOW / 4;
+
+/// The memory of a call includes this many bytes of its request.
+pub(super) const INCLUDED_BYTES: usize = 1 << 10;
+
+pub(crate) enum Incoming {
+    Http1(hyper::body::Incoming),
+    Http2(Arc<Pipe>),
+}
+
+impl Incoming {
+    /// Returns the next bytes, or `None` at the end of the body.
+    pub(crate) fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        match self {
+            Self::Http1(body) => Poll::Ready(match ready!(Pin::new(body).poll_frame(context)).transpose() {
+                Ok(frame) => Ok(frame.and_then(|frame| frame.into_data().ok())),
+                Err(error) => {
+                    Err(Status::new(Code::Unavailable, format!("the request cannot be read: {error}")))
+                }
+            }),
+            Self::Http2(pipe) => pipe.poll_data(context),
+        }
+    }
+
+    /// The length that the client has announced.
+    pub(super) fn length(&self) -> Option<u64> {
+        match self {
+            Self::Http1(body) => body.size_hint().exact(),
+            Self::Http2(_) => None,
+        }
+    }
+}
+
+/// The bytes of an HTTP/2 request that the handler has not read. All frames share one buffer, so many small frames need
+/// no more memory than their data.
+pub(crate) struct Pipe {
+    state: Mutex<State>,
+    /// Wakes the stream when a window update is due.
+    stream: Waker,
+}
+
+struct State {
+    data: Vec<u8>,
+    memory: Share,
+    /// The bytes that the handler has read since the last window update.
+    read: usize,
+    is_complete: bool,
+    lacks_memory: bool,
+    reader: Option<Waker>,
+}
+
+impl Pipe {
+    pub(crate) fn new(account: &Arc<Account>, stream: Waker) -> Arc<Self> {
+        let memory = account.charge(Use::Arriving, 0);
+        let state = State {
+            data: Vec::new(),
+            memory,
+            read: 0,
+            is_complete: false,
+            lacks_memory: false,
+            reader: None,
+        };
+        Arc::new(Self { state: Mutex::new(state), stream })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds bytes that have arrived. If the connection has no memory for them, the handler gets an error.
+    pub(crate) fn push(&self, data: &[u8], padding: usize, is_last: bool) {
+        let mut state = self.state();
+        state.data.extend_from_slice(data);
+        let bytes = state.data.capacity().saturating_sub(INCLUDED_BYTES);
+        if state.lacks_memory || !state.memory.try_resize(bytes) {
+            (state.lacks_memory, state.data) = (true, Vec::new());
+            state.memory.resize(0);
+        }
+        state.is_complete = is_last;
+        self.count_read(&mut state, padding);
+        if let Some(reader) = state.reader.take() {
+            reader.wake();
+        }
+    }
+
+    /// Returns the bytes for a window update, if one is due.
+    pub(crate) fn window_update(&self) -> Option<usize> {
+        let mut state = self.state();
+        (state.read >= UPDATE_BYTES).then(|| mem::take(&mut state.read))
+    }
+
+    fn count_read(&self, state: &mut State, bytes: usize) {
+        state.read += bytes;
+        if state.read >= UPDATE_BYTES {
+            self.stream.wake_by_ref();
+        }
+    }
+
+    fn poll_data(&self, context: &Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        let mut state = self.state();
+        if state.lacks_memory {
+            return Poll::Ready(Err(too_many_requests()));
+        }
+        if state.data.is_empty() && !state.is_complete {
+            state.reader = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        let data = mem::take(&mut state.data);
+        state.memory.resize(0);
+        self.count_read(&mut state, data.len());
+        Poll::Ready(Ok((!data.is_empty()).then(|| data.into())))
+    }
+}

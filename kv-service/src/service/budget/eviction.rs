@@ -1,0 +1,85 @@
+//! Closes the connections that hoard memory while other connections lack it.
+//!
+//! A connection *hoards* the bytes that wait for its client during a whole [`PERIOD`]: unread answers and incomplete
+//! requests. A client that sends and reads hoards nothing, however busy it is. Open streams and watches count only if
+//! they fill half of the budget.
+
+use std::cmp::Reverse;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::{Account, Budget, GUARANTEED, MODEST, Use};
+
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// What one connection has done during a period.
+struct Usage {
+    account: Arc<Account>,
+    hoarded: usize,
+    has_lacked: bool,
+}
+
+impl Budget {
+    /// Searches for hoarders whenever memory is short. Never returns.
+    pub(crate) async fn evict_hoarders(self: Arc<Self>) {
+        loop {
+            self.shortage.notified().await;
+            let sample = |account: Arc<Account>| {
+                let released = account.released.load(Relaxed);
+                (account.id, (account.held(Use::WAITING_FOR_CLIENT), released))
+            };
+            let before: foldhash::HashMap<_, _> = self.open_accounts().map(sample).collect();
+            sleep(PERIOD).await;
+            let (mut calls, mut open) = (Vec::new(), Vec::new());
+            let is_mostly_open = self.used.sum(&[Use::Open]) > self.total() / 2;
+            for account in self.open_accounts() {
+                let (held, released) = before.get(&account.id).copied().unwrap_or_default();
+                let hoarded = held.saturating_sub(account.released.load(Relaxed).wrapping_sub(released));
+                let lacks_for_open = account.lacks_for_open.swap(false, Relaxed);
+                let has_lacked = account.lacks_for_calls.swap(false, Relaxed) || lacks_for_open;
+                calls.push(Usage { account: Arc::clone(&account), hoarded, has_lacked });
+                open.push(Usage { hoarded: account.held(&[Use::Open]), account, has_lacked: lacks_for_open });
+            }
+            let [left_for_calls, left_for_open] =
+                self.left_lacking.each_ref().map(|left| left.swap(false, Relaxed));
+            self.evict(calls, GUARANTEED, left_for_calls || left_for_open);
+            if is_mostly_open {
+                self.evict(open, MODEST, left_for_open);
+            }
+        }
+    }
+
+    fn open_accounts(&self) -> impl Iterator<Item = Arc<Account>> + use<> {
+        // Dropping an account takes the lock, so the accounts are upgraded without it.
+        let accounts: Vec<Weak<Account>> = self.accounts().values().cloned().collect();
+        accounts.into_iter().filter_map(|account| account.upgrade())
+    }
+
+    /// Closes the largest hoarders, until a quarter of the budget is released. A connection is closed only for another
+    /// one that hoards less than half as much, or that has left after a refusal.
+    fn evict(&self, mut all: Vec<Usage>, tolerated: usize, has_left: bool) {
+        let lacking = all.iter().filter(|usage| usage.has_lacked).map(|usage| usage.hoarded);
+        let Some(least) = lacking.chain(has_left.then_some(0)).min() else { return };
+        all.retain(|usage| usage.hoarded > 2 * least + tolerated);
+        all.sort_by_key(|usage| Reverse(usage.hoarded));
+        let (mut connections, mut bytes) = (0, 0);
+        for Usage { account, hoarded, .. } in all {
+            if bytes < self.total() / 4 && self.accounts().remove(&account.id).is_some() {
+                account.evicted.notify_one();
+                (connections, bytes) = (connections + 1, bytes + hoarded);
+            }
+        }
+        if connections > 0 {
+            self.evictions.fetch_add(connections, Relaxed);
+            tracing::warn!(
+                connections,
+                bytes,
+                "the memory for clients is used up, so the node closes the connections that hold the most in unread \
+                 answers, incomplete requests or open streams: repair these clients, or raise --request-memory"
+            );
+        }
+    }
+}

@@ -1,0 +1,69 @@
+use futures_util::FutureExt;
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+/// Opens an account that takes all the memory that it gets.
+fn greedy(budget: &Arc<Budget>, purpose: Use, piece: usize) -> (Arc<Account>, Vec<Share>) {
+    let account = budget.open_account();
+    let shares = std::iter::from_fn(|| account.try_take(purpose, piece)).collect();
+    (account, shares)
+}
+
+fn is_evicted(account: &Account) -> bool {
+    account.evicted().now_or_never().is_some()
+}
+
+#[test]
+fn one_connection_gets_at_most_half_and_many_stay_within_the_budget() {
+    for purpose in [Use::Arriving, Use::Running, Use::Results, Use::Answers, Use::Open] {
+        let budget = Budget::new(64 * MIB);
+        let first = greedy(&budget, purpose, 64 << 10);
+        assert!((budget.total() / 3..=budget.total() / 2).contains(&budget.used()), "{purpose:?}");
+        let others: Vec<_> = (0..100).map(|_| greedy(&budget, purpose, 64 << 10)).collect();
+        assert!(budget.used() <= budget.total(), "{purpose:?}");
+        assert!(budget.open_account().admits(Use::Running, 1000), "{purpose:?}");
+        drop((first, others));
+        assert_eq!((budget.used(), budget.accounts().len()), (0, 0));
+    }
+}
+
+#[test]
+fn clients_without_a_login_leave_memory_for_the_others() {
+    let budget = Budget::new(64 * MIB);
+    let _strangers: Vec<_> = (0..10).map(|_| greedy(&budget, Use::Anonymous, MIB)).collect();
+    assert_eq!(budget.used(), ANONYMOUS);
+    assert!(budget.open_account().admits(Use::Arriving, 4 * MIB));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_largest_hoarder_is_closed_for_a_client_that_has_left_after_a_refusal() {
+    for purpose in [Use::Arriving, Use::Answers, Use::Open] {
+        let budget = Budget::new(64 * MIB);
+        tokio::spawn(Arc::clone(&budget).evict_hoarders());
+        let [large, small] = [(); 2].map(|()| budget.open_account());
+        let _shares = [large.charge(purpose, 120 * MIB), small.charge(purpose, 8 * MIB)];
+        assert!(!large.admits(purpose, MIB));
+        sleep(Duration::from_secs(5)).await;
+        assert!(!is_evicted(&large), "no other client needs the memory");
+        assert!(!budget.open_account().admits(purpose, MIB));
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!((is_evicted(&large), is_evicted(&small), budget.evictions()), (true, false, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_clients_and_those_that_wait_for_the_node_stay_connected() {
+    let budget = Budget::new(64 * MIB);
+    tokio::spawn(Arc::clone(&budget).evict_hoarders());
+    let [busy, waiting, watching, other] = [(); 4].map(|()| budget.open_account());
+    let _shares = [waiting.charge(Use::Running, 50 * MIB), watching.charge(Use::Open, 30 * MIB)];
+    let taking = tokio::spawn(async move { other.take(Use::Answers, MIB).await });
+    for _ in 0..20 {
+        let _answers = busy.charge(Use::Answers, 50 * MIB);
+        sleep(Duration::from_millis(300)).await;
+    }
+    assert_eq!((budget.evictions(), taking.is_finished()), (0, false));
+    assert_eq!(taking.await.unwrap().bytes(), MIB);
+}

@@ -1,0 +1,50 @@
+//! What the service knows about one connection.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::budget::{Account, Budget, Share, Use};
+use super::fairness::Permits;
+
+/// The memory that the first write of a connection reserves for its results, in bytes.
+const FIRST_RESULTS: usize = 1 << 20;
+
+/// The least and the most that a later write reserves.
+const LEAST_RESULTS: usize = 16 << 10;
+const MOST_RESULTS: usize = kv_client::command::MAX_RESULT_BYTES;
+
+/// No write that returns values starts while the unread answers and the expected results have this many bytes.
+const MOST_UNREAD: usize = 24 << 20;
+
+/// The resources of one connection.
+#[derive(Debug)]
+pub(crate) struct Client {
+    /// The address of the client's machine.
+    pub(crate) source: Option<IpAddr>,
+    pub(crate) memory: Arc<Account>,
+    pub(super) permits: Permits,
+    /// The expected length of the next results. The real length is known only after a write is applied, when the
+    /// node can no longer refuse the write.
+    expected_results: AtomicUsize,
+}
+
+impl Client {
+    pub(crate) fn new(budget: &Arc<Budget>, source: Option<IpAddr>) -> Arc<Self> {
+        let (memory, permits) = (budget.open_account(), Permits::of_connection());
+        Arc::new(Self { source, memory, permits, expected_results: AtomicUsize::new(FIRST_RESULTS) })
+    }
+
+    /// Reserves memory for the results of a write that returns values.
+    pub(super) fn try_reserve_results(&self) -> Option<Share> {
+        let bytes = self.expected_results.load(Ordering::Relaxed);
+        let is_reading = self.memory.held(&[Use::Answers, Use::Results]) < MOST_UNREAD;
+        is_reading.then(|| self.memory.try_take(Use::Results, bytes))?
+    }
+
+    /// Adapts the next reservation to results of this length.
+    pub(super) fn note_results(&self, bytes: usize) {
+        let expected = bytes.max(self.expected_results.load(Ordering::Relaxed) / 4 * 3);
+        self.expected_results.store(expected.clamp(LEAST_RESULTS, MOST_RESULTS), Ordering::Relaxed);
+    }
+}

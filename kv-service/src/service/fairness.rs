@@ -1,0 +1,108 @@
+//! Shares expensive work between connections.
+//!
+//! A request first waits for a permit of its own connection, and then for one of the node. So each connection has
+//! only a few places in the queue of the node, however many requests it sends.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// A kind of expensive work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Work {
+    /// A read of at most a thousand keys, on a worker.
+    Read,
+    /// A read of any number of keys, on its own thread.
+    LongRead,
+    /// A watch reads changes.
+    Watch,
+    /// A write that reads many keys. All later writes wait for it, on all nodes.
+    ScanningWrite,
+    /// A write that copies existing values, such as an append. One short request can copy several MiB, and the quota
+    /// includes these bytes only after the entry is applied.
+    CopyingWrite,
+    /// A write that returns whole ranges. The length of the results is unknown until the write is applied.
+    LongResults,
+}
+
+impl Work {
+    const ALL: [Self; 6] =
+        [Self::Read, Self::LongRead, Self::Watch, Self::ScanningWrite, Self::CopyingWrite, Self::LongResults];
+
+    const fn per_connection(self) -> usize {
+        match self {
+            Self::Read => 4,
+            Self::Watch => 16,
+            Self::CopyingWrite => 96,
+            Self::LongRead | Self::ScanningWrite | Self::LongResults => 1,
+        }
+    }
+
+    fn per_node(self, workers: usize) -> usize {
+        match self {
+            Self::Read => 8 * workers,
+            Self::LongRead => workers.max(2),
+            Self::Watch => 1024,
+            Self::ScanningWrite => 1,
+            Self::CopyingWrite => 128,
+            Self::LongResults => 2,
+        }
+    }
+}
+
+/// The permits of a node or of a connection.
+#[derive(Debug)]
+pub(crate) struct Permits([Arc<Semaphore>; Work::ALL.len()]);
+
+/// Allows one piece of work, until it is dropped.
+pub(crate) struct Permit {
+    _connection: OwnedSemaphorePermit,
+    _node: OwnedSemaphorePermit,
+}
+
+impl Permits {
+    pub(super) fn of_node(workers: usize) -> Self {
+        Self(Work::ALL.map(|work| Arc::new(Semaphore::new(work.per_node(workers)))))
+    }
+
+    pub(super) fn of_connection() -> Self {
+        Self(Work::ALL.map(|work| Arc::new(Semaphore::new(work.per_connection()))))
+    }
+
+    fn of(&self, work: Work) -> Arc<Semaphore> {
+        Arc::clone(&self.0[work as usize])
+    }
+
+    /// Waits for a permit of this node.
+    pub(super) async fn acquire(&self, connection: &Self, work: Work) -> Permit {
+        let _connection = connection.of(work).acquire_owned().await.expect("it is never closed");
+        Permit { _connection, _node: self.of(work).acquire_owned().await.expect("it is never closed") }
+    }
+
+    pub(super) fn try_acquire(&self, connection: &Self, work: Work) -> Option<Permit> {
+        let _connection = connection.of(work).try_acquire_owned().ok()?;
+        Some(Permit { _connection, _node: self.of(work).try_acquire_owned().ok()? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_request_does_not_wait_behind_the_queue_of_another_connection() {
+        for work in Work::ALL {
+            let (node, noisy, quiet) =
+                (Permits::of_node(1), Permits::of_connection(), Permits::of_connection());
+            let mut queue: Vec<_> = (0..2000).map(|_| Box::pin(node.acquire(&noisy, work))).collect();
+            let mut running: Vec<_> = queue.iter_mut().filter_map(FutureExt::now_or_never).collect();
+            assert_eq!(running.len(), work.per_connection());
+            let mut waiting = Box::pin(node.acquire(&quiet, work));
+            let at_once = (&mut waiting).now_or_never();
+            running.pop();
+            assert!(at_once.or_else(|| waiting.now_or_never()).is_some(), "{work:?}");
+        }
+    }
+}

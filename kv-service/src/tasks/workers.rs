@@ -1,0 +1,53 @@
+//! The threads that work for clients, beside the consensus thread.
+
+use tokio::runtime::Handle;
+use tokio::task::{JoinHandle, JoinSet};
+
+/// Starts tasks on the workers. The default has no threads, and uses the runtime of the caller, as the simulation
+/// needs it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Workers {
+    runtime: Option<Handle>,
+    /// The consensus thread, if it also serves the connections that cause little work.
+    shared_thread: Option<Handle>,
+}
+
+impl Workers {
+    pub(crate) const fn new(runtime: Handle, shared_thread: Option<Handle>) -> Self {
+        Self { runtime: Some(runtime), shared_thread }
+    }
+
+    pub(crate) const fn shares_consensus_thread(&self) -> bool {
+        self.shared_thread.is_some()
+    }
+
+    /// The threads on which a connection starts.
+    pub(crate) fn for_connections(&self) -> Self {
+        self.shared_thread.clone().map_or_else(|| self.clone(), |thread| Self::new(thread, None))
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.runtime.as_ref().map_or(1, |runtime| runtime.metrics().num_workers())
+    }
+
+    pub(crate) fn runtime(&self) -> Handle {
+        self.runtime.clone().unwrap_or_else(Handle::current)
+    }
+
+    pub(crate) fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        self.runtime().spawn(task)
+    }
+
+    /// Starts a task that ends when the returned future is dropped. The result is `None` if the node stops.
+    pub(crate) fn run<F: Future<Output: Send> + Send + 'static>(
+        &self,
+        task: F,
+    ) -> impl Future<Output = Option<F::Output>> + use<F> {
+        let mut running = JoinSet::new();
+        running.spawn_on(task, &self.runtime());
+        async move { running.join_next().await?.ok() }
+    }
+}
