@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::{health, ui};
 use crate::server::etcd::{ETCD_VERSION, snapshot};
+use crate::server::placement::leave_consensus_thread;
 use crate::server::rpc::Api;
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::framing::Encoding;
@@ -25,6 +26,10 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
             Err(refused) => return refused,
         },
     };
+    if path == "/metrics" {
+        // The page counts the open files, one by one.
+        leave_consensus_thread().await;
+    }
     match path {
         "/version" => {
             let versions = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION });
