@@ -46,7 +46,7 @@ pub enum Field {
     Start,
     /// The end of a range.
     End,
-    /// The query of a read.
+    /// The query of a read. Its limit is the number of keys that the reads and comparisons of a write visit.
     Query,
     /// The target revision of `Compact` or `SkipRevisions`.
     Revision,
@@ -70,8 +70,6 @@ pub enum Field {
     Name,
     /// A password.
     Password,
-    /// The number of keys that the comparisons and reads of a writing transaction visit.
-    VisitedKeys,
 }
 
 impl fmt::Display for Field {
@@ -108,7 +106,6 @@ impl fmt::Display for Field {
             Self::Access => "change of users and roles",
             Self::Name => "name",
             Self::Password => "password",
-            Self::VisitedKeys => "number of visited keys in a transaction that writes",
         })
     }
 }
@@ -164,7 +161,7 @@ pub enum CommandError {
     },
     /// A length or a number exceeds its limits. [`parse`](super::Command::parse) returns this error
     /// only for the depth of nested transactions.
-    #[error("{field} is {found}{unit} (expected {least} to {most})", unit = unit(*field))]
+    #[error("{} is {found}{} (expected {least} to {most})", limited(field), unit(*field))]
     Limit {
         /// The field that exceeds its limits.
         field: Field,
@@ -196,8 +193,13 @@ impl CommandError {
 
 const fn unit(field: Field) -> &'static str {
     match field {
-        Field::Operations | Field::Depth | Field::Ranges | Field::Revision | Field::VisitedKeys => "",
+        Field::Operations | Field::Depth | Field::Ranges | Field::Revision | Field::Query => "",
         Field::TimeToLive => " ms",
         _ => " bytes",
     }
+}
+
+/// Names what a limit applies to. Released clients cannot decode a new field, so visited keys have none of their own.
+fn limited(field: &Field) -> &dyn fmt::Display {
+    if *field == Field::Query { &"number of visited keys in a transaction that writes" } else { field }
 }

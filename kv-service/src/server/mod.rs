@@ -17,6 +17,7 @@ mod etcd;
 mod handshake;
 mod http;
 mod limits;
+mod metered;
 mod native;
 mod placement;
 mod rpc;
@@ -158,6 +159,7 @@ async fn serve(
     client: Arc<Client>,
     context: ServerContext,
 ) -> Result<(), ConnectionError> {
+    let stream = Box::new(metered::Metered { stream, account: Arc::clone(&client.memory) });
     match introduce(stream, &access, &context.service, capacity, client.source).await? {
         Caller::Native(introduced) => {
             Connection::new(introduced, &context, client).run(context.stopping).await

@@ -1,10 +1,10 @@
-//! Delays or refuses a write that can cost much more than its own length. A proposed write is applied on all nodes,
+//! Delays or refuses a write that can delay other clients, or need much memory. A proposed write is applied on all nodes,
 //! so these checks come first. A follower checks before it forwards, and the leader checks again.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Field, UserId};
+use kv_client::command::{Command, CommandError, Field, MAX_RESULT_BYTES, UserId};
 use kv_client::protocol::{BadRequest, Reason, Refusal};
 use raft_core::node::Submitted;
 use tokio::time::timeout_at;
@@ -19,15 +19,28 @@ use super::request::{Effect, Request};
 /// they visit each key only once in its life, and because a full store needs them.
 const MOST_VISITS: u64 = 2_000_000;
 
-/// A write that visits this many keys is a [`Work::ScanningWrite`].
-const SCANNING_VISITS: u64 = 10_000;
+/// A longer command is a [`Work::LongWrite`].
+const SHORT_BYTES: usize = 4 << 10;
 
 /// What a write holds until it is answered.
 #[derive(Default)]
 pub(super) struct Admitted {
     pub(super) results: Option<Share>,
-    _copying: Option<Permit>,
-    _scanning: Option<Permit>,
+    permits: Vec<Permit>,
+}
+
+/// Whether the request is a write that needs admission.
+pub(super) fn is_needed(request: &Request) -> bool {
+    request.is_change()
+        && (request.costs.returns_values
+            || request.costs.reads_ranges
+            || known_work(request).next().is_some())
+}
+
+/// The work that the command itself shows, with its size.
+fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> {
+    let long = Some((Work::LongWrite, request.command.len())).filter(|(_, bytes)| *bytes > SHORT_BYTES);
+    (request.effect == Effect::Copies).then_some((Work::CopyingWrite, 1)).into_iter().chain(long)
 }
 
 impl Service {
@@ -51,35 +64,60 @@ impl Service {
         Submitted::done()
     }
 
+    /// Whether the write needs memory for its results. The node that forwards a write has reserved that memory.
+    fn reserves_results(&self, request: &Request, reply: &Reply) -> bool {
+        request.costs.returns_values && !std::ptr::eq(reply.client(), &*self.peers)
+    }
+
     fn try_admit(&self, request: &Request, reply: &Reply) -> Option<Admitted> {
-        let mut admitted = (!request.costs.reads_ranges).then(Admitted::default)?;
-        if request.costs.returns_values {
-            admitted.results = Some(reply.client().try_reserve_results()?);
+        if request.costs.reads_ranges || request.context.caller.wants_whole_results {
+            return None;
         }
-        if request.effect == Effect::Copies {
-            admitted._copying = Some(self.try_permit(reply.client(), Work::CopyingWrite)?);
+        let (mut admitted, client) = (Admitted::default(), reply.client());
+        if self.reserves_results(request, reply) {
+            admitted.results = Some(client.try_reserve_results()?);
+        }
+        for (work, size) in known_work(request) {
+            admitted.permits.push(self.permits.try_acquire(&client.permits, work, size)?);
         }
         Some(admitted)
     }
 
     async fn admitted(&self, request: &Request, reply: &Reply) -> Result<Admitted, Refusal> {
         self.check(request)?;
-        let (mut admitted, user) = (Admitted::default(), request.context.caller.user);
-        if request.costs.returns_values {
+        let (mut admitted, client, caller) = (Admitted::default(), reply.client(), request.context.caller);
+        if self.reserves_results(request, reply) {
             let reserve = || match reply.demand(0) {
                 Demand::Over => Some(Err(Refusal::Busy)),
-                Demand::Wanted | Demand::Full => reply.client().try_reserve_results().map(Ok),
+                Demand::Wanted | Demand::Full => client.try_reserve_results().map(Ok),
             };
-            admitted.results = Some(reply.client().memory.poll_until(reserve).await?);
+            admitted.results = Some(client.memory.poll_until(reserve).await?);
+            if caller.wants_whole_results {
+                admitted.permits.push(self.permit_long_results(reply).await);
+            }
         }
-        if request.costs.reads_ranges && self.visits(&request.command, user, reply).await? >= SCANNING_VISITS
-        {
-            admitted._scanning = Some(self.permit(reply.client(), Work::ScanningWrite).await);
-        }
-        if request.effect == Effect::Copies {
-            admitted._copying = Some(self.permit(reply.client(), Work::CopyingWrite).await);
+        let scan = match request.costs.reads_ranges {
+            true => {
+                Some((Work::ScanningWrite, self.visits(&request.command, caller.user, reply).await? as usize))
+            }
+            false => None,
+        };
+        for (work, size) in scan.into_iter().chain(known_work(request)) {
+            admitted.permits.push(self.permits.acquire(&client.permits, work, size).await);
         }
         Ok(admitted)
+    }
+
+    /// Waits until a write with results of any length may start. A client that does not read holds no permit.
+    async fn permit_long_results(&self, reply: &Reply) -> Permit {
+        let is_reading = || reply.demand(MAX_RESULT_BYTES) != Demand::Full;
+        loop {
+            reply.client().memory.poll_until(|| is_reading().then_some(())).await;
+            let permit = self.permit(reply.client(), Work::LongResults).await;
+            if is_reading() {
+                return permit;
+            }
+        }
     }
 
     /// Returns the number of keys that a transaction visits in the applied state, or refuses it.
@@ -93,7 +131,7 @@ impl Service {
         }
         // The refusal contains a number of keys, so only a user who may read them gets it.
         store.access().rights(user).and_then(|rights| rights.reads(&transaction)).map_err(Refusal::Access)?;
-        let limit = CommandError::Limit { field: Field::VisitedKeys, found, least: 0, most: MOST_VISITS };
+        let limit = CommandError::Limit { field: Field::Query, found, least: 0, most: MOST_VISITS };
         Err(Refusal::BadRequest(BadRequest::Command(limit)))
     }
 }

@@ -19,15 +19,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// The part of the budget that long requests cannot use, in bytes.
 const BESIDE_REQUESTS: usize = 64 << 20;
 
-/// Each connection gets this many bytes for requests and answers, even if the budget is used up.
+/// Each connection gets this many bytes for its calls, and again for [`Use::Open`], even if the budget is used up.
 const GUARANTEED: usize = 16 << 10;
 
-/// Only connections that hold at most this many bytes can use the last sixteenth of the budget.
+/// Only connections that hold at most this many bytes can use the last part of the budget.
 const MODEST: usize = 256 << 10;
 
 /// The maximum length of a short request, in bytes.
@@ -102,12 +102,12 @@ pub(crate) struct Account {
     budget: Arc<Budget>,
     id: u64,
     held: Counters,
-    /// The total of the released bytes that had waited for the client.
-    released: AtomicUsize,
+    /// The total of the bytes that the client has sent and read.
+    transferred: AtomicUsize,
     /// Whether the account has lacked memory for a call, or for [`Use::Open`], since the last search for hoarders.
     lacks_for_calls: AtomicBool,
     lacks_for_open: AtomicBool,
-    /// Only one task of a connection polls for memory, and the others wait here in their order.
+    /// Only one task of a connection polls often for memory, and the others wait here in their order.
     polling: Semaphore,
     evicted: Notify,
 }
@@ -153,7 +153,7 @@ impl Budget {
             budget: Arc::clone(self),
             id: self.last_id.fetch_add(1, Relaxed),
             held: Counters::default(),
-            released: AtomicUsize::new(0),
+            transferred: AtomicUsize::new(0),
             lacks_for_calls: AtomicBool::new(false),
             lacks_for_open: AtomicBool::new(false),
             polling: Semaphore::new(1),
@@ -187,8 +187,14 @@ impl Account {
     /// Whether the account may hold `bytes` more of something that then has `length` bytes.
     fn admits_part(&self, purpose: Use, bytes: usize, length: usize) -> bool {
         let (Budget { used, request_bytes, shortage, .. }, total) = (&*self.budget, self.budget.total());
-        let held = bytes + self.held(if purpose == Use::Open { &[Use::Open] } else { Use::CALLS });
-        if held <= GUARANTEED && purpose != Use::Open {
+        let held = bytes
+            + self.held(match purpose {
+                Use::Open => &[Use::Open],
+                // Requests end only with their answers, so they must not keep these waiting.
+                Use::Results | Use::Answers => &[Use::Results, Use::Answers],
+                Use::Arriving | Use::Anonymous | Use::Running => Use::CALLS,
+            });
+        if held <= GUARANTEED {
             return true;
         }
         let fits_requests = || used.sum(Use::REQUESTS) + bytes <= *request_bytes;
@@ -198,7 +204,12 @@ impl Account {
             Use::Arriving | Use::Running if length > SHORT => fits_requests(),
             _ => true,
         };
-        let reserve = if held <= MODEST { 0 } else { total / 16 };
+        let reserve = match held {
+            ..=MODEST => 0,
+            // The long requests of a connection leave memory for its short ones.
+            _ if length > SHORT => total / 16,
+            _ => total / 32,
+        };
         let fits = fits_purpose && held + reserve <= total.saturating_sub(self.budget.used());
         let lacks = if purpose == Use::Open { &self.lacks_for_open } else { &self.lacks_for_calls };
         if !fits && !lacks.swap(true, Relaxed) {
@@ -229,8 +240,12 @@ impl Account {
             return done;
         }
         Box::pin(async {
-            let (_polling, mut pause) = (self.polling.acquire().await, Duration::from_millis(1));
+            let (mut polling, mut pause) = (None, Duration::from_millis(1));
             loop {
+                if polling.is_none() {
+                    // The holder of the permit can be a suspended future, or wait for another kind of memory.
+                    polling = timeout(5 * LONGEST_PAUSE, self.polling.acquire()).await.ok();
+                }
                 if let Some(done) = attempt() {
                     return done;
                 }
@@ -257,10 +272,17 @@ impl Account {
         if bytes > 0 {
             self.held[purpose].fetch_sub(bytes, Relaxed);
             self.budget.used[purpose].fetch_sub(bytes, Relaxed);
-            if Use::WAITING_FOR_CLIENT.contains(&purpose) {
-                self.released.fetch_add(bytes, Relaxed);
-            }
         }
+    }
+
+    /// Records that the client has sent or read bytes.
+    pub(crate) fn note_transfer(&self, bytes: usize) {
+        self.transferred.fetch_add(bytes, Relaxed);
+    }
+
+    /// Whether so many requests of the connection run that the node reads no further ones.
+    pub(crate) fn is_saturated(&self) -> bool {
+        self.held(&[Use::Running]) > self.budget.total() / 8
     }
 }
 

@@ -11,7 +11,7 @@ use super::fairness::Permits;
 const FIRST_RESULTS: usize = 1 << 20;
 
 /// The least and the most that a later write reserves.
-const LEAST_RESULTS: usize = 16 << 10;
+const LEAST_RESULTS: usize = 128 << 10;
 const MOST_RESULTS: usize = kv_client::command::MAX_RESULT_BYTES;
 
 /// No write that returns values starts while the unread answers and the expected results have this many bytes.

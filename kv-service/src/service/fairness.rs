@@ -16,8 +16,10 @@ pub(crate) enum Work {
     LongRead,
     /// A watch reads changes.
     Watch,
-    /// A write that reads many keys. All later writes wait for it, on all nodes.
+    /// A write that reads ranges. All later writes wait for it, on all nodes. Its size is the number of visited keys.
     ScanningWrite,
+    /// A write with a long command. Its size is in bytes.
+    LongWrite,
     /// A write that copies existing values, such as an append. One short request can copy several MiB, and the quota
     /// includes these bytes only after the entry is applied.
     CopyingWrite,
@@ -26,15 +28,29 @@ pub(crate) enum Work {
 }
 
 impl Work {
-    const ALL: [Self; 6] =
-        [Self::Read, Self::LongRead, Self::Watch, Self::ScanningWrite, Self::CopyingWrite, Self::LongResults];
+    const ALL: [Self; 7] = [
+        Self::Read,
+        Self::LongRead,
+        Self::Watch,
+        Self::ScanningWrite,
+        Self::LongWrite,
+        Self::CopyingWrite,
+        Self::LongResults,
+    ];
+
+    /// Work above the limit of a connection runs alone on that connection.
+    fn permits(self, size: usize) -> u32 {
+        size.min(self.per_connection()) as u32
+    }
 
     const fn per_connection(self) -> usize {
         match self {
             Self::Read => 4,
             Self::Watch => 16,
             Self::CopyingWrite => 96,
-            Self::LongRead | Self::ScanningWrite | Self::LongResults => 1,
+            Self::ScanningWrite => 10_000,
+            Self::LongWrite => 4 << 20,
+            Self::LongRead | Self::LongResults => 1,
         }
     }
 
@@ -43,7 +59,8 @@ impl Work {
             Self::Read => 8 * workers,
             Self::LongRead => workers.max(2),
             Self::Watch => 1024,
-            Self::ScanningWrite => 1,
+            Self::ScanningWrite => 15_000,
+            Self::LongWrite => 16 << 20,
             Self::CopyingWrite => 128,
             Self::LongResults => 2,
         }
@@ -74,14 +91,18 @@ impl Permits {
     }
 
     /// Waits for a permit of this node.
-    pub(super) async fn acquire(&self, connection: &Self, work: Work) -> Permit {
-        let _connection = connection.of(work).acquire_owned().await.expect("it is never closed");
-        Permit { _connection, _node: self.of(work).acquire_owned().await.expect("it is never closed") }
+    pub(super) async fn acquire(&self, connection: &Self, work: Work, size: usize) -> Permit {
+        let _connection =
+            connection.of(work).acquire_many_owned(work.permits(size)).await.expect("it is never closed");
+        Permit {
+            _connection,
+            _node: self.of(work).acquire_many_owned(work.permits(size)).await.expect("it is never closed"),
+        }
     }
 
-    pub(super) fn try_acquire(&self, connection: &Self, work: Work) -> Option<Permit> {
-        let _connection = connection.of(work).try_acquire_owned().ok()?;
-        Some(Permit { _connection, _node: self.of(work).try_acquire_owned().ok()? })
+    pub(super) fn try_acquire(&self, connection: &Self, work: Work, size: usize) -> Option<Permit> {
+        let _connection = connection.of(work).try_acquire_many_owned(work.permits(size)).ok()?;
+        Some(Permit { _connection, _node: self.of(work).try_acquire_many_owned(work.permits(size)).ok()? })
     }
 }
 
@@ -96,13 +117,13 @@ mod tests {
         for work in Work::ALL {
             let (node, noisy, quiet) =
                 (Permits::of_node(1), Permits::of_connection(), Permits::of_connection());
-            let mut queue: Vec<_> = (0..2000).map(|_| Box::pin(node.acquire(&noisy, work))).collect();
-            let mut running: Vec<_> = queue.iter_mut().filter_map(FutureExt::now_or_never).collect();
-            assert_eq!(running.len(), work.per_connection());
-            let mut waiting = Box::pin(node.acquire(&quiet, work));
-            let at_once = (&mut waiting).now_or_never();
-            running.pop();
-            assert!(at_once.or_else(|| waiting.now_or_never()).is_some(), "{work:?}");
+            let size = work.per_connection().div_ceil(100);
+            let mut queue: Vec<_> = (0..2000).map(|_| Box::pin(node.acquire(&noisy, work, size))).collect();
+            let running: Vec<_> = queue.iter_mut().filter_map(FutureExt::now_or_never).collect();
+            assert_eq!(running.len(), work.per_connection() / size);
+            let waiting = Box::pin(node.acquire(&quiet, work, size));
+
+            assert!(waiting.now_or_never().is_some(), "{work:?}");
         }
     }
 }

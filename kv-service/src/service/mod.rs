@@ -199,11 +199,11 @@ impl Service {
 
     /// Waits until it is the turn of `client` for expensive work.
     pub(crate) async fn permit(&self, client: &Client, work: Work) -> Permit {
-        self.permits.acquire(&client.permits, work).await
+        self.permits.acquire(&client.permits, work, 1).await
     }
 
     fn try_permit(&self, client: &Client, work: Work) -> Option<Permit> {
-        self.permits.try_acquire(&client.permits, work)
+        self.permits.try_acquire(&client.permits, work, 1)
     }
 
     pub(crate) fn term(&self) -> u64 {
@@ -236,7 +236,7 @@ impl Service {
     /// The service sends the answer through `reply`.
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let reply = reply.for_request(&self.requests, &request);
-        if request.is_expensive_write() {
+        if admission::is_needed(&request) {
             self.admit_write(request, reply)
         } else {
             self.execute(request, reply)

@@ -98,11 +98,6 @@ impl Request {
         self.body.is_write() && self.effect != Effect::None
     }
 
-    pub(super) fn is_expensive_write(&self) -> bool {
-        self.is_change()
-            && (self.effect == Effect::Copies || self.costs.returns_values || self.costs.reads_ranges)
-    }
-
     /// The refusal that the client receives if the request times out.
     pub(crate) fn late_refusal(&self) -> Refusal {
         let late = Reason::DeadlinePassed;

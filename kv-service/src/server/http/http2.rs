@@ -14,7 +14,7 @@ mod wakers;
 
 use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -26,20 +26,22 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 
 use crate::server::close::close_gracefully;
 use crate::server::limits::READ_BYTES;
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::responses::Outgoing;
 use crate::service::{Account, Share, Use};
-use frames::{Code, Violation};
+use frames::Violation;
 use session::Session;
 use stream::OUTPUT_BYTES;
 
 /// After a whole interval without bytes from the client, the node sends a ping. After a second one, it closes the
 /// connection.
 const PING_EVERY: Duration = Duration::from_secs(20);
+
+const WINDOW_CHECK: Duration = Duration::from_millis(10);
 
 /// How long a closing connection waits until the client has got the last frames.
 const LINGER: Duration = Duration::from_millis(200);
@@ -62,6 +64,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
         needs_input: true,
         is_writing: false,
         silent_intervals: 0,
+        window_check: None,
     };
     let (mut interval, mut stop, mut stops) = (pin!(sleep(PING_EVERY)), pin!(stopping.changed()), false);
     let ended = loop {
@@ -69,7 +72,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
             biased;
             _ = &mut stop, if !stops => {
                 stops = true;
-                connection.session.close(Code::NoError, "the node stops");
+                connection.session.announce_close();
             }
             () = &mut interval => {
                 interval.set(sleep(PING_EVERY));
@@ -107,6 +110,8 @@ struct Connection<A, F> {
     /// The memory of the frames that wait.
     buffers: Share,
     silent_intervals: u8,
+    /// Wakes a connection that owes a window update. Cancelled requests end without waking it.
+    window_check: Option<Pin<Box<Sleep>>>,
 }
 
 enum Step {
@@ -142,6 +147,10 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
             return Poll::Ready(Ok(Step::Closed));
         }
         if has_input && self.may_read() || !self.session.wait(context.waker()) {
+            return Poll::Ready(Ok(Step::Busy));
+        }
+        self.window_check = self.session.owes_window().then(|| Box::pin(sleep(WINDOW_CHECK)));
+        if self.window_check.as_mut().is_some_and(|check| check.as_mut().poll(context).is_ready()) {
             return Poll::Ready(Ok(Step::Busy));
         }
         // A waiting connection keeps no empty buffers.

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::{
-    Command, MAX_RESULT_BYTES, Operation, OperationResult, Outcome, Query, Transaction, TransactionResult,
-    UserId,
+    Command, Operation, OperationResult, Outcome, Query, Transaction, TransactionResult, UserId,
 };
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use kv_client::protocol::{Answer, Body, Consistency, Reason, Refusal};
@@ -16,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::status::{Code, Status};
 use super::{Api, errors};
 use crate::server::placement::leave_consensus_thread;
-use crate::service::{Answered, Caller, Condition, Permit, Request, RequestContext, Share, Use, Work};
+use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Use};
 
 /// The longest pause before the node repeats a read for whose answer the client has no memory.
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
@@ -147,11 +146,7 @@ impl Call {
         let Served { answer, data, header } =
             match short.filter(|short| !matches!(short.answer, Outcome::CopiesTooMuch { .. })) {
                 Some(served) => served,
-                None => {
-                    let permit = Box::pin(timeout_at(self.deadline, self.api.permit_long_results())).await;
-                    let _permit = permit.map_err(|_elapsed| errors::too_many_requests())?;
-                    self.apply_with(&command, true).await?
-                }
+                None => self.apply_with(&command, true).await?,
             };
         let Command::Transaction(transaction) = &command else { unreachable!("it was just created") };
         match answer {
@@ -205,17 +200,6 @@ impl Api {
         }
     }
 
-    /// Waits until a write with results of any length may start. A client that does not read holds no permit.
-    async fn permit_long_results(&self) -> Permit {
-        loop {
-            self.backpressure.ready(MAX_RESULT_BYTES).await;
-            let permit = self.service.permit(&self.client, Work::LongResults).await;
-            if self.backpressure.admits(MAX_RESULT_BYTES) {
-                return permit;
-            }
-        }
-    }
-
     /// Runs `call` until it ends, or until the node cannot serve it. The error makes the client use another node.
     pub(crate) async fn while_serving<T>(
         &self,
@@ -255,7 +239,7 @@ fn has_long_range(transaction: &Transaction<'_>) -> bool {
 pub(crate) fn results_too_long(revision: i64) -> Status {
     let text = format!(
         "the transaction was applied (the revision is now {revision}), but its results are too long: read large ranges \
-         outside of transactions"
+         outside of transactions, and send fewer transactions at once"
     );
     Status::new(Code::ResourceExhausted, text)
 }

@@ -1,7 +1,7 @@
 //! Closes the connections that hoard memory while other connections lack it.
 //!
 //! A connection *hoards* the bytes that wait for its client during a whole [`PERIOD`]: unread answers and incomplete
-//! requests. A client that sends and reads hoards nothing, however busy it is. Open streams and watches count only if
+//! requests. The bytes that the client sends and reads meanwhile are subtracted. Open streams and watches count only if
 //! they fill half of the budget.
 
 use std::cmp::Reverse;
@@ -28,16 +28,18 @@ impl Budget {
         loop {
             self.shortage.notified().await;
             let sample = |account: Arc<Account>| {
-                let released = account.released.load(Relaxed);
-                (account.id, (account.held(Use::WAITING_FOR_CLIENT), released))
+                let transferred = account.transferred.load(Relaxed);
+                (account.id, (account.held(Use::WAITING_FOR_CLIENT), transferred))
             };
             let before: foldhash::HashMap<_, _> = self.open_accounts().map(sample).collect();
             sleep(PERIOD).await;
             let (mut calls, mut open) = (Vec::new(), Vec::new());
             let is_mostly_open = self.used.sum(&[Use::Open]) > self.total() / 2;
             for account in self.open_accounts() {
-                let (held, released) = before.get(&account.id).copied().unwrap_or_default();
-                let hoarded = held.saturating_sub(account.released.load(Relaxed).wrapping_sub(released));
+                let (held, transferred) = before.get(&account.id).copied().unwrap_or_default();
+                let held = held.min(account.held(Use::WAITING_FOR_CLIENT));
+                let hoarded =
+                    held.saturating_sub(account.transferred.load(Relaxed).wrapping_sub(transferred));
                 let lacks_for_open = account.lacks_for_open.swap(false, Relaxed);
                 let has_lacked = account.lacks_for_calls.swap(false, Relaxed) || lacks_for_open;
                 calls.push(Usage { account: Arc::clone(&account), hoarded, has_lacked });

@@ -63,7 +63,25 @@ async fn busy_clients_and_those_that_wait_for_the_node_stay_connected() {
     for _ in 0..20 {
         let _answers = busy.charge(Use::Answers, 50 * MIB);
         sleep(Duration::from_millis(300)).await;
+        busy.note_transfer(20 * MIB);
     }
     assert_eq!((budget.evictions(), taking.is_finished()), (0, false));
     assert_eq!(taking.await.unwrap().bytes(), MIB);
+}
+
+#[test]
+fn the_long_requests_of_a_connection_leave_memory_for_its_short_calls_and_answers() {
+    let (account, _requests) = greedy(&Budget::new(256 * MIB), Use::Running, 64 << 10);
+    assert!(account.is_saturated());
+    let short: Vec<_> = (0..500).map(|_| account.try_take(Use::Running, 4096)).collect();
+    assert!(short.iter().all(Option::is_some) && account.admits(Use::Results, 16 * MIB));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_suspended_waiter_does_not_block_its_connection() {
+    let (account, shares) = greedy(&Budget::new(64 * MIB), Use::Answers, MIB);
+    let [mut suspended, mut other] = [(); 2].map(|()| Box::pin(account.take(Use::Answers, MIB)));
+    assert!((&mut suspended).now_or_never().is_none() && (&mut other).now_or_never().is_none());
+    drop(shares);
+    assert!(timeout(Duration::from_secs(5), other).await.is_ok());
 }

@@ -174,3 +174,12 @@ async fn a_serializable_read_of_a_future_revision_fails_at_once() {
     assert_eq!(error, failed(11, "etcdserver: mvcc: required revision is a future revision"));
     assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
 }
+
+#[tokio::test]
+async fn a_burst_of_long_requests_waits_instead_of_being_refused() {
+    let cluster = Cluster::start_with(1, &["--request-memory", "64MiB"]);
+    let grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
+    let write = |grpc: Grpc| async move { put(&grpc, "key", vec![b'v'; MEGABYTE]).await };
+    let revisions = vec![grpc; 40].into_iter().map(write).collect::<JoinSet<_>>().join_all().await;
+    assert_eq!(revisions.into_iter().max(), Some(41));
+}

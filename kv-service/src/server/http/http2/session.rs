@@ -32,6 +32,8 @@ const CONNECTION_WINDOW: u32 = 1 << 20;
 /// The maximum number of calls that run before the connection lets other tasks run.
 const CALLS_AT_ONCE: usize = 256;
 
+const LAST_PING: &[u8] = b"stopping";
+
 pub(super) struct Session<A, F> {
     answer: A,
     account: Arc<Account>,
@@ -121,6 +123,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             }
             frames::RST_STREAM if is_known => frame.fixed::<4>().map(|_code| self.remove(frame.stream))?,
             frames::WINDOW_UPDATE if is_known || frame.stream == 0 => self.on_window_update(frame)?,
+            frames::PING if frame.has(ACK) && frame.payload == LAST_PING => self.close(Code::NoError, ""),
             frames::SETTINGS | frames::PING if frame.stream == 0 && frame.has(ACK) => {}
             frames::SETTINGS if frame.stream == 0 => self.on_settings(frame.payload)?,
             frames::PING if frame.stream == 0 => self.out.frame(frames::PING, ACK, 0, &frame.fixed::<8>()?),
@@ -142,10 +145,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     }
 
     fn on_data(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
-        self.received += frame.payload.len() as u32;
-        if self.received >= CONNECTION_WINDOW / 4 {
-            self.out.window_update(0, mem::take(&mut self.received));
-        }
+        self.received = self.received.saturating_add(frame.payload.len() as u32);
         let data = frame.content()?;
         self.pass(frame.stream, data, frame.payload.len() - data.len(), frame.has(END_STREAM));
         Ok(())
@@ -270,6 +270,23 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             let Some(id) = self.ready.pop_front() else { break };
             self.advance(id, false);
         }
+        if self.owes_window() && !self.account.is_saturated() {
+            self.out.window_update(0, mem::take(&mut self.received));
+        }
+    }
+
+    /// Whether the client waits for a window update, which it gets when enough of its requests have ended.
+    pub(super) const fn owes_window(&self) -> bool {
+        self.received >= CONNECTION_WINDOW / 4
+    }
+
+    /// Tells the client to start no more calls. The calls that are on their way arrive before the answer to the ping, so
+    /// the node still serves them. `[RFC 9113 §6.8]`
+    pub(super) fn announce_close(&mut self) {
+        if !self.is_closing {
+            self.out.go_away(MAX_31, Code::NoError, "the node stops");
+            self.out.frame(frames::PING, 0, 0, LAST_PING);
+        }
     }
 
     fn can_unblock(&self) -> bool {
@@ -291,7 +308,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         self.ready.is_empty() && !self.can_unblock() && self.woken.wait(task)
     }
 
-    /// Tells the client to start no more calls. After an error, also ends the open calls.
+    /// Accepts no more calls. After an error, also ends the open calls.
     pub(super) fn close(&mut self, code: Code, reason: &str) {
         if !mem::replace(&mut self.is_closing, true) {
             self.out.go_away(self.last_stream, code, reason);

@@ -8,7 +8,7 @@ use super::*;
 use crate::server::rpc::body::WINDOW;
 use crate::service::Budget;
 
-type Answer = std::pin::Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
+type Answer = Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
 
 /// The headers `:method: POST`, `:scheme: http` and `:path: /`.
 const POST: &[u8] = &[0x83, 0x86, 0x84];
@@ -120,8 +120,10 @@ fn a_mistake_in_one_call_ends_only_that_call() {
 #[test]
 fn a_closing_connection_answers_open_calls_and_refuses_new_ones() {
     let mut peer = Peer::new();
+    peer.session.announce_close();
+    let ping = peer.take(PING);
     peer.send(HEADERS, END_HEADERS, 1, POST);
-    peer.session.close(Code::NoError, "");
+    peer.send(PING, ACK, 0, &ping);
     assert_eq!(peer.take(GOAWAY), [0, 0, 0, 1, 0, 0, 0, 0]);
     peer.send(HEADERS, END_HEADERS, 3, POST);
     assert_eq!((peer.take(RST_STREAM), peer.session.is_closed()), (vec![0, 0, 0, 7], false));

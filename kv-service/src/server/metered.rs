@@ -1,0 +1,66 @@
+//! Counts the bytes of a connection. They distinguish a busy client from one that hoards memory.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use raft_net::connector::BoxStream;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::service::Account;
+
+pub(super) struct Metered {
+    pub(super) stream: BoxStream,
+    pub(super) account: Arc<Account>,
+}
+
+impl Metered {
+    fn count(&self, bytes: usize) -> usize {
+        self.account.note_transfer(bytes);
+        bytes
+    }
+}
+
+impl AsyncRead for Metered {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = into.filled().len();
+        Pin::new(&mut self.stream)
+            .poll_read(context, into)
+            .map_ok(|()| _ = self.count(into.filled().len() - before))
+    }
+}
+
+impl AsyncWrite for Metered {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes).map_ok(|bytes| self.count(bytes))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, parts).map_ok(|bytes| self.count(bytes))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
