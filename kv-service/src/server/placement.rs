@@ -4,8 +4,8 @@
 //! causes little work, and moves to the workers for a while otherwise. With more cores, all connections stay on the
 //! workers.
 //!
-//! Invariant (consensus first): in each [`PERIOD`], the connections together use the consensus thread for at most
-//! [`ALLOWANCE`] and one more poll.
+//! Invariant (consensus first): a task of the consensus thread waits behind connections for about [`LONGEST_ROUND`] at
+//! most. A *round* polls each ready task once.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -19,18 +19,22 @@ use tokio::time::sleep;
 
 use crate::tasks::workers::Workers;
 
-const PERIOD: Duration = Duration::from_millis(20);
-const ALLOWANCE: Duration = Duration::from_millis(15);
+/// All further connections of a round move after this time.
+const LONGEST_ROUND: Duration = Duration::from_millis(20);
+
+/// Reading the processor time is a system call. So the thread measures only this many polls of a connection, after one
+/// that was slow: either the connection is expensive, or the thread was preempted.
+const MEASURED_POLLS: u8 = 8;
 
 /// A connection moves after a poll that needs this much processor time.
-const LONG_POLL: Duration = Duration::from_millis(1);
+const LONG_POLL: Duration = Duration::from_micros(500);
 
 /// How long a connection stays on the workers.
 const STAY: Duration = Duration::from_millis(250);
 
 thread_local! {
-    /// The start of the current period, and the processor time of the connections since then.
-    static USED: Cell<(Instant, Duration)> = Cell::new((Instant::now(), Duration::ZERO));
+    /// The time of the connections since the end of an earlier round.
+    static USED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// Whether the connection that this thread polls is about to do long work.
     static LEAVES: Cell<bool> = const { Cell::new(false) };
 }
@@ -40,7 +44,8 @@ pub(super) async fn share_thread(
     workers: Workers,
     mut connection: Pin<Box<impl Future<Output = ()> + Send + 'static>>,
 ) {
-    while poll_fn(|context| poll_here(connection.as_mut(), context)).await == End::Moves {
+    let mut measured = MEASURED_POLLS;
+    while poll_fn(|context| poll_here(connection.as_mut(), &mut measured, context)).await == End::Moves {
         let away = workers.run(async move {
             let mut stay = Box::pin(sleep(STAY));
             let end = poll_fn(|context| {
@@ -73,23 +78,29 @@ enum End {
     Moves,
 }
 
-fn poll_here(connection: Pin<&mut impl Future<Output = ()>>, context: &mut Context<'_>) -> Poll<End> {
-    let now = Instant::now();
-    let (since, used) =
-        Some(USED.get()).filter(|(since, _)| now < *since + PERIOD).unwrap_or((now, Duration::ZERO));
-    if used >= ALLOWANCE {
+fn poll_here(
+    connection: Pin<&mut impl Future<Output = ()>>,
+    measured: &mut u8,
+    context: &mut Context<'_>,
+) -> Poll<End> {
+    let used = USED.get();
+    if used >= LONGEST_ROUND {
         return Poll::Ready(End::Moves);
     }
     LEAVES.set(false);
-    let began = processor_time();
+    let (began, worked) = (Instant::now(), (*measured > 0).then(processor_time));
     let polled = connection.poll(context);
-    // Reading the processor time is a system call. The elapsed time is cheaper, and differs only if the thread was
-    // preempted.
-    let elapsed = now.elapsed();
-    let took = if elapsed < LONG_POLL / 20 { elapsed } else { processor_time().saturating_sub(began) };
-    USED.set((since, used + took));
+    let took = began.elapsed();
+    USED.set(used + took);
+    if used < LONG_POLL && used + took >= LONG_POLL {
+        // This task runs after all tasks that are ready now.
+        tokio::spawn(async { USED.set(Duration::ZERO) });
+    }
+    *measured = if took >= LONG_POLL { MEASURED_POLLS } else { measured.saturating_sub(1) };
+    let is_expensive =
+        took >= LONG_POLL && worked.is_some_and(|before| processor_time() >= before + LONG_POLL);
     match polled {
-        Poll::Pending if took >= LONG_POLL || LEAVES.get() => Poll::Ready(End::Moves),
+        Poll::Pending if is_expensive || LEAVES.get() => Poll::Ready(End::Moves),
         polled => polled.map(|()| End::Closed),
     }
 }
@@ -116,7 +127,7 @@ mod tests {
             Workers::new(runtime.handle().clone(), None),
             Box::pin(async move {
                 let (at_first, began) = (is_home(), processor_time());
-                while processor_time() - began < LONG_POLL {}
+                while processor_time() - began < 2 * LONG_POLL {}
                 yield_now().await;
                 let after_work = is_home();
                 while !is_home() {
