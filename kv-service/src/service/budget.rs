@@ -139,8 +139,10 @@ impl Budget {
         self.request_bytes.saturating_add(BESIDE_REQUESTS)
     }
 
+    /// The used part of the budget. The allocator rounds sizes up and leaves gaps, which adds a quarter.
     pub(crate) fn used(&self) -> usize {
-        self.used.sum(Use::CALLS) + self.used.sum(&[Use::Open])
+        let bytes = self.used.sum(Use::CALLS) + self.used.sum(&[Use::Open]);
+        bytes + bytes / 4
     }
 
     /// The number of connections that were closed because they held memory that others needed.
@@ -197,9 +199,11 @@ impl Account {
         if held <= GUARANTEED {
             return true;
         }
-        let fits_requests = || used.sum(Use::REQUESTS) + bytes <= *request_bytes;
+        // Neither requests nor streams can leave the answers without memory.
+        let most = total / 5 * 3;
+        let fits_requests = || used.sum(Use::REQUESTS) + bytes <= most.min(*request_bytes);
         let fits_purpose = match purpose {
-            Use::Open => used.sum(&[purpose]) + bytes <= total / 4 * 3,
+            Use::Open => used.sum(&[purpose]) + bytes <= most,
             Use::Anonymous if length > SHORT => used.sum(&[purpose]) + bytes <= ANONYMOUS && fits_requests(),
             Use::Arriving | Use::Running if length > SHORT => fits_requests(),
             _ => true,
@@ -210,7 +214,7 @@ impl Account {
             _ if length > SHORT => total / 16,
             _ => total / 32,
         };
-        let fits = fits_purpose && held + reserve <= total.saturating_sub(self.budget.used());
+        let fits = fits_purpose && held + held / 4 + reserve <= total.saturating_sub(self.budget.used());
         let lacks = if purpose == Use::Open { &self.lacks_for_open } else { &self.lacks_for_calls };
         if !fits && !lacks.swap(true, Relaxed) {
             shortage.notify_one();

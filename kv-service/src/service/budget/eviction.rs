@@ -34,7 +34,7 @@ impl Budget {
             let before: foldhash::HashMap<_, _> = self.open_accounts().map(sample).collect();
             sleep(PERIOD).await;
             let (mut calls, mut open) = (Vec::new(), Vec::new());
-            let is_mostly_open = self.used.sum(&[Use::Open]) > self.total() / 2;
+            let is_mostly_open = self.used.sum(&[Use::Open]) > self.total() / 5 * 2;
             for account in self.open_accounts() {
                 let (held, transferred) = before.get(&account.id).copied().unwrap_or_default();
                 let held = held.min(account.held(Use::WAITING_FOR_CLIENT));
