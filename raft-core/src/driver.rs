@@ -22,7 +22,7 @@ pub use applier::{StateJob, StateJobDone};
 
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::error::{Halt, ProposeError, ReadError, StartError, TransferError};
-use crate::membership::configuration::{Configuration, MemberChange};
+use crate::membership::configuration::{Configuration, ExtraChange, MemberChange};
 use crate::options::Options;
 use crate::raft::Raft;
 use crate::raft::effect::Effect;
@@ -349,8 +349,19 @@ where
     /// entry that the change appends. If that configuration is joint, the leader appends the final one
     /// automatically.
     pub fn change_members(&mut self, now: Time, ticket: Ticket, changes: Vec<MemberChange>) {
+        self.change_members_with(now, ticket, &changes, &ExtraChange::default());
+    }
+
+    /// Like [`change_members`](Self::change_members), with a condition and notes.
+    pub fn change_members_with(
+        &mut self,
+        now: Time,
+        ticket: Ticket,
+        changes: &[MemberChange],
+        extra: &ExtraChange,
+    ) {
         self.submit_batch(now);
-        let outcome = self.raft.change_members(now, &changes);
+        let outcome = self.raft.change_members_with(now, changes, extra);
         self.proposed(outcome, [ticket]);
     }
 

@@ -35,7 +35,7 @@ pub use status::{PeerStatus, Status};
 
 use crate::block::BlockBuilder;
 use crate::error::{ProposeError, TransferError};
-use crate::membership::configuration::{Configuration, MemberChange};
+use crate::membership::configuration::{Configuration, ExtraChange, MemberChange};
 use crate::raft::effect::Effect;
 use crate::raft::input::Input;
 use crate::raft::message::Message;
@@ -139,8 +139,21 @@ impl Raft {
     /// # Errors
     /// [`ProposeError`]: nothing was appended.
     pub fn change_members(&mut self, now: Time, changes: &[MemberChange]) -> Result<EntryId, ProposeError> {
+        self.change_members_with(now, changes, &ExtraChange::default())
+    }
+
+    /// Like [`change_members`](Self::change_members), with a condition and notes.
+    ///
+    /// # Errors
+    /// [`ProposeError`]: nothing was appended.
+    pub fn change_members_with(
+        &mut self,
+        now: Time,
+        changes: &[MemberChange],
+        extra: &ExtraChange,
+    ) -> Result<EntryId, ProposeError> {
         match (self.advance_to(now), &mut self.role) {
-            (true, Role::Leader(leader)) => leader.change_members(&mut self.server, changes),
+            (true, Role::Leader(leader)) => leader.change_members(&mut self.server, changes, extra),
             _ => Err(ProposeError::NotLeader { leader: self.leader_id() }),
         }
     }

@@ -4,11 +4,12 @@
 //! of a configuration is part of the formats of logs and snapshots:
 //!
 //! ```text
-//! version u8 = 1 | cluster version u32 | members u16 | members × (
+//! version u8 | cluster version u32 | members u16 | members × (
 //!     id u64 | role u8 | newest cluster version u32 |
 //!     name length u16, name | peer address length u16, peer address |
-//!     client address length u16, client address)
+//!     client address length u16, client address | only in version 2: note length u16, note)
 //! ```
+//! The version is 2 if a member has a [note](Configuration::note), and 1 otherwise.
 //! All numbers are little-endian. Texts are UTF-8. The members are in ascending order of their ids.
 //!
 //! Invariant (configuration): each id occurs once. Names are not empty. Names are unique, except that a new
@@ -21,7 +22,9 @@ mod codec;
 #[cfg(test)]
 mod tests;
 
-pub use change::{ChangeError, MemberChange};
+use std::collections::BTreeMap;
+
+pub use change::{ChangeError, ExtraChange, MemberChange};
 
 use crate::membership::quorum::Quorum;
 use crate::types::{ClusterId, NodeId};
@@ -95,6 +98,8 @@ pub struct Configuration {
     cluster_version: u32,
     members: Vec<Member>,
     quorum: Quorum,
+    /// The notes that are not empty.
+    notes: BTreeMap<NodeId, Vec<u8>>,
 }
 
 /// The list of members is not valid, or the bytes do not contain a configuration.
@@ -197,7 +202,20 @@ impl Configuration {
         if joint && outgoing.is_empty() {
             return Err(ConfigurationError::NoOldVoter { members: members.len() });
         }
-        Ok(Self { cluster_version, members, quorum: Quorum { incoming, outgoing } })
+        Ok(Self { cluster_version, members, quorum: Quorum { incoming, outgoing }, notes: BTreeMap::new() })
+    }
+
+    /// Adds the notes that belong to members.
+    fn with_notes(self, mut notes: BTreeMap<NodeId, Vec<u8>>) -> Self {
+        notes.retain(|id, note| !note.is_empty() && self.member(*id).is_some());
+        Self { notes, ..self }
+    }
+
+    /// The bytes that the application has stored with a member through [`ExtraChange::notes`]. They have no
+    /// meaning for Raft, and stay until the member is removed.
+    #[must_use]
+    pub fn note(&self, id: NodeId) -> &[u8] {
+        self.notes.get(&id).map_or(&[], Vec::as_slice)
     }
 
     const fn check_count(found: usize) -> Result<(), ConfigurationError> {

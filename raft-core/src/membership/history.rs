@@ -35,13 +35,11 @@ impl ConfigurationHistory {
     /// Returns a configuration that contains all nodes that the leader must reach. Until the newest
     /// configuration is committed, these include the members that it removes. The leader must tell those
     /// members when their removal is committed. They also remain members if the removal is truncated from the
-    /// log. The result is the newest or the previous configuration, whichever contains all members of both.
+    /// log. The result is the newest or the previous configuration, whichever is larger.
     pub(crate) fn to_reach(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let latest = self.latest()?;
         let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
-        let leaves = |before: &&Arc<Configuration>| {
-            before.members().iter().any(|member| latest.member(member.id).is_none())
-        };
+        let leaves = |before: &&Arc<Configuration>| before.members().len() > latest.members().len();
         before.filter(|_| self.latest_index() > commit_index).filter(leaves).or(Some(latest))
     }
 

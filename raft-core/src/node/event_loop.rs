@@ -279,9 +279,9 @@ where
                 self.proposals.insert(ticket, done);
                 self.driver.initialize(now, ticket, configuration);
             }
-            Request::ChangeMembers(changes, done) => {
+            Request::ChangeMembers(changes, extra, done) => {
                 self.proposals.insert(ticket, done);
-                self.driver.change_members(now, ticket, changes);
+                self.driver.change_members_with(now, ticket, &changes, &extra);
             }
             Request::Transfer(to, asker) => {
                 self.transfers.insert(ticket, asker);

@@ -14,7 +14,7 @@ use super::submitted::Submitted;
 use crate::block::Block;
 use crate::driver::Applied;
 use crate::error::{ProposeError, ReadError, TransferError, leader_text};
-use crate::membership::configuration::{Configuration, MemberChange};
+use crate::membership::configuration::{Configuration, ExtraChange, MemberChange};
 use crate::raft::{RoleName, Status};
 use crate::state_machine::StateMachine;
 use crate::time::Time;
@@ -139,7 +139,7 @@ pub(super) enum Request<M: StateMachine> {
     Read(Consistency, ReadDone<M>),
     ReadAhead(ReadAheadDone<M>),
     Initialize(Configuration, ProposalDone<M>),
-    ChangeMembers(Vec<MemberChange>, ProposalDone<M>),
+    ChangeMembers(Vec<MemberChange>, ExtraChange, ProposalDone<M>),
     Transfer(Option<NodeId>, oneshot::Sender<Result<NodeId, TransferError>>),
     Status(oneshot::Sender<NodeStatus>),
     TriggerSnapshot,
@@ -214,9 +214,21 @@ impl<M: StateMachine> NodeHandle<M> {
     /// The errors of [`propose`](Self::propose), and [`ProposeError::Change`] if the change is invalid or not
     /// possible now.
     pub async fn change_members(&self, changes: Vec<MemberChange>) -> Result<EntryId, ProposeError> {
+        self.change_members_with(changes, ExtraChange::default()).await
+    }
+
+    /// Like [`change_members`](Self::change_members), with a condition and notes.
+    ///
+    /// # Errors
+    /// The errors of [`change_members`](Self::change_members).
+    pub async fn change_members_with(
+        &self,
+        changes: Vec<MemberChange>,
+        extra: ExtraChange,
+    ) -> Result<EntryId, ProposeError> {
         let (done, outcome) = oneshot::channel();
         let done: ProposalDone<M> = Box::new(move |result| answer(done, result.map(|applied| applied.id)));
-        let request = Request::ChangeMembers(changes, done);
+        let request = Request::ChangeMembers(changes, extra, done);
         self.requests.send(request).await.map_err(|_| ProposeError::Stopped)?;
         let id = outcome.await.unwrap_or(Err(ProposeError::Unknown))?;
         let is_complete = |seen: &Observation| {
@@ -441,7 +453,9 @@ pub(super) fn answer<T>(asker: oneshot::Sender<T>, value: T) {
 /// Answers a request with an error, because the node has stopped.
 pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
     match request {
-        Request::Propose(_, _, _, done) | Request::Initialize(_, done) | Request::ChangeMembers(_, done) => {
+        Request::Propose(_, _, _, done)
+        | Request::Initialize(_, done)
+        | Request::ChangeMembers(_, _, done) => {
             done(Err(ProposeError::Stopped));
         }
         Request::Read(_, done) => done(Err(ReadError::Stopped)),

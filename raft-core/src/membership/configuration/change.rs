@@ -9,6 +9,7 @@
 //! change, the larger of the two therefore lists every node that the leader must replicate to.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::{Configuration, ConfigurationError, Member, MemberRole};
 use crate::types::{LogIndex, NodeId};
@@ -29,6 +30,18 @@ pub enum MemberChange {
         /// The newest cluster version that the member supports.
         newest_version: u32,
     },
+}
+
+/// Further parts of a change, beside its list of [`MemberChange`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ExtraChange {
+    /// The configuration from which the caller has derived the change. If another configuration is in effect,
+    /// the change fails with [`ChangeError::Outdated`].
+    pub based_on: Option<Arc<Configuration>>,
+    /// New [notes](Configuration::note) of members, with at most 65,535 bytes each. Programs without this field
+    /// cannot read a configuration with notes, so let a cluster version exclude them first.
+    pub notes: BTreeMap<NodeId, Vec<u8>>,
 }
 
 /// Why a change did not start. The leader has appended nothing to its log.
@@ -111,6 +124,9 @@ pub enum ChangeError {
     /// committed. Retry after a short pause.
     #[error("the leader has not committed an entry of its own term yet")]
     TooEarly,
+    /// The configuration in effect is not [`ExtraChange::based_on`]. Derive the change again.
+    #[error("the members have changed in the meantime")]
+    Outdated,
 }
 
 impl Configuration {
@@ -120,6 +136,17 @@ impl Configuration {
     /// # Errors
     /// [`ChangeError`] names the change that is not possible.
     pub fn changed(&self, changes: &[MemberChange]) -> Result<Self, ChangeError> {
+        self.changed_with(changes, &ExtraChange::default())
+    }
+
+    /// Like [`changed`](Self::changed), with a condition and notes.
+    ///
+    /// # Errors
+    /// [`ChangeError`] names the change that is not possible.
+    pub fn changed_with(&self, changes: &[MemberChange], extra: &ExtraChange) -> Result<Self, ChangeError> {
+        if extra.based_on.as_deref().is_some_and(|base| base != self) {
+            return Err(ChangeError::Outdated);
+        }
         let (found, limit) = (changes.len(), Self::MAX_MEMBERS);
         if found > limit {
             // The joint configuration must list every member that a change names, even a removed one. Each
@@ -127,6 +154,17 @@ impl Configuration {
             return Err(ChangeError::TooManyMembers { found, limit });
         }
         let requested = self.requested(changes)?;
+        let mut notes = self.notes.clone();
+        for (&id, note) in &extra.notes {
+            if !requested.contains_key(&id) {
+                return Err(ChangeError::UnknownMember { id });
+            }
+            if note.len() > usize::from(u16::MAX) {
+                return Err(ChangeError::BadText { id });
+            }
+            notes.insert(id, note.clone());
+        }
+        let keeps_notes = extra.notes.iter().all(|(id, note)| self.note(*id) == note);
         let old: BTreeMap<NodeId, &Member> = self.members.iter().map(|member| (member.id, member)).collect();
         let gone = old.keys().filter(|id| !requested.contains_key(id)).count();
         let put = requested.iter().filter(|(id, member)| old.get(id) != Some(member)).count();
@@ -134,11 +172,11 @@ impl Configuration {
             requested.values().map(|member| member.newest_version).min().unwrap_or(self.cluster_version);
         let cluster_version = newest.max(self.cluster_version);
         let members = match gone + put {
-            0 => return Err(ChangeError::Unchanged),
-            1 => requested.into_values().collect(),
+            0 if keeps_notes => return Err(ChangeError::Unchanged),
+            0 | 1 => requested.into_values().collect(),
             _ => joint(&old, &requested),
         };
-        Self::new(cluster_version, members).map_err(|error| match error {
+        Self::new(cluster_version, members).map(|next| next.with_notes(notes)).map_err(|error| match error {
             ConfigurationError::Name { id, .. } => ChangeError::BadText { id },
             ConfigurationError::TooMany { found, limit } => ChangeError::TooManyMembers { found, limit },
             // `NoVoter` is the only other error to expect: the ids are unique, and nothing is decoded here.
@@ -206,6 +244,7 @@ impl Configuration {
         });
         Self::new(self.cluster_version, members.collect())
             .expect("a part of a checked list, with its incoming voters")
+            .with_notes(self.notes.clone())
     }
 }
 

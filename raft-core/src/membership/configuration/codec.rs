@@ -1,14 +1,19 @@
 //! Encodes and decodes configurations. [`crate::configuration`] describes the layout.
 
+use std::collections::BTreeMap;
+
 use super::{Configuration, ConfigurationError, Member, MemberRole};
 use crate::types::NodeId;
 
-const LAYOUT_VERSION: u8 = 1;
+/// The versions of the layout.
+const WITHOUT_NOTES: u8 = 1;
+const WITH_NOTES: u8 = 2;
 
 impl Configuration {
     /// Appends the encoded configuration to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(LAYOUT_VERSION);
+        let has_notes = !self.notes.is_empty();
+        out.push(if has_notes { WITH_NOTES } else { WITHOUT_NOTES });
         out.extend_from_slice(&self.cluster_version.to_le_bytes());
         let count = u16::try_from(self.members.len()).expect("checked by the gateway");
         out.extend_from_slice(&count.to_le_bytes());
@@ -16,10 +21,11 @@ impl Configuration {
             out.extend_from_slice(&member.id.get().to_le_bytes());
             out.push(member.role as u8);
             out.extend_from_slice(&member.newest_version.to_le_bytes());
-            for text in [&member.name, &member.peer_address, &member.client_address] {
+            let texts = [&member.name, &member.peer_address, &member.client_address].map(String::as_bytes);
+            for text in texts.into_iter().chain(has_notes.then(|| self.note(member.id))) {
                 let length = u16::try_from(text.len()).expect("checked by the gateway");
                 out.extend_from_slice(&length.to_le_bytes());
-                out.extend_from_slice(text.as_bytes());
+                out.extend_from_slice(text);
             }
         }
     }
@@ -39,15 +45,23 @@ impl Configuration {
     pub fn decode(bytes: &[u8]) -> Result<Self, ConfigurationError> {
         let mut reader = Reader { bytes, at: 0 };
         let version = reader.array::<1>("layout version")?[0];
-        if version != LAYOUT_VERSION {
+        if !matches!(version, WITHOUT_NOTES | WITH_NOTES) {
             return Err(field("layout version", u64::from(version)));
         }
         let cluster_version = u32::from_le_bytes(reader.array("cluster version")?);
         let count = u16::from_le_bytes(reader.array("member count")?);
         Self::check_count(usize::from(count))?;
-        let mut members = Vec::new();
+        let (mut members, mut notes) = (Vec::new(), BTreeMap::new());
         for _ in 0..count {
-            members.push(reader.member()?);
+            let member = reader.member()?;
+            if version == WITH_NOTES {
+                notes.insert(member.id, reader.counted("member note")?.to_vec());
+            }
+            members.push(member);
+        }
+        // Each configuration has only one encoding.
+        if version == WITH_NOTES && notes.values().all(Vec::is_empty) {
+            return Err(field("layout version", u64::from(version)));
         }
         if reader.at != bytes.len() {
             return Err(field("length", bytes.len() as u64));
@@ -55,7 +69,7 @@ impl Configuration {
         if let Some(pair) = members.windows(2).find(|pair| pair[0].id >= pair[1].id) {
             return Err(field("member order", pair[1].id.get()));
         }
-        Self::new(cluster_version, members)
+        Ok(Self::new(cluster_version, members)?.with_notes(notes))
     }
 }
 
@@ -81,9 +95,13 @@ impl<'a> Reader<'a> {
         Ok(*taken.first_chunk().expect("took N bytes"))
     }
 
-    fn text(&mut self, name: &'static str) -> Result<String, ConfigurationError> {
+    fn counted(&mut self, name: &'static str) -> Result<&'a [u8], ConfigurationError> {
         let length = u16::from_le_bytes(self.array(name)?);
-        let bytes = self.take(usize::from(length), name)?;
+        self.take(usize::from(length), name)
+    }
+
+    fn text(&mut self, name: &'static str) -> Result<String, ConfigurationError> {
+        let bytes = self.counted(name)?;
         let text = std::str::from_utf8(bytes).map_err(|error| field(name, error.valid_up_to() as u64))?;
         Ok(text.to_owned())
     }

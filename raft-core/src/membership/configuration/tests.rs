@@ -95,3 +95,42 @@ fn the_layout_is_the_one_that_older_programs_wrote() {
     assert_eq!(one.cluster_id().to_string(), one.clone().cluster_id().to_string());
     assert_ne!(one.cluster_id(), joint().cluster_id());
 }
+
+fn noted(id: u64, note: &[u8]) -> ExtraChange {
+    ExtraChange { notes: [(NodeId::new(id).unwrap(), note.to_vec())].into(), ..ExtraChange::default() }
+}
+
+#[test]
+fn only_a_configuration_with_a_note_has_layout_2() {
+    let plain = Configuration::new(1, vec![member(1, MemberRole::Voter)]).unwrap();
+    let with_note = plain.changed_with(&[], &noted(1, b"ab")).unwrap();
+    let bytes = [&[2], &plain.encoded()[1..], b"\x02\0ab"].concat();
+    assert_eq!(with_note.encoded(), bytes);
+    assert_eq!(Configuration::decode(&bytes).unwrap(), with_note);
+    assert!((0..bytes.len()).all(|length| Configuration::decode(&bytes[..length]).is_err()));
+    assert_eq!(with_note.changed_with(&[], &noted(1, b"")).unwrap().encoded(), plain.encoded());
+}
+
+#[test]
+fn a_note_stays_until_its_member_is_removed() {
+    let [one, two, three] = [1, 2, 3].map(|id| member(id, MemberRole::Voter));
+    let plain = Configuration::new(1, vec![one.clone(), two.clone()]).unwrap();
+    let first = plain.changed_with(&[], &noted(1, b"a")).unwrap().changed_with(&[], &noted(2, b"b")).unwrap();
+    assert_eq!(first.changed_with(&[], &noted(1, b"a")), Err(ChangeError::Unchanged));
+    assert_eq!(first.changed_with(&[], &noted(3, b"a")), Err(ChangeError::UnknownMember { id: three.id }));
+    assert_eq!(
+        first.changed_with(&[], &noted(1, &vec![0; 1 << 16])),
+        Err(ChangeError::BadText { id: one.id })
+    );
+    let last =
+        first.changed(&[MemberChange::Remove(two.id), MemberChange::Put(three)]).unwrap().after_joint();
+    assert_eq!((last.note(one.id), last.note(two.id)), (&b"a"[..], &[][..]));
+}
+
+#[test]
+fn only_one_of_two_changes_with_the_same_base_succeeds() {
+    let base = Configuration::new(1, vec![member(1, MemberRole::Voter)]).unwrap();
+    let change = |note| ExtraChange { based_on: Some(base.clone().into()), ..noted(1, note) };
+    let next = base.changed_with(&[], &change(b"a")).unwrap();
+    assert_eq!(next.changed_with(&[], &change(b"b")), Err(ChangeError::Outdated));
+}

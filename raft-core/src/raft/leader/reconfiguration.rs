@@ -14,7 +14,9 @@ use std::sync::Arc;
 
 use crate::block::EntryKind;
 use crate::error::ProposeError;
-use crate::membership::configuration::{ChangeError, Configuration, Member, MemberChange, MemberRole};
+use crate::membership::configuration::{
+    ChangeError, Configuration, ExtraChange, Member, MemberChange, MemberRole,
+};
 use crate::raft::leader::Leader;
 use crate::raft::leader::progress::{CatchUp, Progress};
 use crate::raft::server::Server;
@@ -25,6 +27,7 @@ impl Leader {
         &mut self,
         server: &mut Server,
         changes: &[MemberChange],
+        extra: &ExtraChange,
     ) -> Result<EntryId, ProposeError> {
         if let Some(transfer) = self.transfer {
             return Err(ProposeError::Transferring { to: transfer.to });
@@ -40,7 +43,7 @@ impl Leader {
         if index > server.commit_index || latest.is_joint() {
             return Err(ProposeError::Change(ChangeError::InProgress { index }));
         }
-        let next = latest.changed(changes).map_err(ProposeError::Change)?;
+        let next = latest.changed_with(changes, extra).map_err(ProposeError::Change)?;
         let (found, limit) = (next.encoded().len(), server.options.max_entry_bytes);
         if found > limit {
             return Err(ProposeError::Change(ChangeError::TooLarge { found, limit }));
