@@ -18,7 +18,8 @@ mod transport;
 #[cfg(feature = "transport")]
 pub use transport::{
     BackoffBounds, ConnectionError, ExtraOptions, Greeting, LaneBounds, Local, NetTransport, Options,
-    PeerStream, Statistics, codec, greet, handshake, open_stream,
+    PeerStatistics, PeerStream, Statistics, StatisticsByPeer, answer_greetings, codec, greet, handshake,
+    open_stream,
 };
 
 #[cfg(feature = "transport")]

@@ -29,10 +29,10 @@ mod statistics;
 
 pub use backoff::BackoffBounds;
 pub use error::ConnectionError;
-pub use greeting::{Greeting, greet};
+pub use greeting::{Greeting, answer_greetings, greet};
 pub use handshake::Local;
 pub use lane_queue::LaneBounds;
 pub use net_transport::NetTransport;
 pub use options::{ExtraOptions, Options};
 pub use peer_stream::{PeerStream, open_stream};
-pub use statistics::Statistics;
+pub use statistics::{PeerStatistics, Statistics, StatisticsByPeer};

@@ -33,6 +33,17 @@ impl Directory {
         &self.local
     }
 
+    /// The hello of a connection that this node opens. It contains the address at which the members reach this
+    /// node, because a peer without a configuration answers there.
+    pub(crate) fn hello(&self, lane: Lane, receiver: Option<NodeId>) -> Hello {
+        let mut hello = self.local.hello(lane, receiver);
+        let own = self.configuration.as_ref().and_then(|members| members.member(self.local.node_id));
+        if let Some(own) = own.filter(|own| !own.peer_address.is_empty()) {
+            hello.body.peer_address.clone_from(&own.peer_address);
+        }
+        hello
+    }
+
     /// The state that this node needs to accept or refuse an incoming handshake.
     pub(crate) fn receiver(&self) -> Receiver<'_> {
         Receiver {

@@ -1,14 +1,21 @@
 //! Greetings: two nodes exchange their identities, but no Raft messages. A new node uses greetings to find
 //! its cluster, or to create one.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::time::Duration;
 
-use crate::connector::Connector;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::connector::{Connector, Listener};
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-use crate::transport::handshake::exchange::{Dialed, Timeouts, dial};
-use crate::transport::handshake::{Hello, Lane, Local, Refused};
+use crate::transport::handshake::exchange::{Dialed, Purpose, Timeouts, Welcome, answer, dial};
+use crate::transport::handshake::{Hello, Lane, Local, Refusal, Refused};
+use crate::transport::incoming::ACCEPT_PAUSE;
+use crate::transport::options::Options;
+use crate::transport::pending_handshakes::PendingHandshakes;
 
 /// The answer to a greeting, and the connection on which it arrived. The connection stays open.
 ///
@@ -42,6 +49,36 @@ pub async fn greet(
     let dialed = dial(connector, address, &local.hello(Lane::Greeting, None), timeouts).await?;
     let Dialed { stream: connection, answer: hello, objection } = dialed;
     Ok(Greeting { hello, objection, connection })
+}
+
+/// Answers greetings for a node that has no cluster and has not started its transport yet. Refuses all other
+/// connections. Dropping the future closes the connections, and leaves the listener for the transport.
+pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Infallible {
+    let (options, mut connections) = (Options::default(), JoinSet::new());
+    let (places, timeouts) = (PendingHandshakes::new(options.max_pending_handshakes), options.timeouts());
+    loop {
+        let Ok(accepted) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        while connections.try_join_next().is_some() {}
+        let (local, mut place) = (local.clone(), places.begin());
+        let serve = async move {
+            let judge = |caller: &Hello, purpose| {
+                let hello = local.hello(Lane::Greeting, Some(caller.opening.node.id)).body;
+                let is_greeting = (caller.body.lane, purpose) == (Lane::Greeting, Purpose::Lane);
+                is_greeting
+                    .then_some(Welcome { admitted: (), hello, objection: None })
+                    .ok_or(Refusal::NoCluster)
+            };
+            let error = match answer(accepted.stream, local.opening(), timeouts, judge).await {
+                Ok(mut answered) => answered.stream.ended().await,
+                Err(error) => error,
+            };
+            tracing::debug!(%error, "incoming connection ended");
+        };
+        connections.spawn(async move { place.run(serve).await });
+    }
 }
 
 impl Greeting {

@@ -31,8 +31,8 @@ use crate::frame::{FrameLimits, TooLong, WriteBuffer};
 use crate::transport::codec::CodecError;
 
 /// The versions of the peer protocol that this program supports. Version 2 adds the streams of
-/// [`open_stream`](crate::open_stream).
-pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 2 };
+/// [`open_stream`](crate::open_stream). Version 3 adds the notes of members to configurations.
+pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 3 };
 
 /// The first version of the peer protocol with streams of the application.
 pub(crate) const HAS_STREAMS: u16 = 2;

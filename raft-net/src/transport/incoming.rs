@@ -32,7 +32,7 @@ use crate::transport::snapshot_transfer::receive_snapshot;
 
 /// Pause after the operating system has failed to accept a connection, for example because of too many open
 /// files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the future is dropped. Dropping the future also closes all accepted connections.
 pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Listener>) {

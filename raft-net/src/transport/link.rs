@@ -39,6 +39,7 @@ use crate::transport::handshake::Lane;
 use crate::transport::handshake::exchange::{Dialed, dial};
 use crate::transport::lane_queue::{LaneQueue, Rejected};
 use crate::transport::shared::Shared;
+use crate::transport::statistics::PeerStatistics;
 
 /// Number of quick attempts to reconnect after the peer has closed a connection. One attempt may not be
 /// enough, because a process that is exiting can briefly accept connections before its port starts to refuse
@@ -54,6 +55,7 @@ const PROMPT_PAUSE: Duration = Duration::from_millis(2);
 pub(crate) struct Link {
     queue: Arc<LaneQueue>,
     peer_is_up: Arc<Notify>,
+    statistics: Arc<PeerStatistics>,
     _cancel_on_drop: CancelOnDrop,
 }
 
@@ -65,7 +67,9 @@ impl Link {
             Lane::Control | Lane::Snapshot | Lane::Greeting => shared.options.control,
         };
         let (queue, peer_is_up) = (Arc::new(LaneQueue::new(bounds)), Arc::new(Notify::new()));
+        let statistics = Arc::clone(shared.peers.lock().entry(peer).or_default());
         let outgoing = Outgoing {
+            statistics: Arc::clone(&statistics),
             shared: Arc::clone(shared),
             peer,
             address: address.to_owned(),
@@ -75,7 +79,12 @@ impl Link {
             backoff: Backoff::new(shared.options.backoff, rng),
             last_error: None,
         };
-        Self { queue, peer_is_up, _cancel_on_drop: spawn_cancellable(&shared.runtime, outgoing.run()) }
+        Self {
+            queue,
+            peer_is_up,
+            statistics,
+            _cancel_on_drop: spawn_cancellable(&shared.runtime, outgoing.run()),
+        }
     }
 
     /// Shortens the current or next pause between two attempts to connect, because the peer has connected to
@@ -86,7 +95,7 @@ impl Link {
 
     /// Queues a message for the peer.
     pub(crate) fn push(&self, message: Message) -> Result<(), Rejected> {
-        self.queue.push(message)
+        self.queue.push(message).inspect_err(|Rejected| self.statistics.send_failures.add(1))
     }
 
     /// Closes the queue. Returns the number of messages that are dropped.
@@ -97,6 +106,7 @@ impl Link {
 
 /// The task that connects and writes.
 struct Outgoing {
+    statistics: Arc<PeerStatistics>,
     shared: Arc<Shared>,
     peer: NodeId,
     address: String,
@@ -216,6 +226,7 @@ impl Outgoing {
         let closed = self.queue.close();
         let dropped = closed.unwrap_or(0);
         self.shared.statistics.messages_dropped.add(dropped as u64);
+        self.statistics.send_failures.add(dropped.max(1) as u64);
         let (peer, address, lane) = (self.peer, &self.address, self.lane);
         let text = error.to_string();
         if self.last_error.as_ref() != Some(&text) {

@@ -17,7 +17,7 @@ use crate::transport::incoming::accept_callers;
 use crate::transport::options::{ExtraOptions, Options};
 use crate::transport::shared::Shared;
 use crate::transport::snapshot_transfer::send_snapshot;
-use crate::transport::statistics::Statistics;
+use crate::transport::statistics::{Statistics, StatisticsByPeer};
 
 /// Manages the connections to and from all peers. Its tasks run on the tokio runtime in which it is started,
 /// and end when the transport is dropped. A current-thread runtime works too.
@@ -116,6 +116,12 @@ impl NetTransport {
     #[must_use]
     pub fn statistics(&self) -> Arc<Statistics> {
         Arc::clone(&self.shared.statistics)
+    }
+
+    /// Counters of this transport for each peer.
+    #[must_use]
+    pub fn statistics_by_peer(&self) -> StatisticsByPeer {
+        self.shared.peers.clone()
     }
 
     fn decide(&self, transfer: TransferId, decision: Option<Box<dyn ChunkSink>>) {

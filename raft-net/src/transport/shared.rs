@@ -26,7 +26,7 @@ use crate::transport::link::Link;
 use crate::transport::log_once::LogOnce;
 use crate::transport::options::{ExtraOptions, Options};
 use crate::transport::snapshot_transfer::Transfers;
-use crate::transport::statistics::Statistics;
+use crate::transport::statistics::{Statistics, StatisticsByPeer};
 
 /// Maximum number of open greeting connections, on which nodes only exchange identities. At the limit, a new
 /// connection replaces the oldest one.
@@ -38,6 +38,7 @@ pub(crate) struct Shared {
     pub extra: ExtraOptions,
     pub connector: Arc<dyn Connector>,
     pub statistics: Arc<Statistics>,
+    pub peers: StatisticsByPeer,
     pub runtime: Handle,
     events: mpsc::Sender<TransportEvent>,
     state: Mutex<State>,
@@ -107,8 +108,17 @@ impl Shared {
             rng,
             shut_down: false,
         };
-        let (statistics, runtime) = (Arc::default(), Handle::current());
-        Arc::new(Self { options, extra, connector, statistics, runtime, events, state: Mutex::new(state) })
+        let (statistics, peers, runtime) = (Arc::default(), StatisticsByPeer::default(), Handle::current());
+        Arc::new(Self {
+            options,
+            extra,
+            connector,
+            statistics,
+            peers,
+            runtime,
+            events,
+            state: Mutex::new(state),
+        })
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -116,7 +126,7 @@ impl Shared {
     }
 
     pub(crate) fn hello(&self, lane: Lane, receiver: Option<NodeId>) -> Hello {
-        let hello = self.state().directory.local().hello(lane, receiver);
+        let hello = self.state().directory.hello(lane, receiver);
         Hello { opening: self.opening(), ..hello }
     }
 
@@ -240,6 +250,7 @@ impl Shared {
         }
         let State { directory, links, rng, .. } = state;
         let addresses = directory.addresses();
+        self.peers.lock().retain(|peer, _| addresses.contains_key(peer));
         links.retain(|&peer, links| {
             let stays = addresses.get(&peer) == Some(&links.address);
             if !stays && links.control.close() + links.append.close() > 0 {

@@ -1,6 +1,10 @@
 //! Counters of the network traffic of one transport.
 
-use raft_core::metrics::Counter;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use raft_core::metrics::{Counter, Histogram};
+use raft_core::types::NodeId;
 
 /// Counters of one transport. Byte counts include the frames of all Raft messages, and the snapshot chunks.
 #[derive(Debug, Default)]
@@ -23,4 +27,31 @@ pub struct Statistics {
     pub connect_failures: Counter,
     /// Incoming connections that this node refused or that failed during the handshake.
     pub callers_refused: Counter,
+}
+
+/// Counters of the traffic to one peer.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct PeerStatistics {
+    /// Dropped messages, broken connections and failed attempts to connect. It rises while the peer is down.
+    pub send_failures: Counter,
+    /// Round-trip times. Each connection of the transport carries messages in only one direction, so the
+    /// application measures them, for example on a [`PeerStream`](crate::PeerStream).
+    pub round_trips: Histogram,
+}
+
+/// The counters of each peer to which a transport connects. Clones share the same counters.
+#[derive(Clone, Debug, Default)]
+pub struct StatisticsByPeer(Arc<Mutex<BTreeMap<NodeId, Arc<PeerStatistics>>>>);
+
+impl StatisticsByPeer {
+    /// The current peers, in the order of their ids.
+    #[must_use]
+    pub fn all(&self) -> Vec<(NodeId, Arc<PeerStatistics>)> {
+        self.lock().iter().map(|(id, statistics)| (*id, Arc::clone(statistics))).collect()
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<PeerStatistics>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }

@@ -114,3 +114,20 @@ async fn an_unlisted_caller_is_forgotten_when_it_disconnects() {
     dialed.closed().await;
     assert_eq!(one.transport.send(id(2), heartbeat(2)), Err(SendError::UnknownPeer { to: id(2) }));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_failures_of_a_peer_rise_while_it_is_down_and_end_with_its_removal() {
+    let wires = Wires::default();
+    let (mut node, _up) =
+        (Node::start(&wires, local(1), options()), Node::start(&wires, local(2), options()));
+    node.transport.set_configuration(&configuration(&[local(1), local(2), local(3)]));
+    let peers = node.transport.statistics_by_peer();
+    let failures = async || {
+        tokio::time::sleep(10 * options().backoff.longest).await;
+        peers.all().iter().map(|(_, peer)| peer.send_failures.get()).collect::<Vec<_>>()
+    };
+    let (first, second) = (failures().await, failures().await);
+    assert!(0 < first[1] && first[1] < second[1], "{first:?}, {second:?}");
+    node.transport.set_configuration(&configuration(&[local(1), local(2)]));
+    assert_eq!(failures().await, [0]);
+}

@@ -54,7 +54,7 @@ async fn a_node_can_require_a_newer_protocol() {
     let _one =
         NetTransport::start_with(local(1), options(), extra, Arc::new(network.clone()), listener, events.0);
     let greeting = greet(&network, "n1:1", &local(2), PATIENCE).await.unwrap();
-    assert_eq!(greeting.hello.opening.protocol, ProtocolRange { oldest: 2, newest: 2 });
+    assert_eq!(greeting.hello.opening.protocol, ProtocolRange { oldest: 2, newest: 3 });
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,7 +79,7 @@ async fn a_caller_of_another_protocol_version_is_refused_even_if_the_rest_of_its
     raw.send(|_, out| Ok(out.push(head, [])?)).await;
     let answer = raw.take_answer().await;
     let range = |oldest, newest| ProtocolRange { oldest, newest };
-    let refusal = Refusal::Protocol { sender: range(8, 9), receiver: range(1, 2) };
+    let refusal = Refusal::Protocol { sender: range(8, 9), receiver: range(1, 3) };
     assert_eq!(answer, AnswerBody::Refused(refusal));
     traces.assert_once(&["incoming connection refused", "n1", "new (0000000000000007)", "protocol 8 to 9"]);
 }
@@ -94,12 +94,12 @@ async fn a_peer_that_answers_in_another_protocol_version_is_reported() {
     for _lane in 0..2 {
         let (mut raw, _) = Raw::accept(&mut listener).await;
         let mut opening = local(2).opening();
-        opening.protocol = ProtocolRange { oldest: 3, newest: 4 };
+        opening.protocol = ProtocolRange { oldest: 4, newest: 5 };
         raw.answer(Answer { opening, body: AnswerBody::Refused(Refusal::NoCluster) }).await;
     }
     one.unreachable(2).await;
     one.unreachable(2).await;
-    traces.assert_once(&["peer unreachable", "n1", "n2", "protocol 1 to 2", "3 to 4"]);
+    traces.assert_once(&["peer unreachable", "n1", "n2", "protocol 1 to 3", "4 to 5"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -167,7 +167,7 @@ fn two_nodes_use_the_newest_protocol_version_that_both_support() {
 
 #[test]
 fn the_hello_and_the_answers_encode_to_their_golden_bytes() {
-    let opening = b"\x01\0\x02\0\x0b\0\0\0\0\0\0\0\x02\0n2";
+    let opening = b"\x01\0\x03\0\x0b\0\0\0\0\0\0\0\x02\0n2";
     let body = b"\x01\xc1\x01\x01\x01\x0a\0\x03b:1\x03b:2\x02\x03a:1\x03b:1";
     let hello = caller().hello(Lane::Append, Some(id(HERE)));
     assert_eq!(head_of(|out| hello.encode(out)), [&opening[..], body].concat());
