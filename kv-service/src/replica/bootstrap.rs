@@ -10,7 +10,10 @@
 //! [`join_cluster`] returns when the node belongs to a cluster. Either the node has created the cluster, or a
 //! member of an existing cluster has contacted it.
 
+mod claim;
 mod decision;
+pub(crate) mod restored;
+mod start;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +30,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep};
 
+use super::profile::is_condition;
 use crate::CLUSTER_VERSION;
 use decision::{Contact, Decision, Introduction, Reason, decide};
+pub(crate) use start::{prepare, refuse_other_member};
 
 /// The timeout for connecting to a node in the `--join` list and receiving its `Introduction`.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,7 +58,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(
     let (news_sender, mut news) = mpsc::channel(own.join.len());
     let mut contacts = BTreeMap::new();
     let mut greeters = JoinSet::new();
-    for address in own.join.iter().filter(|address| **address != own.peer_address) {
+    for address in others(&local) {
         contacts.insert(address.clone(), Contact::Dialing);
         let (connector, sender) = (Arc::clone(&connector), news_sender.clone());
         greeters.spawn(greet_until_joined(connector, address.clone(), local.clone(), sender));
@@ -170,8 +175,13 @@ pub(super) async fn ask(
     greeting.map(|greeting| said(&greeting.hello)).map_err(|error| error.to_string())
 }
 
+/// The addresses of the other listed nodes.
+fn others(local: &Local) -> impl Iterator<Item = &String> {
+    local.join.iter().filter(|item| **item != local.peer_address && !is_condition(item))
+}
+
 fn introduction(local: &Local) -> Introduction {
-    let mut join = local.join.clone();
+    let (conditions, mut join): (_, Vec<_>) = local.join.iter().cloned().partition(|item| is_condition(item));
     join.sort();
     Introduction {
         id: local.node_id,
@@ -180,19 +190,22 @@ fn introduction(local: &Local) -> Introduction {
         peer_address: local.peer_address.clone(),
         client_address: local.client_address.clone(),
         join,
+        conditions,
         cluster_id: local.cluster_id,
     }
 }
 
 fn said(hello: &Hello) -> Introduction {
+    let (conditions, join) = hello.body.join.iter().cloned().partition(|item| is_condition(item));
     Introduction {
         id: hello.opening.node.id,
-        // Cluster version 2 came with peer protocol 2. A member reports later versions itself, see `upgrade`.
-        newest_version: hello.opening.protocol.newest.min(2).into(),
+        // Each cluster version up to 3 came with that peer protocol. A member reports later ones, see `upgrade`.
+        newest_version: hello.opening.protocol.newest.min(3).into(),
         name: hello.opening.node.name.clone(),
         peer_address: hello.body.peer_address.clone(),
         client_address: hello.body.client_address.clone(),
-        join: hello.body.join.clone(),
+        join,
+        conditions,
         cluster_id: hello.body.cluster_id,
     }
 }

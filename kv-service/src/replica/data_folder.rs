@@ -7,6 +7,8 @@
 //!       format-N     an empty file that states the format of the data
 //!       ancestor-…   an empty file for each earlier cluster of the node, from kvd recover
 //!       recovered-…  an empty file from kvd recover, until the next start of the node
+//!       adopted-…    an empty file, while the log gets the id that was reserved for the node
+//!       restored     the other restored nodes, until the node has met them
 //! ```
 //! The program locks the folder first. The program then reads the snapshots, opens the log (which must
 //! continue from the newest valid snapshot), and opens the snapshots for writing. A folder without a log and
@@ -23,7 +25,8 @@
 
 mod ancestors;
 mod error;
-mod format;
+pub(crate) mod format;
+mod identity;
 #[cfg(test)]
 mod tests;
 
@@ -198,8 +201,7 @@ impl<F: Fs> DataFolder<F> {
         let looked = SnapshotFiles::look(&self.path.join(SNAPSHOTS), self.fs.clone(), options_of_snapshots)?;
         let newest = looked.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
         let log_path = self.path.join(LOG);
-        let options =
-            &LogOptions { segment_bytes: options.segment_bytes.min(self.longest_segment()), ..*options };
+        let options = &self.fitted(options);
         let open = |floor| raft_log::open(&log_path, self.fs.clone(), options, floor, sinks.log.clone());
         let (is_fresh, opened) = match open(newest.last) {
             Err(raft_log::OpenError::NotInitialised { .. }) => {
@@ -226,6 +228,10 @@ impl<F: Fs> DataFolder<F> {
         let (snapshots, found) = looked.repair(sinks.snapshots.clone());
         let findings = Findings { log: report, snapshots: found, lost_through };
         Ok(Opened { node_id, recovered, findings, is_fresh, newest_snapshot: newest, log, snapshots })
+    }
+
+    fn fitted(&self, options: &LogOptions) -> LogOptions {
+        LogOptions { segment_bytes: options.segment_bytes.min(self.longest_segment()), ..*options }
     }
 
     /// The maximum length of a log segment on this disk, in bytes. The log needs two segments, and

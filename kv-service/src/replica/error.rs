@@ -32,7 +32,7 @@ pub enum StartError {
         "cannot listen on {address} ({port} port): {source}; {}", listen_remedy(.source.kind(), port)
     )]
     Listen {
-        /// The kind of the port: "client" or "peer".
+        /// The kind of the port: "client", "peer" or "metrics".
         port: &'static str,
         /// The address on which the node cannot listen.
         address: Address,
@@ -94,6 +94,15 @@ pub enum StartError {
         /// The id of the cluster to which the listed node belongs.
         expected: ClusterId,
     },
+    /// A new or restored node cannot become a member.
+    #[error("data folder {}: this node cannot join its cluster: {reason}", dir.display())]
+    #[non_exhaustive]
+    Join {
+        /// The path of the data folder.
+        dir: PathBuf,
+        /// What prevents it, and what the operator can do.
+        reason: String,
+    },
     /// The consensus module cannot start.
     #[error("{}", chain(.0))]
     Node(#[from] raft_core::StartError),
@@ -110,6 +119,7 @@ pub enum StartError {
 
 fn listen_remedy(kind: io::ErrorKind, port: &str) -> String {
     match kind {
+        _ if port == "metrics" => "choose another --listen-metrics".to_owned(),
         io::ErrorKind::AddrInUse => format!("stop the process that uses it, or choose another --{port}"),
         io::ErrorKind::AddrNotAvailable => format!(
             "this machine does not have that address: set --{port} to an address that it has, or to 0.0.0.0; if others \

@@ -13,6 +13,11 @@ pub(crate) const REPLACE: &str = "\
     if a majority of the members is up, empty the folder, start this node with the same options and --join-existing, \
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
 
+/// Like [`REPLACE`], with the tools of etcd.
+pub(crate) const ADD_AGAIN: &str = "\
+    run etcdctl member remove and etcdctl member add, and start this node with the printed variables and an empty \
+    data folder";
+
 /// The remedy for a running node that has lost its snapshot.
 pub(crate) const AWAIT_SNAPSHOT: &str = "\
     the node serves no data until the leader has sent a new snapshot. If no other member exists or can lead, put back \

@@ -86,12 +86,12 @@ impl<F: Fs> Connected<F> {
         };
         let transport =
             NetTransport::start_with(local, options, transport, connector, listener, sinks.transport);
-        let (seed, traffic) = (host.seed(), transport.statistics());
+        let (seed, traffic, peers) = (host.seed(), transport.statistics(), transport.statistics_by_peer());
         let parts =
             Parts { id, options: raft, policy, seed, recovered, log, transport, snapshots, state_machine };
         extra.clock = host.clock();
         let (node, task) = node::start_with(parts, extra, events)?;
-        let forwarder = Forwarder { id, calls, observed: node.observe(), inbox, election_timeout };
+        let forwarder = Forwarder { id, calls, peers, observed: node.observe(), inbox, election_timeout };
         Ok(Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams })
     }
 }

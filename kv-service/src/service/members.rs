@@ -1,5 +1,7 @@
 //! Requests to change the members or the leader.
 
+mod edits;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -15,14 +15,20 @@ use kv_client::{Client, Options};
 use raft_core::node::Submitted;
 use raft_core::types::{EntryId, LogIndex, Term};
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::reply::{Answered, CallId, Demand, Outlet, Reply};
 use super::{Caller, Request, RequestContext, Service, Use, own_credentials};
 use crate::replica::calls::{CallError, Handler, Message, Origin, Responder, Verdict};
+use crate::replica::roster::{Applicant, Edit};
 
 /// The time limit for the status of another node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit for the leader's answer to a claim. The claiming node waits longer.
+const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The pause between two measurements of the round-trip times, and the time limit of each.
+const PING_PAUSE: Duration = Duration::from_secs(3);
 
 /// The head of a request. The order of the variants is part of the protocol. The head of each answer is a
 /// [`protocol::Reply`].
@@ -34,6 +40,12 @@ pub(super) enum PeerRequest {
     Forward { deadline_ms: u32, user: UserId, wants_whole_results: bool, body: Body },
     /// Renews leases. The tail of the answer is a list of [`Renewed`](super::Renewed).
     Renew { deadline_ms: u32, user: UserId, leases: Vec<u64> },
+    /// A node without a cluster asks for its reserved id. It encodes this variant with `CLAIM_TAG`.
+    Claim(Applicant),
+    /// Changes a member. The tail of the answer is an [`Edited`](crate::replica::roster::Edited).
+    Edit { deadline_ms: u32, user: UserId, edit: Edit },
+    /// Measures a round trip. Each program answers it with a refusal.
+    Ping,
 }
 
 impl PeerRequest {
@@ -139,6 +151,17 @@ impl Handler for Service {
                     async move { reply.send(service.answer_renewals(&leases, user, deadline).await) },
                 );
             }
+            Ok(PeerRequest::Claim(node)) => {
+                let reply = reply(began + CLAIM_TIMEOUT, false);
+                tokio::spawn(
+                    async move { reply.send(service.answer_claim(node, began + CLAIM_TIMEOUT).await) },
+                );
+            }
+            Ok(PeerRequest::Edit { deadline_ms, user, edit }) if is_member => {
+                let deadline = began + self.time_limit(deadline_ms);
+                let reply = reply(deadline, false);
+                tokio::spawn(async move { reply.send(service.answer_edit(&edit, user, deadline).await) });
+            }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
             Err(_) => {
                 let bad = BadRequest::Undecodable { protocol: protocol::ProtocolRange::OURS };
@@ -155,6 +178,29 @@ pub(super) const fn has_entry(body: &Body) -> bool {
 }
 
 impl Service {
+    /// Measures the round-trip time to each peer at intervals, until the future is dropped.
+    pub(crate) async fn measure_round_trips(&self) {
+        loop {
+            sleep(PING_PAUSE).await;
+            let Some(members) = self.observed.borrow().configuration.clone() else { continue };
+            let mut pings = JoinSet::new();
+            for (id, statistics) in self.parts.forwarder.peers.all() {
+                let Some(member) = members.member(id) else { continue };
+                let (calls, address) = (self.parts.forwarder.calls.clone(), member.peer_address.clone());
+                pings.spawn(async move {
+                    let ping = || {
+                        calls.call(&address, None, PeerRequest::Ping.encode(Bytes::new()), sleep(PING_PAUSE))
+                    };
+                    // The first call may have to open the stream.
+                    ping().await?;
+                    let began = Instant::now();
+                    ping().await.map(|_| statistics.round_trips.record(began.elapsed()))
+                });
+            }
+            while pings.join_next().await.is_some() {}
+        }
+    }
+
     /// Requests the status of a member. Returns `None` if the member does not answer within a second.
     pub(crate) async fn status_of(&self, peer_address: &str, client_address: &str) -> Option<NodeStatus> {
         match self.ask_peer(peer_address).await {

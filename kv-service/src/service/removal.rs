@@ -90,6 +90,12 @@ pub(crate) async fn run(
         let found = detector.look(&observation, removal.clone()).await;
         if found != removal {
             match &found {
+                // The start script of Bitnami's image waits for the words in parentheses.
+                Some(removal @ Removal::Told { .. }) if detector.service.parts.profile.like_etcd => {
+                    tracing::warn!(
+                        "{removal} (for scripts: the member has been permanently removed from the cluster)"
+                    )
+                }
                 Some(removal) => tracing::warn!("{removal}"),
                 None => tracing::info!("this node is a member of its cluster again"),
             }
@@ -142,7 +148,14 @@ impl Detector {
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
             (true, None, Some(_)) => so_far,
-            (false, None, _) => Some(Removal::Unlisted),
+            // Scripts empty the folder of a removed member, so another node must confirm the removal.
+            (false, None, _) => match configuration.filter(|_| self.service.parts.profile.like_etcd) {
+                Some(configuration) => match self.inquire(configuration, observation).await {
+                    Some(Verdict::Removal(removal)) => Some(removal),
+                    Some(Verdict::Member) | None => so_far.or(Some(Removal::Unlisted)),
+                },
+                None => Some(Removal::Unlisted),
+            },
             (_, Some(configuration), _) => match self.inquire(configuration, observation).await {
                 Some(Verdict::Removal(removal)) => Some(removal),
                 Some(Verdict::Member) if is_in_touch => None,

@@ -14,6 +14,7 @@ mod ledger;
 mod machine;
 mod network;
 mod node;
+mod replacement;
 mod scenario;
 mod world;
 
@@ -94,6 +95,8 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
             "locks",
             "installed snapshots",
             "removed members",
+            "adopted ids",
+            "refused claims",
             "members that require a login",
         ];
         let missing: Vec<_> = expected.iter().filter(|name| !counts.contains_key(*name)).collect();

@@ -46,7 +46,8 @@ pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Asked>
         let node = joined.expect("asking neither panics nor is aborted");
         let members = node.status.iter().flat_map(|status| &status.members);
         for address in members.map(|member| &member.client_address) {
-            if known.insert(address.clone()) {
+            // A member that has not started has no client address.
+            if !address.is_empty() && known.insert(address.clone()) {
                 asking.spawn(ask(client, address));
             }
         }

@@ -32,6 +32,8 @@ pub(crate) struct Introduction {
     /// The peer addresses of the `--join` list. The list contains the node's own address only if
     /// the node can create a cluster.
     pub(crate) join: Vec<String>,
+    /// What else must be equal on all nodes of a new cluster: the token, and the restored snapshot.
+    pub(crate) conditions: Vec<String>,
     pub(crate) cluster_id: Option<ClusterId>,
 }
 
@@ -99,6 +101,17 @@ pub(crate) enum Reason {
          or --join on every node"
     )]
     OtherAddress { peer: Label, address: String, found: String },
+    #[error(
+        "node {peer} at {address} starts {}, but this node starts {}: use the same cluster token on every node, and \
+         restore the same file with the same options on all of them or on none",
+        listed(.found), listed(.expected)
+    )]
+    OtherConditions { peer: Label, address: String, found: Vec<String>, expected: Vec<String> },
+    #[error(
+        "the node at {address} belongs to a cluster that does not list this restored node. If that lasts, stop and \
+         restore all members, or empty this node's data folder and add it as a new member"
+    )]
+    NotRestored { address: String },
     #[error("{first} and {second} are addresses of the same node, {id}: correct --join on every node")]
     SameNode { id: NodeId, first: String, second: String },
     /// The nodes do not form a valid configuration. For example, two nodes have the same name.
@@ -108,6 +121,10 @@ pub(crate) enum Reason {
         "waiting for the node at {founder} to create the cluster, because its address is the first in sorted order"
     )]
     Founder { founder: String },
+}
+
+fn listed(conditions: &[String]) -> String {
+    if conditions.is_empty() { "without a token or a snapshot".to_owned() } else { conditions.join(" and ") }
 }
 
 impl Reason {
@@ -212,6 +229,15 @@ fn mismatch(own: &Introduction, address: &str, peer: &Introduction) -> Option<Re
         let (peer, address, expected) = (peer.label(), address.to_owned(), own.join.clone());
         return Some(Reason::OtherList { peer, address, found, expected });
     }
+    if peer.conditions != own.conditions {
+        let (found, expected) = (peer.conditions.clone(), own.conditions.clone());
+        return Some(Reason::OtherConditions {
+            peer: peer.label(),
+            address: address.to_owned(),
+            found,
+            expected,
+        });
+    }
     (peer.peer_address != address).then(|| Reason::OtherAddress {
         peer: peer.label(),
         address: address.to_owned(),
@@ -266,6 +292,7 @@ mod tests {
             peer_address: LIST[at].to_owned(),
             client_address: format!("client-{number}:1"),
             join: LIST.map(str::to_owned).to_vec(),
+            conditions: Vec::new(),
             cluster_id: None,
         }
     }

@@ -11,6 +11,7 @@ use raft_core::message::{self, Committed};
 use raft_core::node::Observation;
 use raft_core::transport::TransportEvent;
 use raft_core::types::{EntryId, NodeId};
+use raft_net::StatisticsByPeer;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -25,6 +26,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Forwarder {
     pub(crate) id: NodeId,
     pub(crate) calls: Calls,
+    pub(crate) peers: StatisticsByPeer,
     pub(crate) observed: watch::Receiver<Observation>,
     /// The channel through which this node receives messages.
     pub(crate) inbox: mpsc::Sender<TransportEvent>,

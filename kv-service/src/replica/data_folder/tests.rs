@@ -1,4 +1,7 @@
+use std::iter::once_with;
+
 use raft_core::testing::SimFs;
+use raft_core::testing::sim_fs::PowerLoss;
 
 use super::*;
 
@@ -46,6 +49,36 @@ fn the_names_of_existing_folders_are_made_durable_too() {
         for loss in fs.power_losses() {
             let after = fs.power_loss(loss);
             assert!(after.read_dir(Path::new("/a/b/data")).is_ok(), "{loss:?}");
+        }
+    }
+}
+
+#[test]
+fn after_a_crash_during_an_adoption_the_log_has_the_ticket_or_the_reserved_id() {
+    let (path, reserved) = (Path::new("/data"), NodeId::new(7).unwrap());
+    let options = LogOptions { segment_bytes: 128 << 10, ..LogOptions::default() };
+    let start = |fs: &SimFs| {
+        let folder = DataFolder::lock_on(fs.clone(), path).unwrap();
+        folder.complete_adoption(&options).unwrap();
+        (folder.open(&options, &error_sinks().0, Peers::Listed).unwrap().node_id, folder)
+    };
+    for operations in 0.. {
+        let fs = SimFs::new(operations);
+        let (ticket, folder) = start(&fs);
+        fs.crash_during(fs.operations() + operations);
+        let is_complete = folder.adopt(reserved, &options).is_ok();
+        for after in (0..8).map(|seed| fs.power_loss(PowerLoss::Torn(seed))).chain(once_with(|| fs.kill())) {
+            let (id, _) = start(&after);
+            assert!(id == reserved || id == ticket && !is_complete, "{id} after {operations} operations");
+            // A node that has run and then loses its log must be a new node.
+            let wiped = after.power_loss(PowerLoss::Torn(operations));
+            for name in wiped.read_dir(&path.join(LOG)).unwrap() {
+                wiped.remove_file(&path.join(LOG).join(name)).unwrap();
+            }
+            assert!(![ticket, reserved].contains(&start(&wiped).0));
+        }
+        if is_complete {
+            return assert!(operations > 10);
         }
     }
 }

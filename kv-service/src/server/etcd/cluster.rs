@@ -5,17 +5,19 @@ use kv_client::etcd::etcdserverpb::{
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
     MemberUpdateResponse, ResponseHeader,
 };
-use kv_client::protocol::{
-    Answer, Body, MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole,
-};
+use kv_client::protocol::{Body, ChangeRefusal, MemberChange, Refusal};
+use raft_core::configuration;
+use raft_core::types::NodeId;
 
-use super::maintenance::node_status;
-use crate::server::rpc::call::{Call, unexpected};
-use crate::server::rpc::errors::invalid;
+use crate::replica::address::url::{Url, Urls};
+use crate::replica::roster::{Applicant, Denial, Details, Edit, IdSource, Port, is_learner};
+use crate::server::rpc::call::Call;
+use crate::server::rpc::errors::{failed, invalid, refused};
 use crate::server::rpc::status::{Code, Status};
+use crate::service::Service;
 
-/// The schemes of the URLs of members, without and with TLS.
-const SCHEMES: [&str; 2] = ["http://", "https://"];
+/// The maximum total length of the peer URLs of one member.
+const MOST_URL_BYTES: usize = 8 << 10;
 
 pub(crate) async fn list(mut call: Call, request: MemberListRequest) -> Result<MemberListResponse, Status> {
     if request.linearizable {
@@ -25,36 +27,51 @@ pub(crate) async fn list(mut call: Call, request: MemberListRequest) -> Result<M
     Ok(MemberListResponse { header: Some(header), members })
 }
 
-/// Adds a node to the cluster. Unlike with etcd, the new node must already be running, because each
-/// node chooses its own id.
+/// Reserves an id for a node that starts later, or adds the node that already waits at the address.
 pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
-    let address = address(&request.peer_ur_ls)?;
+    let (service, is_learner) = (&call.api.service, request.is_learner);
+    let peer = peer_port(service, &request.peer_ur_ls)?;
     call.api.check_operator().await?;
-    let Some(newcomer) = call.api.service.ask_newcomer(address).await else {
-        let text = format!(
-            "no node answers at {address}: start it with kvd run --join-existing first, or use kvctl member add --id"
-        );
-        return Err(Status::new(Code::FailedPrecondition, text));
+    let wanted = match newcomer(service, &peer.address).await {
+        Some(node) => Edit::Add { node, is_learner },
+        None => Edit::Reserve { id: service.mint_member_id(), peer, is_learner },
     };
-    let id = id(&newcomer.node_id);
-    let wished = WishedMember {
-        id,
-        name: newcomer.name,
-        peer_address: newcomer.peer_address,
-        client_address: newcomer.client_address,
-        newest_version: newcomer.newest_version,
-        role: if request.is_learner { WishedRole::Learner } else { WishedRole::Promotable },
-    };
-    let (header, members) = change(&mut call, MemberChange::Put(wished)).await?;
-    let member = members.iter().find(|member| member.id == id).cloned();
-    Ok(MemberAddResponse { header: Some(header), member, members })
+    let id = edit(&mut call, wanted).await?.get();
+    let (header, members) = members(&mut call).await?;
+    // Clients rely on this field, even if another client has removed the member at once.
+    let gone = Member { id, peer_ur_ls: request.peer_ur_ls, is_learner, ..Member::default() };
+    let member = members.iter().find(|member| member.id == id).cloned().unwrap_or(gone);
+    Ok(MemberAddResponse { header: Some(header), member: Some(member), members })
+}
+
+/// The node that waits at `address` to be added under its own id. In etcd's order, a node that runs there is a
+/// removed member whose folder is about to be emptied.
+async fn newcomer(service: &Service, address: &str) -> Option<Applicant> {
+    if service.parts().profile.like_etcd {
+        return None;
+    }
+    let (node, port) = (service.ask_newcomer(address).await?, |address| Port { address, urls: Vec::new() });
+    Some(Applicant {
+        id: NodeId::new(id(&node.node_id))?,
+        name: node.name,
+        newest_version: node.newest_version,
+        peer: port(node.peer_address),
+        client: port(node.client_address),
+    })
 }
 
 pub(crate) async fn remove(
     mut call: Call,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
-    let (header, members) = change(&mut call, MemberChange::Remove { id: request.id }).await?;
+    let changes = vec![MemberChange::Remove { id: request.id }];
+    call.ask(Body::ChangeMembers { changes, force: false }).await?;
+    // A node that has removed itself gets no further entries, so it cannot catch up.
+    if request.id != call.api.service.local().node_id.get() {
+        call.catch_up().await?;
+    }
+    let (header, mut members) = members(&mut call).await?;
+    members.retain(|member| member.id != request.id);
     Ok(MemberRemoveResponse { header: Some(header), members })
 }
 
@@ -62,83 +79,87 @@ pub(crate) async fn update(
     mut call: Call,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, Status> {
-    let peer_address = address(&request.peer_ur_ls)?.to_owned();
-    let member = WishedMember { peer_address, ..wished(&mut call, request.id).await? };
-    let (header, members) = change(&mut call, MemberChange::Put(member)).await?;
+    let peer = peer_port(&call.api.service, &request.peer_ur_ls)?;
+    edit(&mut call, Edit::Move { id: member_id(request.id)?, peer }).await?;
+    let (header, members) = members(&mut call).await?;
     Ok(MemberUpdateResponse { header: Some(header), members })
 }
 
-/// Allows a learner to become a voter as soon as the learner has caught up with the leader.
+/// Makes a learner a voter if it has caught up with the leader. Changes nothing otherwise.
 pub(crate) async fn promote(
     mut call: Call,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, Status> {
-    let member = wished(&mut call, request.id).await?;
-    let (header, members) = match member.role {
-        WishedRole::Voter => {
-            let text = "etcdserver: can only promote a learner member";
-            return Err(Status::new(Code::FailedPrecondition, text));
-        }
-        WishedRole::Promotable => members(&mut call).await?,
-        WishedRole::Learner => {
-            let role = WishedRole::Promotable;
-            change(&mut call, MemberChange::Put(WishedMember { role, ..member })).await?
-        }
-    };
+    edit(&mut call, Edit::Promote { id: member_id(request.id)? }).await?;
+    let (header, members) = members(&mut call).await?;
     Ok(MemberPromoteResponse { header: Some(header), members })
 }
 
-/// Returns the address in a list that contains exactly one URL.
-fn address(urls: &[String]) -> Result<&str, Status> {
-    match urls {
-        [url] => SCHEMES
-            .iter()
-            .find_map(|scheme| url.strip_prefix(scheme))
-            .map(|address| address.trim_end_matches('/'))
-            .ok_or_else(|| invalid(format!("{url} is not a peer address (expected http://HOST:PORT)"))),
-        urls => Err(invalid(format!("{} peer addresses (expected one)", urls.len()))),
+fn member_id(id: u64) -> Result<NodeId, Status> {
+    NodeId::new(id).ok_or_else(|| denied(&Denial::NotFound))
+}
+
+/// Checks the peer URLs of a member. The other members dial the first one.
+fn peer_port(service: &Service, texts: &[String]) -> Result<Port, Status> {
+    let bad = || invalid("etcdserver: given member URLs are invalid");
+    if texts.iter().map(String::len).sum::<usize>() > MOST_URL_BYTES {
+        return Err(bad());
+    }
+    let urls = texts.iter().map(|text| text.parse()).collect::<Result<Vec<Url>, _>>().map_err(|_| bad())?;
+    let first = urls.first().ok_or_else(bad)?;
+    let expected = Url::new(first.address().clone(), service.parts().advertised.peer.is_encrypted());
+    if *first != expected {
+        return Err(invalid(format!("peer URL {first}: all members use TLS, or none (expected {expected})")));
+    }
+    Ok(Port { address: first.address().to_string(), urls: urls.iter().map(Url::to_string).collect() })
+}
+
+async fn edit(call: &mut Call, edit: Edit) -> Result<NodeId, Status> {
+    let edited = call.api.service.edit_members(edit, call.api.user, call.deadline).await;
+    let id = edited.map_err(|refusal| refused(&refusal))?.map_err(|denial| denied(&denial))?;
+    // A follower may not have applied the change yet, so it catches up before it lists the members.
+    call.catch_up().await?;
+    Ok(id)
+}
+
+fn denied(denial: &Denial) -> Status {
+    match denial {
+        Denial::NotFound => refused(&Refusal::MembersUnchanged(ChangeRefusal::NoId)),
+        Denial::TooFewStarted => refused(&Refusal::MembersUnchanged(ChangeRefusal::NoVoter)),
+        Denial::AddressTaken { .. } => failed("etcdserver: Peer URLs already exists"),
+        Denial::IdTaken => failed("etcdserver: member ID already exist"),
+        Denial::NotLearner => failed("etcdserver: can only promote a learner member"),
+        Denial::NotInSync => {
+            failed("etcdserver: can only promote a learner member which is in sync with leader")
+        }
+        Denial::TooManyLearners => failed("etcdserver: too many learner members in cluster"),
+        Denial::NameTaken(_) | Denial::OldCluster | Denial::Invalid(_) => {
+            Status::new(Code::FailedPrecondition, denial.to_string())
+        }
     }
 }
 
-async fn change(call: &mut Call, change: MemberChange) -> Result<(ResponseHeader, Vec<Member>), Status> {
-    call.ask(Body::ChangeMembers { changes: vec![change], force: false }).await?;
-    // A follower may not have applied the change yet, so it catches up before it lists the members.
-    call.catch_up().await?;
-    members(call).await
-}
-
 async fn members(call: &mut Call) -> Result<(ResponseHeader, Vec<Member>), Status> {
-    let served = call.ask(Body::Members).await?;
-    let Answer::Members(members) = served.answer else { return Err(unexpected()) };
-    let scheme = SCHEMES[usize::from(call.api.service.is_encrypted())];
-    let member = |member: kv_client::protocol::Member| Member {
-        id: member.id,
-        name: member.name,
-        peer_ur_ls: vec![format!("{scheme}{}", member.peer_address)],
-        client_ur_ls: vec![format!("{scheme}{}", member.client_address)],
-        is_learner: !member.voter,
+    // The request checks the login. As in etcd, the header contains no revision.
+    let header = ResponseHeader { revision: 0, ..call.ask(Body::Members).await?.header };
+    let service = &call.api.service;
+    let Some(all) = service.observe().borrow().configuration.clone() else { return Ok((header, Vec::new())) };
+    let advertised = &service.parts().advertised;
+    let urls = |port: &Port, own: &Urls, address: &str| {
+        port.urls_at(address).map_or_else(|| own.of(address), Vec::from)
     };
-    // The revision is 0 to match etcd, whose membership responses contain no revision.
-    Ok((ResponseHeader { revision: 0, ..served.header }, members.into_iter().map(member).collect()))
-}
-
-/// Returns the current properties of the member `wanted` as a `WishedMember`, the input of a
-/// membership change.
-async fn wished(call: &mut Call, wanted: u64) -> Result<WishedMember, Status> {
-    let (_, NodeStatus { members, .. }) = node_status(call).await?;
-    let found = members.into_iter().find(|member| id(&member.node_id) == wanted);
-    let found = found.ok_or_else(|| Status::new(Code::NotFound, "etcdserver: member not found"))?;
-    let MemberStatus { name, peer_address, client_address, newest_version, role, .. } = found;
-    let role = match role {
-        MemberRole::Voter => WishedRole::Voter,
-        MemberRole::Learner => WishedRole::Learner,
-        MemberRole::Promotable => WishedRole::Promotable,
-        _ => {
-            let text = "another change of this member is in progress: try again later";
-            return Err(Status::new(Code::FailedPrecondition, text));
+    let member = |member: &configuration::Member| {
+        let Details { source, peer, client } = Details::of(&all, member.id);
+        Member {
+            id: member.id.get(),
+            name: if source == IdSource::Reserved { String::new() } else { member.name.clone() },
+            peer_ur_ls: urls(&peer, &advertised.peer, &member.peer_address),
+            client_ur_ls: urls(&client, &advertised.client, &member.client_address),
+            is_learner: is_learner(&all, member),
         }
     };
-    Ok(WishedMember { id: wanted, name, peer_address, client_address, newest_version, role })
+    // The configuration of a restored snapshot has a member without an address.
+    Ok((header, all.members().iter().filter(|member| !member.peer_address.is_empty()).map(member).collect()))
 }
 
 /// Parses the hexadecimal digits of an id. Returns 0 if the text is invalid.

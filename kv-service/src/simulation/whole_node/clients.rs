@@ -51,6 +51,8 @@ pub(super) enum Role {
     Native,
     /// Removes a member.
     Remove,
+    /// Wipes a member, removes it and adds it again.
+    Replace,
     /// Enables authentication.
     Protect,
     /// Reads all keys at each member.
@@ -81,6 +83,7 @@ pub(super) async fn run(
         Role::Watch => return client.watch().await,
         Role::Native => return client.use_native_protocol().await,
         Role::Remove => return client.remove_member().await,
+        Role::Replace => return client.replace_member().await,
         Role::Protect => return client.enable_authentication().await,
         Role::Audit => return client.audit().await,
         _ => {}

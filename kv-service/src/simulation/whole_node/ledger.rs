@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_client::command::Command;
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{Event, KeyValue};
 use raft_core::block::Block;
@@ -18,7 +19,8 @@ use raft_core::state_machine::StateMachine;
 use raft_core::testing::hash::TraceHash;
 use raft_core::types::LogIndex;
 
-use crate::store::Store;
+use super::replacement::Replacement;
+use crate::store::{Entry, Store};
 
 /// Records a violation of `$rule` unless the condition holds.
 macro_rules! require {
@@ -65,6 +67,7 @@ pub(super) struct Ledger {
     pub(super) loads: Vec<u64>,
     /// The node that a client removes from the cluster.
     pub(super) removed: Option<usize>,
+    pub(super) replacement: Replacement,
     /// Whether a client enables authentication.
     pub(super) is_protected: bool,
     /// Whether planned changes of the leader are the only faults. Renewed leases must then survive.
@@ -90,6 +93,7 @@ impl Ledger {
             phase: Phase::Faults,
             loads: vec![0; nodes],
             removed: None,
+            replacement: Replacement::default(),
             is_protected: false,
             is_healthy,
             store: Store::new(),
@@ -179,7 +183,18 @@ impl Ledger {
             },
         };
         let keys: Keys = self.store.keys().map(pair).map(|pair| (pair.key.clone(), pair)).collect();
-        let events = difference(before, &keys, revision);
+        let mut events = difference(before, &keys, revision);
+        // The events of a transaction come in the order of its operations.
+        if let Some(Ok(Entry { command: Command::Transaction(transaction), .. })) =
+            entry.entries().next().map(|entry| Entry::parse(entry.payload))
+        {
+            let operations = || transaction.then.iter().chain(&transaction.or_else);
+            let writes =
+                || operations().filter_map(|operation| operation.properties()).filter(|used| used.writes);
+            events.sort_by_key(|event| {
+                writes().position(|used| used.keys.contains(&event.kv.as_ref().unwrap().key))
+            });
+        }
         for event in &events {
             let KeyValue { key, value, .. } = event.kv.as_ref().unwrap();
             self.trace.add_all([

@@ -27,8 +27,8 @@ use tokio::task::JoinHandle;
 use super::ledger::{Ledger, require};
 use super::machine::Machine;
 use super::network::Network;
-use crate::config::Config;
-use crate::daemon::{Daemon, Ports, RunError};
+use crate::config::{Config, ExtraSettings};
+use crate::daemon::{Daemon, Ports, RunError, StartError};
 use crate::replica::Host;
 use crate::replica::data_folder::{DataFolder, FolderError, LOG};
 use crate::store::Store;
@@ -36,7 +36,13 @@ use crate::store::Store;
 pub(super) struct Node {
     number: usize,
     config: Config,
+    like_etcd: bool,
     pub(super) fs: SimFs,
+    /// The first id of the log, which identifies the disk.
+    disk: NodeId,
+    /// The id under which the node runs, and whether the cluster has refused its claim. Only with `like_etcd`.
+    pub(super) id: Option<NodeId>,
+    pub(super) is_refused: bool,
     process: Option<Process>,
     pub(super) is_paused: bool,
     pub(super) disk_hangs: bool,
@@ -71,20 +77,67 @@ struct SimHost {
     seed: u64,
 }
 
+/// Creates the folder in advance, because the node would choose a random id.
+fn new_disk(config: &Config, seed: u64, id: NodeId) -> SimFs {
+    let fs = SimFs::new(seed);
+    fs.create_dir_all(&config.dir).unwrap();
+    raft_log::create(&config.dir.join(LOG), fs.clone(), &config.log, id).unwrap();
+    fs.settle();
+    fs
+}
+
 impl Node {
-    /// Creates the folder in advance, because the node would choose a random id.
-    pub(super) fn new(number: usize, config: Config, seed: u64) -> Self {
-        let fs = SimFs::new(seed);
-        fs.create_dir_all(&config.dir).unwrap();
-        raft_log::create(
-            &config.dir.join(LOG),
-            fs.clone(),
-            &config.log,
-            NodeId::new(number as u64 + 1).unwrap(),
-        )
-        .unwrap();
-        fs.settle();
-        Self { number, config, fs, process: None, is_paused: false, disk_hangs: false, holds_jobs: false }
+    pub(super) fn new(number: usize, config: Config, like_etcd: bool, seed: u64) -> Self {
+        let disk = NodeId::new(number as u64 + 1).unwrap();
+        let (fs, (id, process, is_refused, is_paused, disk_hangs, holds_jobs)) =
+            (new_disk(&config, seed, disk), Default::default());
+        Self {
+            number,
+            config,
+            like_etcd,
+            fs,
+            disk,
+            id,
+            is_refused,
+            process,
+            is_paused,
+            disk_hangs,
+            holds_jobs,
+        }
+    }
+
+    /// Returns a node with the same name and advertised addresses, but other ports.
+    pub(super) fn rival(&self) -> Self {
+        let (client_listen, peer_listen) = ("rival:1".parse().unwrap(), "rival:2".parse().unwrap());
+        Self::new(self.number, Config { client_listen, peer_listen, ..self.config.clone() }, true, 0)
+    }
+
+    /// Replaces the disk with an empty one. The node then joins the existing cluster.
+    pub(super) fn wipe(&mut self, seed: u64) {
+        self.kill();
+        (self.disk, self.id, self.is_refused) = (NodeId::new(seed).unwrap(), None, false);
+        self.fs = new_disk(&self.config, seed, self.disk);
+        self.config.join.retain(|address| *address != self.config.peer_address);
+    }
+
+    /// Checks that no other disk has run with the id of this node.
+    fn check_id(&mut self, ledger: &mut Ledger) {
+        if !self.like_etcd || self.id.is_some() || self.handle().is_none() {
+            return;
+        }
+        let (id, _) = DataFolder::identify(&self.fs, &self.config.dir).unwrap().unwrap();
+        let first = *ledger.replacement.disks.entry(id).or_insert(self.disk);
+        require!(
+            ledger,
+            first == self.disk,
+            "OneDiskPerId",
+            "disks {first} and {} have run as node {id}",
+            self.disk
+        );
+        if id != self.disk {
+            ledger.count("adopted ids");
+        }
+        self.id = Some(id);
     }
 
     pub(super) fn handle(&self) -> Option<&NodeHandle<Store>> {
@@ -94,6 +147,8 @@ impl Node {
     /// Starts a new process. The previous one is killed if it still runs.
     pub(super) fn start(&mut self, network: &Network, seed: u64, now: Duration) {
         self.kill();
+        self.id = None;
+        let extra = ExtraSettings { etcd_membership: self.like_etcd, ..ExtraSettings::default() };
         let (config, stores) = (self.config.clone(), Stores::default());
         let log = raft_log::inspect(&config.dir.join(LOG), self.fs.clone()).unwrap();
         log.entries().flatten().flatten().for_each(|block| stores.disk().record(&block));
@@ -107,7 +162,7 @@ impl Node {
         let (handle, stop) = (Rc::<OnceCell<_>>::default(), Rc::<Notify>::default());
         let (started, stops) = (Rc::clone(&handle), Rc::clone(&stop));
         let main = machine.spawn(async move {
-            let daemon = Daemon::start(&host, config, ports, Default::default()).await?;
+            let daemon = Daemon::start_with(&host, config, &extra, ports, None, Default::default()).await?;
             started.get_or_init(|| daemon.node.clone());
             daemon.serve(stops.notified()).await
         });
@@ -143,6 +198,7 @@ impl Node {
 
     /// Runs the node until `now`, and passes the entries that it has applied to the ledger.
     pub(super) fn step(&mut self, now: Duration, dice: &mut Dice, ledger: &mut Ledger) {
+        self.check_id(ledger);
         let Some(Process { machine, stores, handle, main, .. }) =
             self.process.as_mut().filter(|_| !self.is_paused)
         else {
@@ -172,7 +228,19 @@ impl Node {
         drop(disk);
         if main.is_finished() {
             let ended = main.now_or_never().unwrap().unwrap();
-            require!(ledger, ended.is_ok(), "NodeRuns", "node {} has failed: {ended:?}", self.number);
+            let was_wiped = !self.config.join.contains(&self.config.peer_address);
+            self.is_refused = was_wiped
+                && matches!(&ended, Err(RunError::Start(error)) if matches!(**error, StartError::Join { .. }));
+            if self.is_refused {
+                ledger.count("refused claims");
+            }
+            require!(
+                ledger,
+                ended.is_ok() || self.is_refused,
+                "NodeRuns",
+                "node {} has failed: {ended:?}",
+                self.number
+            );
             self.kill();
         }
     }

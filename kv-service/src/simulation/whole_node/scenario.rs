@@ -96,6 +96,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         &[SlowJobs, SlowJobs, SlowJobs, Transfer],
         &[Long, Long, Keys, Renew, Watch],
     ),
+    of_three(
+        "a wiped member is added again in etcd's order",
+        &[Kill, LosePower, Isolate, Reset, Transfer, Snapshot],
+        &[Keys, Replace],
+    ),
 ];
 
 impl Scenario {

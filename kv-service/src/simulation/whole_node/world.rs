@@ -60,8 +60,9 @@ impl World {
         let (scenario, mut dice, now) = (Scenario::of(seed), Dice::new(seed, 0), Duration::ZERO);
         let (count, latency) = (dice.pick(scenario.nodes), dice.pick(&[1, 1, 3]) * TICK);
         let network = Network::new(Dice::new(seed, 1), latency);
+        let like_etcd = scenario.clients.contains(&Role::Replace);
         let mut nodes: Vec<_> = (0..count)
-            .map(|node| Node::new(node, config(node, count, Dice::new(seed, 2)), dice.next_u64()))
+            .map(|node| Node::new(node, config(node, count, Dice::new(seed, 2)), like_etcd, dice.next_u64()))
             .collect();
         nodes.iter_mut().for_each(|node| node.start(&network, dice.next_u64(), now));
         let ledger = Rc::new(RefCell::new(Ledger::new(count, scenario.faults == [Fault::Transfer])));
@@ -137,6 +138,7 @@ impl World {
             let active = self.active.remove(at);
             self.end_fault(active);
         }
+        self.wipe_if_requested();
         self.network.deliver(now);
         let mut ledger = self.ledger.borrow_mut();
         ledger.tick(now, self.leader_term(), now >= self.recovered_at);

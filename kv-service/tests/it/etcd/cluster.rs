@@ -1,5 +1,7 @@
 //! Tests the calls of etcd that change the members or show the state of a node.
 
+mod joining;
+
 use kv_client::etcd::etcdserverpb::{
     AlarmRequest, AlarmResponse, AuthEnableRequest, AuthEnableResponse, AuthStatusRequest,
     AuthStatusResponse, DefragmentRequest, DefragmentResponse, HashKvRequest, HashKvResponse, HashRequest,
@@ -14,6 +16,7 @@ use sha2::{Digest, Sha256};
 
 use super::store::put;
 use super::{Grpc, eventually, failed, start};
+use crate::cluster::free_addresses;
 
 async fn members(grpc: &Grpc) -> Vec<Member> {
     let request = MemberListRequest { linearizable: true };
@@ -32,23 +35,21 @@ async fn members_can_be_added_promoted_moved_and_removed() {
         let request = MemberAddRequest { peer_ur_ls: vec![format!("http://{address}")], is_learner: true };
         grpc.call::<_, MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", request).await
     };
-    let error = add("127.0.0.1:1").await.unwrap_err();
-    assert!(error.code == 9 && error.text.contains("start it with kvd run --join-existing"), "{error:?}");
-
     let at = cluster.add();
     let new = cluster.nodes[at].serves().await;
     let added = add(&new.peer_address).await.unwrap().member.unwrap();
     assert_eq!((&added.name, added.is_learner), (&new.name, true));
     let promote = MemberPromoteRequest { id: added.id };
-    grpc.call::<_, MemberPromoteResponse>("etcdserverpb.Cluster/MemberPromote", promote).await.unwrap();
     eventually("a fourth voter", async || {
-        members(&grpc).await.iter().all(|member| !member.is_learner).then_some(())
+        grpc.call::<_, MemberPromoteResponse>("etcdserverpb.Cluster/MemberPromote", promote).await.ok()
     })
     .await;
+    assert!(members(&grpc).await.iter().all(|member| !member.is_learner));
 
-    let update = MemberUpdateRequest { id: added.id, peer_ur_ls: vec!["http://other:1".to_owned()] };
+    let moved = vec![format!("http://{}", free_addresses(1)[0])];
+    let update = MemberUpdateRequest { id: added.id, peer_ur_ls: moved.clone() };
     let updated: MemberUpdateResponse = grpc.call("etcdserverpb.Cluster/MemberUpdate", update).await.unwrap();
-    assert!(updated.members.iter().any(|member| member.peer_ur_ls == ["http://other:1"]));
+    assert!(updated.members.iter().any(|member| member.peer_ur_ls == moved));
     let remove = async || {
         let request = MemberRemoveRequest { id: added.id };
         grpc.call::<_, MemberRemoveResponse>("etcdserverpb.Cluster/MemberRemove", request).await

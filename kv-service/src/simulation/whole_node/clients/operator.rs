@@ -7,6 +7,8 @@ use prost::Message;
 use super::keys::{range, transaction};
 use super::{Client, INVALID_ARGUMENT, NOT_FOUND, UNAVAILABLE};
 use crate::simulation::whole_node::ledger::require;
+use crate::simulation::whole_node::network::peer_address;
+use crate::simulation::whole_node::replacement::REPLACED;
 
 impl Client {
     /// Repeats a call until the cluster answers it or refuses it.
@@ -29,6 +31,54 @@ impl Client {
             }
             self.pause(500).await;
         }
+    }
+
+    /// Wipes a node from time to time, also while it joins. Ends when the node is a member after the faults.
+    pub(super) async fn replace_member(&mut self) {
+        let peer_ur_ls = vec![format!("http://{}", peer_address(REPLACED))];
+        loop {
+            if self.has_time() && self.dice.chance(100) {
+                self.wipe();
+            }
+            self.pause(200).await;
+            let request = MemberListRequest { linearizable: true };
+            let Ok(MemberListResponse { members, .. }) =
+                self.call("etcdserverpb.Cluster/MemberList", &request).await
+            else {
+                continue;
+            };
+            let Some(member) = members.iter().find(|member| member.peer_ur_ls == peer_ur_ls) else {
+                let add =
+                    MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: self.dice.chance(500) };
+                _ = self.call::<_, MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", &add).await;
+                continue;
+            };
+            let (id, runs_as) = (member.id, self.ledger.borrow().replacement.id.map(|id| id.get()));
+            if self.ledger.borrow().replacement.is_refused || runs_as.is_some_and(|other| other != id) {
+                self.wipe();
+                if !member.name.is_empty() {
+                    self.insist::<MemberRemoveResponse>(
+                        "etcdserverpb.Cluster/MemberRemove",
+                        &MemberRemoveRequest { id },
+                    )
+                    .await;
+                }
+            } else if member.is_learner {
+                _ = self
+                    .call::<_, MemberPromoteResponse>(
+                        "etcdserverpb.Cluster/MemberPromote",
+                        &MemberPromoteRequest { id },
+                    )
+                    .await;
+            } else if runs_as == Some(id) && !self.has_time() {
+                return;
+            }
+        }
+    }
+
+    fn wipe(&mut self) {
+        let has_rival = self.has_time() && self.dice.chance(500);
+        self.ledger.borrow_mut().replacement.wipe = Some(has_rival);
     }
 
     pub(super) async fn enable_authentication(&mut self) {

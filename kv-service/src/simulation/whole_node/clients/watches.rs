@@ -186,8 +186,13 @@ impl Watch {
     /// Events are ordered, unique, reliable and atomic if they equal the next whole revisions.
     fn check_events(&mut self, events: &[Event], ledger: &mut Ledger) {
         let last = events.last().and_then(|event| event.kv.as_ref()).unwrap().mod_revision;
+        // A watch that starts at the compacted revision lacks the previous versions of that revision.
+        let start = self.request.start_revision;
+        let is_first = |event: &Event| event.kv.as_ref().unwrap().mod_revision == start;
+        let lacks = start <= ledger.compacted()
+            && events.iter().filter(|event| is_first(event)).all(|event| event.prev_kv.is_none());
         let as_requested = |event: &Event| Event {
-            prev_kv: event.prev_kv.clone().filter(|_| self.request.prev_kv),
+            prev_kv: event.prev_kv.clone().filter(|_| self.request.prev_kv && !(lacks && is_first(event))),
             ..event.clone()
         };
         let expected: Vec<_> =

@@ -1,0 +1,91 @@
+//! Changes the folder of a node that has no cluster yet: gives it a reserved id, or marks it as restored.
+//!
+//! Invariant (adopted before running): the file `adopted-…` exists only until the log has the reserved id, and
+//! the node runs only after that file is durably removed. So a folder that loses its log later has neither the id
+//! nor the ticket with which the node has claimed it.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use raft_core::fs::{File, Fs};
+use raft_core::types::NodeId;
+use raft_log::LogOptions;
+
+use super::{ALLOW_ACCESS, DataFolder, FolderError, LOG, failed};
+
+const ADOPTED: &str = "adopted-";
+const SEED: &str = "restored";
+
+impl<F: Fs> DataFolder<F> {
+    /// Replaces the empty log with one that has the id `id`.
+    pub(crate) fn adopt(&self, id: NodeId, options: &LogOptions) -> Result<(), FolderError> {
+        self.add_empty_file(&format!("{ADOPTED}{id}"))?;
+        self.complete_adoption(options)
+    }
+
+    /// Completes [`adopt`](Self::adopt), also after a crash. Does nothing in other folders.
+    pub(crate) fn complete_adoption(&self, options: &LogOptions) -> Result<(), FolderError> {
+        // A killed process may have created or removed the file without a sync.
+        self.sync(&self.path)?;
+        let id = |name: &String| NodeId::new(u64::from_str_radix(name.strip_prefix(ADOPTED)?, 16).ok()?);
+        let Some(id) = self.list(&self.path)?.iter().find_map(id) else { return Ok(()) };
+        // A log with a cluster can contain votes, so it stays in any case.
+        if DataFolder::identify(&self.fs, &self.path)?.is_none_or(|(_, cluster_id)| cluster_id.is_none()) {
+            let log = self.path.join(LOG);
+            self.list(&log)?.iter().try_for_each(|name| self.remove(&log, name))?;
+            raft_log::create(&log, self.fs.clone(), &self.fitted(options), id)?;
+        }
+        self.remove(&self.path, &format!("{ADOPTED}{id}"))
+    }
+
+    /// Durably stores what a restored node needs to find the other restored nodes.
+    pub(crate) fn write_seed(&self, bytes: &[u8]) -> Result<(), FolderError> {
+        self.remove_seed()?;
+        let path = self.path.join(SEED);
+        let written = self
+            .fs
+            .create_new(&path)
+            .and_then(|file| file.write_all_at(bytes, 0).and_then(|()| file.sync_data()));
+        written.map_err(failed("write the file", &path, ALLOW_ACCESS))?;
+        self.sync(&self.path)
+    }
+
+    pub(crate) fn read_seed<T>(
+        &self,
+        decode: impl FnOnce(&[u8]) -> Option<T>,
+    ) -> Result<Option<T>, FolderError> {
+        let path = self.path.join(SEED);
+        let read = self.fs.open(&path, false).and_then(|file| {
+            let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
+            file.read_exact_at(&mut bytes, 0)?;
+            decode(&bytes).ok_or_else(|| ErrorKind::InvalidData.into())
+        });
+        unless_missing(read.map(Some)).map_err(failed(
+            "read the file",
+            &path,
+            "empty the folder, and restore again",
+        ))
+    }
+
+    pub(crate) fn remove_seed(&self) -> Result<(), FolderError> {
+        self.remove(&self.path, SEED)
+    }
+
+    fn list(&self, dir: &Path) -> Result<Vec<String>, FolderError> {
+        unless_missing(self.fs.read_dir(dir)).map_err(failed("list the folder", dir, ALLOW_ACCESS))
+    }
+
+    fn remove(&self, dir: &Path, name: &str) -> Result<(), FolderError> {
+        let path = dir.join(name);
+        unless_missing(self.fs.remove_file(&path)).map_err(failed("remove the file", &path, ALLOW_ACCESS))?;
+        self.sync(dir)
+    }
+
+    fn sync(&self, dir: &Path) -> Result<(), FolderError> {
+        self.fs.sync_dir(dir).map_err(failed("sync the folder", dir, ALLOW_ACCESS))
+    }
+}
+
+fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(T::default()) } else { Err(error) })
+}

@@ -1,0 +1,286 @@
+//! Decides the changes of the members that etcd's operators and joining nodes request. It performs no I/O.
+//!
+//! An operator *reserves* an id for a peer address. The member is *unstarted* until a node *claims* the id. The
+//! claim contains a *ticket*: the random id of the node's empty log.
+//!
+//! Invariant (one claim): only one ticket ever gets a reserved id. The configuration records the ticket, and the
+//! leader appends a change only to the configuration from which it was derived. A wiped node has a new ticket.
+//!
+//! The order of the fields and variants in this file is part of the peer protocol and of the stored notes.
+
+#[cfg(test)]
+mod tests;
+
+use raft_core::configuration::{Configuration, Member, MemberRole};
+use raft_core::types::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// The first cluster version whose configurations contain notes.
+pub(crate) const HAS_NOTES: u32 = 3;
+
+/// The address of a port, and all URLs under which it is advertised.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Port {
+    pub(crate) address: String,
+    pub(crate) urls: Vec<String>,
+}
+
+impl Port {
+    /// The URLs, unless there are none or `kvctl` has changed the member's address since.
+    pub(crate) fn urls_at(&self, address: &str) -> Option<&[String]> {
+        (self.address == address && !self.urls.is_empty()).then_some(&self.urls)
+    }
+}
+
+/// Where the id of a member comes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum IdSource {
+    #[default]
+    Node,
+    Reserved,
+    Claimed {
+        ticket: NodeId,
+    },
+}
+
+/// The contents of a member's note in the configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Details {
+    pub(crate) source: IdSource,
+    pub(crate) peer: Port,
+    pub(crate) client: Port,
+}
+
+impl Details {
+    pub(crate) fn of(members: &Configuration, id: NodeId) -> Self {
+        postcard::from_bytes(members.note(id)).unwrap_or_default()
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("postcard encodes texts and numbers")
+    }
+}
+
+/// Whether etcd's clients see a learner. A member whose id was reserved for a voter is none, although it votes
+/// only after it has caught up.
+pub(crate) fn is_learner(members: &Configuration, member: &Member) -> bool {
+    match member.role {
+        MemberRole::Promotable => Details::of(members, member.id).source == IdSource::Node,
+        _ => !members.quorum().contains(member.id),
+    }
+}
+
+/// A running node, as it describes itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Applicant {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    pub(crate) newest_version: u32,
+    pub(crate) peer: Port,
+    pub(crate) client: Port,
+}
+
+impl Applicant {
+    fn member(&self, id: NodeId, role: MemberRole, peer_address: &str) -> Member {
+        Member {
+            id,
+            role,
+            newest_version: self.newest_version,
+            name: self.name.clone(),
+            peer_address: peer_address.to_owned(),
+            client_address: self.client.address.clone(),
+        }
+    }
+}
+
+/// A requested change of one member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Edit {
+    /// Adds an unstarted member.
+    Reserve {
+        id: NodeId,
+        peer: Port,
+        is_learner: bool,
+    },
+    /// Adds a running node under its own id.
+    Add {
+        node: Applicant,
+        is_learner: bool,
+    },
+    Claim(Applicant),
+    /// Records the URLs of a member. With `overwrites`, also records its name and its client address.
+    Publish {
+        node: Applicant,
+        overwrites: bool,
+    },
+    Move {
+        id: NodeId,
+        peer: Port,
+    },
+    Promote {
+        id: NodeId,
+    },
+}
+
+/// Why the leader refuses an [`Edit`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub(crate) enum Denial {
+    #[error("the cluster has no such member")]
+    NotFound,
+    #[error("member {name} ({id}) at this peer address has already been bootstrapped")]
+    AddressTaken { id: NodeId, name: String },
+    #[error("another member has this id")]
+    IdTaken,
+    #[error("another member has the name {0}")]
+    NameTaken(String),
+    #[error("the member is not a learner")]
+    NotLearner,
+    #[error("the learner has not caught up")]
+    NotInSync,
+    #[error("the cluster has its maximum number of learners")]
+    TooManyLearners,
+    #[error("too few voters have started")]
+    TooFewStarted,
+    #[error("this needs cluster version {HAS_NOTES}: upgrade all members first, or use kvctl member")]
+    OldCluster,
+    #[error("{0}")]
+    Invalid(String),
+}
+
+/// The id of the member that an [`Edit`] concerns, or the reason why nothing has changed.
+pub(crate) type Edited = Result<NodeId, Denial>;
+
+/// The tag of a claim among the requests of peers. `service::peers` decodes it.
+pub(crate) const CLAIM_TAG: u32 = 3;
+
+/// The answer to a claim. It is the tail of the message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ClaimAnswer {
+    Decided(Edited),
+    /// No leader has decided. `is_reserved` is the opinion of the node that answers.
+    Open {
+        is_reserved: bool,
+    },
+}
+
+impl Edit {
+    /// Returns the member as it must be after this change.
+    pub(crate) fn plan(
+        &self,
+        members: &Configuration,
+        max_learners: Option<usize>,
+    ) -> Result<(Member, Details), Denial> {
+        let existing =
+            |id| Ok((members.member(id).ok_or(Denial::NotFound)?.clone(), Details::of(members, id)));
+        let (member, details) = match self {
+            Self::Reserve { .. } if members.cluster_version() < HAS_NOTES => return Err(Denial::OldCluster),
+            Self::Reserve { id, peer, is_learner } => {
+                let member = Member {
+                    id: *id,
+                    role: new_role(members, *id, peer, *is_learner, max_learners)?,
+                    // The program is not known yet, so the member must not allow a higher cluster version.
+                    newest_version: members.cluster_version(),
+                    name: format!("unstarted-{id}"),
+                    peer_address: peer.address.clone(),
+                    client_address: String::new(),
+                };
+                (member, Details { source: IdSource::Reserved, peer: peer.clone(), client: Port::default() })
+            }
+            Self::Add { node, is_learner } => {
+                let role = new_role(members, node.id, &node.peer, *is_learner, max_learners)?;
+                (node.member(node.id, role, &node.peer.address), Details::default())
+            }
+            Self::Claim(node) => claim(members, node)?,
+            Self::Publish { node, overwrites } => {
+                let (mut member, mut details) = existing(node.id)?;
+                if *overwrites {
+                    member = node.member(member.id, member.role, &member.peer_address);
+                }
+                // As in etcd, only an operator changes peer URLs that the cluster knows.
+                if details.peer.urls_at(&member.peer_address).is_none() {
+                    details.peer = node.peer.clone();
+                }
+                (member, Details { client: node.client.clone(), ..details })
+            }
+            Self::Move { id, peer } => {
+                let (member, details) = existing(*id)?;
+                if let Some(other) = members_at(members, peer).find(|other| other.id != *id) {
+                    return Err(taken_by(other));
+                }
+                (
+                    Member { peer_address: peer.address.clone(), ..member },
+                    Details { peer: peer.clone(), ..details },
+                )
+            }
+            Self::Promote { id } => match existing(*id)? {
+                (member, _) if !is_learner(members, &member) => return Err(Denial::NotLearner),
+                (_, Details { source: IdSource::Reserved, .. }) => return Err(Denial::NotInSync),
+                (member, details) => (Member { role: MemberRole::Voter, ..member }, details),
+            },
+        };
+        match members.member_named(&member.name) {
+            Some(other) if other.id != member.id => Err(Denial::NameTaken(member.name)),
+            _ => Ok((member, details)),
+        }
+    }
+}
+
+fn claim(members: &Configuration, node: &Applicant) -> Result<(Member, Details), Denial> {
+    let claimed = IdSource::Claimed { ticket: node.id };
+    let with_details = |member: &Member| (member.clone(), Details::of(members, member.id));
+    let mut all = members.members().iter().map(with_details);
+    // The node may have missed the answer to an earlier claim.
+    if let Some(own) = all.find(|(member, details)| member.id == node.id || details.source == claimed) {
+        return Ok(own);
+    }
+    let (member, details) =
+        members_at(members, &node.peer).map(with_details).next().ok_or(Denial::NotFound)?;
+    // Enforces invariant `one claim`.
+    if details.source != IdSource::Reserved {
+        return Err(taken_by(&member));
+    }
+    let details = Details { source: claimed, client: node.client.clone(), ..details };
+    Ok((node.member(member.id, member.role, &member.peer_address), details))
+}
+
+/// Checks that the cluster has room for a new member, and returns the member's role.
+fn new_role(
+    members: &Configuration,
+    id: NodeId,
+    peer: &Port,
+    wants_learner: bool,
+    max_learners: Option<usize>,
+) -> Result<MemberRole, Denial> {
+    let (learners, voters): (Vec<_>, Vec<_>) =
+        members.members().iter().partition(|member| is_learner(members, member));
+    let started =
+        voters.iter().filter(|voter| Details::of(members, voter.id).source != IdSource::Reserved).count();
+    // As in etcd, the started voters must be a majority afterwards, unless the cluster grows from one voter to two.
+    if !wants_learner && voters.len() > 1 && 2 * started <= voters.len() + 1 {
+        return Err(Denial::TooFewStarted);
+    }
+    if let Some(other) = members_at(members, peer).next() {
+        return Err(taken_by(other));
+    }
+    if members.member(id).is_some() {
+        return Err(Denial::IdTaken);
+    }
+    match wants_learner {
+        true if max_learners.is_some_and(|most| learners.len() >= most) => Err(Denial::TooManyLearners),
+        true => Ok(MemberRole::Learner),
+        false => Ok(MemberRole::Promotable),
+    }
+}
+
+/// The members that have the address or one of the URLs of `peer`.
+fn members_at<'a>(members: &'a Configuration, peer: &'a Port) -> impl Iterator<Item = &'a Member> {
+    members.members().iter().filter(move |member| {
+        let known = Details::of(members, member.id).peer;
+        let urls = known.urls_at(&member.peer_address).unwrap_or_default();
+        member.peer_address == peer.address || urls.iter().any(|url| peer.urls.contains(url))
+    })
+}
+
+fn taken_by(member: &Member) -> Denial {
+    Denial::AddressTaken { id: member.id, name: member.name.clone() }
+}
