@@ -20,6 +20,8 @@
 //!  10 end sessions   time u64 (µs)
 //!  11 change access  secret [u8; 32] | change (kv_client::command::AccessChange, encoded by postcard)
 //!  12 skip revisions  revision u64
+//!  13 wide transaction  transaction (cluster version 3)
+//!  14, 15           alarms, which only the server encodes (cluster version 3)
 //! transaction    comparisons | then: operations | else: operations, each list after its length u16
 //! comparison     keys | relation u8 | target u8 | number u64 or value
 //! operation      kind u8 | body
@@ -29,7 +31,7 @@
 //!   4 increment      delta i64 | key
 //!   5 read           length u32 | query (kv_client::command::Query, encoded by postcard)
 //!   6 transaction    transaction
-//! keys           0 | key, or 1 | start key | end key
+//! keys           0 | key, or 1 | start key | end key, or in a wide transaction 2 | start value | end value
 //! key            length u16 | bytes
 //! value          length u32 | bytes
 //! ```
@@ -51,6 +53,7 @@ mod error;
 pub(crate) mod expect;
 mod fields;
 mod key_value;
+mod limits;
 mod outcome;
 mod properties;
 mod query;
@@ -70,8 +73,8 @@ pub use change::{ChangeRecord, ChangeRecords};
 pub use envelope::{ENVELOPE_BYTES, Envelope, SessionTag};
 pub use error::{CommandError, Field};
 pub use key_value::{KeyMeta, KeyValue, KeyValues, PageError};
+pub use limits::Limits;
 pub use outcome::Outcome;
-pub(crate) use query::check_range;
 pub use query::{MAX_PAGE_BYTES, MAX_PAGE_KEYS, Order, Query, RangeQuery, RevisionBounds, SortBy};
 pub use results::{OperationResult, ResultWriter, ResultsError, TransactionResult};
 pub use transaction::{Comparison, Delete, Operation, Put, Relation, Target, Transaction};

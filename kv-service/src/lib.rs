@@ -60,5 +60,6 @@ pub mod logging {
 /// commands the log may contain. A cluster runs at the newest version that all its members support.
 ///
 /// In version 2, a compaction keeps the changes of its own revision, and a write returns all of its
-/// results or changes nothing.
-pub const CLUSTER_VERSION: u32 = 2;
+/// results or changes nothing. Version 3 adds wide transactions, the order of the changes in a revision, alarms,
+/// and the password hashes of etcd.
+pub const CLUSTER_VERSION: u32 = 3;

@@ -21,16 +21,6 @@ from random_requests import Requests
 STEPS = 300
 UNAVAILABLE = 14
 
-# The errors with which a server can refuse a well-formed transaction.
-REFUSALS = {
-    "etcdserver: key not found",
-    "etcdserver: requested lease not found",
-    "etcdserver: mvcc: required revision has been compacted",
-    "etcdserver: mvcc: required revision is a future revision",
-}
-
-CHANGED_TWICE = "etcdserver: duplicate key given in txn request"
-
 
 class Difference(Exception):
     """The servers have given different responses to the same request."""
@@ -56,12 +46,6 @@ def comparable(path, message):
         if name in message:
             message[name].sort(key=json.dumps)
     return message
-
-
-def deletes_in_nested(request):
-    """Whether a transaction contains deletes and nested transactions."""
-    text = json.dumps(encode(request))
-    return "request_delete_range" in text and "request_txn" in text
 
 
 class Comparison:
@@ -96,14 +80,8 @@ class Comparison:
             # A serializable read may return the state before the last write, so wait for this write.
             until("the node has the last revision", lambda: node.revision() >= self.requests.revision)
         found = [comparable(path, message) for message in node.call(path, request)]
-        if found[0].get("message") == CHANGED_TWICE and deletes_in_nested(request):
-            # Unlike kvd, etcd accepts some transactions that change a key twice (docs/etcd.md).
-            return
         expected = [comparable(path, message) for message in self.etcd.call(path, request)]
-        # If a transaction has several errors, the servers may report different ones (docs/etcd.md).
-        errors = {response[0].get("message") for response in (expected, found)}
-        if path != "kv/txn" or not errors <= REFUSALS:
-            self.compare(path, request, expected, found)
+        self.compare(path, request, expected, found)
         if "header" in expected[0]:
             self.requests.revision = int(expected[0]["header"].get("revision", self.requests.revision))
         if path == "kv/compaction" and "code" not in expected[0]:
@@ -136,11 +114,7 @@ class Comparison:
             watch.close()
 
     def events(self, watch):
-        """Returns all events through the current revision, or the reason why the watch has ended.
-
-        Unlike etcd (see docs/etcd.md), kvd returns the events of a revision in the order of their keys,
-        and includes `prev_kv` in the events of the compacted revision.
-        """
+        """Returns all events through the current revision, or the reason why the watch has ended."""
         events = []
         while not events or int(events[-1]["kv"]["mod_revision"]) < self.requests.revision:
             message = comparable("watch", watch.next())
@@ -148,10 +122,7 @@ class Comparison:
                 message.pop("header", None)
                 return [*events, message]
             events += message.get("events", [])
-        for event in events:
-            if int(event["kv"]["mod_revision"]) == self.requests.compacted:
-                event.pop("prev_kv", None)
-        return sorted(events, key=lambda event: (int(event["kv"]["mod_revision"]), event["kv"]["key"]))
+        return events
 
     def progress(self):
         """Requests a progress report for a watch that has no events."""

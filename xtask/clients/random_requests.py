@@ -62,9 +62,6 @@ class Requests:
             **self.some({f"{end}_{of}_revision": self.past
                          for end in ("min", "max") for of in ("mod", "create")}, 0.1),
         }
-        if "limit" in request and request.get("sort_order", "NONE") == "NONE":
-            # Without a sort order, etcd applies the limit before it sorts, unlike kvd (docs/etcd.md).
-            request.pop("sort_target", None)
         return request
 
     def put(self):
@@ -95,15 +92,20 @@ class Requests:
         keys = self.keys() if self.maybe(0.2) else {"key": self.key()}
         return {"target": target, "result": result, **keys, **self.some({field: constant}, 0.97)}
 
-    def txn(self, depth=0):
+    def txn(self, depth=0, may_overlap=None):
+        # etcd lets an open-ended delete overlap a put, but panics if that put needs the deleted key.
+        may_overlap = self.maybe(0.5) if may_overlap is None else may_overlap
+
         def operation():
             kind = self.random.choice(["range", "put", "put", "delete_range", "txn"])
-            if kind == "txn":
-                return {"request_txn": self.txn(depth + 1)} if depth < 2 else {"request_put": self.put()}
+            if kind == "txn" and depth < 2:
+                return {"request_txn": self.txn(depth + 1, may_overlap)}
+            kind = "put" if kind == "txn" else kind
             request = getattr(self, kind)()
-            if kind == "delete_range" and request.get("range_end") == b"\0":
-                # Unlike kvd, etcd lets an open-ended delete overlap a put of the same transaction
-                # (docs/etcd.md).
+            if may_overlap:
+                request.pop("ignore_value", None)
+                request.pop("ignore_lease", None)
+            elif kind == "delete_range" and request.get("range_end") == b"\0":
                 request["range_end"] = b"d"
             return {f"request_{kind}": request}
 
@@ -113,6 +115,30 @@ class Requests:
             "success": several(operation, 3),
             "failure": several(operation, 3),
         }
+
+    def large_txn(self):
+        """A transaction with many ranges, many levels, many operations or a long key."""
+        def read():
+            return {"request_range": {"key": self.random.choice(KEYS), "range_end": b"\0", "limit": 2}}
+
+        def nest(operations):
+            return {"request_txn": {"success": operations}}
+
+        def put(key):
+            return {"request_put": {"key": key, "value": b"1"}}
+
+        last = self.random.choice([read(), put(self.key())])
+        deep = last
+        for _ in range(30):
+            deep = nest([deep])
+        long = b"k" * self.random.choice([4097, 65535])
+        delete = {"request_delete_range": {"key": long, "range_end": long + b"\0", "prev_kv": True}}
+        return {"success": self.random.choice([
+            [*(read() for _ in range(127)), last],
+            [deep],
+            [*(nest([read()] * 33) for _ in range(33)), last],
+            [nest([put(long)]), {"request_range": {"key": long}}, nest([delete])],
+        ])}
 
     def compaction(self):
         return {"revision": self.past(), **self.some({"physical": lambda: True}, 0.3)}
@@ -139,7 +165,7 @@ class Requests:
         if kind < 0.7:
             return "kv/deleterange", self.delete_range()
         if kind < 0.9:
-            return "kv/txn", self.txn()
+            return "kv/txn", self.large_txn() if self.maybe(0.03) else self.txn()
         return self.lease()
 
     def watch(self):

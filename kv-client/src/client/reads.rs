@@ -6,7 +6,7 @@ use super::{Client, decode};
 use crate::client::scan::Scan;
 use crate::client::watch::Watch;
 use crate::command::records::Page;
-use crate::command::{Query, RangeQuery, prefix_end};
+use crate::command::{Limits, Query, RangeQuery, prefix_end};
 use crate::error::{Cause, Error, Problem};
 use crate::protocol::{Answer, Body, Consistency, WatchQuery};
 use crate::response::{ReadOptions, Response, Versioned};
@@ -92,7 +92,7 @@ impl Client {
         query: Query,
         view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
-        query.check().map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
+        Limits::READS.check_query(&query).map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
         let ReadOptions { consistency, min_revision, .. } = self.reading;
         let body = Body::Read { consistency, min_revision, query };
         match consistency {

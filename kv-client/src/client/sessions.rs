@@ -76,9 +76,21 @@ impl Sessions {
 impl Client {
     /// Sends a command, and retries until a node has applied it. In a session, the store applies the command
     /// exactly once. Without a session, the client does not repeat a command that may have been applied.
-    pub(crate) async fn write(&self, command: &Command<'_>) -> Result<Response<(Outcome, Bytes)>, Error> {
+    pub(crate) fn write(
+        &self,
+        command: &Command<'_>,
+    ) -> impl Future<Output = Result<Response<(Outcome, Bytes)>, Error>> {
+        self.write_encoded(command, encode(command))
+    }
+
+    /// Like [`write`](Self::write), with the result of encoding the command.
+    pub(super) async fn write_encoded(
+        &self,
+        command: &Command<'_>,
+        encoded: Result<Bytes, CommandError>,
+    ) -> Result<Response<(Outcome, Bytes)>, Error> {
         let mut attempts = self.attempts();
-        let bytes = encode(command).map_err(|error| attempts.fail(Cause::Invalid(error)))?;
+        let bytes = encoded.map_err(|error| attempts.fail(Cause::Invalid(error)))?;
         attempts.is_read_only =
             matches!(command, Command::Transaction(transaction) if transaction.is_read_only());
         if attempts.is_read_only || !self.cluster.options().exactly_once {

@@ -9,6 +9,8 @@
 //! * Every call ends no later than its time limit. A caller can cancel a call by dropping its
 //!   future. A cancelled write is applied at most once.
 
+use bytes::Bytes;
+
 use super::Client;
 use crate::command::expect::Expect;
 use crate::command::{
@@ -29,17 +31,21 @@ impl Client {
         transaction: Transaction<'_>,
     ) -> Result<Response<TransactionResult>, Error> {
         let command = Command::Transaction(transaction);
-        let response = self.write(&command).await?;
-        let revision = response.revision;
-        let Command::Transaction(transaction) = &command else { unreachable!("it was just created") };
-        response.try_map(|(outcome, results)| match outcome {
-            Outcome::Ran { succeeded, dropped: true } => Err(Error::ResultsLost { revision, succeeded }),
-            Outcome::Ran { succeeded, dropped: false } => {
-                TransactionResult::decode(transaction, succeeded, &results)
-                    .map_err(|error| Error::Unknown(Cause::Results(error)))
-            }
-            other => Err(rejected(other)),
-        })
+        results(&command, self.write(&command).await?)
+    }
+
+    /// Like [`transaction`](Self::transaction), with the limits and rules of a
+    /// [wide transaction](Transaction::encode_wide) where it needs them.
+    ///
+    /// # Errors
+    /// See [`transaction`](Self::transaction). A cluster before version 3 refuses a wide transaction.
+    pub async fn wide_transaction(
+        &self,
+        transaction: Transaction<'_>,
+    ) -> Result<Response<TransactionResult>, Error> {
+        let (command, mut bytes) = (Command::Transaction(transaction), Vec::new());
+        let encoded = command.encode_wide(&mut bytes).map(|()| bytes.into());
+        results(&command, self.write_encoded(&command, encoded).await?)
     }
 
     /// Sets a key. If the key had a lease, it is detached from that lease.
@@ -206,6 +212,25 @@ impl Client {
         let done = self.transaction(Transaction::of(operation)).await?;
         done.try_map(|mut done| done.results.pop().ok_or_else(unexpected))
     }
+}
+
+/// Decodes the results of a transaction.
+fn results(
+    command: &Command<'_>,
+    response: Response<(Outcome, Bytes)>,
+) -> Result<Response<TransactionResult>, Error> {
+    let revision = response.revision;
+    let Command::Transaction(transaction) = command else {
+        unreachable!("the caller has sent a transaction")
+    };
+    response.try_map(|(outcome, results)| match outcome {
+        Outcome::Ran { succeeded, dropped: true } => Err(Error::ResultsLost { revision, succeeded }),
+        Outcome::Ran { succeeded, dropped: false } => {
+            TransactionResult::decode(transaction, succeeded, &results)
+                .map_err(|error| Error::Unknown(Cause::Results(error)))
+        }
+        other => Err(rejected(other)),
+    })
 }
 
 /// Returns the error for a result that does not match its operation. [`TransactionResult::decode`]

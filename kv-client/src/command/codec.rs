@@ -1,10 +1,9 @@
 //! Encodes and parses commands, and checks their limits. The module `command` documents the format.
 
-use super::fields::{Fields, put_key, put_keys, put_value};
+use super::fields::{Fields, Width, put_key, put_keys, put_value};
 use super::{
-    Command, CommandError, Comparison, Deadline, Delete, Field, Keys, LEASE_TTL_MS, MAX_COMMAND_BYTES,
-    MAX_DEPTH, MAX_KEY_BYTES, MAX_OPERATIONS, MAX_RANGES, MAX_SKIPPED, MAX_VALUE_BYTES, Operation, Put,
-    Query, Relation, Target, Transaction,
+    Command, CommandError, Comparison, Deadline, Delete, Field, LEASE_TTL_MS, Limits, MAX_COMMAND_BYTES,
+    MAX_DEPTH, MAX_RANGES, MAX_SKIPPED, Operation, Put, Query, Relation, Target, Transaction,
 };
 use crate::layout::Reader;
 
@@ -22,6 +21,7 @@ const SET_DEADLINES: u8 = 9;
 const END_SESSIONS: u8 = 10;
 const CHANGE_ACCESS: u8 = 11;
 const SKIP_REVISIONS: u8 = 12;
+const WIDE: u8 = 13;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -129,13 +129,56 @@ impl<'a> Command<'a> {
         Ok(command)
     }
 
+    /// Like [`encode`](Self::encode), but a transaction that `encode` refuses becomes a
+    /// [wide transaction](Transaction::encode_wide).
+    ///
+    /// # Errors
+    /// [`CommandError::Limit`]: the command exceeds a limit. After an error, `out` is unchanged.
+    pub fn encode_wide(&self, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        match (self.encode(out), self) {
+            (Err(_), Self::Transaction(transaction)) => transaction.encode_wide(out),
+            (result, _) => result,
+        }
+    }
+
+    /// Whether an encoded command is a [wide transaction](Transaction::encode_wide).
+    #[must_use]
+    pub const fn is_wide(bytes: &[u8]) -> bool {
+        matches!(bytes, [VERSION, WIDE, ..])
+    }
+
+    /// Like [`parse`](Self::parse), but also accepts a wide transaction.
+    ///
+    /// # Errors
+    /// See [`parse`](Self::parse).
+    #[inline]
+    pub fn parse_wide(bytes: &'a [u8]) -> Result<Self, CommandError> {
+        match bytes {
+            [VERSION, WIDE, body @ ..] => Transaction::parse_wide(body).map(Self::Transaction),
+            _ => Self::parse(bytes),
+        }
+    }
+
+    /// Like [`validate`](Self::validate), but also accepts a wide transaction within `limits`.
+    ///
+    /// # Errors
+    /// The reason to refuse the request.
+    #[inline]
+    pub fn validate_wide(bytes: &'a [u8], limits: &Limits) -> Result<Self, CommandError> {
+        let [VERSION, WIDE, body @ ..] = bytes else { return Self::validate(bytes) };
+        limit(Field::Command, bytes.len(), 0, limits.command_bytes)?;
+        let transaction = Transaction::parse_wide(body)?;
+        limits.check_transaction(&transaction)?;
+        Ok(Self::Transaction(transaction))
+    }
+
     fn check_changes(&self) -> Result<(), CommandError> {
         if let Self::Transaction(transaction) = self { transaction.check_changes() } else { Ok(()) }
     }
 
     /// Parses a command without checking whether its transaction changes a key twice.
     fn parse_unchecked(bytes: &'a [u8]) -> Result<Self, CommandError> {
-        let mut reader = Fields(Reader::new(bytes));
+        let mut reader = Fields(Reader::new(bytes), Width::Plain);
         match reader.u8(Field::Version)? {
             VERSION => {}
             found => return Err(CommandError::Newer { field: Field::Version, found }),
@@ -210,7 +253,7 @@ impl<'a> Command<'a> {
         match bytes {
             [_, OPERATION, PUT, flags, ..] => *flags & (KEEP_VALUE | WITH_LEASE | PREVIOUS) != 0,
             [_, OPERATION, DELETE, flags, keys, ..] => *flags != 0 || *keys == 1,
-            [_, OPERATION | TRANSACTION | REVOKE_LEASE | EXPIRE_LEASES, ..] => true,
+            [_, OPERATION | TRANSACTION | WIDE | REVOKE_LEASE | EXPIRE_LEASES, ..] => true,
             _ => false,
         }
     }
@@ -218,9 +261,7 @@ impl<'a> Command<'a> {
     fn check_limits(&self) -> Result<(), CommandError> {
         match self {
             Self::Transaction(transaction) => {
-                let mut count = 0;
-                transaction.check_limits(&mut count, 1)?;
-                limit(Field::Operations, count, 0, MAX_OPERATIONS)?;
+                Limits::PLAIN.check_transaction(transaction)?;
                 limit(Field::Ranges, transaction.ranges().len(), 0, MAX_RANGES)
             }
             Self::SkipRevisions { to } if *to > MAX_SKIPPED => {
@@ -240,6 +281,31 @@ impl<'a> Command<'a> {
 }
 
 impl<'a> Transaction<'a> {
+    /// Appends the transaction to `out` as a *wide transaction*, which needs cluster version 3.
+    ///
+    /// Such a command has the rules of etcd: the [higher limits](Limits::WIDE), any number of ranges, and several
+    /// changes of one key. Of several errors, those of puts come first.
+    ///
+    /// # Errors
+    /// [`CommandError::Limit`]: the transaction exceeds a limit. After an error, `out` is unchanged.
+    pub fn encode_wide(&self, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        Limits::WIDE.check_transaction(self)?;
+        let start = out.len();
+        out.extend_from_slice(&[VERSION, WIDE]);
+        self.encode(out);
+        let length = limit(Field::Command, out.len() - start, 0, Limits::WIDE.command_bytes);
+        length.inspect_err(|_too_long| out.truncate(start))
+    }
+
+    fn parse_wide(body: &'a [u8]) -> Result<Self, CommandError> {
+        let mut reader = Fields(Reader::new(body), Width::Wide { parts: 0 });
+        let transaction = Self::parse(&mut reader, 1)?;
+        match reader.0.rest().len() as u64 {
+            0 => Ok(transaction),
+            found => Err(CommandError::TrailingBytes { found }),
+        }
+    }
+
     fn encode(&self, out: &mut Vec<u8>) {
         put_count(out, self.compare.len());
         self.compare.iter().for_each(|comparison| comparison.encode(out));
@@ -251,36 +317,13 @@ impl<'a> Transaction<'a> {
 
     fn parse(reader: &mut Fields<'a>, depth: usize) -> Result<Self, CommandError> {
         // The parser checks the depth, because deeply nested transactions could overflow the stack.
-        limit(Field::Depth, depth, 1, MAX_DEPTH)?;
-        let count = |reader: &mut Fields<'a>| reader.u16(Field::Operations);
+        limit(Field::Depth, depth, 1, if reader.1 == Width::Plain { MAX_DEPTH } else { Limits::WIDE.depth })?;
+        let count = Fields::count;
         let compare = (0..count(reader)?).map(|_| Comparison::parse(reader)).collect::<Result<_, _>>()?;
         let then = (0..count(reader)?).map(|_| Operation::parse(reader, depth)).collect::<Result<_, _>>()?;
         let or_else =
             (0..count(reader)?).map(|_| Operation::parse(reader, depth)).collect::<Result<_, _>>()?;
         Ok(Self { compare, then, or_else })
-    }
-
-    /// Checks all fields, and adds the number of comparisons and operations to `count`.
-    fn check_limits(&self, count: &mut usize, depth: usize) -> Result<(), CommandError> {
-        limit(Field::Depth, depth, 1, MAX_DEPTH)?;
-        *count += self.compare.len() + self.then.len() + self.or_else.len();
-        for comparison in &self.compare {
-            check_keys(&comparison.keys)?;
-            if let Target::Value(value) = comparison.target {
-                check_value(Field::Expected, value)?;
-            }
-        }
-        for operation in self.then.iter().chain(&self.or_else) {
-            if let Operation::Transaction(nested) = operation {
-                nested.check_limits(count, depth + 1)?;
-            } else if let Operation::Read(query) = operation {
-                query.check()?;
-            } else if let Some(write) = operation.properties() {
-                check_keys(&write.keys)?;
-                check_value(Field::Value, write.value)?;
-            }
-        }
-        Ok(())
     }
 }
 
@@ -424,21 +467,6 @@ impl<'a> Comparison<'a> {
 fn put_count(out: &mut Vec<u8>, count: usize) {
     let count = u16::try_from(count).expect("the number of operations is within its limit");
     out.extend_from_slice(&count.to_le_bytes());
-}
-
-fn check_keys(keys: &Keys<'_>) -> Result<(), CommandError> {
-    match keys {
-        Keys::One(key) => check_key(key),
-        Keys::Range(range) => super::check_range(range.start, range.end, &[]),
-    }
-}
-
-const fn check_key(key: &[u8]) -> Result<(), CommandError> {
-    limit(Field::Key, key.len(), 1, MAX_KEY_BYTES)
-}
-
-const fn check_value(field: Field, value: &[u8]) -> Result<(), CommandError> {
-    limit(field, value.len(), 0, MAX_VALUE_BYTES)
 }
 
 pub(super) const fn limit(field: Field, found: usize, least: usize, most: usize) -> Result<(), CommandError> {

@@ -1,18 +1,36 @@
 //! Reads and writes the fields of commands.
 
-use super::{CommandError, Field, KeyRange, Keys};
+use super::codec::limit;
+use super::{CommandError, Field, KeyRange, Keys, Limits};
 use crate::layout::Reader;
 
 /// A reader whose errors contain the field that could not be read.
-pub(super) struct Fields<'a>(pub(super) Reader<'a>);
+pub(super) struct Fields<'a>(pub(super) Reader<'a>, pub(super) Width);
+
+/// The kind of an encoded transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Width {
+    Plain,
+    /// `parts` is the number of comparisons and operations so far.
+    Wide {
+        parts: usize,
+    },
+}
 
 impl<'a> Fields<'a> {
     pub(super) fn u8(&mut self, field: Field) -> Result<u8, CommandError> {
         self.0.u8().ok_or(CommandError::Truncated { field })
     }
 
-    pub(super) fn u16(&mut self, field: Field) -> Result<u16, CommandError> {
-        self.0.u16().ok_or(CommandError::Truncated { field })
+    /// Reads the length of a list. The parts of a wide transaction are limited here, because each needs much more
+    /// memory after parsing than in the command.
+    pub(super) fn count(&mut self) -> Result<u16, CommandError> {
+        let count = self.0.u16().ok_or(CommandError::Truncated { field: Field::Operations })?;
+        if let Width::Wide { parts } = &mut self.1 {
+            *parts += usize::from(count);
+            limit(Field::Operations, *parts, 0, Limits::WIDE.operations)?;
+        }
+        Ok(count)
     }
 
     pub(super) fn u64(&mut self, field: Field) -> Result<u64, CommandError> {
@@ -35,6 +53,9 @@ impl<'a> Fields<'a> {
         match self.u8(Field::Keys)? {
             0 => Ok(Keys::One(self.key(Field::Key)?)),
             1 => Ok(Keys::Range(KeyRange { start: self.key(Field::Start)?, end: self.key(Field::End)? })),
+            2 if self.1 != Width::Plain => {
+                Ok(Keys::Range(KeyRange { start: self.value(Field::Start)?, end: self.value(Field::End)? }))
+            }
             found => Err(CommandError::Newer { field: Field::Keys, found }),
         }
     }
@@ -57,6 +78,11 @@ pub(super) fn put_keys(out: &mut Vec<u8>, keys: &Keys<'_>) {
         Keys::One(key) => {
             out.push(0);
             put_key(out, key);
+        }
+        Keys::Range(range) if range.start.len().max(range.end.len()) > u16::MAX.into() => {
+            out.push(2);
+            put_value(out, range.start);
+            put_value(out, range.end);
         }
         Keys::Range(range) => {
             out.push(1);

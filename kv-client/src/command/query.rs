@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::codec::limit;
-use super::{CommandError, Field, KeyMeta, MAX_KEY_BYTES};
+use super::{CommandError, KeyMeta, Limits};
 
 /// The maximum number of keys in one page of a range.
 pub const MAX_PAGE_KEYS: u32 = 10_000;
@@ -129,18 +128,6 @@ impl Query {
     /// # Errors
     /// [`CommandError::Limit`]: the server must refuse the request.
     pub fn check(&self) -> Result<(), CommandError> {
-        match self {
-            Self::Get { key, .. } => limit(Field::Key, key.len(), 1, MAX_KEY_BYTES),
-            Self::Range(RangeQuery { start, end, after, .. }) => check_range(start, end, after),
-        }
+        Limits::PLAIN.check_query(self)
     }
-}
-
-/// Checks that none of the three keys of a range query is too long.
-pub(crate) fn check_range(start: &[u8], end: &[u8], after: &[u8]) -> Result<(), CommandError> {
-    // `start` and `end` may be one byte longer than a key, because the bound directly after a key is that key
-    // plus a zero byte.
-    limit(Field::Start, start.len(), 0, MAX_KEY_BYTES + 1)?;
-    limit(Field::End, end.len(), 0, MAX_KEY_BYTES + 1)?;
-    limit(Field::After, after.len(), 0, MAX_KEY_BYTES)
 }

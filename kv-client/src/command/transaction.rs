@@ -16,7 +16,7 @@ use super::{CommandError, KeyMeta, KeyRange, Keys, Query, RangeQuery};
 /// Invariant (one change a key): whichever branches run, a transaction changes each key at most once. A
 /// delete followed by a put of the same key is invalid too. [`Command::parse`](super::Command::parse) refuses
 /// transactions that change a key twice, so the success of an operation never depends on an earlier operation
-/// of the same transaction.
+/// of the same transaction. Only a [wide transaction](Self::encode_wide) is exempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transaction<'a> {
     /// The comparisons. If the list is empty, the operations in `then` run.

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use foldhash::HashMap;
-use raft_net::frame::{Frame, FrameDecoder, WriteBuffer};
+use raft_net::frame::{Frame, FrameDecoder, FrameLimits, WriteBuffer};
 use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{Answered, Call, Caller, FRAME_LIMITS, Failed, SLOTS};
+use crate::command::Limits;
 use crate::error::Problem;
 use crate::protocol::{Reply, Request, SIGN_OF_LIFE, decode_head};
 use raft_net::connector::{BoxStream, write_some};
@@ -96,7 +97,10 @@ impl Driver {
             reader,
             writer,
             incoming,
-            out: WriteBuffer::new(FRAME_LIMITS),
+            out: WriteBuffer::new(FrameLimits {
+                tail_bytes: Limits::WIDE.command_bytes as u32,
+                ..FRAME_LIMITS
+            }),
             unflushed: false,
             head: Vec::new(),
             queue,

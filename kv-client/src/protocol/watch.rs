@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{CommandError, check_range};
+use crate::command::{CommandError, Limits};
 
 /// Requests the next changes of the keys from `start` to `end`. The node answers as soon as one of
 /// these keys changes. If no key changes before the time limit of the request, the answer is empty.
@@ -52,6 +52,6 @@ impl WatchQuery {
     /// # Errors
     /// [`CommandError::Limit`]: the server must refuse the request.
     pub fn check(&self) -> Result<(), CommandError> {
-        check_range(&self.start, &self.end, &self.after)
+        Limits::PLAIN.check_range(&self.start, &self.end, &self.after)
     }
 }

@@ -5,6 +5,8 @@ use std::time::Duration;
 use kv_client::FRAME_LIMITS;
 use raft_net::frame::{FrameLimits, HEADER_BYTES};
 
+use crate::service::RequestLimits;
+
 /// The maximum number of unanswered requests on one connection. At this limit, the node stops
 /// reading from the connection until it has answered a request.
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;
@@ -33,6 +35,15 @@ pub(crate) const REQUEST_LIMITS: FrameLimits =
 /// The maximum length of a client's frame. `--request-memory` must be at least this large.
 pub(crate) const LARGEST_FRAME: usize =
     HEADER_BYTES + REQUEST_LIMITS.head_bytes as usize + REQUEST_LIMITS.tail_bytes as usize;
+
+/// Returns the limits for request frames and the length of the longest one, with room for `--max-request-bytes`.
+pub(crate) fn request_frames(limits: RequestLimits) -> (FrameLimits, usize) {
+    let more = limits.message_bytes().saturating_sub(LARGEST_FRAME);
+    (
+        FrameLimits { tail_bytes: REQUEST_LIMITS.tail_bytes + more as u32, ..REQUEST_LIMITS },
+        LARGEST_FRAME + more,
+    )
+}
 
 /// The limits for answers, which clients enforce too.
 pub(crate) const REPLY_LIMITS: FrameLimits = FRAME_LIMITS;

@@ -14,6 +14,7 @@ use super::budget::Share;
 use super::fairness::{Permit, Work};
 use super::reply::{Demand, Reply};
 use super::request::{Effect, Request};
+use crate::store::Store;
 
 /// The maximum number of keys that the comparisons and reads of a write may visit. Deletes have no limit, because
 /// they visit each key only once in its life, and because a full store needs them.
@@ -92,9 +93,10 @@ impl Service {
                 Demand::Wanted | Demand::Full => client.try_reserve_results().map(Ok),
             };
             admitted.results = Some(client.memory.poll_until(reserve).await?);
-            if caller.wants_whole_results {
-                admitted.permits.push(self.permit_long_results(reply).await);
-            }
+        }
+        // Such a write may also copy as much as it may return.
+        if caller.wants_whole_results && (admitted.results.is_some() || request.effect == Effect::Copies) {
+            admitted.permits.push(self.permit_long_results(reply).await);
         }
         let scan = match request.costs.reads_ranges {
             true => {
@@ -124,8 +126,9 @@ impl Service {
     async fn visits(&self, command: &Bytes, user: UserId, reply: &Reply) -> Result<u64, Refusal> {
         let _permit = self.permit(reply.client(), Work::Read).await;
         let store = self.copy().await?;
-        let Ok(Command::Transaction(transaction)) = Command::parse(command) else { return Ok(0) };
-        let found = store.visits(&transaction);
+        let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else { return Ok(0) };
+        let own = if Command::is_wide(command) { Store::visits_of_own_keys(&transaction) } else { 0 };
+        let found = store.visits(&transaction) + own;
         if found <= MOST_VISITS {
             return Ok(found);
         }

@@ -13,7 +13,7 @@ use super::{Service, Work};
 use crate::store::{Lease, Store};
 use crate::tasks::lease_expiry::LeaseTimes;
 
-/// No key comes after this one. A request for the keys after it gets only the status of a lease, for which the user
+/// A request for the keys after this one gets only the status of a lease, for which the user
 /// needs no permission.
 pub(crate) const AFTER_ALL_KEYS: [u8; MAX_KEY_BYTES] = [u8::MAX; MAX_KEY_BYTES];
 
@@ -55,7 +55,7 @@ impl Service {
                 return Ok((Answer::Applied(Outcome::LeaseUnknown { lease: id }), Vec::new()));
             };
             let (mut page, mut more) = (Vec::new(), false);
-            for key in store.keys_of_lease_after(id, &after) {
+            for key in store.keys_of_lease_after(id, &after).take_while(|_| has_keys) {
                 if page.len() >= PAGE_BYTES {
                     more = true;
                     break;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::command::{AccessError, Command, Outcome, Query, UserId};
+use kv_client::command::{AccessError, Command, Outcome, Query, Transaction, UserId};
 use kv_client::protocol::{Answer, Consistency, Reason, Refusal};
 use raft_core::configuration::Configuration;
 use raft_core::error::ReadError;
@@ -20,13 +20,20 @@ use raft_core::types::{EntryId, LogIndex};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
-use super::budget::Share;
+use super::budget::{Share, Use};
 use super::fairness::{Permit, Work};
 use super::reply::{Answered, Demand, Reply};
+use super::request::Caller;
 use crate::store::{self, Rights, Store};
 
 /// The consensus thread executes no transaction that is longer than this.
 const TINY_COMMAND_BYTES: usize = 4 << 10;
+
+/// The first limit for whole results. A read whose results are longer repeats with a higher limit.
+const FIRST_WHOLE_BYTES: usize = 4 << 20;
+
+/// The highest limit for whole results, whatever the budget.
+const MOST_WHOLE_BYTES: usize = 1 << 30;
 
 /// A read of the store.
 pub(super) struct Read {
@@ -37,6 +44,8 @@ pub(super) struct Read {
     min_revision: u64,
     /// Whether a serializable read waits until the node has applied the requested revision.
     waits: bool,
+    /// Whether the ranges of a transaction have no pages.
+    is_whole: bool,
     deadline: Instant,
     /// The memory reserved for the request, which is released after the read.
     _share: Share,
@@ -72,6 +81,7 @@ impl Read {
             consistency,
             min_revision,
             waits,
+            is_whole: false,
             deadline,
             _share: share,
             reply,
@@ -83,6 +93,20 @@ impl Read {
     /// Returns this read with the given consistency and minimum revision.
     pub(super) fn with(self, consistency: Consistency, min_revision: u64) -> Self {
         Self { consistency, min_revision, ..self }
+    }
+
+    /// Applies the options that the caller has for a transaction.
+    pub(super) fn for_caller(self, caller: Caller) -> Self {
+        let consistency = if caller.is_serializable { Consistency::Serializable } else { self.consistency };
+        Self { consistency, is_whole: caller.wants_whole_results, ..self }
+    }
+
+    fn check(&self, store: &Store) -> Result<(), Refusal> {
+        store
+            .access()
+            .rights(self.user)
+            .and_then(|rights| self.subject.check(rights))
+            .map_err(Refusal::Access)
     }
 
     /// Sets whether this read waits until the node has applied its revision.
@@ -105,9 +129,10 @@ impl Service {
     /// Executes a read of a few keys on the node's task, and passes each other read to another thread.
     fn look(self: &Arc<Self>, mut read: Read, state: Result<(&Store, EntryId), ReadError>) {
         let Some((store, applied)) = self.readable(&read.reply, state) else { return };
-        let rights = store.access().rights(read.user);
-        if let Err(error) = rights.and_then(|rights| read.subject.check(rights)) {
-            return read.reply.send(self.refused(Refusal::Access(error)));
+        if !read.subject.is_long()
+            && let Err(refusal) = read.check(store)
+        {
+            return read.reply.send(self.refused(refusal));
         }
         let store::Stats { revision, oldest_revision: oldest, .. } = store.stats();
         let wanted = read.subject.revision();
@@ -141,15 +166,62 @@ impl Service {
         let Some((work, permit)) = read.permit.take() else { return self.read_with_permit(read, Work::Read) };
         let (service, store) = (Arc::clone(self), store.clone());
         let run = move || {
-            match read.subject.look_up(&store, Some(work)) {
-                Some(found) => read.reply.send(answered(found)),
-                None => service.read_with_permit(read, Work::LongRead),
+            match service.look_up_copy(&read, &store, work) {
+                Ok(Some(found)) => read.reply.send(answered(found)),
+                Ok(None) => service.read_with_permit(read, Work::LongRead),
+                Err(refusal) => read.reply.send(service.refused(refusal)),
             }
             drop(permit);
         };
         match work {
             Work::LongRead => drop(self.workers().runtime().spawn_blocking(run)),
             _ => drop(self.workers().spawn(async move { run() })),
+        }
+    }
+
+    /// Reads a copy of the store, off the consensus thread. Returns `None` if the read needs more than `work`.
+    fn look_up_copy(
+        &self,
+        read: &Read,
+        store: &Store,
+        work: Work,
+    ) -> Result<Option<(Answer, Bytes)>, Refusal> {
+        if read.subject.is_long() {
+            read.check(store)?;
+        }
+        if let (Subject::Transaction(command), Work::LongRead) = (&read.subject, work)
+            && let Ok(Command::Transaction(transaction)) = Command::parse_wide(command)
+        {
+            return self.long_transaction(read, store, &transaction).map(applied).map(Some);
+        }
+        Ok(read.subject.look_up(store, Some(work)))
+    }
+
+    /// Runs a transaction for as long as its client waits.
+    fn long_transaction(
+        &self,
+        read: &Read,
+        store: &Store,
+        transaction: &Transaction<'_>,
+    ) -> Result<store::Applied, Refusal> {
+        let is_wanted = || read.reply.demand(0) != Demand::Over;
+        let run = |limit| {
+            let done = store.read_while(transaction, limit, &is_wanted);
+            is_wanted().then_some(done).ok_or(Refusal::NotApplied(Reason::DeadlinePassed))
+        };
+        if !read.is_whole {
+            return run(None);
+        }
+        // The results exist twice while they are copied or converted, and a connection gets half of the budget.
+        let (mut limit, most) = (FIRST_WHOLE_BYTES, MOST_WHOLE_BYTES.min(self.parts.budget.total() / 4));
+        loop {
+            let _memory =
+                read.reply.client().memory.try_take(Use::Results, 2 * limit).ok_or(Refusal::Busy)?;
+            let done = run(Some(limit))?;
+            if limit == most || !matches!(done.outcome, Outcome::CopiesTooMuch { .. }) {
+                return Ok(done);
+            }
+            limit = most.min(4 * limit);
         }
     }
 
@@ -245,12 +317,17 @@ impl Service {
 }
 
 impl Subject {
+    /// Whether even parsing the subject is too much work for the consensus thread.
+    const fn is_long(&self) -> bool {
+        matches!(self, Self::Transaction(command) if command.len() > TINY_COMMAND_BYTES)
+    }
+
     /// Checks whether a user with these rights may make the read.
     fn check(&self, rights: Rights<'_>) -> Result<(), AccessError> {
         match self {
             _ if rights.everything().is_ok() => Ok(()),
             Self::Query(query) => rights.query(query),
-            Self::Transaction(command) => match Command::parse(command) {
+            Self::Transaction(command) => match Command::parse_wide(command) {
                 Ok(Command::Transaction(transaction)) => rights.reads(&transaction),
                 _ => Err(AccessError::Denied),
             },
@@ -280,14 +357,13 @@ impl Subject {
                 Some(Work::LongRead) => Some(page(store.range(range))),
                 Some(_) => store.quick_range(range).map(page),
             },
-            Self::Transaction(command) if work.is_none() && command.len() > TINY_COMMAND_BYTES => None,
+            Self::Transaction(_) if work.is_none() && self.is_long() => None,
             Self::Transaction(command) => {
-                let Ok(Command::Transaction(transaction)) = Command::parse(command) else {
+                let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else {
                     return Some((Answer::Applied(Outcome::Malformed), Bytes::new()));
                 };
                 match work {
                     None => store.tiny_read(&transaction).map(applied),
-                    Some(Work::LongRead) => Some(applied(store.read(&transaction))),
                     Some(_) => store.quick_read(&transaction).map(applied),
                 }
             }

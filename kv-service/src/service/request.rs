@@ -1,11 +1,55 @@
 //! Checks the requests of clients.
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Delete, Keys, Operation, Put, Query, Transaction, UserId};
+use kv_client::command::{
+    Command, CommandError, Delete, Keys, Limits, MAX_COMMAND_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES,
+    Operation, Put, Query, Transaction, UserId,
+};
 use kv_client::protocol::{Body, Reason, Refusal};
 use tokio::time::Instant;
 
 use super::budget::Share;
+use crate::store::{ExtraCommand, VERSION_3};
+
+/// The limits that the operator sets. The node that receives a request from a client checks them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RequestLimits {
+    /// The length of a write of the etcd API. Without it, the limits of the native protocol apply.
+    pub(crate) max_request_bytes: Option<usize>,
+    /// The length of a transaction of the etcd API, as etcd counts it.
+    pub(crate) max_txn_ops: Option<usize>,
+}
+
+impl RequestLimits {
+    pub(crate) const MOST_REQUEST_BYTES: usize = Limits::WIDE.value_bytes;
+    pub(crate) const MOST_TXN_OPS: usize = u16::MAX as usize;
+
+    /// The longest log entry. It does not depend on the settings, so every leader accepts what a follower forwards.
+    pub(crate) const ENTRY_BYTES: usize = Limits::WIDE.command_bytes + kv_client::command::ENVELOPE_BYTES;
+
+    /// etcd reads a message that exceeds its limit by this many bytes.
+    pub(crate) const SLACK_BYTES: usize = 512 << 10;
+
+    /// The longest message that the etcd API reads. Base64 makes a JSON request a third longer.
+    pub(crate) fn message_bytes(self) -> usize {
+        let bytes = self.max_request_bytes.map_or(0, |bytes| bytes + Self::SLACK_BYTES);
+        bytes.max(MAX_COMMAND_BYTES) / 3 * 4 + (64 << 10)
+    }
+
+    pub(crate) fn txn_ops(self) -> usize {
+        self.max_txn_ops.unwrap_or(MAX_OPERATIONS).min(Self::MOST_TXN_OPS)
+    }
+
+    /// The limits of a client's wide transaction.
+    pub(crate) fn wide(self) -> Limits {
+        let mut limits = Limits::WIDE;
+        match self.max_request_bytes {
+            Some(bytes) => limits.value_bytes = bytes.clamp(MAX_VALUE_BYTES, Self::MOST_REQUEST_BYTES),
+            None => (limits.value_bytes, limits.command_bytes) = (MAX_VALUE_BYTES, MAX_COMMAND_BYTES),
+        }
+        limits
+    }
+}
 
 /// A request with a valid command, session tag or query.
 pub(crate) struct Request {
@@ -39,8 +83,10 @@ pub(crate) struct Caller {
     /// Whether a serializable read fails if the node has not applied the requested revision.
     /// Otherwise, the read waits for the revision.
     pub(crate) needs_revision_now: bool,
-    /// Whether the client needs each range of a write in one piece, and accepts long results.
+    /// Whether the client needs each range of a transaction in one piece, and accepts long results.
     pub(crate) wants_whole_results: bool,
+    /// Whether a transaction that changes nothing may read the state of this node, which can be outdated.
+    pub(crate) is_serializable: bool,
 }
 
 /// How a request can change the store.
@@ -84,12 +130,23 @@ impl Costs {
 }
 
 impl Request {
-    /// Checks the command, the session tag or the query of a request.
+    /// Checks the command, the session tag or the query of a request from a node.
     ///
     /// # Errors
     /// The reason why the request is invalid.
     pub(crate) fn new(body: Body, command: Bytes, context: RequestContext) -> Result<Self, CommandError> {
-        let (effect, costs, needed_version) = check(&body, &command)?;
+        Self::within(&Limits::WIDE, &Limits::WIDE, body, command, context)
+    }
+
+    /// Like [`new`](Self::new), for a client with these limits for its reads and for its wide transactions.
+    pub(crate) fn within(
+        reads: &Limits,
+        wide: &Limits,
+        body: Body,
+        command: Bytes,
+        context: RequestContext,
+    ) -> Result<Self, CommandError> {
+        let (effect, costs, needed_version) = check(reads, wide, &body, &command)?;
         Ok(Self { body, command, effect, costs, needed_version, context })
     }
 
@@ -115,11 +172,19 @@ impl Request {
 }
 
 /// Returns the effect and the costs of a request, and the cluster version that it needs.
-fn check(body: &Body, command: &[u8]) -> Result<(Effect, Costs, u32), CommandError> {
+fn check(
+    reads: &Limits,
+    wide: &Limits,
+    body: &Body,
+    command: &[u8],
+) -> Result<(Effect, Costs, u32), CommandError> {
     let mut costs = Costs::default();
     let effect = match body {
+        Body::Write { tag: None } if ExtraCommand::parse(command).is_some() => {
+            return Ok((Effect::Shrinks, costs, VERSION_3));
+        }
         Body::Write { tag } => {
-            let command = Command::validate(command)?;
+            let (is_wide, command) = (Command::is_wide(command), Command::validate_wide(command, wide)?);
             if let Some(tag) = tag {
                 tag.check()?;
             }
@@ -132,13 +197,17 @@ fn check(body: &Body, command: &[u8]) -> Result<(Effect, Costs, u32), CommandErr
             if let Command::Transaction(transaction) = &command {
                 costs.add(transaction);
             }
-            return Ok((effect, costs, command.needed_version()));
+            let version =
+                if is_wide && effect != Effect::None { VERSION_3 } else { command.needed_version() };
+            return Ok((effect, costs, version));
         }
         _ if !command.is_empty() => {
             return Err(CommandError::TrailingBytes { found: command.len() as u64 });
         }
-        Body::Read { query, .. } => query.check().map(|()| Effect::None)?,
-        Body::Watch(query) => query.check().map(|()| Effect::None)?,
+        Body::Read { query, .. } => reads.check_query(query).map(|()| Effect::None)?,
+        Body::Watch(query) => {
+            reads.check_range(&query.start, &query.end, &query.after).map(|()| Effect::None)?
+        }
         Body::ChangeAccess(change) => change.check().map(|()| Effect::Shrinks)?,
         _ => Effect::Shrinks,
     };

@@ -31,6 +31,9 @@ const COMPARISONS_PER_COST: u64 = 64;
 /// The cost of removing a session with the maximum number of replies.
 const SESSION_COST: u64 = 8;
 
+/// A longer wide transaction counts as long without an estimate, because even parsing it can take long.
+const WIDE_BYTES: usize = 16 << 10;
+
 /// One batch opens fewer sessions, and grants fewer leases, than this.
 const MOST_IN_BATCH: u64 = 2048;
 
@@ -46,7 +49,10 @@ pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>) -> u64 {
     if entry::is_transaction(command) && !depends_on_keys && !estimate.counts_hashes() {
         return 1 + check_steps / COMPARISONS_PER_COST;
     }
-    let Ok(command) = Command::parse(command) else { return 1 };
+    if Command::is_wide(command) && command.len() > WIDE_BYTES {
+        return LONG_COST;
+    }
+    let Ok(command) = Command::parse_wide(command) else { return 1 };
     let (keys, sessions) = (&state.keys, state.sessions.len());
     let cost = match &command {
         Command::Transaction(transaction) => estimate.transaction(transaction).cost(),
@@ -106,6 +112,32 @@ impl Store {
         };
         let of_branch = |operations: &[Operation<'_>]| operations.iter().map(of_operation).sum::<u64>();
         compared.sum::<u64>() + of_branch(&transaction.then).max(of_branch(&transaction.or_else))
+    }
+
+    /// Like [`visits`](Self::visits), for the keys that the transaction itself writes. Both branches count.
+    pub(crate) fn visits_of_own_keys(transaction: &Transaction<'_>) -> u64 {
+        let (mut written, mut reads, mut open) = (Vec::new(), Vec::new(), vec![transaction]);
+        while let Some(Transaction { then, or_else, .. }) = open.pop() {
+            for operation in then.iter().chain(or_else) {
+                match (operation, operation.properties()) {
+                    (Operation::Transaction(nested), _) => open.push(nested),
+                    (Operation::Read(Query::Range(query)), _) => reads.push(query),
+                    (_, Some(Properties { grows: true, keys: Selection::One(key), value, .. })) => {
+                        written.push((key, 1 + value.len() as u64 / BYTES_PER_COST));
+                    }
+                    _ => {}
+                }
+            }
+        }
+        written.sort_unstable();
+        let longest = written.iter().map(|(_, cost)| *cost).max().unwrap_or(1);
+        let visits = |query: &RangeQuery| {
+            let from_start = &written[written.partition_point(|(key, _)| **key < *query.start)..];
+            let count = from_start.partition_point(|(key, _)| range_of(query).contains(key)) as u64;
+            let each = if query.order.by == SortBy::Value { longest } else { 1 };
+            stops_after(query).map_or(count, |limit| limit.min(count)) * each
+        };
+        reads.into_iter().map(visits).sum()
     }
 
     /// Returns the cost of renewing a lease, with the check of the user's permissions.

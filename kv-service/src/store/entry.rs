@@ -14,17 +14,26 @@ const WHOLE_RESULTS: u8 = 1;
 /// The lowest cluster version that knows the flags.
 pub(crate) const VERSION_2: u32 = 2;
 
+/// The lowest cluster version with wide transactions, the order of changes, and alarms.
+pub(crate) const VERSION_3: u32 = 3;
+
 /// A decoded entry.
 pub(crate) struct Entry<'a> {
     pub(crate) envelope: Envelope,
     pub(crate) wants_whole_results: bool,
+    pub(crate) is_wide: bool,
     pub(crate) command: Command<'a>,
 }
 
 impl<'a> Entry<'a> {
     pub(crate) fn parse(payload: &'a [u8]) -> Result<Self, CommandError> {
         let (envelope, wants_whole_results, command) = split(payload)?;
-        Ok(Self { envelope, wants_whole_results, command: Command::parse(command)? })
+        Ok(Self {
+            envelope,
+            wants_whole_results,
+            is_wide: Command::is_wide(command),
+            command: Command::parse_wide(command)?,
+        })
     }
 }
 
@@ -52,7 +61,7 @@ pub(crate) fn encode_envelope(envelope: &Envelope, wants_whole_results: bool) ->
 /// Whether an encoded command is a transaction. The check is much faster than parsing the command.
 pub(super) const fn is_transaction(command: &[u8]) -> bool {
     // The second byte is the kind: a single operation, or a whole transaction.
-    matches!(command, [_, 1 | 2, ..])
+    matches!(command, [_, 1 | 2, ..]) || Command::is_wide(command)
 }
 
 /// Returns the command of an entry, unless it is a transaction.

@@ -45,7 +45,7 @@ use super::keys::Keys;
 use super::sessions::Admission;
 use super::snapshot::{Record, Records, RestoreError, numbers, pair};
 use super::state::State;
-use super::transaction::LongResults;
+use super::transaction::{LongResults, Rules};
 use super::{Applied, record};
 
 /// The position of a command's version and kind in an entry.
@@ -123,13 +123,18 @@ impl<'a> Entry<'a> {
                 let first_kept = state.keys.range(range, &[], 0).nth(limit as usize).cloned();
                 let end = first_kept.as_ref().map_or(range.end, |version| version.key());
                 let limited = Transaction::of(delete_range(KeyRange { end, ..range }));
-                state.execute(id, UserId::NONE, &Command::Transaction(limited), LongResults::Dropped);
+                state.execute(
+                    id,
+                    UserId::NONE,
+                    &Command::Transaction(limited),
+                    &Rules::new(LongResults::Dropped),
+                );
             }
             _ => {
                 if self.command == Command::OpenSession {
                     state.sessions.evict_at(MAX_SESSIONS);
                 }
-                state.execute(id, UserId::NONE, &self.command, LongResults::Dropped);
+                state.execute(id, UserId::NONE, &self.command, &Rules::new(LongResults::Dropped));
             }
         }
     }

@@ -273,6 +273,26 @@ impl Keys {
         draft.add(Some(old), tombstone, changed_at)
     }
 
+    /// Like [`delete`](Self::delete), for a stored history. If that history comes from etcd, it lacks the versions that
+    /// the compacted revision has deleted. Returns `None` if the key is missing for another reason.
+    pub(super) fn load_deletion(&mut self, draft: &mut Draft, key: &[u8]) -> Option<()> {
+        if self.delete(draft, key).is_some() {
+            return Some(());
+        }
+        let is_possible = draft.revision == self.oldest_revision() && u16::try_from(key.len()).is_ok();
+        (is_possible && self.gone.get(key).is_none()).then(|| {
+            let (_, tombstone) = self.gone.set(key, |_| Version::tombstone(key, draft.revision));
+            draft.add(None, tombstone, 0);
+        })
+    }
+
+    /// Removes a key that [`load`](Self::load) has added, without a change in the history.
+    pub(super) fn unload(&mut self, key: &[u8]) {
+        if let Some(old) = self.live.remove(key) {
+            self.replaced(key, Some(&old), None);
+        }
+    }
+
     /// Adds the version that a key had at the start of the history. Returns `None` if the
     /// version is newer than that revision, or if the key already has a version or a tombstone.
     /// After such a failure, `self` is inconsistent, and the caller must discard it.
@@ -297,9 +317,14 @@ impl Keys {
         });
     }
 
-    /// Returns all changes of the history.
+    /// Returns all changes of the history, in the order in which they were made.
     pub(super) fn history(&self) -> impl Iterator<Item = &Change> {
-        self.changes_from(self.history_start() + 1, &[])
+        self.changes_as_made(self.history_start() + 1, 0)
+    }
+
+    /// Returns the changes from `revision` on in the order in which they were made, without the first `skipped`.
+    pub(super) fn changes_as_made(&self, revision: u64, skipped: u64) -> impl Iterator<Item = &Change> {
+        self.changes.as_made(revision, skipped)
     }
 
     /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns

@@ -26,10 +26,14 @@
 //! diverge.
 
 mod access;
+mod alarms;
 mod backlog;
 pub(crate) mod backup;
+pub(crate) mod bcrypt;
+mod builder;
 mod cost;
 mod entry;
+mod extra;
 pub(crate) mod format_0;
 mod hash;
 mod keys;
@@ -50,7 +54,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, KeyValue, Operation, Outcome, Transaction};
+use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, Outcome, Transaction};
 use raft_core::block::{Block, EntryKind, EntryRef};
 use raft_core::configuration::Configuration;
 use raft_core::snapshot::SnapshotView;
@@ -58,8 +62,11 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
+pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
 pub(crate) use backlog::Backlog;
-pub(crate) use entry::{Entry, VERSION_2, encode_envelope, other_command};
+pub(crate) use builder::Builder;
+pub(crate) use entry::{Entry, VERSION_2, VERSION_3, encode_envelope, other_command};
+pub(crate) use extra::ExtraCommand;
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub(crate) use query::Sorted;
@@ -68,9 +75,9 @@ pub(crate) use record::SNAPSHOT_FORMAT;
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
 use state::{Parsed, State};
-use transaction::LongResults;
-pub(crate) use watch::Feed;
+use transaction::{LongResults, Rules};
 pub use watch::{Changed, Position};
+pub(crate) use watch::{Events, Feed};
 
 /// The number of log entries between two saved state hashes. The store saves its state hash at each
 /// log index that is a multiple of this number.
@@ -165,6 +172,7 @@ pub struct Store {
     /// without reading the store.
     shared: SharedAccess,
     backlog: Backlog,
+    alarms: SharedAlarms,
 }
 
 impl Store {
@@ -183,6 +191,11 @@ impl Store {
     /// Makes the store keep compacted changes in `backlog`.
     pub(crate) fn with_backlog(self, backlog: Backlog) -> Self {
         Self { backlog, ..self }
+    }
+
+    /// Makes the store publish its alarms in `alarms`.
+    pub(crate) fn with_alarms(self, alarms: SharedAlarms) -> Self {
+        Self { alarms, ..self }
     }
 
     /// The users and roles.
@@ -309,9 +322,21 @@ impl Store {
     /// In debug builds, if the transaction can change the store.
     #[must_use]
     pub fn read(&self, transaction: &Transaction<'_>) -> Applied {
+        self.read_while(transaction, None, &|| true)
+    }
+
+    /// Like [`read`](Self::read). With `whole_bytes`, ranges have no pages, and the results can have that length.
+    /// The read stops with a meaningless result when `is_wanted` returns false.
+    pub(crate) fn read_while(
+        &self,
+        transaction: &Transaction<'_>,
+        whole_bytes: Option<usize>,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Applied {
+        let rules =
+            Rules { is_wanted, ..Rules::new(whole_bytes.map_or(LongResults::Dropped, LongResults::Whole)) };
         debug_assert!(transaction.is_read_only(), "a change needs a log entry");
-        let (outcome, results) =
-            transaction::run(&mut self.state.keys.clone(), transaction, LongResults::Dropped);
+        let (outcome, results) = transaction::run(&mut self.state.keys.clone(), transaction, &rules);
         Applied { outcome, results: results.into(), revision: self.state.keys.revision() }
     }
 
@@ -336,6 +361,7 @@ impl Store {
         let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
         let count = LEAST_SKIPPED.max(now.saturating_sub(self.state.keys.revision()));
         self.replace_secret();
+        self.state.alarms = alarms::Alarms::default();
         self.state.cluster_version = cluster_version;
         self.state.applied = LogIndex(self.state.applied.0 + count);
         self.state.skip_to(self.state.keys.revision() + count);
@@ -354,6 +380,11 @@ impl Store {
                 .state
                 .apply_command(id, parsed)
                 .map_err(|source| StoreError::NewerCommand { index, source })?,
+            Content::Extra(envelope, command) => {
+                let reply = self.state.apply_extra(envelope, *command);
+                self.alarms.set(&self.state.alarms);
+                reply
+            }
             Content::Format0(entry) => entry.apply(&mut self.state, id),
             Content::ClusterVersion(version) => {
                 self.state.cluster_version = self.state.cluster_version.max(*version);
@@ -382,6 +413,7 @@ impl Store {
 /// What an entry contains for the store.
 enum Content<'a> {
     Command(Parsed<'a>),
+    Extra(Envelope, ExtraCommand),
     Format0(Box<format_0::Entry<'a>>),
     /// The version in a configuration.
     ClusterVersion(u32),
@@ -392,7 +424,10 @@ enum Content<'a> {
 fn parse<'a>(entry: &EntryRef<'a>) -> Content<'a> {
     match entry.kind {
         EntryKind::Normal => match format_0::Entry::parse(entry.payload) {
-            None => Content::Command(Entry::parse(entry.payload)),
+            None => match ExtraCommand::of_entry(entry.payload) {
+                None => Content::Command(Entry::parse(entry.payload)),
+                Some((envelope, command)) => Content::Extra(envelope, command),
+            },
             Some(entry) => Content::Format0(Box::new(entry)),
         },
         EntryKind::Configuration => Configuration::decode(entry.payload)
@@ -417,7 +452,7 @@ const fn released_by(content: &Content<'_>, compacted: usize) -> usize {
             cost::RELEASED_IN_BACKGROUND.. => cost::RELEASED_IN_BACKGROUND,
             _ => cost::RELEASED_ON_LOOP,
         },
-        Content::Command(_) => 1,
+        Content::Command(_) | Content::Extra(..) => 1,
         // An entry of format 0 compacts its own changes.
         Content::Format0(_) => 4,
         Content::ClusterVersion(_) | Content::None => cost::RELEASED_ON_LOOP,
@@ -470,11 +505,14 @@ impl StateMachine for Store {
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
         // The old state is released first, so that memory never contains both states.
-        *self = Self::sharing(self.shared.clone()).with_backlog(self.backlog.clone());
+        *self = Self::sharing(self.shared.clone())
+            .with_backlog(self.backlog.clone())
+            .with_alarms(self.alarms.clone());
         let mut records = snapshot::Records::new(reader);
         let first = records.next()?;
         let read = if format_0::is_header(&first) { format_0::read } else { snapshot::read };
         self.state = read(&first, records)?;
+        self.alarms.set(&self.state.alarms);
         self.shared.set(&self.state.access);
         Ok(())
     }

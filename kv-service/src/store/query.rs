@@ -23,6 +23,8 @@ pub(super) const TINY_BYTES: usize = 32 << 10;
 struct PageSize {
     keys: u32,
     bytes: usize,
+    /// Whether the page includes the record that exceeds `bytes`.
+    overshoots: bool,
     /// The read returns no page if the page would have more bytes than this.
     refused_above: usize,
 }
@@ -33,7 +35,8 @@ impl PageSize {
     }
 }
 
-const PAGE: PageSize = PageSize { keys: MAX_PAGE_KEYS, bytes: MAX_PAGE_BYTES, refused_above: usize::MAX };
+const PAGE: PageSize =
+    PageSize { keys: MAX_PAGE_KEYS, bytes: MAX_PAGE_BYTES, overshoots: false, refused_above: usize::MAX };
 
 /// The value and metadata of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,9 +153,9 @@ impl Keys {
         self.page_within(query, usize::MAX, PAGE).expect("the number of keys is less than the limit")
     }
 
-    /// Like [`page`](Self::page), but the page has any number of keys, and at most `bytes` bytes.
+    /// Like [`page`](Self::page), but the page has any number of keys. It is cut only after it exceeds `bytes`.
     pub(super) fn whole_range(&self, query: &RangeQuery, bytes: usize) -> Page {
-        let size = PageSize { keys: u32::MAX, bytes, ..PAGE };
+        let size = PageSize { keys: u32::MAX, bytes, overshoots: true, ..PAGE };
         self.page_within(query, usize::MAX, size).expect("the number of keys is less than the limit")
     }
 
@@ -225,7 +228,8 @@ fn fill<'a>(keys: impl Iterator<Item = &'a Version>, query: &RangeQuery, size: P
             record.value = &[];
         }
         let bytes = page.records.len() + record.encoded_len();
-        if page.count == limit || (bytes > size.bytes && page.count > 0) {
+        let counted = if size.overshoots { page.records.len() } else { bytes };
+        if page.count == limit || (counted > size.bytes && page.count > 0) {
             page.more = true;
             break;
         }

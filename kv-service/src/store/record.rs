@@ -5,6 +5,7 @@
 //! record       kind u8 | version u8 = 1 | body length u32 | body
 //!   1 header   applied index u64 | revision u64 | oldest revision u64 | cluster time u64 (µs)
 //!              version 2 continues: start of the history u64 | forgotten revision u64 | cluster version u64
+//!              version 3 continues: alarms, to the end (see `extra`)
 //!   2 key      a key with its value (kv_client::command::KeyValue)
 //!   3 session  id u64 | user u64 | lowest unacknowledged u64 | last active u64 (cluster time, µs)
 //!   4 reply    session u64 | sequence u64 | revision u64
@@ -44,7 +45,7 @@ pub(super) const END: u8 = 255;
 pub(super) const VERSION: u8 = 1;
 
 /// The newest version of the header, which is the format of the snapshot.
-pub(crate) const SNAPSHOT_FORMAT: u8 = 2;
+pub(crate) const SNAPSHOT_FORMAT: u8 = 3;
 
 /// The length of the head of a record, in bytes. The head consists of the kind, the version and the
 /// length of the body.
@@ -79,9 +80,10 @@ pub(super) fn header(numbers: [u64; 4]) -> SmallRecord {
     small(HEADER, [&applied, &revision, &oldest, &cluster_time])
 }
 
-pub(super) fn header_2(numbers: [u64; 7]) -> SmallRecord {
-    let mut record = small(HEADER, [numbers.map(u64::to_le_bytes).as_flattened()]);
-    record[1] = SNAPSHOT_FORMAT;
+/// Creates a header of version 2 or 3. Version 2 has no alarms.
+pub(super) fn later_header(version: u8, numbers: [u64; 7], alarms: &[u8]) -> SmallRecord {
+    let mut record = small(HEADER, [numbers.map(u64::to_le_bytes).as_flattened(), alarms]);
+    record[1] = version;
     record
 }
 

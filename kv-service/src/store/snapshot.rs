@@ -10,6 +10,8 @@
 //! the history, without any lookups. The reader also accepts that version earlier in the stream,
 //! because the result is the same state.
 //!
+//! From format 3 on, the changes of a revision are in the order in which they were made, and can repeat a key.
+//!
 //! The end record contains the counts of the other records, and the state hash. A restore compares
 //! both with the data that it has read. So a restore either results in exactly the saved state, or
 //! fails.
@@ -24,10 +26,11 @@ use kv_client::layout::Reader;
 use raft_core::snapshot::SnapshotView;
 use raft_core::types::LogIndex;
 
+use super::alarms::Alarms;
 use super::keys::prefetch::{self, AT_ONCE};
 use super::keys::{Draft, Horizon, Keys, Version};
 use super::state::State;
-use super::{Applied, Lease, record};
+use super::{Applied, Lease, VERSION_3, record};
 
 /// The size of the buffers for reading and writing, in bytes. The buffers reduce the number of
 /// system calls for small records.
@@ -77,7 +80,9 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
         }
         Ok(())
     })?;
-    let history = keys.history().map(|change| (change.old_since(keys.history_start()), &change.new));
+    let history = keys
+        .history()
+        .map(|change| (change.old_since(keys.history_start()).filter(|_| !change.is_repeated), &change.new));
     prefetch::in_groups(history, |group| -> io::Result<()> {
         let versions = group.iter().flat_map(|&(old, new)| old.into_iter().chain([new]));
         prefetch::metadata(versions.clone());
@@ -170,7 +175,7 @@ pub enum RestoreError {
 /// Reads a state that [`View::write_to`] has written: the record `first`, and then `records`.
 pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, RestoreError> {
     let (state, revision) = header(first).ok_or_else(|| first.unfit("the header"))?;
-    let mut restored = Restored { draft: state.keys.draft(), state, counts: [0; 5] };
+    let mut restored = Restored { draft: state.draft(), state, counts: [0; 5] };
     loop {
         let record = records.next()?;
         if record.kind != record::END {
@@ -205,11 +210,14 @@ fn header(record: &Record) -> Option<(State, u64)> {
         state.keys = Keys::starting_at(oldest);
         return more.is_empty().then_some((state, revision));
     }
+    let (more, alarms) = more.split_at_checked(24)?;
+    state.alarms = Alarms::decode(alarms)?;
     let [start, forgotten, cluster_version] = numbers(more)?;
     state.keys = Keys::starting_at(start);
     state.keys.horizon = Horizon { oldest, forgotten };
     state.cluster_version = cluster_version.try_into().ok()?;
-    (start <= oldest && oldest <= revision).then_some((state, revision))
+    let has_its_version = u32::from(record.version) == state.cluster_version.min(VERSION_3);
+    (has_its_version && start <= oldest && oldest <= revision).then_some((state, revision))
 }
 
 /// The part of the state that was already read.
@@ -262,7 +270,7 @@ impl Restored {
             record::DELETE => {
                 let revision = reader.u64()?;
                 self.begin(revision, reader.rest())?;
-                self.state.keys.delete(&mut self.draft, reader.rest()).map(drop)
+                self.state.keys.load_deletion(&mut self.draft, reader.rest())
             }
             record::LEASE => {
                 let [id, ttl_ms, granted, deadline] = numbers(&record.body)?;
@@ -283,13 +291,13 @@ impl Restored {
     }
 
     /// Prepares `self.draft` (the changes of one revision) for a change of `key` at `revision`. Returns
-    /// `None` if the change is out of order. Changes must be sorted by revision, then by key.
+    /// `None` if the change is out of order. Changes must be sorted by revision, and before format 3 also by key.
     fn begin(&mut self, revision: u64, key: &[u8]) -> Option<()> {
         if revision == self.draft.revision + 1 && !self.draft.is_empty() {
             let next = Draft::after(&self.draft);
             self.state.keys.commit(mem::replace(&mut self.draft, next));
         }
-        let follows = self.draft.last_key().is_none_or(|last| last < key);
+        let follows = self.draft.keeps_order || self.draft.last_key().is_none_or(|last| last < key);
         (revision == self.draft.revision && follows).then_some(())
     }
 }

@@ -4,16 +4,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Deadline, Outcome, UserId};
+use kv_client::command::{Command, CommandError, Deadline, Envelope, Outcome, UserId};
 use raft_core::types::{EntryId, LogIndex};
 
-use super::access::Access;
-use super::entry::{Entry, VERSION_2};
+use super::access::{Access, Rights};
+use super::alarms::Alarms;
+use super::entry::{Entry, VERSION_2, VERSION_3};
 use super::hash::HashSum;
-use super::keys::{Horizon, Keys};
+use super::keys::{Draft, Horizon, Keys};
 use super::sessions::{Admission, Sessions};
-use super::transaction::LongResults;
-use super::{Applied, Lease, Stats, record, transaction};
+use super::transaction::{LongResults, MAX_WHOLE_BYTES, Rules};
+use super::{Applied, ExtraCommand, Lease, Stats, record, transaction};
 
 /// The state after the entry `applied`. A clone takes constant time.
 #[derive(Clone, Debug, Default)]
@@ -29,6 +30,7 @@ pub(super) struct State {
     pub(super) access: Arc<Access>,
     /// The hash of the encoded `access` field, or 0 if there was never a user.
     pub(super) access_sum: HashSum,
+    pub(super) alarms: Alarms,
 }
 
 /// The content of an entry, or the reason why it cannot be decoded.
@@ -45,7 +47,11 @@ impl State {
         id: EntryId,
         parsed: &Parsed<'_>,
     ) -> Result<Applied, CommandError> {
-        let Entry { envelope, wants_whole_results, command } = match parsed {
+        let Entry { envelope, wants_whole_results, is_wide, command } = match parsed {
+            // The snapshots of an earlier version cannot hold the effects of a wide transaction.
+            Ok(Entry { is_wide: true, .. }) if self.cluster_version < VERSION_3 => {
+                return Ok(self.reply(Outcome::Malformed));
+            }
             Ok(parsed) => parsed,
             Err(error) if error.is_newer() => return Err(error.clone()),
             Err(_) => return Ok(self.reply(Outcome::Malformed)),
@@ -57,22 +63,44 @@ impl State {
             return Ok(self.reply(Outcome::Access(error)));
         }
         let long = match wants_whole_results {
-            true => LongResults::Whole,
+            true => LongResults::Whole(MAX_WHOLE_BYTES),
             false if self.cluster_version >= VERSION_2 => LongResults::Refused,
             false => LongResults::Dropped,
         };
+        let rules =
+            Rules { is_wide: *is_wide, is_version_3: self.cluster_version >= VERSION_3, ..Rules::new(long) };
         let Some(tag) = envelope.tag else {
-            return Ok(self.execute(id, user, command, long));
+            return Ok(self.execute(id, user, command, &rules));
         };
         Ok(match self.sessions.admit(tag, self.owner(user), self.cluster_time) {
             Admission::Applied(applied) => applied,
             Admission::Refused(outcome) => self.reply(outcome),
             Admission::New => {
-                let applied = self.execute(id, user, command, long);
+                let applied = self.execute(id, user, command, &rules);
                 self.sessions.remember(tag, &applied);
                 applied
             }
         })
+    }
+
+    pub(super) fn apply_extra(&mut self, envelope: &Envelope, command: ExtraCommand) -> Applied {
+        self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
+        if let Err(error) = self.access.rights(envelope.user).and_then(Rights::everything) {
+            return self.reply(Outcome::Access(error));
+        }
+        match command {
+            _ if self.cluster_version < VERSION_3 => return self.reply(Outcome::Malformed),
+            ExtraCommand::RaiseAlarm(alarm) => self.alarms.raise(alarm),
+            ExtraCommand::ClearAlarm(alarm) => self.alarms.clear(alarm),
+        }
+        self.reply(Outcome::Done)
+    }
+
+    /// Starts the next revision of a stored history.
+    pub(super) fn draft(&self) -> Draft {
+        let mut draft = self.keys.draft();
+        draft.keeps_order = self.cluster_version >= VERSION_3;
+        draft
     }
 
     pub(super) fn execute(
@@ -80,11 +108,11 @@ impl State {
         EntryId { index, term }: EntryId,
         user: UserId,
         command: &Command<'_>,
-        long: LongResults,
+        rules: &Rules<'_>,
     ) -> Applied {
         let outcome = match command {
             Command::Transaction(transaction) => {
-                let (outcome, results) = transaction::run(&mut self.keys, transaction, long);
+                let (outcome, results) = transaction::run(&mut self.keys, transaction, rules);
                 return Applied { outcome, results: results.into(), revision: self.keys.revision() };
             }
             Command::Compact { revision } => self.compact(*revision, user),
@@ -213,15 +241,8 @@ impl State {
         if version < VERSION_2 {
             return record::header([applied, revision, oldest, time]);
         }
-        record::header_2([
-            applied,
-            revision,
-            oldest,
-            time,
-            self.keys.history_start(),
-            forgotten,
-            version.into(),
-        ])
+        let numbers = [applied, revision, oldest, time, self.keys.history_start(), forgotten, version.into()];
+        record::later_header(version.min(VERSION_3) as u8, numbers, &self.alarms.encode())
     }
 
     pub(super) fn stats(&self) -> Stats {

@@ -6,6 +6,7 @@ mod reading;
 mod sessions;
 mod snapshots;
 mod version_2;
+mod version_3;
 
 use bytes::Bytes;
 use kv_client::command::{

@@ -10,6 +10,9 @@
 //! stay valid in the third step, because a transaction changes each key at most once.
 //! Only the length of the results is unknown before the third step. If they can be too long, the
 //! transaction keeps a copy of the keys, which takes constant time, and returns to that copy.
+//!
+//! A wide transaction can change a key several times. So it always keeps the copy, and checks each write again
+//! directly before it.
 
 use kv_client::command::{
     Comparison, Delete, Keys as Selection, MAX_COPIED_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES, Operation,
@@ -19,8 +22,8 @@ use smallvec::SmallVec;
 
 use super::keys::{Draft, Keys, Version};
 
-/// The maximum length of the results with [`LongResults::Whole`], in bytes. Each node encodes them.
-const MAX_WHOLE_BYTES: usize = 256 << 20;
+/// The maximum length of the results of a write with [`LongResults::Whole`], in bytes. Each node encodes them.
+pub(super) const MAX_WHOLE_BYTES: usize = 256 << 20;
 
 /// What happens if the results of a transaction are longer than [`MAX_RESULT_BYTES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,13 +32,37 @@ pub(super) enum LongResults {
     Dropped,
     /// The transaction changes nothing.
     Refused,
-    /// The limit is [`MAX_WHOLE_BYTES`], above which the transaction changes nothing. Ranges have no pages.
-    Whole,
+    /// Above this number of bytes, the transaction changes nothing. Ranges have no pages.
+    Whole(usize),
 }
 
 impl LongResults {
     const fn most_bytes(self) -> usize {
-        if matches!(self, Self::Whole) { MAX_WHOLE_BYTES } else { MAX_RESULT_BYTES }
+        if let Self::Whole(bytes) = self { bytes } else { MAX_RESULT_BYTES }
+    }
+}
+
+/// How a transaction runs.
+pub(super) struct Rules<'a> {
+    pub(super) long: LongResults,
+    /// See [`Transaction::encode_wide`].
+    pub(super) is_wide: bool,
+    /// Whether the cluster has at least version 3.
+    pub(super) is_version_3: bool,
+    /// Returns false to stop a transaction that changes nothing.
+    pub(super) is_wanted: &'a dyn Fn() -> bool,
+}
+
+impl Rules<'_> {
+    pub(super) const fn new(long: LongResults) -> Self {
+        Self { long, is_wide: false, is_version_3: false, is_wanted: &|| true }
+    }
+
+    const fn most_copied(&self) -> u64 {
+        match self.long {
+            LongResults::Whole(bytes) if self.is_version_3 => bytes as u64,
+            _ => MAX_COPIED_BYTES,
+        }
     }
 }
 
@@ -49,33 +76,45 @@ enum Step<'t> {
 type Plan<'t> = SmallVec<[Step<'t>; 2]>;
 
 /// Runs a transaction. Returns its outcome and the encoded results.
-pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>, long: LongResults) -> (Outcome, Vec<u8>) {
-    let mut steps = Plan::new();
-    let succeeded = plan(keys, transaction, &mut steps);
-    let mut copied = 0;
-    for step in &steps {
-        if let Step::Run(operation) = step
-            && let Some(failure) = failure(keys, operation).or_else(|| excess(keys, operation, &mut copied))
-        {
-            return (failure, Vec::new());
-        }
+pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>, rules: &Rules<'_>) -> (Outcome, Vec<u8>) {
+    let (mut steps, long, mut copied) = (Plan::new(), rules.long, 0);
+    let succeeded = plan(keys, transaction, rules, &mut steps);
+    let mut check = |keys: &Keys, operation: &Operation<'_>| {
+        failure(keys, operation).or_else(|| excess(keys, operation, &mut copied, rules.most_copied()))
+    };
+    let failure = match rules.is_wide {
+        true => failure_as_in_etcd(keys, &steps),
+        false => operations(&steps).find_map(|operation| check(keys, operation)),
+    };
+    if let Some(failure) = failure {
+        return (failure, Vec::new());
     }
     // Reads of earlier revisions must not see the changes of this transaction, so they use a copy
     // of the keys.
     let reads_past =
         |step: &Step<'_>| matches!(step, Step::Run(Operation::Read(query)) if query.revision() != 0);
     let past = steps.iter().any(reads_past).then(|| keys.clone());
-    let before = (long != LongResults::Dropped && may_be_long(&steps)).then(|| keys.clone());
+    let before =
+        (rules.is_wide || long != LongResults::Dropped && may_be_long(keys, &steps)).then(|| keys.clone());
     let (mut draft, mut results) = (keys.draft(), ResultWriter::with_limit(long.most_bytes()));
+    draft.keeps_order = rules.is_version_3;
     for step in &steps {
         match step {
             // The results are already too long and will be dropped, so further reads are pointless.
-            Step::Run(Operation::Read(_)) if results.is_too_long() => {}
+            Step::Run(Operation::Read(_)) if results.is_too_long() || !(rules.is_wanted)() => {}
             Step::Run(Operation::Read(query)) => {
                 let past = past.as_ref().filter(|_| query.revision() != 0);
                 read(past.unwrap_or(keys), query, long, &mut results);
             }
-            Step::Run(operation) => perform(keys, &mut draft, operation, &mut results),
+            Step::Run(operation) => {
+                if rules.is_wide
+                    && let Some(failure) = check(keys, operation)
+                {
+                    *keys = before.expect("a wide transaction keeps a copy");
+                    return (failure, Vec::new());
+                }
+                perform(keys, &mut draft, operation, &mut results);
+            }
             Step::Enter(succeeded) => results.succeeded(*succeeded),
         }
     }
@@ -94,29 +133,53 @@ pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>, long: LongResu
     }
 }
 
-/// Whether the results can contain more than one value. A single value is always within the limits.
-fn may_be_long(steps: &Plan<'_>) -> bool {
-    let values = |step: &Step<'_>| match step {
-        Step::Run(Operation::Read(Query::Range(_))) => 2,
-        Step::Run(Operation::Delete(Delete { keys: Selection::Range(_), previous: true })) => 2,
-        Step::Run(Operation::Read(Query::Get { .. })) => 1,
-        Step::Run(Operation::Put(Put { previous, .. }) | Operation::Delete(Delete { previous, .. })) => {
-            usize::from(*previous)
-        }
-        Step::Run(Operation::Append { .. } | Operation::Increment { .. } | Operation::Transaction(_))
-        | Step::Enter(_) => 0,
+fn operations<'t>(steps: &Plan<'t>) -> impl Iterator<Item = &'t Operation<'t>> {
+    steps.iter().filter_map(|step| if let Step::Run(operation) = step { Some(*operation) } else { None })
+}
+
+/// Whether the results can contain more than one value, or one above [`MAX_VALUE_BYTES`]. All other results are
+/// within the limits.
+fn may_be_long(keys: &Keys, steps: &Plan<'_>) -> bool {
+    let one = |key: &[u8], revision| {
+        let may_exist = revision != 0 || keys.long_bytes > MAX_VALUE_BYTES as u64;
+        let is_long = |found: &Version| found.value().len() > MAX_VALUE_BYTES;
+        1 + usize::from(may_exist && keys.get_at(key, revision).is_some_and(is_long))
     };
-    steps.iter().map(values).sum::<usize>() > 1
+    let values = |operation: &Operation<'_>| match operation {
+        Operation::Read(Query::Range(_))
+        | Operation::Delete(Delete { keys: Selection::Range(_), previous: true }) => 2,
+        Operation::Read(Query::Get { key, revision }) => one(key, *revision),
+        Operation::Put(Put { key, previous: true, .. })
+        | Operation::Delete(Delete { keys: Selection::One(key), previous: true }) => one(key, 0),
+        Operation::Put(_)
+        | Operation::Delete(_)
+        | Operation::Append { .. }
+        | Operation::Increment { .. }
+        | Operation::Transaction(_) => 0,
+    };
+    operations(steps).map(values).sum::<usize>() > 1
+}
+
+/// Returns the failure that etcd 3.5 reports: it checks all puts before the reads, and a key before its lease.
+fn failure_as_in_etcd(keys: &Keys, steps: &Plan<'_>) -> Option<Outcome> {
+    let of_put = |operation: &Operation<'_>| match operation {
+        Operation::Put(Put { key, value: None, .. }) if keys.get(key).is_none() => Some(Outcome::KeyMissing),
+        Operation::Put(_) => failure(keys, operation),
+        _ => None,
+    };
+    let mut reads = operations(steps).filter(|operation| matches!(operation, Operation::Read(_)));
+    operations(steps).find_map(of_put).or_else(|| reads.find_map(|read| failure(keys, read)))
 }
 
 /// Adds the steps of a transaction to the plan. Returns whether its comparisons hold.
-fn plan<'t>(keys: &Keys, transaction: &'t Transaction<'_>, steps: &mut Plan<'t>) -> bool {
-    let succeeded = transaction.compare.iter().all(|comparison| holds(keys, comparison));
+fn plan<'t>(keys: &Keys, transaction: &'t Transaction<'_>, rules: &Rules<'_>, steps: &mut Plan<'t>) -> bool {
+    let succeeded =
+        transaction.compare.iter().all(|comparison| (rules.is_wanted)() && holds(keys, comparison));
     for operation in transaction.branch(succeeded) {
         if let Operation::Transaction(nested) = operation {
             let at = steps.len();
             steps.push(Step::Enter(false));
-            steps[at] = Step::Enter(plan(keys, nested, steps));
+            steps[at] = Step::Enter(plan(keys, nested, rules, steps));
         } else {
             steps.push(Step::Run(operation));
         }
@@ -160,11 +223,10 @@ fn copied_by(keys: &Keys, operation: &Operation<'_>) -> u64 {
 }
 
 /// Adds the length of the existing value that an operation copies to `copied`. Returns an error if
-/// the sum is greater than [`MAX_COPIED_BYTES`].
-fn excess(keys: &Keys, operation: &Operation<'_>, copied: &mut u64) -> Option<Outcome> {
+/// the sum is greater than `most`.
+fn excess(keys: &Keys, operation: &Operation<'_>, copied: &mut u64, most: u64) -> Option<Outcome> {
     *copied += copied_by(keys, operation);
-    let (bytes, most) = (*copied, MAX_COPIED_BYTES);
-    (bytes > most).then_some(Outcome::CopiesTooMuch { bytes, most })
+    (*copied > most).then_some(Outcome::CopiesTooMuch { bytes: *copied, most })
 }
 
 /// Returns the reason why a revision cannot be read, or `None` if it can be read. The revision 0
@@ -211,7 +273,7 @@ fn read(keys: &Keys, query: &Query, long: LongResults, results: &mut ResultWrite
         Query::Range(query) => {
             let page = match long {
                 // A page that this limit cuts is already too long for the results.
-                LongResults::Whole => keys.whole_range(query, MAX_WHOLE_BYTES + MAX_RESULT_BYTES),
+                LongResults::Whole(bytes) => keys.whole_range(query, bytes),
                 LongResults::Dropped | LongResults::Refused => keys.page(query),
             };
             results.page(page.total, page.more);

@@ -42,6 +42,16 @@ pub struct Changed {
     pub next: Position,
 }
 
+/// Like [`Changed`], for a watch of etcd: each revision has all its changes in the order in which they were made.
+pub(crate) struct Events {
+    /// The records in the format of [`ChangeRecord`].
+    pub(crate) records: Vec<u8>,
+    /// The first revision that the read has not finished.
+    pub(crate) next: u64,
+    /// The number of changes of `next` that are already visited.
+    pub(crate) visited: u64,
+}
+
 impl Store {
     /// Returns the next changes that match the query. One call visits a limited number of changes,
     /// so the result can be incomplete or even empty. The caller must continue from
@@ -89,6 +99,11 @@ impl Feed {
         self.keys.oldest_watchable()
     }
 
+    /// The oldest revision that can be read.
+    pub(crate) const fn oldest_revision(&self) -> u64 {
+        self.keys.oldest_revision()
+    }
+
     /// Whether the user may read the watched keys.
     pub(crate) fn may_watch(&self, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
         self.access.rights(user)?.read(Selection::Range(KeyRange { start: &query.start, end: &query.end }))
@@ -101,43 +116,77 @@ impl Feed {
             false => (query.revision >= self.oldest_watchable()).then(|| self.keys.search_history(query)),
         }
     }
+
+    /// Like [`changes`](Self::changes), but continues after `visited` changes of the first revision instead of after
+    /// a key. The changes of the revision `compacted` get no previous versions.
+    pub(crate) fn events(&self, query: &WatchQuery, visited: u64, compacted: u64) -> Option<Events> {
+        let is_quiet = match self.has_keys {
+            true => self.keys.is_quiet(query)?,
+            false => (query.revision >= self.oldest_watchable()).then_some(false)?,
+        };
+        let mut events = Events { records: Vec::new(), next: query.revision, visited };
+        let changes = self.keys.changes_as_made(query.revision, visited).take_while(|_| !is_quiet);
+        for (number, Change { new, old, .. }) in changes.enumerate() {
+            if new.revision() != events.next {
+                (events.next, events.visited) = (new.revision(), 0);
+            }
+            // As in etcd, a key has no previous version if its revision has deleted and created it.
+            let old =
+                old.as_ref().filter(|_| ![compacted, new.meta().create_revision].contains(&events.next));
+            if number == QUICK_CHANGES || add_record(&mut events.records, query, new, old).is_break() {
+                return Some(events);
+            }
+            events.visited += 1;
+        }
+        Some(Events { next: query.revision.max(self.revision() + 1), visited: 0, ..events })
+    }
+}
+
+/// Adds a change if it matches the query, and returns whether it does. Breaks if the records have no room for it.
+fn add_record(
+    records: &mut Vec<u8>,
+    query: &WatchQuery,
+    new: &Version,
+    old: Option<&Version>,
+) -> ControlFlow<(), bool> {
+    let is_skipped = if new.is_tombstone() { query.skip_deletes } else { query.skip_puts };
+    if is_skipped || !(KeyRange { start: &query.start, end: &query.end }).contains(new.key()) {
+        return ControlFlow::Continue(false);
+    }
+    let (new, previous) = (new.pair(), old.filter(|_| query.previous).map(Version::pair));
+    let length = 1 + new.encoded_len() + previous.map_or(0, |previous| previous.encoded_len());
+    if !records.is_empty() && records.len() + length > MAX_RECORD_BYTES {
+        return ControlFlow::Break(());
+    }
+    records.reserve(length);
+    ChangeRecord { new, previous }.encode(records);
+    ControlFlow::Continue(true)
 }
 
 impl Keys {
-    fn changes(&self, query: &WatchQuery) -> Option<Changed> {
+    /// Whether the keys show that no change matches the query. Returns `None` if the changes are lost.
+    fn is_quiet(&self, query: &WatchQuery) -> Option<bool> {
         let range = KeyRange { start: &query.start, end: &query.end };
-        let newest = self.revision();
-        if !self.has_changes_from(query.revision, range) {
-            return None;
-        }
-        if newest.saturating_sub(query.revision) > QUICK_KEYS as u64
-            && self.count_with_deleted(range) <= QUICK_KEYS
-            && self.last_change(range) < query.revision
-        {
-            let next = Position { revision: newest + 1, after: Vec::new() };
+        self.has_changes_from(query.revision, range).then(|| {
+            self.revision().saturating_sub(query.revision) > QUICK_KEYS as u64
+                && self.count_with_deleted(range) <= QUICK_KEYS
+                && self.last_change(range) < query.revision
+        })
+    }
+
+    fn changes(&self, query: &WatchQuery) -> Option<Changed> {
+        if self.is_quiet(query)? {
+            let next = Position { revision: self.revision() + 1, after: Vec::new() };
             return Some(Changed { next, ..Changed::default() });
         }
         Some(self.search_history(query))
     }
 
     fn search_history(&self, query: &WatchQuery) -> Changed {
-        let range = KeyRange { start: &query.start, end: &query.end };
         let (mut records, mut count) = (Vec::new(), 0);
         let from = Position { revision: query.revision, after: query.after.clone() };
         let next = self.walk(&from, |Change { new, old, .. }| {
-            let is_skipped = if new.is_tombstone() { query.skip_deletes } else { query.skip_puts };
-            if is_skipped || !range.contains(new.key()) {
-                return ControlFlow::Continue(());
-            }
-            let previous = old.as_ref().filter(|_| query.previous).map(Version::pair);
-            let record = ChangeRecord { new: new.pair(), previous };
-            let start = records.len();
-            record.encode(&mut records);
-            if count > 0 && records.len() > MAX_RECORD_BYTES {
-                records.truncate(start);
-                return ControlFlow::Break(());
-            }
-            count += 1;
+            count += u32::from(add_record(&mut records, query, new, old.as_ref())?);
             ControlFlow::Continue(())
         });
         Changed { records, count, next }

@@ -163,7 +163,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
     let files =
         fs::read_dir(fixtures()).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
     let names: Vec<_> = files.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 8, "{names:?}");
+    assert!(names.len() >= 11, "{names:?}");
     for name in names {
         let mut fixture = Fixture::unpack(&name);
         if fixture.path("backup").exists() {
@@ -171,6 +171,8 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
         }
         fixture.start();
         fixture.has_its_data().await;
+        eventually("the folder states format 3", async || fixture.path("n1/format-3").exists().then_some(()))
+            .await;
         // After these writes, the log of an old release has entries of both formats.
         fixture.kvctl(1, "put new value").await;
         fixture.kvctl(1, "del new").await;

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use crate::client::Client;
 use crate::client::perform::is_final;
+use crate::command::Limits;
 use crate::connection::deadline::Deadline;
 use crate::error::{Cause, Error};
 use crate::protocol::{Answer, Body, WatchQuery};
@@ -138,7 +139,7 @@ impl fmt::Debug for Watcher {
 }
 
 async fn ask(client: Client, known: Weak<Cluster>, mut next_endpoint: usize, query: WatchQuery) -> Asked {
-    if let Err(error) = query.check() {
+    if let Err(error) = Limits::READS.check_range(&query.start, &query.end, &query.after) {
         return (next_endpoint, Err(Error::NotApplied(Cause::Invalid(error))));
     }
     let body = Body::Watch(query);

@@ -5,14 +5,20 @@
 //! which programs can open the folder. A folder without such a file has format 0 or 1.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use raft_core::fs::Fs;
+use raft_core::node::Observation;
+use tokio::sync::watch::Receiver;
 
 use super::{DataFolder, FolderError, failed};
 
 /// The format that this program writes. The program reads all formats up to this one.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 3;
+
+/// The format that a node of the store states when it starts. It writes nothing newer until the cluster version
+/// rises, so the operator can still return to the previous program.
+pub(crate) const FORMAT_AT_START: u32 = 2;
 
 const PREFIX: &str = "format-";
 
@@ -32,6 +38,27 @@ pub(crate) fn stated_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, Fold
         }
         _ => Ok(formats),
     }
+}
+
+/// States [`FORMAT`] when the cluster has reached the version with that number. If the node stops before that, the
+/// cluster version in the log still keeps older programs from starting.
+pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observed: Receiver<Observation>) {
+    let has_risen = |seen: &Observation| {
+        seen.configuration.as_ref().is_some_and(|members| members.cluster_version() >= FORMAT)
+    };
+    if observed.wait_for(has_risen).await.is_err() {
+        return;
+    }
+    let state = move || {
+        let path = dir.join(format!("{PREFIX}{FORMAT}"));
+        if let Err(error) = fs.create_new(&path).and_then(|_| fs.sync_dir(&dir))
+            && error.kind() != ErrorKind::AlreadyExists
+        {
+            tracing::warn!(%error, path = %path.display(), "cannot create the file; the next start tries again");
+        }
+    };
+    // The task fails only if the runtime stops.
+    _ = tokio::task::spawn_blocking(state).await;
 }
 
 impl<F: Fs> DataFolder<F> {

@@ -1,29 +1,34 @@
 //! Handles the etcd calls `Range`, `Put`, `DeleteRange`, `Txn` and `Compact`.
 
 mod operation;
+mod overlap;
 mod parts;
 mod range;
 
 use bytes::Bytes;
 use hyper::Response;
-use kv_client::command::{Command, KeyRange, Keys, OperationResult, Outcome, Transaction};
+use kv_client::command::{Command, KeyRange, Keys, Operation, OperationResult, Outcome, Transaction};
 use kv_client::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    TxnRequest, TxnResponse,
+    RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
 use kv_client::etcd::mvccpb;
 use kv_client::{Record, command::KeyMeta};
+use prost::Message;
 
-pub(crate) use range::range;
+pub(crate) use range::{range, stream as range_stream};
 
-use crate::server::rpc::call::{Call, unexpected};
+use crate::server::rpc::call::{Call, Manner, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::responses::Outgoing;
-use crate::server::rpc::status::Status;
+use crate::server::rpc::status::{Code, Status};
+use crate::service::RequestLimits;
+use crate::store::VERSION_3;
 
 pub(crate) async fn put(mut call: Call, request: PutRequest) -> Result<PutResponse, Status> {
     let put = operation::put(&request)?;
+    check_length(&call, &request, true)?;
     let mut served = call.run(Transaction::of(put)).await?;
     match served.only()? {
         OperationResult::Put { previous } => {
@@ -38,6 +43,7 @@ pub(crate) async fn delete(
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, Status> {
     let delete = operation::delete(&request)?;
+    check_length(&call, &request, true)?;
     let mut served = call.run(Transaction::of(delete)).await?;
     match served.only()? {
         OperationResult::Deleted { count, previous } => Ok(DeleteRangeResponse {
@@ -50,13 +56,42 @@ pub(crate) async fn delete(
 }
 
 /// Answers a `Txn` call.
-pub(crate) async fn transact(mut exchange: Exchange) -> Response<Outgoing> {
-    exchange.is_refused = parts::too_many;
+pub(crate) async fn transact(exchange: Exchange) -> Response<Outgoing> {
     exchange.unary(transaction).await
 }
 
-async fn transaction(mut call: Call, request: TxnRequest) -> Result<TxnResponse, Status> {
-    let served = call.run(operation::transaction(&request)?).await?;
+/// Applies `--max-request-bytes`, with the errors of etcd.
+fn check_length(call: &Call, request: &impl Message, writes: bool) -> Result<(), Status> {
+    let Some(limit) = call.api.service.parts().request_limits.max_request_bytes else { return Ok(()) };
+    let (found, most) = (request.encoded_len(), limit + RequestLimits::SLACK_BYTES);
+    if found > most {
+        let text = format!("grpc: received message larger than max ({found} vs. {most})");
+        return Err(Status::new(Code::ResourceExhausted, text));
+    }
+    if writes && found > limit { Err(errors::too_large()) } else { Ok(()) }
+}
+
+/// Reads a range in one piece.
+async fn range_in_transaction(mut call: Call, request: RangeRequest) -> Result<RangeResponse, Status> {
+    let read = Transaction::of(Operation::Read(operation::query_in_transaction(&request)?));
+    let mut served =
+        call.run_with(read, Manner { is_serializable: request.serializable, is_wide: false }).await?;
+    let found = operation::found(&request, served.only()?, served.header.revision)?;
+    Ok(RangeResponse { header: Some(served.header), ..found })
+}
+
+async fn transaction(mut call: Call, request: parts::Received) -> Result<TxnResponse, Status> {
+    let (request, _memory): (TxnRequest, _) = request.unpack(&call.api.client.memory).await?;
+    let service = &call.api.service;
+    let transaction = operation::transaction(&request, service.parts().request_limits.txn_ops())?;
+    overlap::check(&transaction)?;
+    check_length(&call, &request, !transaction.is_read_only())?;
+    let manner = Manner {
+        is_wide: operation::has_competing_errors(&transaction)
+            && service.cluster_version() >= Some(VERSION_3),
+        is_serializable: operation::is_serializable(&request),
+    };
+    let served = call.run_with(transaction, manner).await?;
     let header = served.header;
     let response = operation::response(&request, served.answer, header.revision)?;
     Ok(TxnResponse { header: Some(header), ..response })
@@ -68,8 +103,15 @@ pub(crate) async fn compact(
 ) -> Result<CompactionResponse, Status> {
     let revision = u64::try_from(request.revision).unwrap_or(0);
     let served = call.apply(&Command::Compact { revision }).await?;
+    let was_full = call.api.service.take_was_full();
     match served.answer {
         Outcome::Done => Ok(CompactionResponse { header: Some(served.header) }),
+        // The leader compacts a full store by itself. The operator's compaction, a usual step in etcd, must not fail then.
+        Outcome::Compacted { .. } if was_full => Ok(CompactionResponse { header: Some(served.header) }),
+        // A store that was never compacted has nothing to remove before its first revision.
+        Outcome::Compacted { oldest: 1 } if request.revision >= 0 => {
+            Ok(CompactionResponse { header: Some(served.header) })
+        }
         other => Err(errors::outcome(other)),
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use raft_net::frame::HEADER_BYTES;
 use tokio::time::Instant;
 
-use crate::server::limits::{LARGEST_FRAME, REQUEST_BYTES};
+use crate::server::limits::REQUEST_BYTES;
 use crate::service::{Account, Share, Use};
 
 /// Reserves memory for the frames of one connection, one frame after the other.
@@ -22,6 +22,7 @@ pub(crate) struct Admission {
     account: Arc<Account>,
     /// How the memory of a partly received frame counts.
     arriving: Use,
+    largest_frame: usize,
     state: State,
 }
 
@@ -36,8 +37,8 @@ enum State {
 }
 
 impl Admission {
-    pub(crate) const fn new(account: Arc<Account>, arriving: Use) -> Self {
-        Self { account, arriving, state: State::Idle }
+    pub(crate) const fn new(account: Arc<Account>, arriving: Use, largest_frame: usize) -> Self {
+        Self { account, arriving, largest_frame, state: State::Idle }
     }
 
     /// Whether the first frame in `inbox` can be read and decoded. If not, the caller must wait for
@@ -46,9 +47,11 @@ impl Admission {
         if let State::Idle = self.state {
             // Two cases need no reservation: the header is still incomplete, or it announces an
             // oversized frame, which the decoder refuses.
-            let Some(bytes) = announced(inbox).filter(|bytes| *bytes <= LARGEST_FRAME) else { return true };
+            let Some(bytes) = announced(inbox).filter(|bytes| *bytes <= self.largest_frame) else {
+                return true;
+            };
             let purpose = if inbox.len() < bytes { self.arriving } else { Use::Running };
-            let bytes = (bytes + REQUEST_BYTES).min(LARGEST_FRAME);
+            let bytes = (bytes + REQUEST_BYTES).min(self.largest_frame);
             self.state = match self.account.try_take(purpose, bytes) {
                 Some(share) => State::Admitted(share, Instant::now()),
                 None => {

@@ -25,7 +25,7 @@ use crate::server::ServerContext;
 use crate::server::error::ConnectionError;
 use crate::server::handshake::Introduced;
 use crate::server::limits::{
-    FRAME_TIMEOUT, IDLE_READ_BYTES, MAX_IN_FLIGHT, READ_BYTES, REPLY_LIMITS, STALL_TIMEOUT,
+    FRAME_TIMEOUT, IDLE_READ_BYTES, MAX_IN_FLIGHT, READ_BYTES, REPLY_LIMITS, STALL_TIMEOUT, request_frames,
 };
 use crate::service::{Caller, Client, Service, Share, Use};
 
@@ -77,11 +77,13 @@ enum Event {
 
 impl Connection {
     pub(crate) fn new(introduced: Introduced, context: &ServerContext, client: Arc<Client>) -> Self {
-        let Introduced { stream, inbox, decoder, caller, secret } = introduced;
+        let Introduced { stream, inbox, mut decoder, caller, secret } = introduced;
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
         let arriving = if context.service.needs_login(caller.user) { Use::Anonymous } else { Use::Arriving };
-        let admission = Admission::new(Arc::clone(&client.memory), arriving);
+        let (limits, largest_frame) = request_frames(context.service.parts().request_limits);
+        decoder.set_limits(limits);
+        let admission = Admission::new(Arc::clone(&client.memory), arriving, largest_frame);
         Self {
             service: Arc::clone(&context.service),
             caller,

@@ -12,8 +12,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
-use kv_client::command::{KEPT_RESULT_BYTES, Outcome};
-use kv_client::protocol::{Answer, Refusal, Reply};
+use kv_client::command::{CommandError, Field, KEPT_RESULT_BYTES, Outcome};
+use kv_client::protocol::{Answer, BadRequest, Refusal, Reply};
 use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -158,6 +158,9 @@ impl State {
 
     fn push(&mut self, id: u64, answered: Answered) {
         let Answered { revision, term, index, mut result, mut data } = answered;
+        if let Some(error) = result.as_ref().ok().and_then(|answer| excess(answer, &data)) {
+            (result, data) = (Err(Refusal::BadRequest(BadRequest::Command(error))), Bytes::new());
+        }
         // A full outbox drops only long data. Short answers use bounded memory, because the number
         // of requests in flight is limited.
         let most =
@@ -180,6 +183,24 @@ impl State {
         }
         // Whole pages change the shared counters less often.
         self.memory.resize(self.frames.remaining().next_multiple_of(4 << 10));
+    }
+}
+
+/// Returns the error for a read whose value or key does not fit into a frame. Only wide transactions write such data.
+fn excess(answer: &Answer, data: &[u8]) -> Option<CommandError> {
+    /// The other fields of a head need fewer bytes than this.
+    const NUMBERS_BYTES: u32 = 128;
+    let check = |field, bytes: &[u8], most: u32| {
+        let (found, most) = (bytes.len() as u64, u64::from(most));
+        (found > most).then_some(CommandError::Limit { field, found, least: 0, most })
+    };
+    let value = || check(Field::Value, data, REPLY_LIMITS.tail_bytes);
+    match answer {
+        Answer::Value(_) | Answer::Page { .. } => value(),
+        Answer::Changes { after, .. } => {
+            value().or_else(|| check(Field::After, after, REPLY_LIMITS.head_bytes - NUMBERS_BYTES))
+        }
+        _ => None,
     }
 }
 
@@ -251,7 +272,10 @@ mod tests {
     #[test]
     fn an_answer_that_is_too_long_closes_only_the_connection() {
         let outbox = outbox();
-        outbox.answer_now(1, answered(REPLY_LIMITS.tail_bytes as usize + 1));
+        let long = answered(REPLY_LIMITS.tail_bytes as usize + 1);
+        outbox.answer_now(1, long.clone());
+        assert!((1..100).contains(&taken(&outbox)), "a value gets an error instead");
+        outbox.answer_now(1, Answered { result: Ok(Answer::Access), ..long });
         assert!(!outbox.take_frames(&mut WriteBuffer::new(REPLY_LIMITS), &mut Share::none()));
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::UserId;
+use kv_client::command::{Limits, UserId};
 use kv_client::protocol::{self, BadRequest, HeadError, ProtocolRange, Refusal, decode_head};
 use raft_net::frame::Frame;
 use tokio::time::Instant;
@@ -41,7 +41,14 @@ pub(super) async fn take(
     }
     let began = Instant::now();
     let deadline = began + service.time_limit(deadline_ms);
-    match Request::new(body, frame.tail, RequestContext { began, deadline, caller, share }) {
+    let wide = service.parts().request_limits.wide();
+    match Request::within(
+        &Limits::READS,
+        &wide,
+        body,
+        frame.tail,
+        RequestContext { began, deadline, caller, share },
+    ) {
         Err(error) => refuse(id, BadRequest::Command(error)),
         Ok(request) => {
             let call = outbox.add(Waiter { id, deadline, then: request.late_refusal() });

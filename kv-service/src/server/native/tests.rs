@@ -152,6 +152,7 @@ impl Node {
             join: Vec::new(),
         };
         let forwarder = Forwarder {
+            peers: Default::default(),
             id,
             calls: Calls::new(local.clone(), Arc::new(TcpConnector)),
             observed: node.observe(),
@@ -171,12 +172,16 @@ impl Node {
             note,
             shared: Shared::default(),
             budget: Budget::new(LARGEST_FRAME),
+            settings: Default::default(),
+            request_limits: Default::default(),
+            profile: Default::default(),
+            advertised: Default::default(),
             request_timeout: Duration::from_secs(10),
             quota: 1 << 30,
             shared_settings: BTreeMap::new(),
             election_timeout: Duration::from_millis(500),
             stopping: stop.clone(),
-            tls: None,
+            tls: Vec::new(),
         });
         Self { context: ServerContext { service: Arc::new(service), stopping: stop }, stopping }
     }
@@ -192,6 +197,7 @@ impl Node {
                 Capacity::Free,
                 Client::new(&self.context.service.parts().budget, None),
                 self.context.clone(),
+                Arc::default(),
             )),
         )
     }
@@ -299,7 +305,7 @@ async fn a_client_that_waits_receives_signs_of_life() {
             for id in 1..=requests {
                 writer.write_all(&read(id, 99, 2000)).await.unwrap();
             }
-            std::future::pending::<()>().await;
+            pending::<()>().await;
         });
         let (reply, signs) = reply_after_signs(&mut reader).await;
         assert!(matches!(reply.result, Err(Refusal::RevisionNotReached { .. })), "{reply:?}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::{
-    Command, Operation, OperationResult, Outcome, Query, Transaction, TransactionResult, UserId,
+    Command, Limits, Operation, OperationResult, Outcome, Query, Transaction, TransactionResult, UserId,
 };
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use kv_client::protocol::{Answer, Body, Consistency, Reason, Refusal};
@@ -16,6 +16,7 @@ use super::status::{Code, Status};
 use super::{Api, errors};
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Use};
+use crate::store::{AlarmKind, ExtraCommand};
 
 /// The longest pause before the node repeats a read for whose answer the client has no memory.
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
@@ -42,6 +43,15 @@ pub(crate) struct Served<T = Answer> {
     pub(crate) header: ResponseHeader,
 }
 
+/// The options of a transaction.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Manner {
+    /// Whether the transaction needs the rules of a wide transaction, even if it is within the plain limits.
+    pub(crate) is_wide: bool,
+    /// See [`Caller::is_serializable`].
+    pub(crate) is_serializable: bool,
+}
+
 impl Call {
     /// Creates a call with the default time limit. The node uses such calls for the individual steps of a
     /// long-lived stream.
@@ -61,21 +71,16 @@ impl Call {
 
     /// Like [`ask`](Self::ask), but with the permissions of `user`.
     pub(crate) async fn ask_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
-        self.perform(user, body, Bytes::new(), false).await
+        self.perform(Caller { user, ..Caller::default() }, body, Bytes::new()).await
     }
 
-    async fn perform(
-        &mut self,
-        user: UserId,
-        body: Body,
-        command: Bytes,
-        wants_whole_results: bool,
-    ) -> Result<Served, Status> {
+    async fn perform(&mut self, caller: Caller, body: Body, command: Bytes) -> Result<Served, Status> {
         let (api, deadline) = (&*self.api, self.deadline);
-        let caller = Caller { user, forwards: true, needs_revision_now: true, wants_whole_results };
+        let caller = Caller { forwards: true, needs_revision_now: true, ..caller };
         let send = |share| {
             let context = RequestContext { began: Instant::now(), deadline, caller, share };
-            let request = Request::new(body.clone(), command.clone(), context)
+            let wide = api.service.parts().request_limits.wide();
+            let request = Request::within(&Limits::WIDE, &wide, body.clone(), command.clone(), context)
                 .map_err(|error| errors::command(&error))?;
             Ok((
                 request.is_change() || matches!(body, Body::Watch(_)),
@@ -116,18 +121,30 @@ impl Call {
 
     /// Applies a command to the store. Returns the outcome of the command.
     pub(crate) async fn apply(&mut self, command: &Command<'_>) -> Result<Served<Outcome>, Status> {
-        self.apply_with(command, false).await
+        self.refuse_if_corrupt()?;
+        let mut bytes = Vec::new();
+        command.encode_wide(&mut bytes).map_err(|error| errors::command(&error))?;
+        self.apply_encoded(bytes.into(), Caller::default()).await
     }
 
-    async fn apply_with(
-        &mut self,
-        command: &Command<'_>,
-        wants_whole_results: bool,
-    ) -> Result<Served<Outcome>, Status> {
-        let mut bytes = Vec::with_capacity(512);
-        command.encode(&mut bytes).map_err(|error| errors::command(&error))?;
+    /// Like [`apply`](Self::apply). No alarm prevents such a command.
+    pub(crate) async fn apply_extra(&mut self, command: &ExtraCommand) -> Result<Served<Outcome>, Status> {
+        let mut bytes = Vec::new();
+        command.encode(&mut bytes);
+        self.apply_encoded(bytes.into(), Caller::default()).await
+    }
+
+    fn refuse_if_corrupt(&self) -> Result<(), Status> {
+        match self.api.service.parts().shared.alarms.is_manual(AlarmKind::Corrupt) {
+            true => Err(Status::new(Code::DataLoss, "etcdserver: corrupt cluster")),
+            false => Ok(()),
+        }
+    }
+
+    async fn apply_encoded(&mut self, command: Bytes, options: Caller) -> Result<Served<Outcome>, Status> {
+        let caller = Caller { user: self.api.user, ..options };
         let Served { answer, data, header } =
-            self.perform(self.api.user, Body::Write { tag: None }, bytes.into(), wants_whole_results).await?;
+            self.perform(caller, Body::Write { tag: None }, command).await?;
         match answer {
             Answer::Applied(outcome) => Ok(Served { answer: outcome, data, header }),
             _ => Err(unexpected()),
@@ -135,26 +152,52 @@ impl Call {
     }
 
     /// Runs a transaction. Returns the results of its operations.
-    pub(crate) async fn run(
+    pub(crate) fn run(
         &mut self,
         transaction: Transaction<'_>,
+    ) -> impl Future<Output = Result<Served<TransactionResult>, Status>> {
+        self.run_with(transaction, Manner::default())
+    }
+
+    /// Like [`run`](Self::run), with options.
+    pub(crate) async fn run_with(
+        &mut self,
+        transaction: Transaction<'_>,
+        Manner { is_wide, is_serializable }: Manner,
     ) -> Result<Served<TransactionResult>, Status> {
-        let may_have_pages = has_long_range(&transaction) && !transaction.is_read_only();
-        let command = Command::Transaction(transaction);
-        let short = if may_have_pages { None } else { Some(self.apply(&command).await?) };
-        // A write whose results are too long has changed nothing, so it can run again with the higher limit.
-        let Served { answer, data, header } =
-            match short.filter(|short| !matches!(short.answer, Outcome::CopiesTooMuch { .. })) {
-                Some(served) => served,
-                None => self.apply_with(&command, true).await?,
-            };
+        let only_reads = transaction.is_read_only();
+        if !only_reads {
+            self.refuse_if_corrupt()?;
+        }
+        let (command, mut bytes) = (Command::Transaction(transaction), Vec::with_capacity(512));
         let Command::Transaction(transaction) = &command else { unreachable!("it was just created") };
+        let encoded =
+            if is_wide { transaction.encode_wide(&mut bytes) } else { command.encode_wide(&mut bytes) };
+        encoded.map_err(|error| errors::command(&error))?;
+        let (bytes, mut wants_whole_results) =
+            (Bytes::from(bytes), only_reads || has_long_range(transaction));
+        let Served { answer, data, header } = loop {
+            let options = Caller { wants_whole_results, is_serializable, ..Caller::default() };
+            let served = self.apply_encoded(bytes.clone(), options).await?;
+            // A write whose results are too long has changed nothing, so it can run again with the higher limit.
+            if wants_whole_results || !matches!(served.answer, Outcome::CopiesTooMuch { .. }) {
+                break served;
+            }
+            wants_whole_results = true;
+        };
         match answer {
             Outcome::Ran { succeeded, dropped: false } => {
                 let answer = TransactionResult::decode(transaction, succeeded, &data);
                 Ok(Served { answer: answer.map_err(|_| unexpected())?, data, header })
             }
             Outcome::Ran { dropped: true, .. } => Err(results_too_long(header.revision)),
+            Outcome::CopiesTooMuch { most, .. } if only_reads => Err(Status::new(
+                Code::ResourceExhausted,
+                format!(
+                    "the results of the transaction exceed {most} bytes: read large ranges outside of transactions, \
+                     or raise --request-memory"
+                ),
+            )),
             other => Err(errors::outcome(other)),
         }
     }

@@ -53,6 +53,21 @@ pub(crate) fn no_key() -> Status {
     invalid(NO_KEY)
 }
 
+/// The error for a write above `--max-request-bytes`.
+pub(crate) fn too_large() -> Status {
+    invalid(TOO_LARGE)
+}
+
+/// The error for a transaction above `--max-txn-ops`.
+pub(crate) fn too_many_operations() -> Status {
+    invalid(TOO_MANY)
+}
+
+/// The error for a transaction that changes a key twice.
+pub(crate) fn duplicate_key() -> Status {
+    invalid("etcdserver: duplicate key given in txn request")
+}
+
 /// Converts a refusal of the service to an error of etcd.
 pub(crate) fn refused(refusal: &Refusal) -> Status {
     match refusal {
@@ -74,8 +89,14 @@ pub(crate) fn refused(refusal: &Refusal) -> Status {
         Refusal::Compacted { .. } => Status::new(Code::OutOfRange, COMPACTED),
         Refusal::BadRequest(BadRequest::Command(error)) => command(error),
         Refusal::NoRoom => Status::new(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
-        Refusal::MembersUnchanged(ChangeRefusal::UnknownMember { .. }) => {
+        Refusal::MembersUnchanged(ChangeRefusal::UnknownMember { .. } | ChangeRefusal::NoId) => {
             Status::new(Code::NotFound, "etcdserver: member not found")
+        }
+        Refusal::MembersUnchanged(ChangeRefusal::QuorumAtRisk { .. }) => {
+            Status::new(Code::Unavailable, "etcdserver: unhealthy cluster")
+        }
+        Refusal::MembersUnchanged(ChangeRefusal::NoVoter) => {
+            failed("etcdserver: re-configuration failed due to not enough started members")
         }
         Refusal::LeaderNotMoved(MoveRefusal::NotVoter { .. }) => {
             Status::new(Code::FailedPrecondition, "etcdserver: bad leader transferee")
@@ -138,7 +159,7 @@ pub(crate) fn command(error: &CommandError) -> Status {
         CommandError::Limit { field: Field::TimeToLive, .. } => {
             Status::new(Code::OutOfRange, "etcdserver: too large lease TTL")
         }
-        CommandError::ChangedTwice { .. } => invalid("etcdserver: duplicate key given in txn request"),
+        CommandError::ChangedTwice { .. } => duplicate_key(),
         other => invalid(other.to_string()),
     }
 }

@@ -1,5 +1,7 @@
 //! The history: the changes of each revision since the last compaction.
 
+mod order;
+
 use std::iter::successors;
 use std::ops::Range;
 
@@ -59,15 +61,21 @@ struct End {
 pub(in crate::store) struct Change {
     /// The version of the key after the change. It is a tombstone if the change deleted the key.
     pub(in crate::store) new: Version,
-    /// The version of the key before the change, or `None` if the key did not exist.
+    /// The version of the key before the revision, or `None` if the key did not exist.
     pub(in crate::store) old: Option<Version>,
     /// The revision of the key's previous change, or 0 if there is none.
     previous: u64,
     /// The position of an earlier change of the key, or [`NOWHERE`]. A search uses it to skip changes.
     earlier: u64,
-    /// The number of changes of the key after `earlier`, up to and including this change. 0 until `link` has
+    /// The key has 2^`level` - 1 changes after `earlier`, up to and including this change. 0 until `link` has
     /// processed the change, and after a long gap.
-    skipped: u64,
+    level: u8,
+    /// At the n-th position of a revision: the distance to the change that was made as the n-th.
+    to_nth: i32,
+    /// Whether the same revision has an earlier change of the key.
+    pub(in crate::store) is_repeated: bool,
+    /// Whether the same revision has a later change of the key.
+    is_superseded: bool,
 }
 
 /// The changes of a new revision that is not part of the history yet.
@@ -79,6 +87,8 @@ pub(in crate::store) struct Draft {
     first_appended: Option<u64>,
     /// Whether those changes are out of order.
     is_unsorted: bool,
+    /// Whether the history remembers the order in which the changes were made.
+    pub(in crate::store) keeps_order: bool,
 }
 
 impl History {
@@ -136,12 +146,13 @@ impl History {
         if let Some(first) = draft.first_appended {
             return self.commit_appended(draft, first);
         }
-        draft.changes.sort_unstable_by(|left, right| left.new.key().cmp(right.new.key()));
+        if draft.changes.len() > 1 {
+            order::arrange(&mut draft.changes, draft.keeps_order);
+        }
         let deletes = draft.changes.iter().any(|change| change.new.is_tombstone());
         let deletion = if deletes { draft.revision } else { self.last_deletion(self.newest()) };
         for change in draft.changes {
-            self.added += change.bytes();
-            self.changes.push(Some(change));
+            self.push(change);
             let end = self.changes.end();
             if end.is_multiple_of(LINKED_AT_ONCE) {
                 self.link(end - LINKED_AT_ONCE..end);
@@ -157,27 +168,32 @@ impl History {
         draft: &mut Draft,
         pairs: impl Iterator<Item = (Version, Version)>,
     ) {
+        let start = *draft.first_appended.get_or_insert(self.changes.end());
+        draft.is_unsorted |= !draft.changes.is_empty();
+        draft.changes.drain(..).for_each(|change| self.push(change));
         let first = self.changes.end();
         for (old, new) in pairs {
-            let change =
-                Change { new, previous: old.revision(), old: Some(old), earlier: NOWHERE, skipped: 0 };
-            self.added += change.bytes();
-            self.changes.push(Some(change));
+            let previous = old.revision();
+            self.push(Change::new(Some(old), new, previous));
         }
         let key = |position| self.get(position).map(|change| change.new.key());
-        draft.is_unsorted |=
-            *draft.first_appended.get_or_insert(first) < first && key(first - 1) > key(first);
+        draft.is_unsorted |= start < first && key(first - 1) > key(first);
+    }
+
+    #[inline]
+    fn push(&mut self, change: Change) {
+        self.added += change.bytes();
+        self.changes.push(Some(change));
     }
 
     /// Commits a draft that has changes in the queue, from the position `first` on.
     fn commit_appended(&mut self, draft: Draft, first: u64) {
         if draft.is_unsorted || !draft.changes.is_empty() {
-            self.added += draft.changes.iter().map(Change::bytes).sum::<u64>();
+            self.added -= self.bytes_after(self.newest());
             let mut all: Vec<_> =
                 self.changes.split_off(first).into_iter().flatten().chain(draft.changes).collect();
-            // The stable sort merges sorted runs in linear time.
-            all.sort_by(|left, right| left.new.key().cmp(right.new.key()));
-            all.into_iter().for_each(|change| self.changes.push(Some(change)));
+            order::arrange(&mut all, draft.keeps_order);
+            all.into_iter().for_each(|change| self.push(change));
         }
         self.ends.push(End { position: self.changes.end(), added: self.added, deletion: draft.revision });
     }
@@ -203,13 +219,13 @@ impl History {
         self.ends.prefetch(revisions, |end| end.position);
         let previous: ArrayVec<_, AT_ONCE> =
             positions.filter_map(|position| Some((position, self.previous_position(position)?))).collect();
-        let skipped = |change: &Option<Change>| change.as_ref().map_or(0, |change| change.skipped);
-        self.changes.prefetch(previous.iter().map(|(_, at)| *at), skipped);
-        self.changes.prefetch(previous.iter().filter_map(|(_, at)| Some(self.get(*at)?.earlier)), skipped);
+        let level = |change: &Option<Change>| change.as_ref().map_or(0, |change| change.level.into());
+        self.changes.prefetch(previous.iter().map(|(_, at)| *at), level);
+        self.changes.prefetch(previous.iter().filter_map(|(_, at)| Some(self.get(*at)?.earlier)), level);
         for (position, previous) in previous {
             let link = self.link_after(previous);
             if let Some(Some(change)) = self.changes.get_mut(position) {
-                (change.earlier, change.skipped) = link;
+                (change.earlier, change.level) = link;
             }
         }
     }
@@ -221,15 +237,13 @@ impl History {
         Some(self.position(change.recent_previous()?, change.new.key()))
     }
 
-    /// Returns `earlier` and `skipped` for the change that follows the change at `previous`.
+    /// Returns `earlier` and `level` for the change that follows the change at `previous`.
     ///
     /// If the link of that change and the link of its target skip the same number of changes, the new link
     /// jumps over both. This scheme (skew-binary jump pointers) gives searches in O(log n).
-    fn link_after(&self, previous: u64) -> (u64, u64) {
+    fn link_after(&self, previous: u64) -> (u64, u8) {
         match self.get(previous).and_then(|first| Some((first, self.get(first.earlier)?))) {
-            Some((first, second)) if first.skipped == second.skipped => {
-                (second.earlier, 1 + first.skipped + second.skipped)
-            }
+            Some((first, second)) if first.level == second.level => (second.earlier, first.level + 1),
             _ => (previous, 1),
         }
     }
@@ -255,14 +269,22 @@ impl History {
     }
 
     /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns
-    /// only those whose keys are greater than `after`.
+    /// only those whose keys are greater than `after`. Of several changes of a key in one revision, returns the last.
     pub(super) fn from<'a>(
         &'a self,
         revision: u64,
         after: &[u8],
     ) -> impl Iterator<Item = &'a Change> + use<'a> {
         let first = self.first_after(self.positions(revision), after);
-        (first..).map_while(|position| self.get(position))
+        (first..).map_while(|position| self.get(position)).filter(|change| !change.is_superseded)
+    }
+
+    /// Returns all changes from `revision` on in the order in which they were made, without the first `skipped`.
+    pub(super) fn as_made(&self, revision: u64, skipped: u64) -> impl Iterator<Item = &Change> {
+        (self.positions(revision).start + skipped..).map_while(|position| match self.get(position)? {
+            change @ Change { to_nth: 0, .. } => Some(change),
+            Change { to_nth, .. } => self.get(position.wrapping_add_signed((*to_nth).into())),
+        })
     }
 
     /// Makes `revision` the oldest readable revision. Later calls of [`release`](Self::release)
@@ -326,6 +348,19 @@ fn partition_point(Range { mut start, mut end }: Range<u64>, is_before: impl Fn(
 }
 
 impl Change {
+    const fn new(old: Option<Version>, new: Version, previous: u64) -> Self {
+        Self {
+            new,
+            old,
+            previous,
+            earlier: NOWHERE,
+            level: 0,
+            to_nth: 0,
+            is_repeated: false,
+            is_superseded: false,
+        }
+    }
+
     /// Returns the replaced version, if the key already had this version at `revision`. The call does not
     /// access the version's memory, which may be outside the processor's cache.
     pub(in crate::store) fn old_since(&self, revision: u64) -> Option<&Version> {
@@ -338,7 +373,8 @@ impl Change {
     }
 
     fn bytes(&self) -> u64 {
-        let old_value = self.old.as_ref().map_or(0, |old| old.value().len());
+        let kept = if self.is_superseded { Some(&self.new) } else { self.old.as_ref() };
+        let old_value = kept.map_or(0, |old| old.value().len());
         CHANGE_BYTES + (self.new.key().len() + old_value) as u64
     }
 }
@@ -347,14 +383,13 @@ impl Draft {
     /// Creates the draft for the revision after `last`. The caller must commit `last` before this
     /// draft.
     pub(in crate::store) fn after(last: &Self) -> Self {
-        Self { revision: last.revision + 1, ..Self::default() }
+        Self { revision: last.revision + 1, keeps_order: last.keeps_order, ..Self::default() }
     }
 
     /// Adds the change of a key. `previous` is the revision of the key's previous change, or 0 if there is
     /// none. Returns a reference to `old`.
     pub(super) fn add(&mut self, old: Option<Version>, new: Version, previous: u64) -> Option<&Version> {
-        debug_assert!(previous < self.revision, "a revision changes each key at most once");
-        self.changes.push(Change { new, old, previous, earlier: NOWHERE, skipped: 0 });
+        self.changes.push(Change::new(old, new, previous));
         self.changes.last()?.old.as_ref()
     }
 

@@ -5,6 +5,8 @@ use kv_client::command::{
     RangeQuery, Relation, Target, Transaction, prefix_end,
 };
 
+use crate::store::{AlarmKind, ExtraCommand};
+
 /// Describes commands as text. The field is a function that formats a key or a value as one line.
 #[derive(Clone, Copy)]
 pub(super) struct Words(pub(super) fn(&[u8]) -> String);
@@ -116,6 +118,18 @@ impl Words {
     fn quoted(self, bytes: &[u8]) -> String {
         format!("\"{}\"", self.0(bytes))
     }
+}
+
+pub(super) fn extra(command: ExtraCommand) -> String {
+    let (verb, alarm) = match command {
+        ExtraCommand::RaiseAlarm(alarm) => ("raise", alarm),
+        ExtraCommand::ClearAlarm(alarm) => ("clear", alarm),
+    };
+    let kind = match alarm.kind {
+        AlarmKind::NoSpace => "NOSPACE",
+        AlarmKind::Corrupt => "CORRUPT",
+    };
+    format!("{verb} the alarm {kind} of member {:016x}", alarm.member)
 }
 
 /// Describes a change of the users and roles, without passwords.

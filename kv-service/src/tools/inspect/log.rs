@@ -15,10 +15,10 @@ use raft_core::types::EntryId;
 use raft_log::{DamagedEntries, Inspection, SegmentContents, TornTail};
 use serde_json::{Value, json};
 
-use super::commands::Words;
+use super::commands::{Words, extra};
 use super::{InspectError, members, readable};
 use crate::replica::data_folder::LOG;
-use crate::store::{Entry, format_0};
+use crate::store::{Entry, ExtraCommand, format_0};
 
 fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {
     Ok(raft_log::inspect(&readable(dir, LOG)?, StdFs)?)
@@ -185,6 +185,9 @@ fn command(payload: &[u8], words: Words) -> Result<(Envelope, String), CommandEr
     if let Some(format_0::Entry { envelope, command, limit }) = format_0::Entry::parse(payload) {
         let limit = limit.map_or_else(String::new, |limit| format!(", at most {limit} keys"));
         return Ok((envelope, words.command(&command) + &limit));
+    }
+    if let Some((envelope, command)) = ExtraCommand::of_entry(payload) {
+        return Ok((envelope, extra(command)));
     }
     let Entry { envelope, command, .. } = Entry::parse(payload)?;
     Ok((envelope, words.command(&command)))

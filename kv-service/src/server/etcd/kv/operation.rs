@@ -2,7 +2,6 @@
 //! responses of etcd.
 
 use bytes::Bytes;
-use kv_client::Record;
 use kv_client::command::{
     Comparison, Delete, Keys, Operation, OperationResult, Order, Put, Query, RangeQuery, Relation,
     RevisionBounds, SortBy, Target, Transaction, TransactionResult,
@@ -15,6 +14,7 @@ use kv_client::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
+use kv_client::{Page, Record};
 
 use super::{bound, keys, pair};
 use crate::server::rpc::call::{results_too_long, unexpected};
@@ -45,7 +45,12 @@ pub(super) fn delete(request: &DeleteRangeRequest) -> Result<Operation<'_>, Stat
     Ok(Operation::Delete(Delete { keys, previous: request.prev_kv }))
 }
 
-pub(super) fn transaction(request: &TxnRequest) -> Result<Transaction<'_>, Status> {
+/// Converts a transaction whose longest list may have `most` items. As in etcd, each nested transaction gets what
+/// that list leaves of `most`.
+pub(super) fn transaction(request: &TxnRequest, most: usize) -> Result<Transaction<'_>, Status> {
+    let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
+    let left = most.checked_sub(longest).ok_or_else(errors::too_many_operations)?;
+    let operation = |request| operation(request, left);
     Ok(Transaction {
         compare: request.compare.iter().map(comparison).collect::<Result<_, _>>()?,
         then: request.success.iter().map(operation).collect::<Result<_, _>>()?,
@@ -53,17 +58,36 @@ pub(super) fn transaction(request: &TxnRequest) -> Result<Transaction<'_>, Statu
     })
 }
 
-fn operation(operation: &RequestOp) -> Result<Operation<'_>, Status> {
+/// Whether all operations are serializable reads. Unlike in etcd, comparisons alone are linearizable.
+pub(super) fn is_serializable(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure).peekable();
+    operations.peek().is_some()
+        && operations.all(|operation| matches!(&operation.request, Some(Request::RequestRange(range)) if range.serializable))
+}
+
+/// Whether a plain transaction could fail with another of its errors than in etcd.
+pub(super) fn has_competing_errors(transaction: &Transaction<'_>) -> bool {
+    let keeps = |operation: &Operation<'_>| {
+        matches!(operation, Operation::Put(Put { value: None, .. } | Put { lease: None, .. }))
+    };
+    let has_lease =
+        |operation: &Operation<'_>| matches!(operation, Operation::Put(Put { lease: Some(1..), .. }));
+    let reads_past =
+        |operation: &Operation<'_>| matches!(operation, Operation::Read(query) if query.revision() != 0);
+    transaction.any(&keeps) || transaction.any(&has_lease) && transaction.any(&reads_past)
+}
+
+fn operation(operation: &RequestOp, most: usize) -> Result<Operation<'_>, Status> {
     match &operation.request {
         Some(Request::RequestRange(request)) if request.revision < 0 => {
             // Outside a transaction, a negative revision means the current revision. Inside a transaction,
             // etcd treats it as a past revision. To match etcd, the node reads revision 1.
-            query(&RangeRequest { revision: 1, ..request.clone() }).map(Operation::Read)
+            query_in_transaction(&RangeRequest { revision: 1, ..request.clone() }).map(Operation::Read)
         }
-        Some(Request::RequestRange(request)) => query(request).map(Operation::Read),
+        Some(Request::RequestRange(request)) => query_in_transaction(request).map(Operation::Read),
         Some(Request::RequestPut(request)) => put(request),
         Some(Request::RequestDeleteRange(request)) => delete(request),
-        Some(Request::RequestTxn(request)) => transaction(request).map(Operation::Transaction),
+        Some(Request::RequestTxn(request)) => transaction(request, most).map(Operation::Transaction),
         // The message is misleading, but it is what etcd returns for an empty operation.
         None => Err(invalid("etcdserver: key not found")),
     }
@@ -126,6 +150,51 @@ pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
         total: request.count_only || limit > 0 || bounds != RevisionBounds::default(),
         bounds,
     }))
+}
+
+/// Whether etcd sorts only the first keys of the range, one more than the limit. It does so if a request has a sort
+/// target, but neither a sort order nor a filter.
+pub(super) fn cuts_before_sorting(request: &RangeRequest) -> bool {
+    let filters = [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ];
+    request.sort_target() != SortTarget::Key
+        && request.sort_order == i32::from(SortOrder::None)
+        && request.limit > 0
+        && filters == [0; 4]
+        && !request.count_only
+}
+
+/// Like [`query`], for a result that [`found`] converts.
+pub(super) fn query_in_transaction(request: &RangeRequest) -> Result<Query, Status> {
+    let mut query = query(request)?;
+    if let Query::Range(range) = &mut query
+        && cuts_before_sorting(request)
+    {
+        range.keys_only &= range.order.by != SortBy::Value;
+        (range.limit, range.order) = (range.limit.saturating_add(1), Order::default());
+    }
+    Ok(query)
+}
+
+/// Completes a read that [`cuts_before_sorting`].
+fn sort_and_cut(request: &RangeRequest, page: &mut Page) {
+    page.records.sort_by(|left, right| match request.sort_target() {
+        SortTarget::Key => left.key.cmp(&right.key),
+        SortTarget::Version => left.meta.version.cmp(&right.meta.version),
+        SortTarget::Create => left.meta.create_revision.cmp(&right.meta.create_revision),
+        SortTarget::Mod => left.meta.mod_revision.cmp(&right.meta.mod_revision),
+        SortTarget::Value => left.value.cmp(&right.value),
+    });
+    let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
+    page.more |= page.records.len() > limit;
+    page.records.truncate(limit);
+    if request.keys_only {
+        page.records.iter_mut().for_each(|record| record.value.clear());
+    }
 }
 
 /// Converts a number to the variant of a Protobuf enum. Fails with the text `error` if there is none.
@@ -220,10 +289,17 @@ fn is_change(result: &OperationResult) -> bool {
 }
 
 /// Converts the result of a read within a transaction.
-fn found(request: &RangeRequest, result: OperationResult, revision: i64) -> Result<RangeResponse, Status> {
+pub(super) fn found(
+    request: &RangeRequest,
+    result: OperationResult,
+    revision: i64,
+) -> Result<RangeResponse, Status> {
     match result {
         OperationResult::Found(record) => Ok(one(request, record)),
-        OperationResult::Page(page) => {
+        OperationResult::Page(mut page) => {
+            if cuts_before_sorting(request) {
+                sort_and_cut(request, &mut page);
+            }
             let kvs: Vec<_> = page.records.into_iter().map(pair).collect();
             let is_wanted = request.limit > 0 && kvs.len() as i64 >= request.limit;
             if request.count_only {

@@ -1,72 +1,177 @@
-//! Counts the parts (comparisons and operations) of a transaction before the transaction is decoded. Each
-//! part needs much more memory after decoding than in the request, so a short request could otherwise fill
-//! the memory of the node.
+//! Decodes a transaction, after it has counted the parts (comparisons and operations) and reserved their memory.
+//! Each part needs much more memory after decoding than in the request, so a short request could otherwise fill the
+//! memory of the node. The generated decoder also allows less nesting than etcd, so this module decodes the levels.
 
-use bytes::Buf;
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use std::sync::Arc;
 
-use crate::server::rpc::framing::Encoding;
+use bytes::{Buf, BufMut, Bytes};
+use kv_client::command::Limits;
+use kv_client::etcd::etcdserverpb::request_op::Request;
+use kv_client::etcd::etcdserverpb::{RequestOp, TxnRequest};
+use prost::encoding::{self, DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::{DecodeError, Message};
+use serde::Deserialize;
 
-/// The maximum number of parts. The store has a lower limit, and returns a more precise error for a
-/// transaction between the two limits.
-const MOST: usize = 10_000;
+use crate::server::placement::leave_consensus_thread;
+use crate::server::rpc::errors::{invalid, too_many_operations, too_many_requests};
+use crate::server::rpc::status::Status;
+use crate::service::{Account, Share, Use};
 
-/// The nesting depth up to which parts are counted. The Protobuf decoder refuses deeper transactions.
-const DEEPEST: usize = 100;
+/// The memory of a request covers this many parts.
+const FEW: usize = 8;
 
-/// The number of the Protobuf field in which an operation holds a nested transaction.
+/// The consensus thread decodes no more parts than this.
+const MANY: usize = 256;
+
+/// The approximate memory of a decoded part with its result, in bytes.
+const PART_BYTES: usize = 512;
+
+/// The numbers of the Protobuf fields with the operations of a transaction, and with the transaction of an operation.
+const SUCCESS: u32 = 2;
+const FAILURE: u32 = 3;
 const NESTED: u32 = 4;
 
-/// Whether an encoded transaction has too many comparisons and operations.
-pub(crate) fn too_many(encoding: Encoding, message: &[u8]) -> bool {
-    match encoding {
-        // Keys and values are in Base64, so each `{` starts a JSON object. The factor 3 allows for
-        // operations that consist of several objects.
-        Encoding::Json => message.iter().filter(|byte| **byte == b'{').count() > 3 * MOST,
-        Encoding::Grpc => {
-            let mut left = MOST;
-            count(message, 2 * DEEPEST, &mut left);
-            left == 0
+/// The request of a `Txn` call. JSON arrives decoded, because its reader has its own limit of parts.
+#[derive(Debug, Default, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Received {
+    decoded: TxnRequest,
+    #[serde(skip)]
+    encoded: Bytes,
+}
+
+impl Received {
+    /// Returns the transaction, and the memory of its parts.
+    pub(super) async fn unpack(mut self, account: &Arc<Account>) -> Result<(TxnRequest, Share), Status> {
+        let parts = count(&self.encoded, 1).ok_or_else(too_many_operations)? + count_decoded(&self.decoded);
+        if parts > MANY {
+            leave_consensus_thread().await;
         }
+        let memory = match parts {
+            ..=FEW => Share::none(),
+            _ if parts <= MANY => account.charge(Use::Running, parts * PART_BYTES),
+            _ => account.try_take(Use::Running, parts * PART_BYTES).ok_or_else(too_many_requests)?,
+        };
+        decode(self.encoded, &mut self.decoded)
+            .map_err(|error| invalid(format!("the request is not valid: {error}")))?;
+        Ok((self.decoded, memory))
     }
 }
 
-/// Counts the comparisons and operations in `message`, and subtracts the count from `left`. Stops
-/// when `left` is 0, or at the first invalid field, where decoding would fail too. `message` is a
-/// transaction if `depth` is even, and an operation if `depth` is odd.
-fn count(mut message: &[u8], depth: usize, left: &mut usize) {
-    while depth > 0 && message.has_remaining() && *left > 0 {
-        let Ok((field, kind)) = decode_key(&mut message) else { return };
-        if kind != WireType::LengthDelimited {
-            if skip_field(kind, field, &mut message, DecodeContext::default()).is_err() {
-                return;
+impl Message for Received {
+    /// Keeps the bytes for [`unpack`](Self::unpack).
+    fn merge(&mut self, mut buffer: impl Buf) -> Result<(), DecodeError> {
+        self.encoded = buffer.copy_to_bytes(buffer.remaining());
+        Ok(())
+    }
+
+    fn merge_field(
+        &mut self,
+        field: u32,
+        kind: WireType,
+        buffer: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        self.decoded.merge_field(field, kind, buffer, context)
+    }
+
+    fn encode_raw(&self, buffer: &mut impl BufMut) {
+        self.decoded.encode_raw(buffer);
+        buffer.put_slice(&self.encoded);
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.decoded.encoded_len() + self.encoded.len()
+    }
+
+    fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
+
+/// Returns the fields that have a length. Ends at the first invalid field, where decoding fails too.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        while message.has_remaining() {
+            let (field, kind) = decode_key(&mut message).ok()?;
+            if kind == WireType::LengthDelimited {
+                let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+                return Some((field, message.split_off(..length)?));
             }
-            continue;
+            skip_field(kind, field, &mut message, DecodeContext::default()).ok()?;
         }
-        let length = decode_varint(&mut message).ok().and_then(|length| usize::try_from(length).ok());
-        let Some((part, rest)) = length.and_then(|length| message.split_at_checked(length)) else { return };
-        message = rest;
-        let is_operation = depth % 2 == 1;
-        if !is_operation {
-            *left -= 1;
-        }
-        if !is_operation || field == NESTED {
-            count(part, depth - 1, left);
+        None
+    })
+}
+
+/// Returns the number of parts of an encoded transaction, or `None` if it has too many parts or levels.
+fn count(transaction: &[u8], depth: usize) -> Option<usize> {
+    let add = |sum: usize, more| Some(sum + more).filter(|sum| *sum <= Limits::WIDE.operations);
+    let mut sum = (depth <= Limits::WIDE.depth).then_some(0)?;
+    for (list, part) in fields(transaction) {
+        sum = add(sum, 1)?;
+        if let SUCCESS | FAILURE = list {
+            for (_, nested) in fields(part).filter(|(field, _)| *field == NESTED) {
+                sum = add(sum, count(nested, depth + 1)?)?;
+            }
         }
     }
+    Some(sum)
+}
+
+fn count_decoded(transaction: &TxnRequest) -> usize {
+    let parts = |operation: &RequestOp| match &operation.request {
+        Some(Request::RequestTxn(nested)) => 1 + count_decoded(nested),
+        _ => 1,
+    };
+    transaction.compare.len()
+        + transaction.success.iter().chain(&transaction.failure).map(parts).sum::<usize>()
+}
+
+/// Decodes a transaction that [`count`] has accepted.
+fn decode(mut message: Bytes, transaction: &mut TxnRequest) -> Result<(), DecodeError> {
+    while message.has_remaining() {
+        match decode_key(&mut message)? {
+            (SUCCESS, kind) => transaction.success.push(decode_operation(body(kind, &mut message)?)?),
+            (FAILURE, kind) => transaction.failure.push(decode_operation(body(kind, &mut message)?)?),
+            (field, kind) => transaction.merge_field(field, kind, &mut message, DecodeContext::default())?,
+        }
+    }
+    Ok(())
+}
+
+fn decode_operation(mut message: Bytes) -> Result<RequestOp, DecodeError> {
+    let mut operation = RequestOp::default();
+    while message.has_remaining() {
+        match decode_key(&mut message)? {
+            (NESTED, kind) => {
+                let mut nested = TxnRequest::default();
+                decode(body(kind, &mut message)?, &mut nested)?;
+                operation.request = Some(Request::RequestTxn(nested));
+            }
+            (field, kind) => operation.merge_field(field, kind, &mut message, DecodeContext::default())?,
+        }
+    }
+    Ok(operation)
+}
+
+/// Takes the bytes of a field that has a length.
+fn body(kind: WireType, message: &mut Bytes) -> Result<Bytes, DecodeError> {
+    let mut body = Bytes::new();
+    encoding::bytes::merge(kind, &mut body, message, DecodeContext::default())?;
+    Ok(body)
 }
 
 #[cfg(test)]
 mod tests {
-    use kv_client::etcd::etcdserverpb::request_op::Request;
-    use kv_client::etcd::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-    use prost::Message;
+    use kv_client::etcd::etcdserverpb::PutRequest;
 
     use super::*;
 
     #[test]
     fn parts_are_counted_at_all_levels_but_not_in_values() {
-        let of = |request: &TxnRequest| too_many(Encoding::Grpc, &request.encode_to_vec());
+        const MOST: usize = Limits::WIDE.operations + 1;
+        let of = |request: &TxnRequest| count(&request.encode_to_vec(), 1).is_none();
         let empty =
             |count| TxnRequest { success: vec![RequestOp::default(); count], ..TxnRequest::default() };
         let nested = |inner| {
@@ -78,9 +183,10 @@ mod tests {
         let put = PutRequest { value: [0x12, 0].repeat(MOST).into(), ..PutRequest::default() };
         let operation = RequestOp { request: Some(Request::RequestPut(put)) };
         assert!(!of(&TxnRequest { success: vec![operation], ..TxnRequest::default() }));
-        let text = format!(r#"{{"compare":[{}]}}"#, vec!["{}"; 4 * MOST].join(","));
-        assert!(
-            too_many(Encoding::Json, text.as_bytes()) && !too_many(Encoding::Json, br#"{"compare":[{}]}"#)
-        );
+        let deepest = (1..Limits::WIDE.depth).fold(empty(1), |inner, _| nested(inner));
+        let mut decoded = TxnRequest::default();
+        decode(deepest.encode_to_vec().into(), &mut decoded).unwrap();
+        assert!(decoded == deepest && count_decoded(&decoded) == Limits::WIDE.depth);
+        assert!(!of(&deepest) && of(&nested(deepest)));
     }
 }

@@ -19,7 +19,7 @@ use crate::server::rpc::framing::{Encoding, prefix};
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
 use crate::service::{Use, Work};
-use crate::store::{Changed, Feed};
+use crate::store::{Events, Feed};
 
 /// Clients of gRPC refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
 const MOST_BYTES: usize = i32::MAX as usize - 1024;
@@ -30,37 +30,45 @@ const JSON_FACTOR: usize = 8;
 /// Decoded events need about this many times the memory of their records.
 const DECODED_FACTOR: usize = 3;
 
+/// A longer part has a single event, which shares the memory of its record.
+const MANY_EVENTS_BYTES: usize = 1 << 20;
+
 /// One revision of a watch.
 pub(super) struct LongRevision {
     pub(super) feed: Feed,
     /// The query from the start of the revision.
     pub(super) query: WatchQuery,
+    /// See [`Feed::events`].
+    pub(super) compacted: u64,
 }
 
 /// Reads the events of the revision in parts.
 struct Parts<'a> {
     long: &'a LongRevision,
     api: &'a Api,
-    next: WatchQuery,
+    /// The number of changes before the next part, or `None` after the last part.
+    visited: Option<u64>,
 }
 
 impl Parts<'_> {
     /// Returns the next events, or `None` after the last ones.
     async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
-        let wanted = self.long.query.revision;
-        while self.next.revision == wanted {
+        let LongRevision { feed, query, compacted } = self.long;
+        let wanted = query.revision;
+        while let Some(visited) = self.visited {
             let Api { service, client, .. } = self.api;
             let permit = service.permit(client, Work::Watch).await;
             yield_now().await;
-            let Changed { records, next, .. } = self.long.feed.changes(&self.next).ok_or_else(unexpected)?;
+            let Events { records, next, visited } =
+                feed.events(query, visited, *compacted).ok_or_else(unexpected)?;
             drop(permit);
-            let bytes = DECODED_FACTOR * records.len();
+            let bytes = records.len() + (DECODED_FACTOR - 1) * records.len().min(MANY_EVENTS_BYTES);
             let Some(memory) = client.memory.try_take(Use::Answers, bytes) else {
                 drop(records);
                 client.memory.poll_until(|| client.memory.admits(Use::Answers, bytes).then_some(())).await;
                 continue;
             };
-            (self.next.revision, self.next.after) = (next.revision, next.after);
+            self.visited = (next == wanted).then_some(visited);
             let mut events = events(&memory.attach(records.into()))?;
             events.truncate(events.partition_point(|event| revision(event) == wanted));
             if !events.is_empty() {
@@ -73,7 +81,7 @@ impl Parts<'_> {
 
 impl LongRevision {
     fn parts<'a>(&'a self, api: &'a Api) -> Parts<'a> {
-        Parts { long: self, api, next: self.query.clone() }
+        Parts { long: self, api, visited: Some(0) }
     }
 
     /// Sends the events in responses like `head`. Returns whether the revision has any events for the watch.

@@ -4,7 +4,7 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{AccessError, UserId};
+use kv_client::command::{AccessError, Limits, UserId};
 use kv_client::etcd::etcdserverpb::WatchCreateRequest;
 use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
 use kv_client::protocol::WatchQuery;
@@ -14,7 +14,7 @@ use super::long_revision::LongRevision;
 use crate::server::etcd::kv;
 use crate::server::rpc::{Api, errors};
 use crate::service::{Backpressure, Share, Use};
-use crate::store::{Changed, Feed};
+use crate::store::{Events, Feed};
 use crate::tasks::notifier::{Inbox, Registration};
 
 /// The approximate memory that one watch uses, in bytes. The watched keys are
@@ -33,6 +33,8 @@ pub(super) struct Watcher {
     /// The query for the next changes. Its position is always the start of a revision.
     query: WatchQuery,
     registration: Registration,
+    /// The start revision if it was the compacted one, or 0. As in etcd, its events have no previous versions.
+    compacted: u64,
     /// The lowest revision that a progress report may name.
     least_report: u64,
     reports_progress: bool,
@@ -74,7 +76,9 @@ impl Watcher {
             start => (start, start),
         };
         let query = WatchQuery { revision: start, ..query(request) };
-        query.check().map_err(|error| errors::command(&error).text.into_owned())?;
+        Limits::WIDE
+            .check_range(&query.start, &query.end, &[])
+            .map_err(|error| errors::command(&error).text.into_owned())?;
         feed.may_watch(api.user, &query)
             .map_err(|error| if error == AccessError::LoggedOut { LOGGED_OUT } else { DENIED })?;
         if !query.end.is_empty() && query.end <= query.start {
@@ -91,6 +95,7 @@ impl Watcher {
                 .ok_or_else(|| errors::too_many_requests().text.into_owned())?,
             registration: api.service.watches().register(feed, &query, inbox, id),
             query,
+            compacted: if start == feed.oldest_revision() { start } else { 0 },
             least_report,
             reports_progress: request.progress_notify,
             has_sent: false,
@@ -130,18 +135,19 @@ impl Watcher {
             return Found::Blocked(0);
         }
         self.query.revision = self.registration.skip_quiet(self.query.revision);
-        let Some(Changed { records, next, .. }) = feed.changes(&self.query) else {
+        let Some(Events { records, next, visited }) = feed.events(&self.query, 0, self.compacted) else {
             return Found::Compacted { oldest: feed.oldest_watchable() };
         };
-        if next.revision == self.query.revision && !next.after.is_empty() {
-            let long = LongRevision { feed: feed.clone(), query: self.query.clone() };
+        if next == self.query.revision && visited > 0 {
+            let long =
+                LongRevision { feed: feed.clone(), query: self.query.clone(), compacted: self.compacted };
             self.query.revision += 1;
             return Found::Long(Box::new(long));
         }
         if !backpressure.admits(records.len()) {
             return Found::Blocked(records.len());
         }
-        self.query.revision = next.revision;
+        self.query.revision = next;
         Found::Changes(backpressure.count(records))
     }
 

@@ -1,0 +1,112 @@
+//! The alarms of the cluster. The store only records them. The service refuses requests before it proposes them.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use kv_client::layout::Reader;
+
+/// The store ignores further alarms. A change of this limit needs a new cluster version.
+const MOST_ALARMS: usize = 64;
+
+/// What an alarm reports. The numbers are part of the formats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AlarmKind {
+    NoSpace = 1,
+    Corrupt = 2,
+}
+
+/// An alarm of one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Alarm {
+    pub(crate) kind: AlarmKind,
+    pub(crate) member: u64,
+    /// Whether the cluster has raised the alarm, and not an operator.
+    pub(crate) is_automatic: bool,
+}
+
+impl Alarm {
+    /// Appends `kind u8 | member u64 | automatic u8`.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.kind as u8);
+        out.extend_from_slice(&self.member.to_le_bytes());
+        out.push(self.is_automatic.into());
+    }
+
+    pub(super) fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let kind = match reader.u8()? {
+            1 => AlarmKind::NoSpace,
+            2 => AlarmKind::Corrupt,
+            _ => return None,
+        };
+        Some(Self { kind, member: reader.u64()?, is_automatic: reader.u8().filter(|flag| *flag <= 1)? == 1 })
+    }
+}
+
+/// The active alarms, sorted by kind and member.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Alarms(Vec<Alarm>);
+
+impl Alarms {
+    fn search(&self, alarm: Alarm) -> Result<usize, usize> {
+        self.0.binary_search_by_key(&(alarm.kind, alarm.member), |known| (known.kind, known.member))
+    }
+
+    pub(super) fn raise(&mut self, alarm: Alarm) {
+        match self.search(alarm) {
+            Ok(at) => self.0[at].is_automatic &= alarm.is_automatic,
+            Err(at) if self.0.len() < MOST_ALARMS => self.0.insert(at, alarm),
+            Err(_) => {}
+        }
+    }
+
+    pub(super) fn clear(&mut self, alarm: Alarm) {
+        if let Ok(at) = self.search(alarm)
+            && (self.0[at].is_automatic || !alarm.is_automatic)
+        {
+            self.0.remove(at);
+        }
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.0.iter().for_each(|alarm| alarm.encode(&mut bytes));
+        bytes
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (mut alarms, mut reader) = (Self::default(), Reader::new(bytes));
+        while !reader.rest().is_empty() {
+            alarms.raise(Alarm::read(&mut reader)?);
+        }
+        Some(alarms)
+    }
+}
+
+/// The alarms after the last applied entry, for other threads.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SharedAlarms(Arc<Published>);
+
+#[derive(Debug, Default)]
+struct Published {
+    list: Mutex<Vec<Alarm>>,
+    /// One bit for each kind of which an operator has raised an alarm.
+    manual: AtomicU8,
+}
+
+impl SharedAlarms {
+    pub(crate) fn list(&self) -> Vec<Alarm> {
+        // A panic never leaves an incomplete list, so a poisoned lock is safe to use.
+        self.0.list.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Whether an operator has raised an alarm of this kind.
+    pub(crate) fn is_manual(&self, kind: AlarmKind) -> bool {
+        self.0.manual.load(Ordering::Acquire) & (1 << kind as u8) != 0
+    }
+
+    pub(super) fn set(&self, Alarms(alarms): &Alarms) {
+        self.0.list.lock().unwrap_or_else(PoisonError::into_inner).clone_from(alarms);
+        let manual = alarms.iter().filter(|alarm| !alarm.is_automatic);
+        self.0.manual.store(manual.fold(0, |bits, alarm| bits | (1 << alarm.kind as u8)), Ordering::Release);
+    }
+}

@@ -1,0 +1,119 @@
+//! Builds a store from the history of an etcd cluster, with the same revisions.
+
+use std::mem;
+
+use kv_client::command::{KeyValue, Limits};
+use raft_core::types::LogIndex;
+
+use super::keys::{Draft, Horizon, Keys, Version};
+use super::state::State;
+use super::{Access, Lease, Store, VERSION_3};
+
+/// Clients of etcd store revisions as `i64`.
+const HIGHEST_REVISION: u64 = i64::MAX as u64;
+
+/// Takes the changes in the order in which they were made. Equal input gives equal stores.
+pub(crate) struct Builder {
+    state: State,
+    /// The changes of the last revision.
+    draft: Draft,
+    /// The revision of the last change.
+    last: u64,
+}
+
+/// Why a change does not fit into the history.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BuildError {
+    #[error("revision {found} follows revision {last} (expected ascending revisions without a gap)")]
+    Order { found: u64, last: u64 },
+    #[error("revision {revision} has a key of {found} bytes (expected 1 to {})", Limits::WIDE.key_bytes)]
+    KeyLength { revision: u64, found: usize },
+    #[error("revision {revision} has a key with an impossible version or revision of creation")]
+    Metadata { revision: u64 },
+    #[error("revision {revision} deletes a key that does not exist")]
+    KeyMissing { revision: u64 },
+}
+
+impl Builder {
+    /// `compacted` is the revision of the last compaction, or 0.
+    pub(crate) fn new(compacted: u64) -> Self {
+        let mut state = State { cluster_version: VERSION_3, ..State::default() };
+        if let oldest @ 2.. = compacted.min(HIGHEST_REVISION) {
+            state.keys = Keys::starting_at(oldest - 1);
+            state.keys.compact_before(oldest);
+        }
+        Self { draft: state.draft(), state, last: 0 }
+    }
+
+    pub(crate) fn put(&mut self, pair: KeyValue<'_>) -> Result<(), BuildError> {
+        let revision = pair.meta.mod_revision;
+        if !Version::fits(pair.meta) || pair.meta.version == 0 || pair.meta.create_revision > revision {
+            return Err(BuildError::Metadata { revision });
+        }
+        if self.enter(revision, pair.key)? {
+            self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(pair));
+            return Ok(());
+        }
+        self.state.keys.unload(pair.key);
+        self.state.keys.load(pair).ok_or(BuildError::Metadata { revision })
+    }
+
+    pub(crate) fn delete(&mut self, revision: u64, key: &[u8]) -> Result<(), BuildError> {
+        if self.enter(revision, key)? {
+            return self
+                .state
+                .keys
+                .load_deletion(&mut self.draft, key)
+                .ok_or(BuildError::KeyMissing { revision });
+        }
+        self.state.keys.unload(key);
+        Ok(())
+    }
+
+    /// Adds a lease that ends after `left_ms`. With 0, the lease has its full time to live.
+    pub(crate) fn lease(&mut self, id: u64, ttl_ms: u64, left_ms: u64) {
+        // The cluster time of the store starts at 0.
+        self.state.keys.leases.add(Lease { id, ttl_ms, granted: 0, deadline: left_ms.saturating_mul(1000) });
+    }
+
+    pub(crate) fn access(&mut self, access: Access) {
+        // A snapshot omits users and roles that have never changed.
+        if access.revision() > 0 {
+            self.state.set_access(access);
+        }
+    }
+
+    /// Returns the store as the state after the entry `applied`.
+    pub(crate) fn finish(mut self, applied: LogIndex) -> Store {
+        self.commit();
+        let store = Store { state: State { applied, ..self.state }, ..Store::default() };
+        store.shared.set(&store.state.access);
+        store
+    }
+
+    /// Prepares a change. Returns whether it belongs to the history, and not to the state before it.
+    fn enter(&mut self, revision: u64, key: &[u8]) -> Result<bool, BuildError> {
+        if !(1..=Limits::WIDE.key_bytes).contains(&key.len()) {
+            return Err(BuildError::KeyLength { revision, found: key.len() });
+        }
+        if revision > self.draft.revision {
+            self.commit();
+        }
+        let last = mem::replace(&mut self.last, revision);
+        if !(last..=self.draft.revision).contains(&revision) {
+            return Err(BuildError::Order { found: revision, last });
+        }
+        Ok(revision == self.draft.revision)
+    }
+
+    fn commit(&mut self) {
+        let keys = &mut self.state.keys;
+        keys.commit(mem::take(&mut self.draft));
+        // The compaction can have removed all changes of its own revision.
+        let horizon @ Horizon { oldest, .. } = keys.horizon;
+        if keys.revision() < oldest {
+            keys.skip_to(horizon);
+        }
+        self.draft = self.state.draft();
+    }
+}

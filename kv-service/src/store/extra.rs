@@ -1,0 +1,51 @@
+//! The commands that [`Command`](kv_client::command::Command) cannot get (ADR 0020). Both share one space of kinds.
+//!
+//! ```text
+//! command   version u8 = 1 | kind u8 | body
+//!   14 raise alarm   alarm
+//!   15 clear alarm   alarm
+//! alarm     kind u8 (1: no space, 2: corrupt) | member u64 | automatic u8
+//! ```
+
+use kv_client::command::Envelope;
+use kv_client::layout::Reader;
+
+use super::{Alarm, entry};
+
+const VERSION: u8 = 1;
+const RAISE_ALARM: u8 = 14;
+const CLEAR_ALARM: u8 = 15;
+
+/// A command of cluster version 3. It needs all permissions, and belongs to no session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ExtraCommand {
+    /// An operator's alarm replaces an automatic one, but not the reverse.
+    RaiseAlarm(Alarm),
+    /// An automatic command clears only an automatic alarm.
+    ClearAlarm(Alarm),
+}
+
+impl ExtraCommand {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let (kind, alarm) = match self {
+            Self::RaiseAlarm(alarm) => (RAISE_ALARM, alarm),
+            Self::ClearAlarm(alarm) => (CLEAR_ALARM, alarm),
+        };
+        out.extend_from_slice(&[VERSION, kind]);
+        alarm.encode(out);
+    }
+
+    /// Returns `None` for all other bytes, which the decoder of `Command` then judges.
+    pub(crate) fn parse(command: &[u8]) -> Option<Self> {
+        let [VERSION, kind @ (RAISE_ALARM | CLEAR_ALARM), body @ ..] = command else { return None };
+        let mut reader = Reader::new(body);
+        let alarm = Alarm::read(&mut reader).filter(|_| reader.rest().is_empty())?;
+        Some(if *kind == RAISE_ALARM { Self::RaiseAlarm(alarm) } else { Self::ClearAlarm(alarm) })
+    }
+
+    /// Decodes the payload of a log entry.
+    pub(crate) fn of_entry(payload: &[u8]) -> Option<(Envelope, Self)> {
+        let command = Self::parse(payload.get(kv_client::command::ENVELOPE_BYTES..)?)?;
+        Some((entry::split(payload).ok()?.0, command))
+    }
+}

@@ -1,0 +1,34 @@
+//! Sorts the changes of a revision by key, and remembers the order in which they were made.
+//!
+//! Searches and native watches need the order of the keys. Watches of etcd need the order of the operations. The
+//! second order is a permutation in [`Change::to_nth`], which is all zeros if both orders are equal.
+
+use super::Change;
+
+/// Sorts `changes`, which are in the order in which they were made.
+pub(super) fn arrange(changes: &mut [Change], keeps_order: bool) {
+    if changes.is_sorted_by(|left, right| left.new.key() < right.new.key()) {
+        return;
+    }
+    if keeps_order {
+        changes.iter_mut().zip(0..).for_each(|(change, number)| change.to_nth = number);
+    }
+    // The stable sort merges sorted runs in linear time.
+    changes.sort_by(|left, right| left.new.key().cmp(right.new.key()));
+    if keeps_order {
+        let numbers: Vec<_> = changes.iter().map(|change| change.to_nth).collect();
+        for (number, position) in numbers.into_iter().zip(0..) {
+            changes[number as usize].to_nth = position - number;
+        }
+    }
+    // All changes of a key refer to its state before the revision. So the last one shows their combined effect.
+    let revision = changes[0].new.revision();
+    for at in 1..changes.len() {
+        if let [earlier, later] = &mut changes[at - 1..=at]
+            && later.previous == revision
+        {
+            (later.old, later.previous) = (earlier.old.clone(), earlier.previous);
+            (earlier.is_superseded, later.is_repeated) = (true, true);
+        }
+    }
+}
