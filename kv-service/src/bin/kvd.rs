@@ -10,9 +10,9 @@ use clap::CommandFactory;
 use kv_client::escape::printable;
 use kv_client::input::text::first_line;
 use kv_client::manual;
-use kv_service::backup::{self, Backup, BackupError, NewNode};
+use kv_service::backup::{self, Backup, BackupError, NewNode, RestoreOptions};
 use kv_service::config::{
-    Cli, Command, Config, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings, SnapshotCommand,
+    Cli, Command, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings, SnapshotCommand,
 };
 use kv_service::inspect::{self, InspectError};
 use kv_service::recover::{Outlook, Prospect, Survivor};
@@ -33,9 +33,6 @@ const EXIT_NOT_CONFIRMED: u8 = 4;
 /// The exit code of an inspection that finds damaged files. `kvctl` uses the same exit code for
 /// damaged data.
 const EXIT_DAMAGED: u8 = 8;
-
-/// The smallest quota, in bytes. The store counts this many bytes for each key, in addition to its length.
-const LEAST_QUOTA: u64 = 100;
 
 fn main() -> ExitCode {
     end_on_panic();
@@ -71,8 +68,7 @@ fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
             false => eprintln!("warning: {}", printable(&warning)),
         }
     }
-    let config = check(settings)
-        .unwrap_or_else(|error| usage(&format!("{error}; kvd config shows where each setting comes from")));
+    let config = invocation.check(settings).unwrap_or_else(|error| usage(&error));
     match daemon::run_with(config, &invocation.extra) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -83,19 +79,6 @@ fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-/// Checks the settings. Only the program refuses a useless quota: a test that embeds a node may want one.
-fn check(settings: Settings) -> Result<Config, String> {
-    let quota = settings.quota.bytes();
-    if quota < LEAST_QUOTA {
-        let example = if quota == 0 { 8 } else { quota };
-        return Err(format!(
-            "--quota is {quota} bytes, which is too small for one key (expected a size with a unit, such as \
-             {example}GiB or {example}MiB)"
-        ));
-    }
-    Config::try_from(settings).map_err(|error| error.to_string())
 }
 
 fn warn(invocation: &Invocation) {
@@ -111,7 +94,7 @@ fn report(error: &impl Display) {
 /// Prints the settings even if they are invalid, so that the operator can see where a bad value comes from.
 fn config(invocation: &Invocation, settings: Settings) -> Result<ExitCode, Box<dyn Error>> {
     warn(invocation);
-    let config = check(settings);
+    let config = invocation.check(settings);
     io::stdout().write_all(invocation.effective(config.as_ref().ok()).as_bytes())?;
     match config {
         Ok(_) => Ok(ExitCode::SUCCESS),
@@ -154,10 +137,13 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
         SnapshotCommand::Verify { .. } => None,
         SnapshotCommand::Restore { args, .. } => {
             warn(invocation);
-            Some(check(args.settings.clone()).unwrap_or_else(|error| usage(&error)))
+            Some(invocation.check(args.settings.clone()).unwrap_or_else(|error| usage(&error)))
         }
     };
-    let backup = match Backup::read(file) {
+    let flags = &invocation.restore;
+    let read =
+        if flags.verify.skip_hash_check { Backup::read_without_hash(file) } else { Backup::read(file) };
+    let backup = match read {
         Err(error @ (BackupError::Damaged { .. } | BackupError::Length { .. })) => {
             report(&error);
             return Ok(EXIT_DAMAGED.into());
@@ -173,7 +159,11 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
                 name: config.name,
                 dir: config.dir,
             };
-            println!("{}", backup::restore(backup, &node)?);
+            let mut options = RestoreOptions::default();
+            options.initial_cluster.clone_from(&flags.members);
+            options.token.clone_from(&flags.initial_cluster_token);
+            (options.bump_revision, options.hold_leases) = (flags.bump_revision, flags.hold_leases);
+            println!("{}", backup::restore_with(backup, &node, &options)?);
         }
     }
     Ok(ExitCode::SUCCESS)

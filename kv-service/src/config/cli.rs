@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 use kv_client::format::Format;
 
-use super::{DataDir, ExtraSettings, Settings, TlsSettings};
+use super::extra::flags_of;
+use super::{DataDir, ExtraSettings, RestoreArgs, Settings, TlsSettings, VerifyArgs};
 
 /// `kvd`: a node of the replicated key-value store.
 #[derive(Clone, Debug, Parser)]
@@ -13,6 +14,8 @@ use super::{DataDir, ExtraSettings, Settings, TlsSettings};
     name = "kvd",
     version,
     about = "A node of the replicated key-value store",
+    after_help = "kvd etcd FLAGS runs a node with the flags, the variables and the settings file of etcd. So does \
+                  this program under the name etcd. See kvd etcd --help.",
     propagate_version = true
 )]
 pub struct Cli {
@@ -32,6 +35,7 @@ pub enum Command {
     /// Print the settings with which kvd run would start, and the origin of each value
     ///
     /// The output is a settings file. Exit codes: 0 success, 2 kvd run would refuse the settings.
+    /// kvd config etcd FLAGS prints the settings of kvd etcd FLAGS.
     Config(Box<RunArgs>),
     /// Print the contents of a node's files, even if the files are damaged or the node is running
     ///
@@ -105,18 +109,22 @@ pub struct RecoverArgs {
 /// The subcommands of `kvd snapshot`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Read a backup, check all of it, and print what it contains
+    /// Read a backup or a snapshot of etcd, check all of it, and print what it contains
     ///
     /// Needs as much memory as the node. Exit codes: 0 success, 1 the file cannot be read, 2 wrong
     /// usage, 8 the file is damaged.
+    #[command(args = flags_of::<VerifyArgs>())]
     Verify {
         /// The backup.
         file: PathBuf,
     },
-    /// Create the data folder of a new cluster with one member from a backup
+    /// Create the data folder of a new cluster from a backup, or from a snapshot of etcd
     ///
-    /// The settings are those of kvd run. Revisions continue after all revisions of the old
-    /// cluster, so watches miss nothing: they fail, and their clients read the keys again.
+    /// The settings are those of kvd run. After a backup of kvd, revisions continue after all revisions of
+    /// the old cluster, so watches miss nothing: they fail, and their clients read the keys again. A
+    /// snapshot of etcd keeps its revisions and its history. Without --initial-cluster, the new cluster has
+    /// one member.
+    #[command(args = flags_of::<RestoreArgs>())]
     Restore {
         /// The backup.
         file: PathBuf,

@@ -215,6 +215,10 @@ impl SettingsFile {
         Ok(Self(entries))
     }
 
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.0.iter().any(|entry| entry.name == name)
+    }
+
     fn entry(&self, setting: &Arg) -> Option<&Entry> {
         self.0.iter().find(|entry| Some(entry.name.as_str()) == setting.get_long())
     }

@@ -9,7 +9,10 @@
 
 mod cli;
 mod compat;
+mod etcd;
+mod extra;
 mod file;
+pub(crate) mod listen;
 pub(crate) mod logging;
 mod plausibility;
 mod settings;
@@ -29,16 +32,21 @@ use raft_core::{Lease, Options, OptionsError};
 use raft_log::LogOptions;
 use raft_net::tls::{Callers, TlsFiles};
 
+pub use crate::replica::address::url::{Url, UrlError};
 pub use crate::replica::address::{Address, AddressError};
 pub use crate::replica::network::Encryption;
 pub use cli::{Cli, Command, FileArg, InspectArgs, InspectCommand, RecoverArgs, RunArgs, SnapshotCommand};
+pub use etcd::restore::{RestoreArgs, VerifyArgs};
+pub use extra::ExtraSettings;
 pub use file::{FileError, Place};
+pub use listen::{ListenError, ListenSettings};
 pub use logging::LogFormat;
-pub use settings::{DataDir, ExtraSettings, Settings, TlsSettings};
+pub use settings::{DataDir, Settings, TlsSettings};
 pub use size::{ByteSize, ByteSizeError};
 pub use sources::Invocation;
 
 use crate::server::LARGEST_FRAME;
+use crate::service::RequestLimits;
 use crate::tasks::retention::Limits;
 
 /// The checked options of a node.
@@ -139,6 +147,7 @@ impl Config {
                 heartbeat_interval: settings.heartbeat,
                 lease: settings.lease_drift.map(|max_drift_permille| Lease { max_drift_permille }),
                 retained_entries: settings.log_retain,
+                max_entry_bytes: RequestLimits::ENTRY_BYTES,
                 ..Options::default()
             },
             snapshots: SnapshotPolicy {

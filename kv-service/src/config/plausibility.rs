@@ -13,7 +13,8 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 /// The sizes with their least, usual and largest plausible values, in bytes.
-const SIZES: [(&str, u64, u64, u64); 5] = [
+const SIZES: [(&str, u64, u64, u64); 6] = [
+    ("max_request_bytes", KIB, 2 * MIB, 10 * MIB),
     ("quota", MIB, 8 * GIB, 2048 * GIB),
     ("request_memory", 4 * MIB, 256 * MIB, 32 * GIB),
     ("history_size", 64 * KIB, 256 * MIB, 128 * GIB),
@@ -22,23 +23,27 @@ const SIZES: [(&str, u64, u64, u64); 5] = [
 ];
 
 /// The times with their least, usual and largest plausible values.
-const TIMES: [(&str, Duration, Duration, Duration); 4] = [
+const TIMES: [(&str, Duration, Duration, Duration); 6] = [
+    ("token_ttl", Duration::from_secs(1), Duration::from_mins(5), Duration::from_hours(30 * 24)),
+    ("watch_progress_interval", Duration::from_millis(100), Duration::from_mins(1), Duration::from_hours(24)),
     ("election_timeout", Duration::from_millis(20), Duration::from_millis(500), Duration::from_mins(1)),
     ("heartbeat", Duration::from_millis(2), Duration::from_millis(100), Duration::from_secs(30)),
     ("request_timeout", Duration::from_millis(100), Duration::from_secs(10), Duration::from_hours(1)),
     ("history_age", Duration::from_secs(1), Duration::from_hours(1), Duration::MAX),
 ];
 
-/// Returns a warning for each setting with an implausible value.
-pub(super) fn warnings(settings: &ArgMatches) -> Vec<String> {
+/// Returns a warning for each setting with an implausible value, among those whose name `is_checked`.
+pub(super) fn warnings(settings: &ArgMatches, is_checked: impl Fn(&str) -> bool) -> Vec<String> {
     let flag = |id: &str| format!("--{}", id.replace('_', "-"));
-    let sizes = SIZES.iter().filter_map(|&(id, least, usual, most)| {
-        let (text, size) = written::<ByteSize>(settings, id)?;
-        size_warning(&flag(id), (text, size.bytes()), least..=most, usual)
-    });
-    let times = TIMES.iter().filter_map(|&(id, least, usual, most)| {
-        time_warning(&flag(id), written(settings, id)?, least..=most, usual)
-    });
+    let sizes = SIZES.iter().filter(|size| is_checked(&size.0.replace('_', "-"))).filter_map(
+        |&(id, least, usual, most)| {
+            let (text, size) = written::<ByteSize>(settings, id)?;
+            size_warning(&flag(id), (text, size.bytes()), least..=most, usual)
+        },
+    );
+    let times = TIMES.iter().filter(|time| is_checked(&time.0.replace('_', "-"))).filter_map(
+        |&(id, least, usual, most)| time_warning(&flag(id), written(settings, id)?, least..=most, usual),
+    );
     let dir = written::<PathBuf>(settings, "dir").filter(|(_, dir)| dir.starts_with("~"));
     let dir = dir.map(|(_, dir)| {
         format!(

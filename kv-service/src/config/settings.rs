@@ -11,7 +11,7 @@ use clap::{Args, FromArgMatches};
 use kv_client::input::arguments::trim;
 
 use super::logging::{LogFormat, check_filter};
-use super::{Address, ByteSize};
+use super::{Address, ByteSize, ExtraSettings};
 
 /// The default data folder for a user without a home folder. Service accounts usually have no home folder.
 const SERVICE_FOLDER: &str = "/var/lib/kvd";
@@ -116,25 +116,6 @@ pub struct Settings {
     /// Format of the log messages.
     #[arg(long, env = "KV_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t = LogFormat::Human)]
     pub log_format: LogFormat,
-}
-
-/// Further settings of a node. Unlike [`Settings`], this type can get new fields.
-#[derive(Clone, Debug, Default, Args)]
-#[command(about = None, long_about = None)]
-#[non_exhaustive]
-pub struct ExtraSettings {
-    /// Number of threads that serve clients [default: one for each core; with one or two cores, the
-    /// consensus thread also serves the connections that cause little work]
-    #[arg(long, env = "KV_CLIENT_THREADS", value_name = "COUNT")]
-    pub client_threads: Option<u32>,
-}
-
-impl ExtraSettings {
-    /// The flags, for a command whose released type has no field for them.
-    pub(super) fn flags() -> Vec<clap::Arg> {
-        let flags = Self::augment_args(clap::Command::new("kvd"));
-        flags.get_arguments().map(|flag| flag.clone().display_order(None)).collect()
-    }
 }
 
 /// The setting of the data folder, which several commands use.

@@ -5,6 +5,7 @@
 //! file. So this module replaces the defaults by the values of the file before `clap` parses the
 //! command line.
 
+use std::env;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -14,13 +15,19 @@ use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches};
 use kv_client::escape::{printable, printable_json};
 use kv_client::input::arguments::{innermost, printable_error};
 
+use super::etcd::{self, Translation};
 use super::file::{Kind, SettingsFile};
-use super::{Address, Cli, Command, Config, ExtraSettings, Settings, SnapshotCommand, plausibility, values};
+use super::{
+    Address, Cli, Command, Config, ConfigError, ExtraSettings, RestoreArgs, Settings, SnapshotCommand,
+    VerifyArgs, plausibility, values,
+};
+use crate::replica::data_folder::LOG;
 
 /// The column at which [`Invocation::effective`] prints where each value comes from.
 const ORIGIN_COLUMN: usize = 40;
 
-const MOST_THREADS: u32 = 1024;
+/// The smallest quota, in bytes. The store counts this many bytes for each key, in addition to its length.
+const LEAST_QUOTA: u64 = 100;
 
 /// The parsed command line, and the origins of its settings.
 #[derive(Debug)]
@@ -29,19 +36,28 @@ pub struct Invocation {
     pub command: Command,
     /// The further settings of `kvd run` and `kvd config`.
     pub extra: ExtraSettings,
+    /// The further options of `kvd snapshot`.
+    pub restore: RestoreArgs,
     matches: ArgMatches,
     file: Option<SettingsFile>,
+    etcd: Option<Translation>,
 }
 
 impl Invocation {
     /// Parses a command line, which starts with the name of the program. Reads the environment
-    /// variables and the settings file.
+    /// variables and the settings file. `kvd etcd`, and a program with the name `etcd`, give [`Command::Run`].
     ///
     /// # Errors
     /// The command line or the file is invalid, or the user has requested help. The error contains
     /// the text that the program prints for the user.
     pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
         let words: Vec<_> = words.into_iter().collect();
+        if let Some((subcommand, flags)) = etcd::recognise(&words) {
+            return Self::translated(
+                subcommand,
+                etcd::translate(flags, &env::vars_os().collect::<Vec<_>>())?,
+            );
+        }
         let mut cli = values::lenient(Cli::command());
         let mut matches = cli.clone().try_get_matches_from(&words).map_err(printable_error)?;
         let mut file = None;
@@ -58,25 +74,108 @@ impl Invocation {
             matches = cli.try_get_matches_from(&words).map_err(printable_error)?;
             file = Some(read);
         }
+        Self::new(matches, file, None)
+    }
+
+    /// Parses the result of the translation of etcd's settings as the flags of `subcommand`.
+    pub(super) fn translated(subcommand: &str, translation: Translation) -> Result<Self, clap::Error> {
+        let restrict = |setting: Arg| match setting.get_long() {
+            Some(name) if etcd::TUNING.contains(&name) => setting,
+            _ => setting.env(None::<&'static str>),
+        };
+        let cli =
+            values::lenient(Cli::command()).mut_subcommand(subcommand, |inner| inner.mut_args(restrict));
+        let words = ["kvd", subcommand].into_iter().chain(translation.words());
+        let matches = cli.try_get_matches_from(words).map_err(printable_error)?;
+        Self::new(matches, None, Some(translation))
+    }
+
+    fn new(
+        mut matches: ArgMatches,
+        file: Option<SettingsFile>,
+        etcd: Option<Translation>,
+    ) -> Result<Self, clap::Error> {
+        let invalid = |text: String| Cli::command().error(ErrorKind::ValueValidation, printable(&text));
         let Cli { mut command } = Cli::from_arg_matches(&matches)?;
         remove_blank_items(&mut command)?;
         let (_name, matches) = matches.remove_subcommand().expect("the command line has a subcommand");
-        let extra = match command {
-            Command::Run(_) | Command::Config(_) => ExtraSettings::from_arg_matches(&matches)?,
-            _ => ExtraSettings::default(),
-        };
-        if let Some(count) = extra.client_threads.filter(|count| !(1..=MOST_THREADS).contains(count)) {
-            let message = format!("--client-threads is {count} (expected 1 to {MOST_THREADS})");
-            return Err(Cli::command().error(ErrorKind::ValueValidation, message));
+        let (mut extra, mut restore, flags) =
+            (ExtraSettings::default(), RestoreArgs::default(), innermost(&matches));
+        match &mut command {
+            Command::Run(_) | Command::Config(_) => {
+                extra = ExtraSettings::from_arg_matches(flags)?.checked().map_err(invalid)?;
+            }
+            Command::Snapshot(SnapshotCommand::Verify { .. }) => {
+                restore.verify = VerifyArgs::from_arg_matches(flags)?
+            }
+            Command::Snapshot(SnapshotCommand::Restore { args, .. }) => {
+                let is_set = |id: &str| {
+                    flags.value_source(id) != Some(ValueSource::DefaultValue)
+                        || file.as_ref().is_some_and(|file| file.contains(id))
+                };
+                restore = RestoreArgs::from_arg_matches(flags)?;
+                restore.apply(&mut args.settings, is_set).map_err(invalid)?;
+            }
+            Command::Recover(args) if !args.folder.dir.join(LOG).exists() => {
+                etcd::folder::refuse_etcd_data(&args.folder.dir).map_err(invalid)?;
+            }
+            _ => {}
         }
-        Ok(Self { command, extra, matches, file })
+        Ok(Self { command, extra, restore, matches, file, etcd })
+    }
+
+    /// Checks the settings together. Only the program refuses a useless quota: a test that embeds a node may
+    /// want one.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    #[doc(hidden)]
+    pub fn check(&self, settings: Settings) -> Result<Config, String> {
+        let dir = &settings.folder.dir;
+        // A node that already keeps its files beside those of etcd continues to start.
+        if self.etcd.is_some() || !dir.join(LOG).exists() {
+            etcd::folder::refuse_etcd_data(dir)?;
+        }
+        self.combine(settings).map_err(|error| match (&self.command, &self.etcd) {
+            (Command::Run(_), None) => format!("{error}; kvd config shows where each setting comes from"),
+            (Command::Run(_), Some(_)) => {
+                format!("{error}; kvd etcd --help names etcd's flag for each setting")
+            }
+            _ => error,
+        })
+    }
+
+    fn combine(&self, settings: Settings) -> Result<Config, String> {
+        let quota = settings.quota.bytes();
+        if quota < LEAST_QUOTA {
+            let example = if quota == 0 { 8 } else { quota };
+            return Err(format!(
+                "--quota is {quota} bytes, which is too small for one key (expected a size with a unit, such as \
+                 {example}GiB or {example}MiB)"
+            ));
+        }
+        let (found, least) = (settings.request_memory, self.extra.request_limits().message_bytes());
+        if self.extra.max_request_bytes.is_some() && found.bytes() < least as u64 {
+            return Err(ConfigError::RequestMemory { found, least }.to_string());
+        }
+        let config = Config::try_from(settings).map_err(|error| error.to_string())?;
+        self.extra.listen.check(&config).map_err(|error| error.to_string())?;
+        Ok(config)
     }
 
     /// Returns a warning for each setting whose value is probably a mistake, such as a size without a unit.
     #[doc(hidden)]
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        plausibility::warnings(innermost(&self.matches))
+        // The flags of etcd have fixed units.
+        let is_own = |name: &str| self.translated_from(name).is_none();
+        let mut warnings = plausibility::warnings(innermost(&self.matches), is_own);
+        warnings.extend(self.etcd.iter().flat_map(|etcd| etcd.notes.clone()).chain(self.restore.warnings()));
+        warnings
+    }
+
+    fn translated_from(&self, setting: &str) -> Option<&str> {
+        self.etcd.as_ref()?.origin(setting)
     }
 
     /// Returns the settings of `kvd run` or `kvd config` as the text of a settings file. A comment
@@ -107,7 +206,9 @@ impl Invocation {
             };
         };
         let origin = match self.matches.value_source(setting.get_id().as_str()) {
-            Some(ValueSource::CommandLine) => format!("flag --{name}"),
+            Some(ValueSource::CommandLine) => self
+                .translated_from(name)
+                .map_or_else(|| format!("flag --{name}"), |origin| printable(origin).into_owned()),
             Some(ValueSource::EnvVariable) => {
                 let variable = setting.get_env().unwrap_or_default();
                 format!("environment variable {}", variable.display())

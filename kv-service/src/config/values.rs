@@ -8,8 +8,9 @@ use std::str::FromStr;
 use clap::builder::EnumValueParser;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use kv_client::input::arguments::{self, items, trimmed, without_return};
+use raft_net::tls::TlsVersion;
 
-use super::{Address, AddressError, ByteSize, LogFormat};
+use super::{Address, AddressError, ByteSize, LogFormat, Url, UrlError};
 
 /// Makes a command and its subcommands ignore white space around values, in addition to the rules that
 /// `kvctl` shares. An empty item of a list becomes [`Address::BLANK`].
@@ -26,6 +27,12 @@ fn trim_value(setting: Arg) -> Arg {
         setting.value_parser(trimmed(item))
     } else if parsed == TypeId::of::<Address>() {
         setting.value_parser(trimmed(Address::from_str))
+    } else if parsed == TypeId::of::<Url>() {
+        setting.value_parser(trimmed(url))
+    } else if parsed == TypeId::of::<String>() && setting.get_value_delimiter().is_some() {
+        setting.value_parser(trimmed(String::from_str))
+    } else if parsed == TypeId::of::<TlsVersion>() {
+        setting.value_parser(trimmed(TlsVersion::from_str))
     } else if parsed == TypeId::of::<ByteSize>() {
         setting.value_parser(trimmed(ByteSize::from_str))
     } else if parsed == TypeId::of::<u32>() {
@@ -34,7 +41,7 @@ fn trim_value(setting: Arg) -> Arg {
         setting.value_parser(trimmed(value_parser!(u64)))
     } else if parsed == TypeId::of::<LogFormat>() {
         setting.value_parser(trimmed(EnumValueParser::<LogFormat>::new()))
-    } else if setting.get_id() == "name" {
+    } else if setting.get_id() == "name" || setting.get_id() == "cluster_token" {
         setting.value_parser(|text: &str| Ok::<_, Infallible>(without_return(text)))
     } else {
         setting
@@ -45,6 +52,10 @@ fn item(text: &str) -> Result<Address, AddressError> {
     if text.is_empty() { Ok(Address::BLANK) } else { text.parse() }
 }
 
+fn url(text: &str) -> Result<Url, UrlError> {
+    if text.is_empty() { Ok(Url::new(Address::BLANK, false)) } else { text.parse() }
+}
+
 /// Returns the values of a setting in their clean form, or `None` if the setting is not set.
 pub(super) fn clean(settings: &ArgMatches, setting: &Arg) -> Option<Vec<String>> {
     let id = setting.get_id().as_str();
@@ -53,7 +64,9 @@ pub(super) fn clean(settings: &ArgMatches, setting: &Arg) -> Option<Vec<String>>
         vec![switch.to_string()]
     } else if let Ok(Some(path)) = settings.try_get_one::<PathBuf>(id) {
         vec![path.display().to_string()]
-    } else if let Ok(Some(text)) = settings.try_get_one::<String>(id) {
+    } else if let Ok(Some(text)) = settings.try_get_one::<String>(id)
+        && setting.get_value_delimiter().is_none()
+    {
         vec![text.clone()]
     } else {
         items(written)

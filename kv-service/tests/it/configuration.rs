@@ -125,6 +125,17 @@ async fn without_flags_a_node_serves_alone_and_says_where_its_data_is() {
 }
 
 #[test]
+fn lists_of_urls_and_names_can_have_spaces_and_a_final_comma() {
+    let none = Path::new("/dev/null");
+    let (code, text) = config(none, &["--listen-client= http://a:1 ,"], &[("KV_ALLOWED_HOSTS", "a, b,\r")]);
+    assert_eq!(code, Some(0), "{text}");
+    assert_setting(&text, "listen-client = [\"http://a:1\"]", "flag --listen-client");
+    assert_setting(&text, "allowed-hosts = [\"a\", \"b\"]", "environment variable KV_ALLOWED_HOSTS");
+    let (code, text) = config(none, &["--allowed-hosts= ,"], &[]);
+    assert!(code == Some(2) && text.contains("--allowed-hosts is empty"), "{text}");
+}
+
+#[test]
 fn a_misspelt_log_level_is_refused() {
     for (filter, expected) in [("warning", 2), ("a=b=c", 2), ("warn,raft_net=debug", 0)] {
         let (code, text) = config(Path::new("/dev/null"), &["--log", filter], &[]);

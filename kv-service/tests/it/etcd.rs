@@ -2,6 +2,7 @@
 //! every call.
 
 mod access;
+mod alarms;
 mod client;
 mod cluster;
 mod compaction;
@@ -10,12 +11,16 @@ mod gateway;
 mod leases;
 mod limits;
 mod moving;
+mod probes;
+mod protocol;
 mod queues;
 mod recovery;
 mod rude_clients;
+mod snapshots;
 mod store;
 mod streams;
 mod watches;
+mod wide;
 
 use client::{Failed, Grpc};
 

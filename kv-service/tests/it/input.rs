@@ -96,12 +96,15 @@ fn variables_with_spaces_and_carriage_returns_give_the_clean_settings() {
 fn each_boolean_variable_takes_the_usual_words() {
     let home = tempfile::tempdir().unwrap();
     let needed = ["--join=a:1,127.0.0.1:7201", "--tls-ca=a", "--tls-cert=b", "--tls-key=c"];
+    let command = <kv_service::config::Cli as clap::CommandFactory>::command();
+    let settings = command.find_subcommand("run").unwrap().get_arguments();
+    let switches = settings.filter(|setting| !setting.get_action().takes_values());
+    let switches: Vec<_> = switches.filter_map(clap::Arg::get_env).collect();
     for (words, value) in [(["1", "True", "YES", "on"], true), (["0", "FALSE", "no", "Off"], false)] {
         for word in words {
-            let variables =
-                ["KV_JOIN_EXISTING", "KV_TLS_ANY_CLIENT", "KV_LOG_PAGE_CACHE"].map(|name| (name, word));
+            let variables = switches.iter().map(|name| (name, word));
             let (text, _) = run(config(home.path()).args(needed).envs(variables), b"", 0);
-            assert_eq!(text.matches(&format!(" = {value} ")).count(), 3, "{text}");
+            assert_eq!(text.matches(&format!(" = {value} ")).count(), switches.len(), "{text}");
         }
     }
 }

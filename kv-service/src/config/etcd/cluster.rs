@@ -1,0 +1,122 @@
+//! Reads the flags that describe the node and its cluster. `etcd` and `etcdutl` share them.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+
+use super::given::Given;
+use crate::config::Url;
+
+pub(super) const DEFAULT_PEER: &str = "http://localhost:2380";
+pub(super) const DEFAULT_TOKEN: &str = "etcd-cluster";
+pub(super) const OWN_URLS: &str = "initial-advertise-peer-urls";
+pub(super) const MEMBERS: &str = "initial-cluster";
+
+pub(super) fn name(given: &Given) -> &str {
+    given.text("name").unwrap_or("default")
+}
+
+pub(super) fn dir(given: &Given) -> String {
+    given.text("data-dir").map_or_else(|| format!("{}.etcd", name(given)), str::to_owned)
+}
+
+/// Returns the URLs of a flag, each once. With a default, the list is never empty.
+pub(super) fn urls(given: &Given, flag: &str, default: Option<&str>) -> Result<Vec<Url>, String> {
+    let (mut texts, mut urls) = (given.list(flag), Vec::new());
+    if texts.is_empty() {
+        texts.extend(default.map(str::to_owned));
+    }
+    for text in texts {
+        let url = parse(given, flag, &text)?;
+        if !urls.contains(&url) {
+            urls.push(url);
+        }
+    }
+    Ok(urls)
+}
+
+fn parse(given: &Given, flag: &str, text: &str) -> Result<Url, String> {
+    let text = match text.split_once(':') {
+        Some((scheme @ ("unix" | "unixs"), path)) if !path.starts_with("//") => format!("{scheme}://{path}"),
+        _ => text.to_owned(),
+    };
+    text.parse().map_err(|error| format!("{}: {error}", given.origin(flag)))
+}
+
+/// Replaces a wildcard by the loopback address, which is where a connection to the wildcard ends. etcd lets
+/// a node advertise `0.0.0.0`, and many containers do.
+pub(super) fn reachable(url: Url) -> Url {
+    match url.address().as_str().parse::<SocketAddr>() {
+        Ok(address) if address.ip().is_unspecified() => {
+            let host: IpAddr =
+                if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+            Url::new(SocketAddr::new(host, address.port()).into(), url.is_encrypted())
+        }
+        _ => url,
+    }
+}
+
+/// The members of `--initial-cluster`.
+pub(super) struct Members {
+    /// The peer URLs of this node, at least one. Other nodes connect to the first.
+    pub(super) own: Vec<Url>,
+    /// The names and the first URLs of the other members.
+    pub(super) others: Vec<(String, Url)>,
+}
+
+impl Members {
+    /// A node whose folder `is_initialised` accepts an outdated list, because etcd then does not read it.
+    pub(super) fn read(given: &Given, is_initialised: bool) -> Result<Self, String> {
+        let mut own: Vec<_> = urls(given, OWN_URLS, Some(DEFAULT_PEER))?.into_iter().map(reachable).collect();
+        let (mut listed, mut others) = (Vec::new(), Vec::<(String, Url)>::new());
+        let entries = match entries(given) {
+            Err(_) if is_initialised => Vec::new(),
+            entries => entries?,
+        };
+        if entries.is_empty() {
+            return Ok(Self { own, others });
+        }
+        for (member, url) in entries {
+            if member == name(given) {
+                listed.push(url);
+            } else if member.is_empty() || others.iter().all(|(other, _)| *other != member) {
+                // All members that have not started have the empty name.
+                others.push((member, url));
+            }
+        }
+        let covers = |all: &[Url], some: &[Url]| {
+            some.iter().all(|url| all.contains(url) || all.iter().any(|other| resolve_equally(url, other)))
+        };
+        if covers(&listed, &own) && covers(&own, &listed) {
+            // All nodes must use the same spelling and the same order.
+            own = listed;
+        } else if !is_initialised {
+            let entries: Vec<_> = own.iter().map(|url| format!("{}={url}", name(given))).collect();
+            let expected = format!("{} for this node, because of --name and --{OWN_URLS}", entries.join(","));
+            return Err(given.invalid(MEMBERS, expected));
+        }
+        if !is_initialised && others.iter().any(|(_, url)| url.is_encrypted() != own[0].is_encrypted()) {
+            return Err(given.invalid(MEMBERS, "TLS for all members or for none"));
+        }
+        others.retain(|(_, url)| url.address() != own[0].address());
+        Ok(Self { own, others })
+    }
+}
+
+fn entries(given: &Given) -> Result<Vec<(String, Url)>, String> {
+    let mut entries = Vec::<(String, Url)>::new();
+    for entry in given.list(MEMBERS) {
+        let (name, url) = entry.split_once('=').ok_or_else(|| given.invalid(MEMBERS, "NAME=URL,…"))?;
+        let url = reachable(parse(given, MEMBERS, url)?);
+        if entries.iter().any(|(_, other)| other.address() == url.address()) {
+            return Err(given.invalid(MEMBERS, format!("{url} only once")));
+        }
+        entries.push((name.to_owned(), url));
+    }
+    Ok(entries)
+}
+
+fn resolve_equally(one: &Url, other: &Url) -> bool {
+    let resolve =
+        |url: &Url| url.address().as_str().to_socket_addrs().into_iter().flatten().collect::<BTreeSet<_>>();
+    one.is_encrypted() == other.is_encrypted() && !resolve(one).is_disjoint(&resolve(other))
+}

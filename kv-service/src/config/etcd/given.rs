@@ -1,0 +1,143 @@
+//! Collects the values of etcd's flags from the command line and from environment variables.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fmt::Display;
+
+use kv_client::input::arguments::{items, trim};
+
+use super::syntax::Kind;
+use super::table::{self, Flag};
+
+/// The flags that the operator has set.
+#[derive(Debug, Default)]
+pub(super) struct Given {
+    values: BTreeMap<&'static str, Value>,
+    /// Whether the values come from a settings file.
+    pub(super) is_file: bool,
+    /// The lines for the log.
+    pub(super) notes: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Value {
+    text: String,
+    /// The flag, the variable or the key of a file.
+    origin: String,
+}
+
+impl Given {
+    /// Reads a command line without the name of the program. The last of repeated flags counts.
+    pub(super) fn from_arguments(words: &[OsString]) -> Result<Self, String> {
+        let (mut given, mut words) = (Self::default(), words.iter());
+        while let Some(word) = words.next() {
+            let word = unicode("an argument", word)?;
+            if word == "--" && words.as_slice().is_empty() {
+                break;
+            }
+            let Some(written) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
+                return Err(match word {
+                    "gateway" | "grpc-proxy" => {
+                        format!("kvd has no {word}: run that of etcd in front of kvd")
+                    }
+                    _ => {
+                        format!("{word:?} is not a flag (expected --NAME; a boolean takes its value after =)")
+                    }
+                });
+            };
+            let (name, value) =
+                written.split_once('=').map_or((written, None), |(name, text)| (name, Some(text)));
+            let flag = table::find(if name == "h" { "help" } else { name });
+            let flag = flag.ok_or_else(|| format!("etcd has no flag --{name}: --help lists all flags"))?;
+            let origin = format!("flag --{name}");
+            let text = match value {
+                Some(text) => text,
+                None if matches!(flag.kind, Kind::Switch | Kind::Obsolete) => "true",
+                None => unicode(&origin, words.next().ok_or_else(|| format!("{origin} needs a value"))?)?,
+            };
+            given.set(flag, text, origin)?;
+        }
+        Ok(given)
+    }
+
+    /// Adds the variables `ETCD_…`. As in etcd, a flag and its variable exclude each other.
+    pub(super) fn add_variables(&mut self, variables: &[(OsString, OsString)]) -> Result<(), String> {
+        let mut unknown = Vec::new();
+        for (name, value) in variables.iter().filter(|(_, value)| !value.is_empty()) {
+            let Some(name) = name.to_str().filter(|name| name.starts_with("ETCD_")) else { continue };
+            // Images use ETCD_VERSION for their own purposes.
+            let mut flags = table::flags().filter(|flag| !matches!(flag.name, "version" | "help"));
+            let Some(flag) = flags.find(|flag| flag.variable() == name) else {
+                unknown.push(name);
+                continue;
+            };
+            let origin = format!("environment variable {name}");
+            if self.contains(flag.name) {
+                return Err(format!("{origin} conflicts with the flag --{}: remove one of them", flag.name));
+            }
+            let text = trim(unicode(&origin, value)?);
+            if !text.is_empty() {
+                self.set(flag, text, origin)?;
+            }
+        }
+        if !unknown.is_empty() {
+            // The values stay out of the log, because start scripts keep passwords in such variables.
+            self.notes
+                .push(format!("ignoring variables that are no settings of etcd: {}", unknown.join(", ")));
+        }
+        Ok(())
+    }
+
+    pub(super) fn set(&mut self, flag: Flag, text: &str, origin: String) -> Result<(), String> {
+        let text = match flag.kind {
+            Kind::Choice(_) if text.is_empty() => String::new(),
+            kind => {
+                kind.normalise(text).map_err(|valid| format!("{origin} is {text:?} (expected {valid})"))?
+            }
+        };
+        self.values.insert(flag.name, Value { text, origin });
+        Ok(())
+    }
+
+    /// Returns the value of a flag, unless it is unset or empty.
+    pub(super) fn text(&self, name: &str) -> Option<&str> {
+        debug_assert!(table::find(name).is_some(), "{name} is not in the table");
+        self.values.get(name).map(|value| value.text.as_str()).filter(|text| !text.is_empty())
+    }
+
+    /// Whether a flag is set, even to the empty text.
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.values.contains_key(name)
+    }
+
+    pub(super) fn is_on(&self, name: &str) -> bool {
+        self.text(name) == Some("true")
+    }
+
+    pub(super) fn number(&self, name: &str) -> Option<i128> {
+        self.text(name)?.parse().ok()
+    }
+
+    pub(super) fn list(&self, name: &str) -> Vec<String> {
+        items(self.text(name).unwrap_or_default().split(','))
+    }
+
+    /// Describes where the value of a flag comes from.
+    pub(super) fn origin(&self, name: &str) -> String {
+        self.values
+            .get(name)
+            .map_or_else(|| format!("etcd's default of --{name}"), |value| value.origin.clone())
+    }
+
+    /// Builds the error for a wrong value.
+    pub(super) fn invalid(&self, name: &str, expected: impl Display) -> String {
+        match self.text(name) {
+            Some(text) => format!("{} is {text:?} (expected {expected})", self.origin(name)),
+            None => format!("--{name} has no value (expected {expected})"),
+        }
+    }
+}
+
+fn unicode<'a>(origin: &str, text: &'a OsStr) -> Result<&'a str, String> {
+    text.to_str().ok_or_else(|| format!("{origin} is {} (expected UTF-8)", text.display()))
+}

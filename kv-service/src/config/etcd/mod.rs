@@ -1,0 +1,100 @@
+//! Translates the settings of etcd into those of `kvd run`. No other module knows etcd's flags.
+//!
+//! `table` lists all flags. `given` and `yaml` read their values, and `translation` converts them.
+
+mod cluster;
+pub(super) mod folder;
+mod given;
+pub(super) mod restore;
+mod syntax;
+mod table;
+#[cfg(test)]
+mod tests;
+mod translation;
+mod yaml;
+
+use std::env::consts::{ARCH, OS};
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::error::ErrorKind;
+use kv_client::escape::printable;
+
+use given::Given;
+pub(super) use translation::Translation;
+
+/// The version of etcd that `--version` reports. It equals the version in the API.
+const VERSION: &str = "3.6.0";
+
+/// The settings that keep their variables `KV_…`, because no flag of etcd expresses them. The other
+/// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
+pub(super) const TUNING: [&str; 12] = [
+    "client-threads",
+    "history-size",
+    "lease-drift",
+    "log",
+    "log-page-cache",
+    "log-retain",
+    "log-segment",
+    "max-clients",
+    "request-memory",
+    "request-timeout",
+    "snapshot-bytes",
+    "snapshot-every",
+];
+
+/// If a command line has etcd's flags, returns the subcommand that it stands for, and these flags.
+pub(super) fn recognise(words: &[OsString]) -> Option<(&'static str, &[OsString])> {
+    match words {
+        [program, flags @ ..] if Path::new(program).ends_with("etcd") => Some(("run", flags)),
+        [_, first, flags @ ..] if first == "etcd" => Some(("run", flags)),
+        [_, first, second, flags @ ..] if first == "config" && second == "etcd" => Some(("config", flags)),
+        _ => None,
+    }
+}
+
+/// Reads all sources of settings. As in `clap`, the help and the version are errors.
+pub(super) fn translate(
+    flags: &[OsString],
+    variables: &[(OsString, OsString)],
+) -> Result<Translation, clap::Error> {
+    let refuse =
+        |text: String| clap::Error::raw(ErrorKind::ValueValidation, format!("{}\n", printable(&text)));
+    let given = Given::from_arguments(flags).map_err(refuse)?;
+    if let Some(request) = ["help", "version"].into_iter().find(|name| given.is_on(name)) {
+        // Scripts read the third word of the first line.
+        let version = format!("Version: {VERSION}\nkvd: {}\nOS/Arch: {OS}/{ARCH}", env!("CARGO_PKG_VERSION"));
+        let program = clap::Command::new("etcd").version(version).override_help(table::help());
+        program.try_get_matches_from(["etcd", &format!("--{request}")])?;
+    }
+    let mut translation = complete(given, variables).and_then(Translation::of).map_err(refuse)?;
+    for (setting, variable) in [("history-size", "KV_HISTORY_SIZE"), ("log", "KV_LOG")] {
+        if variables.iter().any(|(name, _)| name == variable) {
+            translation.unset(setting);
+        }
+    }
+    Ok(translation)
+}
+
+/// Adds the variables to the flags, or replaces both by the settings file.
+fn complete(mut given: Given, variables: &[(OsString, OsString)]) -> Result<Given, String> {
+    let variable = variables.iter().find(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty());
+    let Some(path) = given.text("config-file").map(Path::new).or(variable.map(|(_, path)| Path::new(path)))
+    else {
+        given.add_variables(variables)?;
+        return Ok(given);
+    };
+    let mut file = yaml::read(path)?;
+    let mut unused = Vec::new();
+    for flag in table::flags().filter(|flag| flag.name != "config-file") {
+        unused.extend(given.text(flag.name).map(|_| format!("--{}", flag.name)));
+        unused.extend(
+            Some(flag.variable()).filter(|own| variables.iter().any(|(name, _)| name == own.as_str())),
+        );
+    }
+    if !unused.is_empty() {
+        let (path, unused) = (path.display(), unused.join(", "));
+        file.notes.push(format!("as in etcd, {path} replaces all flags and variables: {unused}"));
+    }
+    Ok(file)
+}

@@ -1,0 +1,113 @@
+//! The flags of `etcdutl snapshot restore`, which `kvd snapshot restore` takes too.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+
+use super::cluster::{self, DEFAULT_TOKEN, MEMBERS, Members, OWN_URLS};
+use super::given::Given;
+use super::table;
+use crate::config::Settings;
+
+/// Further options of [`SnapshotCommand::Verify`](crate::config::SnapshotCommand::Verify).
+#[derive(Clone, Debug, Default, Args)]
+#[command(about = None, long_about = None)]
+#[non_exhaustive]
+pub struct VerifyArgs {
+    /// Accept a snapshot of etcd without a valid hash, such as a copy of member/snap/db
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
+          default_value_t = false, default_missing_value = "true")]
+    pub skip_hash_check: bool,
+}
+
+/// Further options of [`SnapshotCommand::Restore`](crate::config::SnapshotCommand::Restore).
+#[derive(Clone, Debug, Default, Args)]
+#[command(about = None, long_about = None, next_help_heading = "Options for snapshots of etcd")]
+#[non_exhaustive]
+pub struct RestoreArgs {
+    /// How to check the file.
+    #[command(flatten)]
+    pub verify: VerifyArgs,
+    /// The data folder, instead of --dir. This flag and the flags --initial-… select the defaults of
+    /// etcdutl: the name default, and the folder NAME.etcd
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// All members of the new cluster. Restore the same file on each of them [default: only this node]
+    #[arg(long, value_name = "NAME=URL,…")]
+    initial_cluster: Option<String>,
+    /// Only nodes with the same token form a cluster together
+    #[arg(long, value_name = "TEXT", default_value = DEFAULT_TOKEN)]
+    pub initial_cluster_token: String,
+    /// Peer URLs of this node [default: port 2380 of localhost]
+    #[arg(long, value_name = "URL,…")]
+    initial_advertise_peer_urls: Option<String>,
+    /// Raise the revision by this number, if clients have seen later revisions than the snapshot has
+    #[arg(long, value_name = "COUNT", default_value_t = 0)]
+    pub bump_revision: u64,
+    /// Remove the history before the raised revision. --bump-revision requires this flag
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
+          default_value_t = false, default_missing_value = "true")]
+    mark_compacted: bool,
+    /// No restored lease expires for this time after the start, unless it is renewed. Use it with kvctl
+    /// import --keep-revisions
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
+    pub hold_leases: Duration,
+    /// Ignored: the log is in the data folder
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<String>,
+    /// Ignored: the store is in memory
+    #[arg(long, value_name = "BYTES")]
+    initial_memory_map_size: Option<u64>,
+    /// The names and the peer addresses of the new cluster. Empty without the flags of `etcdutl`.
+    #[arg(skip)]
+    pub members: Vec<(String, String)>,
+}
+
+impl RestoreArgs {
+    /// Applies the flags of `etcdutl` to the settings. `is_set` tells whether the operator has set one of ours.
+    pub(in crate::config) fn apply(
+        &mut self,
+        settings: &mut Settings,
+        is_set: impl Fn(&str) -> bool,
+    ) -> Result<(), String> {
+        if self.mark_compacted != (self.bump_revision > 0) {
+            return Err("--bump-revision and --mark-compacted belong together: set both or neither".into());
+        }
+        let has_urls = self.initial_cluster.is_some() || self.initial_advertise_peer_urls.is_some();
+        if !has_urls && self.data_dir.is_none() && !is_set("initial_cluster_token") {
+            return Ok(());
+        }
+        let scheme =
+            if self.initial_cluster.iter().any(|list| list.contains("=https:")) { "https" } else { "http" };
+        let peer = settings.advertise_peer.as_ref().or(is_set("peer").then_some(&settings.peer));
+        let own = self.initial_advertise_peer_urls.clone().or(peer.map(|peer| format!("{scheme}://{peer}")));
+        let name = is_set("name").then(|| settings.name.clone());
+        let mut given = Given::default();
+        for (flag, text) in [("name", &name), (OWN_URLS, &own), (MEMBERS, &self.initial_cluster)] {
+            if let Some((flag, text)) = table::find(flag).zip(text.as_ref()) {
+                given.set(flag, text, format!("flag --{}", flag.name))?;
+            }
+        }
+        let Members { own, others } = Members::read(&given, false)?;
+        settings.name = cluster::name(&given).to_owned();
+        if self.data_dir.is_some() || !is_set("dir") {
+            settings.folder.dir = self.data_dir.clone().unwrap_or_else(|| cluster::dir(&given).into());
+        }
+        let address = own[0].address();
+        settings.advertise_peer = Some(address.clone());
+        (settings.join, settings.join_existing) = (vec![address.clone()], false);
+        self.members = others.into_iter().map(|(name, url)| (name, url.address().to_string())).collect();
+        self.members.push((settings.name.clone(), address.to_string()));
+        self.members.sort();
+        Ok(())
+    }
+
+    pub(in crate::config) fn warnings(&self) -> impl Iterator<Item = String> {
+        let log = self.wal_dir.as_ref().map(|_| "ignoring --wal-dir: the log is in the data folder");
+        let map = self
+            .initial_memory_map_size
+            .map(|_| "ignoring --initial-memory-map-size: the store is in memory");
+        log.into_iter().chain(map).map(str::to_owned)
+    }
+}

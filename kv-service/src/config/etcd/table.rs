@@ -1,0 +1,359 @@
+//! Every flag of etcd 3.5 and 3.6, and what `kvd` does with it. The help and the manual come from this table.
+//!
+//! Invariant (restrictions hold): a flag that restricts access is honoured or refused, and never ignored.
+
+use Treatment::{Converted, Ignored, Refused, RefusedAtFirst, Same};
+
+use super::syntax::Kind::{self, Choice, Number, Obsolete, Signed, Switch, Text, Time};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Treatment {
+    /// The named setting of `kvd run` takes the value unchanged.
+    Same(&'static str),
+    /// The translation has code for the flag, with the described effect.
+    Converted(&'static str),
+    /// The node logs the reason, and starts.
+    Ignored(&'static str),
+    /// The node does not start, unless the value is `false` or `off`.
+    Refused(&'static str),
+    /// The node does not start with an empty data folder. Later, the flag has no effect in etcd either.
+    RefusedAtFirst(&'static str),
+}
+
+impl Treatment {
+    /// Returns the verdict, and the effect or the reason.
+    fn describe(self) -> (&'static str, String) {
+        match self {
+            Same(setting) => ("honoured", format!("sets `--{setting}`")),
+            Converted(effect) => ("honoured", effect.into()),
+            Ignored(reason) => ("ignored", reason.into()),
+            Refused(reason) => ("refused", reason.into()),
+            RefusedAtFirst(reason) => ("refused with an empty data folder", reason.into()),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Flag {
+    pub(super) name: &'static str,
+    pub(super) kind: Kind,
+    pub(super) treatment: Treatment,
+}
+
+impl Flag {
+    pub(super) fn variable(self) -> String {
+        format!("ETCD_{}", self.name.to_ascii_uppercase().replace('-', "_"))
+    }
+}
+
+pub(super) fn flags() -> impl Iterator<Item = Flag> {
+    TABLE
+        .iter()
+        .flat_map(|&(flags, treatment)| flags.iter().map(move |&(name, kind)| Flag { name, kind, treatment }))
+}
+
+pub(super) fn find(name: &str) -> Option<Flag> {
+    flags().find(|flag| flag.name == name)
+}
+
+pub(super) fn help() -> String {
+    let mut text = "Runs a node of kvd with the settings of etcd\n\n\
+        Usage: kvd etcd [FLAGS], or etcd [FLAGS] if the program has that name\n\n\
+        Each flag --some-name is also a variable ETCD_SOME_NAME. The flags become settings of kvd run,\n\
+        which kvd config etcd [FLAGS] prints.\n\n"
+        .to_owned();
+    for (flags, treatment) in TABLE {
+        text.extend(flags.iter().map(|(name, _)| format!("  --{name}\n")));
+        let (verdict, detail) = treatment.describe();
+        text += &format!("      {verdict}: {detail}\n");
+    }
+    text
+}
+
+const TLS_VERSION: Kind = Choice(&["TLS1.2", "TLS1.3"]);
+
+/// Flags that have the same treatment.
+type Group = (&'static [(&'static str, Kind)], Treatment);
+
+const TABLE: &[Group] = &[
+    (&[("help", Switch), ("version", Switch)], Converted("prints the text, and exits")),
+    (&[("config-file", Text)], Converted("reads a YAML file, which replaces all flags and variables")),
+    (&[("name", Text)], Converted("sets `--name`; default `default`")),
+    (
+        &[("data-dir", Text)],
+        Converted("sets `--dir`; default `NAME.etcd`. A folder with etcd's data is refused"),
+    ),
+    (&[("listen-client-urls", Text)], Converted("sets `--listen-client`; default `http://localhost:2379`")),
+    (
+        &[("listen-client-http-urls", Text)],
+        Converted("adds to `--listen-client`, or without the gateway to `--listen-metrics`"),
+    ),
+    (&[("listen-peer-urls", Text)], Converted("sets `--listen-peer`; default `http://localhost:2380`")),
+    (&[("listen-metrics-urls", Text)], Converted("sets `--listen-metrics`")),
+    (
+        &[("advertise-client-urls", Text)],
+        Converted("sets `--client-urls` and `--advertise-client`; `0.0.0.0` becomes `127.0.0.1`"),
+    ),
+    (&[("initial-advertise-peer-urls", Text)], Converted("sets `--peer-urls` and `--advertise-peer`")),
+    (
+        &[("initial-cluster", Text)],
+        Converted("sets `--join` to the first URL of each member; all or none must have TLS"),
+    ),
+    (
+        &[("initial-cluster-state", Choice(&["new", "existing"]))],
+        Converted("`existing` sets `--join-existing`"),
+    ),
+    (&[("initial-cluster-token", Text)], Same("cluster-token")),
+    (&[("max-learners", Number), ("experimental-max-learners", Number)], Same("max-learners")),
+    (&[("heartbeat-interval", Number)], Converted("sets `--heartbeat`; default 100 ms")),
+    (&[("election-timeout", Number)], Converted("sets `--election-timeout`; default 1000 ms")),
+    (
+        &[("quota-backend-bytes", Signed)],
+        Converted("sets `--quota` and `--history-size`, which count memory; default 2 GiB"),
+    ),
+    (
+        &[("auto-compaction-mode", Choice(&["periodic", "revision"])), ("auto-compaction-retention", Text)],
+        Converted("sets `--history-age` or `--history-revisions`; default unlimited"),
+    ),
+    (&[("max-request-bytes", Number)], Same("max-request-bytes")),
+    (&[("max-txn-ops", Number)], Same("max-txn-ops")),
+    (
+        &[("watch-progress-notify-interval", Time), ("experimental-watch-progress-notify-interval", Time)],
+        Converted("sets `--watch-progress-interval`; default 10 minutes"),
+    ),
+    (&[("cert-file", Text)], Same("client-cert")),
+    (&[("key-file", Text)], Same("client-key")),
+    (&[("trusted-ca-file", Text)], Same("client-ca")),
+    (&[("client-cert-auth", Switch)], Same("client-cert-users")),
+    (&[("client-crl-file", Text)], Same("client-crl")),
+    (&[("client-cert-allowed-hostname", Text)], Same("client-allowed-host")),
+    (&[("auto-tls", Switch)], Same("client-self-signed")),
+    (&[("peer-cert-file", Text)], Same("peer-cert")),
+    (&[("peer-key-file", Text)], Same("peer-key")),
+    (&[("peer-trusted-ca-file", Text)], Same("peer-ca")),
+    (
+        &[("peer-client-cert-auth", Switch)],
+        Converted("needs `--peer-trusted-ca-file`, with which each caller needs a certificate"),
+    ),
+    (&[("peer-client-cert-file", Text)], Same("peer-dial-cert")),
+    (&[("peer-client-key-file", Text)], Same("peer-dial-key")),
+    (&[("peer-crl-file", Text)], Same("peer-crl")),
+    (&[("peer-cert-allowed-cn", Text)], Same("peer-allowed-cn")),
+    (&[("peer-cert-allowed-hostname", Text)], Same("peer-allowed-host")),
+    (
+        &[
+            ("peer-skip-client-san-verification", Switch),
+            ("experimental-peer-skip-client-san-verification", Switch),
+        ],
+        Same("peer-any-address"),
+    ),
+    (&[("peer-auto-tls", Switch)], Same("peer-self-signed")),
+    (&[("tls-min-version", TLS_VERSION)], Same("tls-min-version")),
+    (&[("tls-max-version", TLS_VERSION)], Same("tls-max-version")),
+    (&[("cipher-suites", Text)], Same("tls-ciphers")),
+    (&[("host-whitelist", Text)], Same("allowed-hosts")),
+    (&[("cors", Text)], Same("allowed-origins")),
+    (&[("enable-grpc-gateway", Switch)], Converted("`false` sets `--no-json-gateway`")),
+    (
+        &[("auth-token", Text), ("auth-token-ttl", Number)],
+        Converted("sets `--token-ttl`; default 300 s. Of `jwt`, only `ttl` counts, from the last use"),
+    ),
+    (
+        &[("log-level", Choice(&["debug", "info", "warn", "error", "dpanic", "panic", "fatal"]))],
+        Converted("sets `--log`"),
+    ),
+    (
+        &[("log-format", Choice(&["json", "console"]))],
+        Converted("sets `--log-format`; default `json`. The messages are those of kvd"),
+    ),
+    (
+        &[("force-new-cluster", Switch)],
+        Refused("run kvd recover once, and start the node without this setting"),
+    ),
+    (
+        &[
+            ("enable-v2", Switch),
+            ("experimental-enable-v2v3", Text),
+            ("proxy", Choice(&["off", "on", "readonly"])),
+        ],
+        Refused("kvd has neither the v2 API nor its proxy; switch the setting off"),
+    ),
+    (
+        &[("client-cert-allowed-cn", Text)],
+        Refused("kvd has no allowed-cn for clients; use allowed-hostname, or users and roles"),
+    ),
+    (
+        &[
+            ("discovery", Text),
+            ("discovery-srv", Text),
+            ("discovery-endpoints", Text),
+            ("discovery-token", Text),
+        ],
+        RefusedAtFirst("kvd has no discovery; list the members in --initial-cluster"),
+    ),
+    (
+        &[
+            ("discovery-fallback", Text),
+            ("discovery-proxy", Text),
+            ("discovery-srv-name", Text),
+            ("discovery-dial-timeout", Time),
+            ("discovery-request-timeout", Time),
+            ("discovery-keepalive-time", Time),
+            ("discovery-keepalive-timeout", Time),
+            ("discovery-insecure-transport", Switch),
+            ("discovery-insecure-skip-tls-verify", Switch),
+            ("discovery-cert", Text),
+            ("discovery-key", Text),
+            ("discovery-cacert", Text),
+            ("discovery-user", Text),
+            ("discovery-password", Text),
+        ],
+        Ignored("kvd has no discovery"),
+    ),
+    (
+        &[
+            ("v2-deprecation", Text),
+            ("proxy-failure-wait", Number),
+            ("proxy-refresh-interval", Number),
+            ("proxy-dial-timeout", Number),
+            ("proxy-write-timeout", Number),
+            ("proxy-read-timeout", Number),
+        ],
+        Ignored("kvd has neither the v2 API nor its proxy"),
+    ),
+    (&[("wal-dir", Text)], Ignored("the log is in the data folder")),
+    (
+        &[
+            ("snapshot-count", Number),
+            ("max-snapshots", Number),
+            ("max-wals", Number),
+            ("snapshot-catchup-entries", Number),
+            ("experimental-snapshot-catchup-entries", Number),
+        ],
+        Ignored("kvd takes snapshots by the size of the log, and removes old files itself"),
+    ),
+    (
+        &[
+            ("backend-batch-interval", Time),
+            ("backend-batch-limit", Signed),
+            ("backend-bbolt-freelist-type", Text),
+            ("bootstrap-defrag-threshold-megabytes", Number),
+            ("experimental-bootstrap-defrag-threshold-megabytes", Number),
+            ("compaction-batch-limit", Signed),
+            ("experimental-compaction-batch-limit", Signed),
+            ("compaction-sleep-interval", Time),
+            ("experimental-compaction-sleep-interval", Time),
+            ("memory-mlock", Switch),
+            ("experimental-memory-mlock", Switch),
+            ("experimental-stop-grpc-service-on-defrag", Switch),
+            ("experimental-txn-mode-write-with-shared-buffer", Switch),
+        ],
+        Ignored("it tunes etcd's database, and the store of kvd is in memory"),
+    ),
+    (&[("unsafe-no-fsync", Switch)], Ignored("kvd always makes writes durable")),
+    (
+        &[
+            ("experimental-initial-corrupt-check", Switch),
+            ("corrupt-check-time", Time),
+            ("experimental-corrupt-check-time", Time),
+            ("experimental-compact-hash-check-enabled", Switch),
+            ("compact-hash-check-time", Time),
+            ("experimental-compact-hash-check-time", Time),
+        ],
+        Ignored("kvd always verifies its files, and compares the states of the members"),
+    ),
+    (
+        &[
+            ("experimental-enable-lease-checkpoint", Switch),
+            ("experimental-enable-lease-checkpoint-persist", Switch),
+        ],
+        Ignored("leases always keep their remaining time when the leader changes"),
+    ),
+    (&[("feature-gates", Text)], Ignored("the gates of etcd 3.6 select mechanisms that kvd does not share")),
+    (
+        &[("pre-vote", Switch), ("initial-election-tick-advance", Switch)],
+        Ignored("kvd has its own election timer, and always uses pre-votes"),
+    ),
+    (
+        &[("strict-reconfig-check", Switch)],
+        Ignored("kvd applies its own checks to each change of the members"),
+    ),
+    (
+        &[("downgrade-check-time", Time), ("experimental-downgrade-check-time", Time)],
+        Ignored("kvd has no downgrades"),
+    ),
+    (&[("max-concurrent-streams", Number)], Ignored("the memory budget for clients limits the streams")),
+    (
+        &[
+            ("grpc-keepalive-min-time", Time),
+            ("grpc-keepalive-interval", Time),
+            ("grpc-keepalive-timeout", Time),
+            ("raft-read-timeout", Time),
+            ("raft-write-timeout", Time),
+            ("socket-reuse-address", Switch),
+            ("socket-reuse-port", Switch),
+        ],
+        Ignored("kvd chooses the timeouts and the options of its sockets"),
+    ),
+    (
+        &[("client-cert-file", Text), ("client-key-file", Text)],
+        Ignored("kvd does not connect to its own client port"),
+    ),
+    (&[("self-signed-cert-validity", Number)], Ignored("kvd creates a new certificate at each start")),
+    (&[("bcrypt-cost", Number)], Ignored("kvd hashes new passwords with PBKDF2")),
+    (
+        &[
+            ("logger", Text),
+            ("log-outputs", Text),
+            ("enable-log-rotation", Switch),
+            ("log-rotation-config-json", Text),
+        ],
+        Ignored("kvd always logs to standard error"),
+    ),
+    (
+        &[
+            ("metrics", Text),
+            ("warning-apply-duration", Time),
+            ("experimental-warning-apply-duration", Time),
+            ("warning-unary-request-duration", Time),
+            ("experimental-warning-unary-request-duration", Time),
+        ],
+        Ignored("kvd always serves all its metrics, which include the durations of requests"),
+    ),
+    (
+        &[
+            ("enable-pprof", Switch),
+            ("enable-distributed-tracing", Switch),
+            ("experimental-enable-distributed-tracing", Switch),
+            ("distributed-tracing-address", Text),
+            ("experimental-distributed-tracing-address", Text),
+            ("distributed-tracing-instance-id", Text),
+            ("experimental-distributed-tracing-instance-id", Text),
+            ("distributed-tracing-sampling-rate", Signed),
+            ("experimental-distributed-tracing-sampling-rate", Signed),
+            ("distributed-tracing-service-name", Text),
+            ("experimental-distributed-tracing-service-name", Text),
+        ],
+        Ignored("kvd exports no profiles or traces"),
+    ),
+    (
+        &[
+            ("cluster-active-size", Obsolete),
+            ("cluster-remove-delay", Obsolete),
+            ("cluster-sync-interval", Obsolete),
+            ("config", Obsolete),
+            ("force", Obsolete),
+            ("max-result-buffer", Obsolete),
+            ("max-retry-attempts", Obsolete),
+            ("peer-election-timeout", Obsolete),
+            ("peer-heartbeat-interval", Obsolete),
+            ("retry-interval", Obsolete),
+            ("snapshot", Obsolete),
+            ("test.coverprofile", Obsolete),
+            ("test.outputdir", Obsolete),
+            ("v", Obsolete),
+            ("vv", Obsolete),
+        ],
+        Ignored("etcd ignores it too"),
+    ),
+];

@@ -1,0 +1,275 @@
+use std::collections::BTreeSet;
+use std::fs;
+
+use proptest::prelude::*;
+
+use super::table::Treatment;
+use super::*;
+use crate::config::{Command, Invocation, Settings, SnapshotCommand};
+
+/// Returns the output of `kvd config etcd` with its warnings. Words that start with `ETCD_` are variables.
+fn config(line: &str) -> Result<String, String> {
+    let (variables, flags): (Vec<_>, Vec<_>) =
+        line.split(' ').filter(|word| !word.is_empty()).partition(|word| word.starts_with("ETCD_"));
+    let variables = variables.iter().filter_map(|word| word.split_once('='));
+    let variables: Vec<_> = variables.map(|(name, value)| (name.into(), value.into())).collect();
+    let flags: Vec<_> = flags.into_iter().map(Into::into).collect();
+    let invocation =
+        translate(&flags, &variables).and_then(|settings| Invocation::translated("config", settings));
+    let invocation = invocation.map_err(|error| error.to_string())?;
+    let Command::Config(args) = &invocation.command else { panic!("another command") };
+    let config = invocation.check(args.settings.clone())?;
+    let text = invocation.effective(Some(&config)) + &invocation.warnings().join("\n");
+    Ok(text.replace('"', "").split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
+}
+
+#[track_caller]
+fn gives(line: &str, parts: &[&str]) {
+    let text = config(line).unwrap();
+    for part in parts {
+        assert!(text.contains(part), "{line}: {part:?} is missing in: {text}");
+    }
+}
+
+#[track_caller]
+fn refuses(line: &str, part: &str) {
+    let text = config(line).expect_err(line);
+    assert!(text.contains(part), "{line}: {part:?} is missing in: {text}");
+}
+
+#[test]
+fn the_defaults_are_those_of_etcd() {
+    gives(
+        "",
+        &[
+            "name = default # etcd's default of --name",
+            "dir = default.etcd",
+            "join = [localhost:2380]",
+            "listen-client = [http://localhost:2379]",
+            "election-timeout = 1000ms",
+            "quota = 2147483648",
+            "history-size = 2147483648",
+            "history-age = unlimited",
+            "max-txn-ops = 128",
+            "max-request-bytes = 1572864",
+            "token-ttl = 5m",
+            "watch-progress-interval = 10m",
+            "log-format = json",
+            "max-learners = 1",
+        ],
+    );
+}
+
+#[test]
+fn flags_have_the_syntax_of_go() {
+    for line in
+        ["-name a", "--name a", "-name=a", "--name=b --name=a --", "--pre-vote --name a", "-v=2 -name a"]
+    {
+        gives(line, &["name = a # flag --name", "dir = a.etcd"]);
+    }
+    gives("--name --help", &["name = --help"]);
+    gives("--auto-tls=T --peer-auto-tls=0", &["client-self-signed = true", "peer-self-signed = false"]);
+    refuses("--auto-tls false", "\"false\" is not a flag");
+    refuses("--auto-tls=yes", "expected true or false");
+    refuses("--name", "needs a value");
+    refuses("---name=a", "no flag");
+    refuses("--snapshot-count=many", "--snapshot-count is \"many\"");
+}
+
+#[test]
+fn a_variable_and_its_flag_exclude_each_other() {
+    gives(
+        "ETCD_NAME=a\r ETCD_DATA_DIR= ETCD_VERSION=3",
+        &["name = a # environment variable ETCD_NAME", "a.etcd"],
+    );
+    refuses("ETCD_NAME=a --name=a", "ETCD_NAME conflicts with the flag --name");
+    let text = config("ETCD_ROOT_PASSWORD=hidden ETCD_DISCOVERY_PASSWORD=hidden").unwrap();
+    assert!(text.contains("ETCD_ROOT_PASSWORD") && !text.contains("hidden"), "{text}");
+}
+
+#[test]
+fn values_keep_the_meaning_that_they_have_in_etcd() {
+    for (line, setting) in [
+        ("--auto-compaction-retention=8", "history-age = 8h"),
+        ("--auto-compaction-retention=1.5m", "history-age = 1m 30s"),
+        ("--auto-compaction-retention=0", "history-age = unlimited"),
+        ("--auto-compaction-retention=9 --auto-compaction-mode=revision", "history-revisions = 9"),
+        ("--quota-backend-bytes=0", "quota = 2147483648"),
+        ("--quota-backend-bytes -1", "quota = 9223372036854775807"),
+        ("--experimental-watch-progress-notify-interval=5s", "watch-progress-interval = 5s"),
+        ("--auth-token=jwt,priv-key=k,ttl=10m --auth-token-ttl=1", "token-ttl = 10m"),
+        ("--auth-token-ttl=7", "token-ttl = 7s"),
+        ("--log-level=fatal", "log = error"),
+        ("--advertise-client-urls=http://0.0.0.0:1", "advertise-client = 127.0.0.1:1"),
+        ("--advertise-client-urls=unix:/s,http://[::1]:1,http://a:1", "advertise-client = a:1"),
+        ("--initial-cluster=default=http://127.0.0.1:2380", "advertise-peer = 127.0.0.1:2380"),
+        ("--listen-client-http-urls=http://a:1 --enable-grpc-gateway=0", "listen-metrics = [http://a:1]"),
+        ("--client-cert-auth", "does not protect http://localhost:2379"),
+        ("--proxy=off --enable-v2=false --max-wals=1", "ignoring flag --max-wals"),
+    ] {
+        gives(line, &[setting]);
+    }
+    let members = "default=http://localhost:2380,a=http://a:2,a=http://a:1,=http://b:1,=http://c:1";
+    gives(
+        &format!("--initial-cluster={members} --initial-cluster-state=existing"),
+        &["join = [a:2, b:1, c:1, localhost:2380]", "join-existing = true"],
+    );
+}
+
+#[test]
+fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
+    for (line, reason) in [
+        ("--force-new-cluster", "kvd recover"),
+        ("ETCD_ENABLE_V2=true", "ETCD_ENABLE_V2 is refused"),
+        ("--proxy=readonly", "v2"),
+        ("--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls has no value"),
+        ("--listen-peer-urls=127.0.0.1:1", "flag --listen-peer-urls"),
+        ("--heartbeat-interval=201", "5 heartbeats"),
+        ("--election-timeout=1s", "whole number"),
+        ("--auto-compaction-retention=-1h", "whole number"),
+        ("--max-request-bytes=10485761", "10485760"),
+        ("--feature-gates=Other=true", "InitialCorruptCheck"),
+        ("--auth-token=jwt,pub-key=k", "priv-key"),
+        ("--auth-token=", "simple"),
+        ("--peer-cert-allowed-cn=a", "TLS"),
+        ("--host-whitelist=,", "is empty"),
+        (
+            "--listen-peer-urls=https://[::1]:1 --peer-auto-tls --peer-client-cert-auth",
+            "--peer-trusted-ca-file",
+        ),
+        ("--initial-cluster=default=http://localhost:2380,a=https://a:1", "TLS for all"),
+        ("--max-learners=1 --experimental-max-learners=2", "conflicts"),
+    ] {
+        refuses(line, reason);
+    }
+}
+
+#[test]
+fn the_initial_flags_count_only_for_an_empty_folder() {
+    let (empty, restored) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    fs::create_dir_all(restored.path().join("snap/1")).unwrap();
+    for (line, reason) in [
+        ("--initial-cluster=other=http://localhost:2380", "default=http://localhost:2380 for this node"),
+        ("--initial-cluster=a=http://a:1,b=http://a:1", "only once"),
+        ("--initial-cluster-state=existing", "members of the existing cluster"),
+        ("--discovery-srv=etcd.test", "no discovery"),
+    ] {
+        refuses(&format!("{line} --data-dir={}", empty.path().display()), reason);
+        gives(&format!("{line} --data-dir={}", restored.path().display()), &["join = [localhost:2380]"]);
+    }
+}
+
+const FILE: &str = "
+shared: &shared {cert-file: c, key-file: k, trusted-ca-file: ca}
+data-dir:
+Name: 'm1' # a comment
+listen-client-urls: https://127.0.0.1:1
+listen-peer-urls: https://127.0.0.1:2
+quota-backend-bytes: 8.589934592e+09
+watch-progress-notify-interval: 5000000000
+proxy: 'off'
+log-outputs: [stderr]
+client-transport-security:
+  <<: *shared
+  client-cert-auth: yes
+  allowed-cn: []
+peer-transport-security:
+  cert-file: own
+  <<: *shared
+  allowed-cn:
+    - a
+    - b
+";
+
+#[test]
+fn a_file_replaces_all_flags_and_variables() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().display();
+    fs::write(&file, FILE).unwrap();
+    for source in ["--config-file", "ETCD_CONFIG_FILE"] {
+        gives(
+            &format!("{source}={path} --data-dir=other ETCD_MAX_TXN_OPS=1"),
+            &[
+                &format!("name = m1 # {path}: name"),
+                "dir = m1.etcd",
+                "max-txn-ops = 128",
+                "quota = 8589934592",
+                "watch-progress-interval = 5s",
+                "client-cert = c",
+                "client-cert-users = true",
+                "peer-cert = own",
+                "peer-ca = ca",
+                "peer-allowed-cn = [a, b]",
+                "shared: etcd has no such setting",
+                "variables: --data-dir, ETCD_MAX_TXN_OPS",
+            ],
+        );
+    }
+    for (text, reason) in [
+        ("name: a\nb: [", "line"),
+        ("ETCD_NAME=a", "NAME: VALUE"),
+        ("name: {a: b}", "name is a section"),
+        ("client-transport-security: {allowed-cn: [a]}", "allowed-cn is refused"),
+    ] {
+        fs::write(&file, text).unwrap();
+        refuses(&format!("--config-file={path}"), reason);
+    }
+}
+
+#[test]
+fn the_table_names_existing_settings_and_ignores_no_restriction() {
+    let definitions = Settings::definitions();
+    let settings: BTreeSet<_> = definitions.get_arguments().filter_map(clap::Arg::get_long).collect();
+    assert!(TUNING.iter().all(|name| settings.contains(name)));
+    let mut names = BTreeSet::new();
+    for flag in table::flags() {
+        assert!(names.insert(flag.name), "{flag:?}");
+        let restricts =
+            ["allowed", "crl", "auth", "cipher", "tls-m", "whitelist", "cors", "trusted", "listen"];
+        match flag.treatment {
+            Treatment::Same(setting) => assert!(settings.contains(setting), "{flag:?}"),
+            Treatment::Ignored(_) => {
+                assert!(!restricts.iter().any(|part| flag.name.contains(part)), "{flag:?}")
+            }
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn a_restore_takes_the_flags_and_the_defaults_of_etcdutl() {
+    let restore = |flags: &str| {
+        let invocation =
+            Invocation::parse(format!("kvd snapshot restore f {flags}").split(' ').map(Into::into)).ok()?;
+        let Command::Snapshot(SnapshotCommand::Restore { args, .. }) = &invocation.command else {
+            return None;
+        };
+        let config = invocation.check(args.settings.clone()).unwrap();
+        Some(
+            format!("{} {} {:?}", config.name, config.dir.display(), invocation.restore.members)
+                .replace('"', ""),
+        )
+    };
+    assert_eq!(restore("--dir d --skip-hash-check").unwrap(), "n1 d []");
+    assert_eq!(
+        restore("--data-dir d --skip-hash-check=true").unwrap(),
+        "default d [(default, localhost:2380)]"
+    );
+    let cluster = "--initial-cluster a=https://a:1,b=https://b:1";
+    for own in ["--initial-advertise-peer-urls https://b:1", "--peer b:1"] {
+        assert_eq!(restore(&format!("--name b {cluster} {own}")).unwrap(), "b b.etcd [(a, a:1), (b, b:1)]");
+    }
+    assert_eq!((restore(cluster), restore("--bump-revision 5")), (None, None));
+}
+
+proptest! {
+    #[test]
+    fn no_value_causes_a_panic(
+        flag in prop::sample::select(table::flags().filter(|flag| flag.name != "config-file").collect::<Vec<_>>()),
+        value in "(-|,|=|0x|9|18446744073709551615|h|\\.|é|jwt|unix:){0,4}",
+    ) {
+        if let Err(text) = config(&format!("--{}={value}", flag.name)) {
+            prop_assert!(text.contains("--") || text.contains("TLS"), "{}", text);
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! Converts the values of etcd's flags into flags of `kvd run`, and supplies etcd's defaults.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::path::Path;
+use std::time::Duration;
+
+use humantime::format_duration;
+
+use super::cluster::{self, DEFAULT_PEER, DEFAULT_TOKEN, MEMBERS, Members, OWN_URLS, reachable, urls};
+use super::folder;
+use super::given::Given;
+use super::syntax::{Kind, boolean, duration};
+use super::table::{self, Treatment};
+use crate::config::Url;
+
+const DEFAULT_CLIENT: &str = "http://localhost:2379";
+const DEFAULT_QUOTA: i128 = 2 << 30;
+const DEFAULT_TOKEN_TTL: Duration = Duration::from_mins(5);
+const DEFAULT_PROGRESS: Duration = Duration::from_mins(10);
+const LONGEST_ELECTION_MILLIS: i128 = 50_000;
+
+/// None of these restricts access. An unknown gate could, so it is refused.
+const FEATURE_GATES: [&str; 9] = [
+    "AllAlpha",
+    "AllBeta",
+    "CompactHashCheck",
+    "InitialCorruptCheck",
+    "LeaseCheckpoint",
+    "LeaseCheckpointPersist",
+    "SetMemberLocalAddr",
+    "StopGRPCServiceOnDefrag",
+    "TxnModeWriteWithSharedBuffer",
+];
+
+/// The settings of `kvd run` that result from those of etcd.
+#[derive(Debug, Default)]
+pub(in crate::config) struct Translation {
+    /// The word for the command line, and its origin, by the name of our setting.
+    settings: BTreeMap<&'static str, (String, String)>,
+    /// One line for each setting that has no effect, or another effect than in etcd.
+    pub(in crate::config) notes: Vec<String>,
+}
+
+impl Translation {
+    pub(super) fn of(mut given: Given) -> Result<Self, String> {
+        let mut own = Self { notes: mem::take(&mut given.notes), ..Self::default() };
+        let (given, dir) = (&given, cluster::dir(&given));
+        let is_initialised = folder::is_initialised(Path::new(&dir));
+        own.set("name", cluster::name(given), given.origin("name"));
+        own.set("dir", dir, given.origin("data-dir"));
+        own.set("max-request-bytes", 1536 << 10, given.origin("max-request-bytes"));
+        own.set("max-txn-ops", 128, given.origin("max-txn-ops"));
+        own.set("max-learners", 1, given.origin("max-learners"));
+        own.set("cluster-token", DEFAULT_TOKEN, given.origin("initial-cluster-token"));
+        own.enable("etcd-membership", "as in etcd".into());
+        own.enable("metrics-without-login", "as in etcd".into());
+        own.follow_table(given, is_initialised)?;
+        own.clients(given)?;
+        own.peers(given, is_initialised)?;
+        own.times(given)?;
+        own.history(given)?;
+        own.tokens(given)?;
+        own.log(given);
+        check_feature_gates(given)?;
+        Ok(own)
+    }
+
+    pub(in crate::config) fn words(&self) -> impl Iterator<Item = &str> {
+        self.settings.values().map(|(word, _)| word.as_str())
+    }
+
+    pub(in crate::config) fn origin(&self, setting: &str) -> Option<&str> {
+        self.settings.get(setting).map(|(_, origin)| origin.as_str())
+    }
+
+    pub(super) fn unset(&mut self, setting: &str) {
+        self.settings.remove(setting);
+    }
+
+    fn set(&mut self, setting: &'static str, value: impl std::fmt::Display, origin: String) {
+        self.settings.insert(setting, (format!("--{setting}={value}"), origin));
+    }
+
+    fn enable(&mut self, setting: &'static str, origin: String) {
+        self.settings.insert(setting, (format!("--{setting}"), origin));
+    }
+
+    fn set_list(&mut self, setting: &'static str, items: &[impl ToString], origin: String) {
+        if !items.is_empty() {
+            self.set(setting, items.iter().map(ToString::to_string).collect::<Vec<_>>().join(","), origin);
+        }
+    }
+
+    fn follow_table(&mut self, given: &Given, is_initialised: bool) -> Result<(), String> {
+        for flag in table::flags() {
+            let Some(text) = given.text(flag.name) else { continue };
+            let origin = given.origin(flag.name);
+            if let Some(new) = flag.name.strip_prefix("experimental-").filter(|new| given.contains(new)) {
+                return Err(format!("{origin} conflicts with {}: remove one of them", given.origin(new)));
+            }
+            match flag.treatment {
+                Treatment::Same(setting) if flag.kind != Kind::Switch => self.set(setting, text, origin),
+                Treatment::Same(setting) if text == "true" => self.enable(setting, origin),
+                Treatment::Same(_) | Treatment::Converted(_) => {}
+                Treatment::Ignored(reason) => self.notes.push(format!("ignoring {origin}: {reason}")),
+                Treatment::Refused(_) if flag.kind != Kind::Text && matches!(text, "false" | "off") => {}
+                Treatment::RefusedAtFirst(_) if is_initialised => {
+                    self.notes.push(format!("ignoring {origin}: the data folder lists the members"));
+                }
+                Treatment::Refused(reason) | Treatment::RefusedAtFirst(reason) => {
+                    return Err(format!("{origin} is refused: {reason}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn clients(&mut self, given: &Given) -> Result<(), String> {
+        const LISTEN: &str = "listen-client-urls";
+        const ADVERTISE: &str = "advertise-client-urls";
+        if given.text(LISTEN).is_some() && given.text(ADVERTISE).is_none() && !given.is_file {
+            return Err(given.invalid(ADVERTISE, format!("URLs, because of the {}", given.origin(LISTEN))));
+        }
+        let mut listen = urls(given, LISTEN, Some(DEFAULT_CLIENT))?;
+        let mut metrics = urls(given, "listen-metrics-urls", None)?;
+        let http = urls(given, "listen-client-http-urls", None)?;
+        if given.text("enable-grpc-gateway") == Some("false") {
+            self.enable("no-json-gateway", given.origin("enable-grpc-gateway"));
+            // Without the gateway, these URLs give no access to the store.
+            metrics.extend(http);
+        } else {
+            listen.extend(http);
+        }
+        self.check_callers(given, ["client-cert-auth", "trusted-ca-file"], &listen)?;
+        self.set("client", listen[0].address(), given.origin(LISTEN));
+        self.set_list("listen-client", &listen, given.origin(LISTEN));
+        self.set_list("listen-metrics", &metrics, given.origin("listen-metrics-urls"));
+        let mut own: Vec<_> =
+            urls(given, ADVERTISE, Some(DEFAULT_CLIENT))?.into_iter().map(reachable).collect();
+        // `kvctl` connects to the first URL, also from other machines.
+        own.sort_by_key(|url| (url.address().socket_path().is_some(), url.address().is_loopback()));
+        self.set("advertise-client", own[0].address(), given.origin(ADVERTISE));
+        self.set_list("client-urls", &own, given.origin(ADVERTISE));
+        Ok(())
+    }
+
+    fn peers(&mut self, given: &Given, is_initialised: bool) -> Result<(), String> {
+        let listen = urls(given, "listen-peer-urls", Some(DEFAULT_PEER))?;
+        self.check_callers(given, ["peer-client-cert-auth", "peer-trusted-ca-file"], &listen)?;
+        self.set("peer", listen[0].address(), given.origin("listen-peer-urls"));
+        self.set_list("listen-peer", &listen, given.origin("listen-peer-urls"));
+        let Members { own, others } = Members::read(given, is_initialised)?;
+        self.set("advertise-peer", own[0].address(), given.origin(OWN_URLS));
+        self.set_list("peer-urls", &own, given.origin(OWN_URLS));
+        let mut join: Vec<_> =
+            others.iter().map(|(_, url)| url.address()).chain([own[0].address()]).collect();
+        join.sort();
+        self.set_list("join", &join, given.origin(MEMBERS));
+        if given.text("initial-cluster-state") == Some("existing") {
+            if !others.is_empty() {
+                self.enable("join-existing", given.origin("initial-cluster-state"));
+            } else if !is_initialised {
+                return Err(given.invalid(MEMBERS, "also the members of the existing cluster"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a flag that demands certificates from the callers of a port.
+    fn check_callers(
+        &mut self,
+        given: &Given,
+        [flag, authority]: [&str; 2],
+        urls: &[Url],
+    ) -> Result<(), String> {
+        if !given.is_on(flag) {
+            return Ok(());
+        }
+        let origin = given.origin(flag);
+        if urls.iter().any(Url::is_encrypted) && given.text(authority).is_none() {
+            return Err(
+                given.invalid(authority, format!("the authority of the callers, because of {origin}"))
+            );
+        }
+        let open = urls.iter().filter(|url| !url.is_encrypted());
+        self.notes
+            .extend(open.map(|url| format!("as in etcd, {origin} does not protect {url}, which has no TLS")));
+        Ok(())
+    }
+
+    /// Both programs wait between one and two election timeouts, so the value needs only its unit.
+    fn times(&mut self, given: &Given) -> Result<(), String> {
+        let heartbeat = given.number("heartbeat-interval").unwrap_or(100);
+        let election = given.number("election-timeout").unwrap_or(1000);
+        if heartbeat == 0 {
+            return Err(given.invalid("heartbeat-interval", "at least 1 millisecond"));
+        }
+        if !(5 * heartbeat..=LONGEST_ELECTION_MILLIS).contains(&election) {
+            let expected =
+                format!("at least 5 heartbeats of {heartbeat} ms, and at most {LONGEST_ELECTION_MILLIS} ms");
+            return Err(given.invalid("election-timeout", expected));
+        }
+        self.set("heartbeat", format!("{heartbeat}ms"), given.origin("heartbeat-interval"));
+        self.set("election-timeout", format!("{election}ms"), given.origin("election-timeout"));
+        let (new, old) = ("watch-progress-notify-interval", "experimental-watch-progress-notify-interval");
+        let flag = if given.contains(old) { old } else { new };
+        let interval = given.text(flag).and_then(duration).filter(|time| !time.is_zero());
+        self.set(
+            "watch-progress-interval",
+            format_duration(interval.unwrap_or(DEFAULT_PROGRESS)),
+            given.origin(flag),
+        );
+        Ok(())
+    }
+
+    fn history(&mut self, given: &Given) -> Result<(), String> {
+        const RETENTION: &str = "auto-compaction-retention";
+        let quota = match given.number("quota-backend-bytes").unwrap_or(0) {
+            0 => DEFAULT_QUOTA,
+            ..0 => i64::MAX.into(),
+            bytes => bytes,
+        };
+        self.set("quota", quota, given.origin("quota-backend-bytes"));
+        // In etcd, only the quota limits the size of the history.
+        self.set("history-size", quota, given.origin("quota-backend-bytes"));
+        let Some(text) = given.text(RETENTION) else { return Ok(()) };
+        let count = text.parse::<u64>().ok();
+        let time = duration(text).filter(|_| !text.starts_with('-'));
+        let invalid = || given.invalid(RETENTION, "a whole number, or a time such as 30m");
+        if given.text("auto-compaction-mode") == Some("revision") {
+            // etcd takes the nanoseconds of a time as the number of revisions.
+            let count = count.map(u128::from).or(time.map(|time| time.as_nanos())).ok_or_else(invalid)?;
+            if count > 0 {
+                self.set("history-revisions", count, given.origin(RETENTION));
+            }
+        } else {
+            let age = count.and_then(|hours| duration(&format!("{hours}h"))).or(time).ok_or_else(invalid)?;
+            if !age.is_zero() {
+                self.set("history-age", format_duration(age), given.origin(RETENTION));
+            }
+        }
+        Ok(())
+    }
+
+    fn tokens(&mut self, given: &Given) -> Result<(), String> {
+        const TOKEN: &str = "auth-token";
+        let parts = if given.contains(TOKEN) { given.list(TOKEN) } else { vec!["simple".into()] };
+        let option = |name: &str| parts.iter().find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
+        let (flag, ttl) = match parts.first().map(String::as_str) {
+            Some("simple") => {
+                let ttl = given.text("auth-token-ttl").map(|seconds| format!("{seconds}s"));
+                ("auth-token-ttl", ttl)
+            }
+            Some("jwt") if option("priv-key").is_some() => {
+                self.notes.push(format!(
+                    "{}: kvd accepts only its own tokens, which are no JWTs, and counts ttl from the last use",
+                    given.origin(TOKEN)
+                ));
+                (TOKEN, option("ttl").map(str::to_owned))
+            }
+            _ => {
+                return Err(
+                    given.invalid(TOKEN, "simple, or jwt with priv-key: kvd always issues the tokens")
+                );
+            }
+        };
+        let parse =
+            |text: String| duration(&text).ok_or_else(|| given.invalid(flag, "a time below 292 years"));
+        let ttl = ttl.map(parse).transpose()?.filter(|ttl| !ttl.is_zero());
+        self.set("token-ttl", format_duration(ttl.unwrap_or(DEFAULT_TOKEN_TTL)), given.origin(flag));
+        Ok(())
+    }
+
+    fn log(&mut self, given: &Given) {
+        let level = match given.text("log-level").unwrap_or("info") {
+            "dpanic" | "panic" | "fatal" => "error",
+            level => level,
+        };
+        self.set("log", level, given.origin("log-level"));
+        let format = if given.text("log-format") == Some("console") { "human" } else { "json" };
+        self.set("log-format", format, given.origin("log-format"));
+    }
+}
+
+fn check_feature_gates(given: &Given) -> Result<(), String> {
+    let is_known =
+        |(name, value): (&str, &str)| FEATURE_GATES.contains(&name.trim()) && boolean(value.trim()).is_some();
+    if given.list("feature-gates").iter().all(|gate| gate.split_once('=').is_some_and(is_known)) {
+        return Ok(());
+    }
+    Err(given.invalid("feature-gates", format!("NAME=true or NAME=false for {}", FEATURE_GATES.join(", "))))
+}

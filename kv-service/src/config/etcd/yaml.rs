@@ -1,0 +1,95 @@
+//! Reads etcd's settings file. Its keys are the names of the flags, except in a few sections.
+
+use std::fs;
+use std::path::Path;
+
+use kv_client::input::text::decode;
+use yaml_rust2::{Yaml, YamlLoader};
+
+use super::given::Given;
+use super::syntax::Kind;
+use super::table::{self, Flag};
+
+const CLIENTS: &str = "client-transport-security";
+const PEERS: &str = "peer-transport-security";
+const SECTIONS: [&str; 4] = [CLIENTS, PEERS, "socket-options", "discovery-config"];
+
+pub(super) fn read(path: &Path) -> Result<Given, String> {
+    let file = path.display().to_string();
+    let text = fs::read(path).and_then(|bytes| Ok(decode(&bytes)?));
+    let text =
+        text.map_err(|error| format!("{file}: cannot read the settings: {error}; correct --config-file"))?;
+    let documents =
+        YamlLoader::load_from_str(&text).map_err(|error| format!("{file}: {error} (expected YAML)"))?;
+    let mut given = Given::default();
+    given.is_file = true;
+    add(&mut given, &file, "", documents.first().unwrap_or(&Yaml::Null))?;
+    Ok(given)
+}
+
+/// Adds the keys of a section. The section with the empty name is the top level.
+fn add(given: &mut Given, file: &str, section: &str, keys: &Yaml) -> Result<(), String> {
+    let keys = match keys {
+        Yaml::Hash(keys) => keys,
+        Yaml::Null | Yaml::BadValue => return Ok(()),
+        _ => {
+            let part = if section.is_empty() { "the file" } else { section };
+            return Err(format!("{file}: {part} has no keys (expected lines of the form NAME: VALUE)"));
+        }
+    };
+    // Merged keys have the lowest priority, and an earlier merge has priority over a later one.
+    if let Some(merged) = keys.get(&Yaml::String("<<".into())) {
+        for keys in merged.as_vec().map_or(std::slice::from_ref(merged), Vec::as_slice).iter().rev() {
+            add(given, file, section, keys)?;
+        }
+    }
+    for (key, value) in keys.iter().filter(|(key, value)| !value.is_null() && key.as_str() != Some("<<")) {
+        let key = text(key, Kind::Text).unwrap_or_default().to_ascii_lowercase();
+        let origin = format!("{file}: {section}{}{key}", if section.is_empty() { "" } else { "." });
+        if section.is_empty() && SECTIONS.contains(&&*key) {
+            add(given, file, &key, value)?;
+        } else if let Some(flag) = flag(section, &key) {
+            let text =
+                text(value, flag.kind).ok_or_else(|| format!("{origin} is a section (expected a value)"))?;
+            given.set(flag, &text, origin)?;
+        } else {
+            given.notes.push(format!("ignoring {origin}: etcd has no such setting"));
+        }
+    }
+    Ok(())
+}
+
+fn flag(section: &str, key: &str) -> Option<Flag> {
+    table::find(&match (section, key) {
+        (CLIENTS, "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
+        (CLIENTS, "crl-file") => format!("client-{key}"),
+        (PEERS, "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
+        (PEERS, _) => format!("peer-{}", key.trim_start_matches("peer-")),
+        ("socket-options", _) => format!("socket-{key}"),
+        ("discovery-config", _) => format!("discovery-{key}"),
+        _ => key.replace("catch-up", "catchup"),
+    })
+}
+
+/// Returns a value as it would be on the command line.
+fn text(value: &Yaml, kind: Kind) -> Option<String> {
+    Some(match value {
+        // etcd reads YAML 1.1, which has more words for booleans.
+        Yaml::String(word) if kind == Kind::Switch => match &*word.to_ascii_lowercase() {
+            "y" | "yes" | "on" => true.to_string(),
+            "n" | "no" | "off" => false.to_string(),
+            _ => word.clone(),
+        },
+        Yaml::Integer(number) if kind == Kind::Time => format!("{number}ns"),
+        // Helm writes large numbers with an exponent.
+        Yaml::Real(_) if matches!(kind, Kind::Number | Kind::Signed) => value.as_f64()?.to_string(),
+        Yaml::Real(_) if kind == Kind::Time => format!("{}ns", value.as_f64()?),
+        Yaml::String(word) | Yaml::Real(word) => word.clone(),
+        Yaml::Integer(number) => number.to_string(),
+        Yaml::Boolean(switch) => switch.to_string(),
+        Yaml::Array(items) => {
+            items.iter().map(|item| text(item, kind)).collect::<Option<Vec<_>>>()?.join(",")
+        }
+        _ => return None,
+    })
+}

@@ -1,0 +1,133 @@
+//! The settings that the released type [`Settings`](super::Settings) has no fields for.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use super::{Address, ByteSize, ListenSettings, Url};
+use crate::replica::Profile;
+use crate::service::RequestLimits;
+
+const MOST_THREADS: u64 = 1024;
+
+/// Further settings of a node. Unlike [`Settings`](super::Settings), this type can get new fields.
+#[derive(Clone, Debug, Default, Args)]
+#[command(about = None, long_about = None)]
+#[non_exhaustive]
+pub struct ExtraSettings {
+    /// Number of threads that serve clients [default: one for each core; with one or two cores, the
+    /// consensus thread also serves the connections that cause little work]
+    #[arg(long, env = "KV_CLIENT_THREADS", value_name = "COUNT")]
+    pub client_threads: Option<u32>,
+    /// Maximum size of a write in the etcd API, up to 10MiB [default: the limits of kvctl]
+    #[arg(long, env = "KV_MAX_REQUEST_BYTES", value_name = "SIZE")]
+    pub max_request_bytes: Option<ByteSize>,
+    /// Maximum number of comparisons, and of operations in each branch, of a transaction in the etcd API
+    /// [default: the limits of kvctl]
+    #[arg(long, env = "KV_MAX_TXN_OPS", value_name = "COUNT")]
+    pub max_txn_ops: Option<u32>,
+    /// Number of revisions that the history keeps. The leader removes older ones every 5 minutes
+    /// [default: unlimited]
+    #[arg(long, env = "KV_HISTORY_REVISIONS", value_name = "COUNT")]
+    pub history_revisions: Option<u64>,
+    /// Time without events after which a watch of the etcd API gets a progress notification, if it has
+    /// asked for them [default: 1m]
+    #[arg(long, env = "KV_WATCH_PROGRESS_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub watch_progress_interval: Option<Duration>,
+    /// Time after which an unused token of a login expires [default: unlimited]
+    #[arg(long, env = "KV_TOKEN_TTL", value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub token_ttl: Option<Duration>,
+    /// Only nodes with the same token form a new cluster together. The token is no secret
+    #[arg(long, env = "KV_CLUSTER_TOKEN", value_name = "TEXT")]
+    pub cluster_token: Option<String>,
+    /// Join a cluster, restart, and publish the name and the client URLs as etcd does
+    #[arg(long, env = "KV_ETCD_MEMBERSHIP")]
+    pub etcd_membership: bool,
+    /// Number of learners at which the etcd API refuses to add another [default: unlimited]
+    #[arg(long, env = "KV_MAX_LEARNERS", value_name = "COUNT")]
+    pub max_learners: Option<u32>,
+    /// The URLs and the certificates of the ports.
+    #[command(flatten)]
+    pub listen: ListenSettings,
+}
+
+impl ExtraSettings {
+    /// The flags, for a command whose released type has no field for them.
+    pub(super) fn flags() -> Vec<clap::Arg> {
+        flags_of::<Self>()
+    }
+
+    pub(crate) fn request_limits(&self) -> RequestLimits {
+        let size = |size: ByteSize| usize::try_from(size.bytes()).unwrap_or(usize::MAX);
+        RequestLimits {
+            max_request_bytes: self.max_request_bytes.map(size),
+            max_txn_ops: self.max_txn_ops.map(|count| count as usize),
+        }
+    }
+
+    pub(crate) fn profile(&self) -> Profile {
+        Profile {
+            like_etcd: self.etcd_membership,
+            token: self.cluster_token.clone(),
+            max_learners: self.max_learners.map(|count| count as usize),
+            peer_urls: self.listen.peer_urls.iter().map(Url::to_string).collect(),
+            client_urls: self.listen.client_urls.iter().map(Url::to_string).collect(),
+        }
+    }
+
+    /// Checks each value by itself, and removes the empty items of lists.
+    pub(super) fn checked(mut self) -> Result<Self, String> {
+        let most_bytes = RequestLimits::MOST_REQUEST_BYTES as u64;
+        for (flag, value, most) in [
+            ("client-threads", self.client_threads.map(u64::from), MOST_THREADS),
+            ("max-request-bytes", self.max_request_bytes.map(ByteSize::bytes), most_bytes),
+        ] {
+            if let Some(value) = value.filter(|value| !(1..=most).contains(value)) {
+                return Err(format!("--{flag} is {value} (expected 1 to {most})"));
+            }
+        }
+        let zeros = [
+            ("max-txn-ops", self.max_txn_ops == Some(0)),
+            ("history-revisions", self.history_revisions == Some(0)),
+            ("token-ttl", self.token_ttl == Some(Duration::ZERO)),
+        ];
+        if let Some((flag, _)) = zeros.iter().find(|(_, is_zero)| *is_zero) {
+            return Err(format!("--{flag} is 0 (expected more): remove the setting to get its default"));
+        }
+        let listen = &mut self.listen;
+        for (flag, urls) in [
+            ("listen-client", &mut listen.listen_client),
+            ("listen-peer", &mut listen.listen_peer),
+            ("listen-metrics", &mut listen.listen_metrics),
+            ("client-urls", &mut listen.client_urls),
+            ("peer-urls", &mut listen.peer_urls),
+        ] {
+            remove_blanks(flag, urls, |url| *url.address() == Address::BLANK)?;
+        }
+        for (flag, names) in [
+            ("client-allowed-host", &mut listen.client_allowed_host),
+            ("peer-allowed-cn", &mut listen.peer_allowed_cn),
+            ("peer-allowed-host", &mut listen.peer_allowed_host),
+            ("tls-ciphers", &mut listen.tls_ciphers),
+            ("allowed-hosts", &mut listen.allowed_hosts),
+            ("allowed-origins", &mut listen.allowed_origins),
+        ] {
+            remove_blanks(flag, names, String::is_empty)?;
+        }
+        Ok(self)
+    }
+}
+
+/// Refuses a list with only empty items, because an empty list of allowed names allows all names.
+fn remove_blanks<T>(flag: &str, items: &mut Vec<T>, is_blank: fn(&T) -> bool) -> Result<(), String> {
+    if !items.is_empty() && items.iter().all(is_blank) {
+        return Err(format!("--{flag} is empty (expected at least one item)"));
+    }
+    items.retain(|item| !is_blank(item));
+    Ok(())
+}
+
+pub(super) fn flags_of<T: Args>() -> Vec<clap::Arg> {
+    let flags = T::augment_args(clap::Command::new("kvd"));
+    flags.get_arguments().map(|flag| flag.clone().display_order(None)).collect()
+}
