@@ -32,6 +32,7 @@ unpack() {
 }
 
 etcd_3_4() { unpack "$1" bookworm etcd-client; }
+etcd_3_4_server() { unpack "$1" bookworm etcd-client etcd-server; }
 etcd_3_5() { unpack "$1" trixie etcd-client etcd-server; }
 etcd_newest() { unpack "$1" sid etcd-server; }
 
@@ -69,6 +70,7 @@ if [ "${1-}" = etcd-newest ]; then
     exit 0
 fi
 provide etcd-3.4 etcd_3_4
+provide etcd-3.4-server etcd_3_4_server
 provide etcd-3.5 etcd_3_5
 provide python python
 provide grpc grpc

@@ -23,6 +23,8 @@ const LIMIT: Duration = Duration::from_mins(7);
 const BASE_PORT: &str = "24101";
 /// Number of lines to show from the output of a failed client.
 const SHOWN_LINES: usize = 30;
+/// The exit code of a script for which this machine lacks namespaces.
+const EXIT_SKIPPED: i32 = 77;
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct ClientArgs {
@@ -46,7 +48,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 9] = [
+const CLIENTS: [Client; 16] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -54,6 +56,17 @@ const CLIENTS: [Client; 9] = [
     Client { name: "rust-etcd-client", program: "rust-etcd-client", needs: &["rust"] },
     Client { name: "patroni", program: "patroni.py", needs: &["python", "postgresql"] },
     Client { name: "kubernetes", program: "kubernetes.py", needs: &["kubernetes"] },
+    Client { name: "kubeadm", program: "kubeadm_test.py", needs: &["etcd-3.5", "kubernetes"] },
+    Client { name: "debian", program: "debian_test.py", needs: &["etcd-3.5", "etcd-3.4-server"] },
+    Client { name: "variables", program: "variables_test.py", needs: &["etcd-3.5"] },
+    Client { name: "restore", program: "restore_test.py", needs: &["etcd-3.5"] },
+    Client { name: "restore-3.4", program: "restore_test.py", needs: &["etcd-3.4-server"] },
+    Client { name: "switch", program: "switch_test.py", needs: &["etcd-3.5"] },
+    Client {
+        name: "kubernetes-switch",
+        program: "kubernetes_switch_test.py",
+        needs: &["etcd-3.5", "kubernetes"],
+    },
     Client { name: "comparison", program: "comparison.py", needs: &["etcd-3.5"] },
     Client { name: "comparison-grpc", program: "comparison.py", needs: &["etcd-3.5", "grpc"] },
 ];
@@ -94,6 +107,12 @@ impl ClientArgs {
     }
 }
 
+enum Outcome {
+    Passed,
+    Failed,
+    Skipped,
+}
+
 /// The folder with the installed programs and the cluster.
 struct Workshop {
     dir: PathBuf,
@@ -123,15 +142,15 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     let end = Instant::now() + LIMIT + Duration::from_secs(args.seconds + args.grpc_seconds());
     let (mut failed, mut skipped) = (Vec::new(), Vec::new());
     for client in selected {
-        if !workshop.has_installed(client) {
-            skipped.push(client.name);
-        } else if !workshop.test(client, &args.options(client), end)? {
-            failed.push(client.name);
+        match workshop.test(client, &args.options(client), end)? {
+            Outcome::Passed => {}
+            Outcome::Failed => failed.push(client.name),
+            Outcome::Skipped => skipped.push(client.name),
         }
     }
     xtask(&workshop.xtask, &workshop.cluster, &["cluster-down"])?;
     if !skipped.is_empty() {
-        println!("SKIPPED, because they are not installed: {}", skipped.join(", "));
+        println!("SKIPPED, because they are not installed or need namespaces: {}", skipped.join(", "));
     }
     if !failed.is_empty() {
         bail!("these clients do not work with kvd: {}", failed.join(", "));
@@ -145,8 +164,11 @@ impl Workshop {
         client.needs.iter().all(|folder| self.dir.join(folder).exists())
     }
 
-    /// Runs a client until `end` at the latest, and prints its result. Returns `false` if it fails.
-    fn test(&self, client: &Client, options: &[String], end: Instant) -> Result<bool> {
+    /// Runs a client until `end` at the latest, and prints its result.
+    fn test(&self, client: &Client, options: &[String], end: Instant) -> Result<Outcome> {
+        if !self.has_installed(client) {
+            return Ok(Outcome::Skipped);
+        }
         let name = client.name;
         let log = self.dir.join(format!("{name}.log"));
         let output = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
@@ -162,6 +184,9 @@ impl Workshop {
         }
         command.args(options).envs(self.variables(client)?).stdout(output).stderr(errors);
         let status = command.status().context("cannot start timeout")?;
+        if status.code() == Some(EXIT_SKIPPED) {
+            return Ok(Outcome::Skipped);
+        }
         let result = if status.success() { "passed" } else { "FAILED" };
         println!("{name}: {result} in {:.0} s", begin.elapsed().as_secs_f64());
         if !status.success() {
@@ -171,12 +196,14 @@ impl Workshop {
             let shown = &lines[lines.len().saturating_sub(SHOWN_LINES)..];
             println!("{status}; the last lines of {}:\n{}", command::shown(&log), shown.join("\n"));
         }
-        Ok(status.success())
+        Ok(if status.success() { Outcome::Passed } else { Outcome::Failed })
     }
 
     /// The environment variables that tell a client where to find its programs and the cluster.
     fn variables(&self, client: &Client) -> Result<[(&'static str, OsString); 6]> {
         let own = client.needs.iter().map(|folder| self.dir.join(folder).join("bin"));
+        // `kvd` and `kvctl` are in the folder of xtask.
+        let own = own.chain(self.xtask.parent().map(Path::to_owned));
         let others = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths(own.chain(env::split_paths(&others))).context("PATH")?;
         // The generated code in the library etcd3 works only with the slow pure-Python Protobuf runtime.

@@ -1,0 +1,132 @@
+"""Starts kvd with the command lines and the certificates that kubeadm generates, and sends its probes."""
+
+import json
+import shutil
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+from machines import Machine, assignments, network, until
+
+PKI = "/etc/kubernetes/pki"
+ETCDCTL = ["etcdctl", "--endpoints=https://127.0.0.1:2379", f"--cacert={PKI}/etcd/ca.crt"]
+CLIENT = [*ETCDCTL, f"--cert={PKI}/apiserver-etcd-client.crt", f"--key={PKI}/apiserver-etcd-client.key"]
+GET = """import http.client, sys
+connection = http.client.HTTPConnection(sys.argv[1], timeout=15)
+connection.request("GET", sys.argv[2])
+print(connection.getresponse().status, end="")"""
+
+
+class Node(Machine):
+    def configure(self, flags):
+        """`flags` are those that `kubeadm join` adds. That command itself needs a running kubelet."""
+        version = {"apiVersion": "kubeadm.k8s.io/v1beta4"}
+        node = {
+            "kind": "InitConfiguration",
+            "nodeRegistration": {"name": self.name, "criSocket": "unix:///var/lib/none.sock"},
+            "localAPIEndpoint": {"advertiseAddress": self.address},
+        }
+        cluster = {
+            "kind": "ClusterConfiguration",
+            "kubernetesVersion": self.run("kubeadm", "version", "--output=short").strip(),
+            "etcd": {"local": {"extraArgs": [{"name": name, "value": flags[name]} for name in flags]}},
+        }
+        documents = (f"---\n{json.dumps(version | part)}\n" for part in (node, cluster))
+        (self.root / "etc/kubeadm.yaml").write_text("".join(documents))
+
+    def phase(self, *words):
+        self.run("kubeadm", "init", "phase", *words, "--config=/etc/kubeadm.yaml")
+
+    def generate(self, authority, flags):
+        self.configure(flags)
+        shutil.copytree(authority.root / "etc/kubernetes", self.root / "etc/kubernetes")
+        for certificate in ("etcd-server", "etcd-peer", "apiserver-etcd-client"):
+            self.phase("certs", certificate)
+        self.phase("etcd", "local")
+        manifest = "--filename=/etc/kubernetes/manifests/etcd.yaml"
+        pod = json.loads(self.run("kubectl", "label", "--local", manifest, "--output=json", "read=yes"))
+        [self.container] = pod["spec"]["containers"]
+
+    def boot(self):
+        print(*self.container["command"])
+        self.process = self.start(self.container["command"], {})
+
+    def probe(self, kind, path=None):
+        """Returns the HTTP status of a probe of the manifest."""
+        probe = self.container[f"{kind}Probe"]["httpGet"]
+        assert probe["scheme"] == "HTTP"
+        ports = {port["name"]: port["containerPort"] for port in self.container.get("ports", [])}
+        address = f"{probe['host']}:{ports.get(probe['port'], probe['port'])}"
+        return self.attempt(sys.executable, "-c", GET, address, path or probe["path"]).stdout
+
+    def passes_probes(self):
+        until(f"{self.name} has started", lambda: self.probe("startup") == "200")
+        assert (self.probe("liveness"), self.probe("readiness")) == ("200", "200")
+
+    def members(self):
+        return json.loads(self.run(*CLIENT, "member", "list", "--write-out=json"))["members"]
+
+
+def join(new, member, authority):
+    added = {}
+
+    def add():
+        url = f"--peer-urls=https://{new.address}:2380"
+        added.update(assignments(member.attempt(*CLIENT, "member", "add", new.name, "--learner", url).stdout))
+        return added
+
+    until("the learner is added", add)
+    [learner] = [found for found in member.members() if found.get("isLearner")]
+    # kubeadm recognises a member that has not started by its empty name.
+    assert not learner.get("name") and not learner.get("clientURLs"), learner
+    promote = [*CLIENT, "member", "promote", f"{learner['ID']:x}"]
+    early = member.attempt(*promote)
+    assert "can only promote a learner member which is in sync" in early.stderr, early
+    new.generate(
+        authority, {"initial-cluster": added["ETCD_INITIAL_CLUSTER"], "initial-cluster-state": "existing"}
+    )
+    new.boot()
+    until("the learner is promoted", lambda: member.attempt(*promote).returncode == 0)
+    new.passes_probes()
+    [status] = json.loads(new.run(*CLIENT, "endpoint", "status", "--write-out=json"))
+    assert status["Status"]["header"]["member_id"] == learner["ID"], status
+
+
+def main(folder):
+    *nodes, authority = (Node(folder, number) for number in range(1, 6))
+    founders, fourth = nodes[:3], nodes[3]
+    authority.configure({})
+    authority.phase("certs", "etcd-ca")
+    cluster = ",".join(f"{node.name}=https://{node.address}:2380" for node in founders)
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(lambda node: node.generate(authority, {"initial-cluster": cluster}), founders))
+    for node in founders:
+        node.boot()
+    for node in founders:
+        node.passes_probes()
+        node.run(*CLIENT, "put", node.name, "written")
+    assert nodes[0].attempt(*ETCDCTL, "--command-timeout=1s", "get", "m1").returncode != 0, "no certificate"
+    assert nodes[0].probe("liveness", "/v3/kv/range") == "404", "the port of the probes serves no data"
+
+    join(fourth, nodes[1], authority)
+    expected = {node.name: [f"https://{node.address}:{port}" for port in (2379, 2380)] for node in nodes}
+    voters = [member for member in fourth.members() if not member.get("isLearner")]
+    assert {voter["name"]: voter["clientURLs"] + voter["peerURLs"] for voter in voters} == expected, voters
+    fourth.run(*CLIENT, "endpoint", "health", "--cluster")
+
+    # Without a majority, the kubelet must not restart the remaining nodes.
+    for node in (nodes[0], fourth):
+        node.process.kill()
+        node.process.wait()
+    assert nodes[1].probe("readiness") == "503"
+    assert nodes[1].probe("liveness") == "200"
+    assert nodes[1].probe("liveness", "/health?exclude=NOSPACE&serializable=true") == "200"
+    for node in (nodes[0], fourth):
+        node.boot()
+    for node in nodes:
+        node.passes_probes()
+    assert fourth.run(*CLIENT, "get", "--prefix", "m", "--print-value-only").split() == ["written"] * 3
+
+
+if __name__ == "__main__":
+    with network() as scratch:
+        main(scratch)
