@@ -3,14 +3,16 @@
 
 mod memory;
 mod tcp;
+mod unix;
 
 pub use memory::{MemoryListener, MemoryNetwork};
 pub use tcp::{PeerConnector, TcpConnector, TcpListener};
+pub use unix::{UNIX_PREFIX, UnixListener};
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 use async_trait::async_trait;
@@ -64,7 +66,14 @@ impl Accepted {
 /// certificate, the TLS handshake decides it. The handshake runs during the first read, so check access only
 /// after reading from the stream.
 #[derive(Clone, Debug, Default)]
-pub struct Access(Option<Arc<AtomicBool>>);
+pub struct Access(Option<Arc<Caller>>);
+
+#[derive(Debug, Default)]
+struct Caller {
+    is_granted: AtomicBool,
+    is_encrypted: bool,
+    common_name: OnceLock<Option<String>>,
+}
 
 impl Access {
     /// Creates an `Access` that refuses the remote end until [`grant`](Self::grant) is called.
@@ -75,15 +84,51 @@ impl Access {
 
     /// Grants access to the remote end. All clones of this value see the change.
     pub fn grant(&self) {
-        if let Some(granted) = &self.0 {
-            granted.store(true, Ordering::Relaxed);
+        if let Some(caller) = &self.0 {
+            caller.is_granted.store(true, Ordering::Relaxed);
         }
     }
 
     /// Whether the remote end is authorized to use this node.
     #[must_use]
     pub fn is_granted(&self) -> bool {
-        self.0.as_ref().is_none_or(|granted| granted.load(Ordering::Relaxed))
+        self.0.as_ref().is_none_or(|caller| caller.is_granted.load(Ordering::Relaxed))
+    }
+
+    /// Whether the stream uses TLS.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.0.as_ref().is_some_and(|caller| caller.is_encrypted)
+    }
+
+    /// Whether the remote end has shown a valid certificate.
+    #[must_use]
+    pub fn has_certificate(&self) -> bool {
+        self.0.as_ref().is_some_and(|caller| caller.common_name.get().is_some())
+    }
+
+    /// The common name in the verified certificate of the remote end.
+    #[must_use]
+    pub fn common_name(&self) -> Option<&str> {
+        self.0.as_ref()?.common_name.get()?.as_deref()
+    }
+}
+
+#[cfg(feature = "tls")]
+impl Access {
+    pub(crate) fn encrypted(is_granted: bool) -> Self {
+        Self(Some(Arc::new(Caller {
+            is_granted: is_granted.into(),
+            is_encrypted: true,
+            ..Caller::default()
+        })))
+    }
+
+    pub(crate) fn grant_to(&self, common_name: Option<String>) {
+        if let Some(caller) = &self.0 {
+            caller.common_name.get_or_init(|| common_name);
+        }
+        self.grant();
     }
 }
 

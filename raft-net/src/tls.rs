@@ -5,25 +5,37 @@
 //! The connecting side verifies `NODE_NAME` instead of the node's host name. So a node can change its address
 //! without a new certificate.
 //!
+//! [`TlsOptions`] has other rules for certificates that lack this name: the dialled host, allowed names and revocation.
+//!
 //! The certificate files are reloaded when they change. Existing connections keep their certificates.
 
 mod accepting;
+mod algorithms;
 mod files;
+mod loaded;
+mod options;
 mod pem;
+mod rules;
+mod simple;
+mod unverified;
 mod validity;
+mod x509;
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use rustls::CertificateError;
 use rustls::pki_types::ServerName;
-use tokio_rustls::{TlsAcceptor, TlsConnector as Handshake};
+use tokio_rustls::TlsConnector as Handshake;
 
 pub use files::{Tls, TlsError, TlsFiles};
+pub use options::{Identity, Servers, TlsOptions, TlsVersion};
 #[doc(hidden)]
 pub use pem::read_pem;
 
-use crate::connector::{Accepted, Access, BoxStream, Connector, Listener};
+use crate::connector::{Accepted, Access, BoxStream, Connector, Listener, UNIX_PREFIX};
 use accepting::Accepting;
 
 /// The DNS name that the certificate of each node must contain.
@@ -57,13 +69,24 @@ impl<C: Connector> Connector for TlsConnector<C> {
         let (mut config, mut name) = (self.tls.for_connecting(), NODE_NAME);
         if self.is_http2 {
             Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec()];
-            name = address.rsplit_once(':').map_or(address, |(host, _port)| host);
         }
-        let name = name.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let name = ServerName::try_from(name).map_err(io::Error::other)?;
-        let stream = Handshake::from(config).connect(name, stream).await;
-        Ok(Box::new(stream.map_err(explained)?))
+        if self.is_http2 || self.tls.options.servers == Servers::Host {
+            name = host(address);
+        }
+        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+        let stream = Handshake::from(config).connect(name, stream).await.map_err(explained)?;
+        rules::require_allowed(&self.tls, stream.get_ref().1.peer_certificates().unwrap_or_default())?;
+        Ok(Box::new(stream))
     }
+}
+
+/// The host of an address. That of a Unix socket is `localhost`, unless its file has the name `HOST:PORT`.
+fn host(address: &str) -> &str {
+    let (name, default) = match address.strip_prefix(UNIX_PREFIX) {
+        Some(path) => (path.rsplit_once('/').map_or(path, |(_folder, file)| file), "localhost"),
+        None => (address, address),
+    };
+    name.rsplit_once(':').map_or(default, |(host, _port)| host).trim_matches(['[', ']'])
 }
 
 /// Which connecting peers (*callers*) a [`TlsListener`] accepts.
@@ -97,11 +120,12 @@ impl TlsListener {
 impl Listener for TlsListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let Accepted { stream, remote, .. } = self.inner.accept().await?;
-        let handshake = TlsAcceptor::from(self.tls.for_accepting(self.callers)).accept(stream);
-        let access = if self.callers == Callers::Certified { Access::refused() } else { Access::default() };
+        let source = remote.parse().ok().map(|address: SocketAddr| address.ip());
+        let access = Access::encrypted(self.callers != Callers::Certified);
         // The first read or write performs the TLS handshake, so that a slow client does not block the next
         // `accept`.
-        let stream = Box::new(Accepting::new(handshake, self.callers, access.clone()));
+        let stream =
+            Box::new(Accepting::new(stream, source, Arc::clone(&self.tls), self.callers, access.clone()));
         Ok(Accepted { stream, remote, access })
     }
 }
@@ -119,6 +143,14 @@ fn explained(error: io::Error) -> io::Error {
     };
     let advice = match tls {
         rustls::Error::InvalidMessage(_) => "the other end does not use TLS; use it on both or on none",
+        rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { expected, .. }) => {
+            match expected.to_str() == NODE_NAME {
+                true => {
+                    "add this name, or verify the host instead (kvctl --tls-verify-host, kvd --peer-cert)"
+                }
+                false => "connect to a host that the certificate names",
+            }
+        }
         rustls::Error::InvalidCertificate(_) => "the other end needs a certificate of the same authority",
         rustls::Error::AlertReceived(_) | rustls::Error::NoCertificatesPresented => {
             "each end needs a certificate of the same authority"

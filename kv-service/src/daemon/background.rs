@@ -9,6 +9,7 @@ use raft_log::Reserve;
 
 use crate::CLUSTER_VERSION;
 use crate::replica::bootstrap::{Note, join_cluster};
+use crate::replica::data_folder::format::follow_cluster_version;
 use crate::replica::disk_space;
 use crate::service::{Parts, Service, Shared, removal, upgrade};
 use crate::tasks::{clock, retention};
@@ -22,7 +23,7 @@ pub(super) async fn run(
     note: Note,
 ) -> Infallible {
     let Parts { node, local, connector, dir, shared, election_timeout, budget, .. } = service.parts();
-    let Shared { clock, quota, leases, watches, health, workers, .. } = shared.clone();
+    let Shared { clock, leases, watches, health, workers, .. } = shared.clone();
     let membership = async {
         if local.cluster_id.is_none() {
             join_cluster(local.clone(), Arc::clone(connector), node.clone(), &note).await;
@@ -33,12 +34,15 @@ pub(super) async fn run(
         membership,
         upgrade::report(Arc::clone(&service), local.node_id, CLUSTER_VERSION),
         clock::run(clock.clone(), node.clone(), *election_timeout),
-        retention::run(limits, quota, clock.clone(), node.clone()),
+        service.run_retention(limits),
         health.run(node.clone(), watches.clone(), *election_timeout),
         watches.run(node.clone(), workers.clone()),
         workers.run(Arc::clone(budget).evict_hoarders()),
         leases.run(node.clone(), clock),
+        follow_cluster_version(fs.clone(), dir.clone(), node.observe()),
         disk_space::run(fs, dir.clone(), node.clone(), log_reserve),
+        service.publish_profile(),
+        service.measure_round_trips(),
         service.detect_divergence(),
         service.run_access_saving(),
     );

@@ -3,6 +3,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::config::ListenSettings;
+
 /// The descriptors for the log, the snapshots, the runtimes and the connections to other nodes. A mapped segment needs
 /// no descriptor.
 const OWN: u64 = 192;
@@ -13,19 +15,23 @@ const PEERS: u64 = 256;
 /// The maximum number of connections above the limit of clients, which get a refusal or a health check.
 const TURNED_AWAY: u64 = 64;
 
+/// The maximum number of connections to the port for metrics and probes.
+const MONITORS: u64 = 64;
+
 /// The maximum number of accepted connections of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Connections {
     pub(super) peers: usize,
     pub(super) clients: u32,
     pub(super) turned_away: usize,
+    pub(super) monitors: usize,
 }
 
 impl Connections {
     /// Returns the limits for this process, with at most `max_clients` clients.
-    pub(super) fn of_process(max_clients: u32) -> Self {
+    pub(super) fn of_process(max_clients: u32, listen: &ListenSettings) -> Self {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let limits = Self::within(open_files, max_clients);
+        let limits = Self::within(open_files, max_clients, listen);
         if limits.clients < max_clients {
             tracing::info!(
                 "the node serves at most {} clients, because the process may open {open_files} files: for more, raise \
@@ -36,11 +42,20 @@ impl Connections {
         limits
     }
 
-    fn within(open_files: u64, max_clients: u32) -> Self {
+    fn within(open_files: u64, max_clients: u32, listen: &ListenSettings) -> Self {
         let (own, peers) = (OWN.min(open_files / 2), PEERS.min(open_files / 4));
         let turned_away = TURNED_AWAY.min(open_files / 16);
-        let clients = (open_files - own - peers - turned_away).min(max_clients.into());
-        Self { peers: peers as usize, clients: clients as u32, turned_away: turned_away as usize }
+        let monitors = if listen.listen_metrics.is_empty() { 0 } else { MONITORS.min(open_files / 16) };
+        let sockets = listen.listen_client.len() + listen.listen_peer.len() + listen.listen_metrics.len();
+        let clients = open_files
+            .saturating_sub(own + peers + turned_away + monitors + sockets as u64)
+            .min(max_clients.into());
+        Self {
+            peers: peers as usize,
+            clients: clients as u32,
+            turned_away: turned_away as usize,
+            monitors: monitors as usize,
+        }
     }
 }
 
@@ -59,8 +74,18 @@ mod tests {
 
     #[test]
     fn clients_get_the_descriptors_that_remain() {
-        assert_eq!(Connections::within(256, 65_536), Connections { peers: 64, clients: 48, turned_away: 16 });
-        assert_eq!(Connections::within(65_536, 65_536).clients, 65_024);
-        assert_eq!(Connections::within(u64::MAX, 7), Connections { peers: 256, clients: 7, turned_away: 64 });
+        let mut listen = ListenSettings::default();
+        let few = Connections { peers: 64, clients: 48, turned_away: 16, monitors: 0 };
+        assert_eq!(Connections::within(256, 65_536, &listen), few);
+        assert_eq!(Connections::within(65_536, 65_536, &listen).clients, 65_024);
+        assert_eq!(
+            Connections::within(u64::MAX, 7, &listen),
+            Connections { peers: 256, clients: 7, turned_away: 64, monitors: 0 }
+        );
+        listen.listen_metrics.push("http://localhost:2381".parse().unwrap());
+        assert_eq!(
+            Connections::within(256, 65_536, &listen),
+            Connections { clients: 31, monitors: 16, ..few }
+        );
     }
 }

@@ -10,11 +10,12 @@ use std::thread;
 use async_trait::async_trait;
 use kv_client::{BoxStream, Client, Connector, Options};
 use raft_net::connector::{Accepted, Listener};
+use raft_net::tls::TlsError;
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Daemon, Ports, RunError, StartError, threads};
-use crate::config::{Address, Config, ExtraSettings};
+use crate::config::{Address, Config, ExtraSettings, ListenSettings};
 use crate::replica::Os;
 use crate::replica::network::Network;
 
@@ -76,6 +77,8 @@ impl Node {
     async fn run(config: Config, has_ports: bool) -> Result<Self, StartError> {
         let network = Network::new(config.encryption.as_ref())?;
         let connector = network.connector();
+        let plan = ListenSettings::default().plan(&config);
+        let plan = plan.map_err(|error| TlsError::Options { reason: error.to_string() })?;
         let address = config.client_address.clone();
         let (clients, arriving) = mpsc::channel(1);
         let (started, is_started) = oneshot::channel();
@@ -84,7 +87,7 @@ impl Node {
         let serve = async move |workers| {
             let started_daemon = async {
                 let bound = match has_ports {
-                    true => Some(Ports::bind(&config, network.clone()).await?),
+                    true => Some(Ports::bind(plan).await?.0),
                     false => None,
                 };
                 let (client, peer) =

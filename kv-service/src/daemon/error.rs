@@ -3,6 +3,7 @@
 use raft_core::error::Halt;
 use tokio::task::JoinError;
 
+use crate::config::ListenError;
 use crate::replica::StartError;
 
 /// The reason why a node failed to start or stopped unexpectedly.
@@ -12,6 +13,9 @@ pub enum RunError {
     /// The node could not start.
     #[error("cannot start: {0}")]
     Start(#[source] Box<StartError>),
+    /// The settings of the ports are invalid.
+    #[error("cannot start: {0}")]
+    Listen(#[from] ListenError),
     /// The node stopped to protect the safety of Raft. [`Halt`] contains the cause.
     #[error("stopped: {0}")]
     Halted(#[from] Halt),

@@ -12,7 +12,8 @@ mod tests;
 use raft_core::block::{Block, EntryKind};
 use raft_core::fs::Fs;
 
-use crate::replica::data_folder::{DataFolder, FORMAT, FolderError, LOG, SNAPSHOTS};
+use crate::replica::data_folder::format::FORMAT_AT_START;
+use crate::replica::data_folder::{DataFolder, FolderError, LOG, SNAPSHOTS};
 use crate::store::format_0;
 
 /// The oldest peer protocol whose programs all read both format 0 and today's format.
@@ -31,7 +32,7 @@ impl Migration {
     /// Examines the folder without changing it.
     pub(super) fn examine<F: Fs>(folder: &DataFolder<F>) -> Result<Self, FolderError> {
         let stated = folder.formats()?;
-        let is_complete = stated.contains(&FORMAT);
+        let is_complete = stated.contains(&FORMAT_AT_START);
         let has_format_0 = stated.contains(&0) || stated.is_empty() && contains_format_0(folder);
         Ok(Self { has_format_0, is_complete })
     }
@@ -48,7 +49,7 @@ impl Migration {
                  only with members that run this version of kvd or a later one"
             );
         }
-        folder.add_format(FORMAT)
+        folder.add_format(FORMAT_AT_START)
     }
 
     /// The options of the transport. A log with entries of both formats would stop an older program, so

@@ -15,7 +15,9 @@ mod error;
 mod migration;
 mod notify;
 mod peers;
+mod ports;
 mod recovery;
+mod settings;
 mod signals;
 mod threads;
 
@@ -38,12 +40,10 @@ pub use crate::replica::StartError;
 pub use crate::replica::data_folder::FolderError;
 pub use error::RunError;
 
-use crate::CLUSTER_VERSION;
-use crate::config::{Address, Config, ExtraSettings};
+use crate::config::{Config, ExtraSettings, Url};
 use crate::replica::data_folder::{DataFolder, Opened, Peers};
-use crate::replica::network::Network;
 use crate::replica::wiring::{Connected, Wired, transfer_leadership};
-use crate::replica::{Host, Os, calls};
+use crate::replica::{Host, Os, Profile, bootstrap, calls};
 use crate::server::{Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::Store;
@@ -52,6 +52,7 @@ use crate::tasks::workers::Workers;
 use descriptors::Connections;
 use migration::Migration;
 use notify::{State, Supervisor};
+pub(crate) use ports::Ports;
 use signals::Signals;
 
 /// The maximum time to wait for requests in progress when the node stops.
@@ -76,9 +77,15 @@ pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
     threads::block_on(extra, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
         descriptors::raise_limit();
-        let network = Network::new(config.encryption.as_ref()).map_err(StartError::Tls)?;
-        let ports = Ports::bind(&config, network).await?;
-        let daemon = Daemon::start(&Os, config, ports, workers).await?;
+        let (ports, metrics) = Ports::bind(extra.listen.plan(&config)?).await?;
+        // A new node can wait for its peers without a time limit.
+        let daemon = tokio::select! {
+            started = Daemon::start_with(&Os, config, extra, ports, metrics, workers) => started?,
+            signal = signals.next() => {
+                tracing::info!("{signal}: stopped before the node has started");
+                return Ok(());
+            }
+        };
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
         let stop = async {
             let signal = signals.next().await;
@@ -94,37 +101,6 @@ pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
             never = supervisor.run_watchdog(async || node.status().await.is_some()) => match never {},
         }
     })
-}
-
-/// The sockets on which the node listens.
-pub(crate) struct Ports {
-    pub(crate) client: Box<dyn Listener>,
-    pub(crate) peer: Box<dyn Listener>,
-    /// The network with which the node connects to other nodes.
-    pub(crate) network: Network,
-}
-
-impl Ports {
-    pub(crate) async fn bind(config: &Config, network: Network) -> Result<Self, StartError> {
-        let failed = |port, address: &Address| {
-            let address = address.clone();
-            move |source| StartError::Listen { port, address, source }
-        };
-        let (client, peer) = (&config.client_listen, &config.peer_listen);
-        for (port, address) in [("client", client), ("peer", peer)] {
-            if config.encryption.is_none() && !address.is_loopback() {
-                tracing::warn!(
-                    "the {port} port {address} is open to the network without TLS, so other machines can read and \
-                     change the data: create certificates with kvctl cert, and set --tls-ca, --tls-cert and --tls-key"
-                );
-            }
-        }
-        Ok(Self {
-            client: network.listen_for_clients(client).await.map_err(failed("client", client))?,
-            peer: network.listen_for_peers(peer).await.map_err(failed("peer", peer))?,
-            network,
-        })
-    }
 }
 
 /// A running node.
@@ -146,19 +122,23 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
 /// options of the transport, and with the former clusters of the node.
 async fn open<F: Fs>(
     config: &Config,
+    profile: &Profile,
     folder: &DataFolder<F>,
     connector: &Arc<dyn Connector>,
     sinks: &Sinks,
 ) -> Result<(Opened<F>, raft_net::ExtraOptions, Vec<ClusterId>), StartError> {
     let mut ancestors = folder.ancestors()?;
-    if let Some((node_id, cluster_id)) = DataFolder::identify(folder.fs(), &config.dir)? {
+    if let Some((node_id, cluster_id)) = DataFolder::identify(folder.fs(), &config.dir)?
+        && !profile.like_etcd
+    {
         let local = local(config, node_id, cluster_id);
         peers::refuse_other_cluster(&config.dir, &local, &ancestors, connector).await?;
     }
     let migration = Migration::examine(folder)?;
     let peers = Peers::among(&config.join, config.peer_address.as_str());
     let mut opened = folder.open(&config.log, sinks, peers)?;
-    refuse_other_member(config, &opened)?;
+    let own = local(config, opened.node_id, None);
+    bootstrap::refuse_other_member(&config.dir, &own, profile, opened.configuration())?;
     migration.complete(folder)?;
     if !folder.recoveries()?.is_empty() {
         drop(opened);
@@ -178,13 +158,28 @@ impl<F: Fs> Daemon<F> {
         ports: Ports,
         workers: Workers,
     ) -> Result<Self, StartError> {
+        Self::start_with(host, config, &ExtraSettings::default(), ports, None, workers).await
+    }
+
+    pub(crate) async fn start_with(
+        host: &impl Host<Fs = F>,
+        config: Config,
+        extra: &ExtraSettings,
+        mut ports: Ports,
+        metrics: Option<Box<dyn Listener>>,
+        workers: Workers,
+    ) -> Result<Self, StartError> {
         let (folder, connector, channels) =
             (host.lock(&config.dir)?, ports.network.connector(), node::channels());
-        let (opened, transport, ancestors) = open(&config, &folder, &connector, &channels.0).await?;
-        let local = local(&config, opened.node_id, opened.cluster_id());
-        announce(&config, &opened, &local);
+        let (profile, newcomer) = (extra.profile(), |id| local(&config, id, None));
+        bootstrap::prepare(&folder, &config.log, &profile, newcomer, &connector, &mut *ports.peer).await?;
+        let (opened, transport, ancestors) =
+            open(&config, &profile, &folder, &connector, &channels.0).await?;
+        let local = profile.introduce(local(&config, opened.node_id, opened.cluster_id()));
+        announce(&config, extra, &opened, &local);
         let (election_timeout, shared_settings) = (config.raft.election_timeout, config.shared_settings());
-        let limits = Connections::of_process(config.max_clients);
+        let advertised = extra.listen.advertised(&config);
+        let limits = Connections::of_process(config.max_clients, &extra.listen);
         let shared = Shared { clock: ClusterClock::on(host.clock()), workers, ..Shared::default() };
         let connected = Connected {
             opened,
@@ -199,13 +194,17 @@ impl<F: Fs> Daemon<F> {
         };
         let store = Store::sharing(shared.access.clone()).with_backlog(shared.watches.backlog());
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
-            connected.start(host, store, node::ExtraParts::default())?;
+            connected.start(host, store.with_alarms(shared.alarms.clone()), node::ExtraParts::default())?;
 
         let (stopping, stop) = watch::channel(false);
         let (note, noted) = watch::channel(None);
         let service = Arc::new(Service::new(service::Parts {
             node: node.clone(),
             local,
+            profile,
+            advertised,
+            settings: settings::of_service(extra),
+            request_limits: extra.request_limits(),
             forwarder,
             seed: host.seed(),
             connector,
@@ -224,7 +223,7 @@ impl<F: Fs> Daemon<F> {
             tls: ports.network.tls(),
         }));
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
-        let server = Server::new(context, ports.client, limits.clients, limits.turned_away);
+        let server = settings::server(context, ports.client, metrics, limits, extra);
         let _peers = JoinSet::from_iter([calls::serve(streams, Arc::clone(&service))]);
         let background =
             Box::pin(background::run(service, folder.fs().clone(), config.limits, log_reserve, note));
@@ -268,50 +267,22 @@ fn local(config: &Config, node_id: NodeId, cluster_id: Option<ClusterId>) -> Loc
     }
 }
 
-/// Fails if the cluster needs a newer program, or if the stored configuration lists this node's id under a
-/// different name than `config.name`. A different name means that the data folder belongs to another member.
-fn refuse_other_member(config: &Config, opened: &Opened<impl Fs>) -> Result<(), StartError> {
-    let Some(configuration) = opened.configuration() else { return Ok(()) };
-    let (found, needed) = (CLUSTER_VERSION, configuration.cluster_version());
-    if needed > found {
-        return Err(StartError::TooOld { dir: config.dir.clone(), found, needed });
-    }
-    let Some(member) = configuration.member(opened.node_id) else { return Ok(()) };
-    if member.name != config.name {
-        return Err(StartError::OtherMember {
-            dir: config.dir.clone(),
-            id: opened.node_id,
-            found: member.name.clone(),
-            expected: config.name.clone(),
-        });
-    }
-    let told = [&member.peer_address, &member.client_address];
-    let own = [config.peer_address.as_str(), config.client_address.as_str()];
-    if told != own {
-        tracing::warn!(
-            "the cluster has the addresses {} (peers) and {} (clients) for this node, but it uses {} and {}: others may not \
-             reach it until kvctl member add updates them",
-            told[0],
-            told[1],
-            own[0],
-            own[1]
-        );
-    }
-    Ok(())
-}
-
-fn announce(config: &Config, opened: &Opened<impl Fs>, local: &Local) {
+fn announce(config: &Config, extra: &ExtraSettings, opened: &Opened<impl Fs>, local: &Local) {
     opened.findings.trace();
     let state = opened.recovered.hard_state;
     let cluster_id =
         local.cluster_id.map_or_else(|| "none yet".to_owned(), |cluster_id| cluster_id.to_string());
+    let sockets = |urls: &[Url], address: &str| match urls {
+        [] => address.to_owned(),
+        urls => urls.iter().map(Url::to_string).collect::<Vec<_>>().join(","),
+    };
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         name = %local.name,
         node_id = %local.node_id,
         %cluster_id,
-        client = %config.client_listen,
-        peer = %config.peer_listen,
+        client = %sockets(&extra.listen.listen_client, config.client_listen.as_str()),
+        peer = %sockets(&extra.listen.listen_peer, config.peer_listen.as_str()),
         fresh = opened.is_fresh,
         term = %state.current_term,
         last_entry = %opened.recovered.last,

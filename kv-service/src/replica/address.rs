@@ -1,10 +1,15 @@
 //! Addresses in the form `host:port`. The host name is resolved when the address is used.
 
+#[cfg(feature = "server")]
+pub(crate) mod url;
+
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-/// An address in the form `host:port`. Two addresses are equal only if their texts are equal.
+use raft_net::connector::UNIX_PREFIX;
+
+/// An address in the form `host:port` or `unix://path`. Two addresses are equal only if their texts are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address(String);
 
@@ -31,14 +36,22 @@ impl Address {
     #[must_use]
     pub fn is_unspecified(&self) -> bool {
         let (host, port) = self.parts();
-        host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) || port == "0"
+        host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
+            || (port == "0" && self.socket_path().is_none())
     }
 
     /// Whether only programs on the same machine can connect to the address.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         let (host, _port) = self.parts();
-        host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        self.socket_path().is_some()
+            || host == "localhost"
+            || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    }
+
+    /// The path, if this is the address of a Unix socket.
+    pub(crate) fn socket_path(&self) -> Option<&str> {
+        self.0.strip_prefix(UNIX_PREFIX)
     }
 
     /// Returns the host without brackets, and the port.
@@ -64,6 +77,9 @@ impl FromStr for Address {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text.strip_prefix(UNIX_PREFIX).is_some_and(|path| !path.is_empty()) {
+            return Ok(Self(text.to_owned()));
+        }
         let wrong = || AddressError { found: text.to_owned() };
         let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
         let bare_v6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));

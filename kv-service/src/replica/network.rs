@@ -25,7 +25,9 @@ pub struct Encryption {
 pub(crate) struct Network {
     connector: Arc<dyn Connector>,
     #[cfg(feature = "tls")]
-    encryption: Option<(Arc<Tls>, Callers)>,
+    peer_tls: Option<Arc<Tls>>,
+    #[cfg(feature = "tls")]
+    client_tls: Option<Arc<Tls>>,
 }
 
 impl Network {
@@ -39,7 +41,9 @@ impl Network {
         Self {
             connector,
             #[cfg(feature = "tls")]
-            encryption: None,
+            peer_tls: None,
+            #[cfg(feature = "tls")]
+            client_tls: None,
         }
     }
 
@@ -52,7 +56,7 @@ impl Network {
     pub(crate) async fn listen_for_peers(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
         let listener = Box::new(TcpListener::bind_for_peers(address.as_str()).await?);
         #[cfg(feature = "tls")]
-        if let Some((tls, _)) = &self.encryption {
+        if let Some(tls) = &self.peer_tls {
             return Ok(Box::new(TlsListener::new(listener, Arc::clone(tls), Callers::Nodes)));
         }
         Ok(listener)
@@ -63,28 +67,27 @@ impl Network {
 impl Network {
     /// Reads the certificates, if the node uses TLS.
     pub(crate) fn new(encryption: Option<&Encryption>) -> Result<Self, TlsError> {
-        let Some(Encryption { files, clients }) = encryption else { return Ok(Self::plain()) };
+        let Some(Encryption { files, .. }) = encryption else { return Ok(Self::plain()) };
         let tls = Arc::new(Tls::load(files.clone())?);
         let connector = Arc::new(TlsConnector::new(PeerConnector, Arc::clone(&tls)));
-        Ok(Self { connector, encryption: Some((tls, *clients)) })
+        Ok(Self::with_certificates(connector, Some(tls), None))
     }
 
-    /// The certificates of the node, if it uses TLS.
-    pub(crate) fn tls(&self) -> Option<Arc<Tls>> {
-        self.encryption.as_ref().map(|(tls, _)| Arc::clone(tls))
+    pub(crate) const fn with_certificates(
+        connector: Arc<dyn Connector>,
+        peer_tls: Option<Arc<Tls>>,
+        client_tls: Option<Arc<Tls>>,
+    ) -> Self {
+        Self { connector, peer_tls, client_tls }
+    }
+
+    /// The certificates of the ports that use TLS.
+    pub(crate) fn tls(&self) -> Vec<Arc<Tls>> {
+        self.peer_tls.iter().chain(&self.client_tls).cloned().collect()
     }
 
     /// The network of a node without a client port.
     pub(super) fn for_peers(files: Option<TlsFiles>) -> Result<Self, TlsError> {
         Self::new(files.map(|files| Encryption { files, clients: Callers::Nodes }).as_ref())
-    }
-
-    /// Listens on the client port.
-    pub(crate) async fn listen_for_clients(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
-        let listener = Box::new(TcpListener::bind(address.as_str()).await?);
-        Ok(match &self.encryption {
-            Some((tls, clients)) => Box::new(TlsListener::new(listener, Arc::clone(tls), *clients)),
-            None => listener,
-        })
     }
 }

@@ -57,16 +57,13 @@ pub(crate) enum ConnectionError {
 
 impl ConnectionError {
     /// Whether the error is logged as a warning, because it indicates a misconfigured client or a bug.
-    pub(crate) const fn is_strange(&self) -> bool {
+    pub(crate) fn is_strange(&self) -> bool {
         match self {
             // A truncated frame is normal when a client crashes, so it needs no warning.
             Self::Frame(FrameError::Truncated { .. }) => false,
-            Self::NoHello(_)
-            | Self::Left
-            | Self::Stalled(_)
-            | Self::TooSlow(_)
-            | Self::Http(_)
-            | Self::Io(_) => false,
+            // The certificate of the client is revoked, or has no allowed name.
+            Self::Io(error) => error.kind() == io::ErrorKind::PermissionDenied,
+            Self::NoHello(_) | Self::Left | Self::Stalled(_) | Self::TooSlow(_) | Self::Http(_) => false,
             Self::OtherProtocol { .. }
             | Self::OtherVersion(_)
             | Self::Refused(_)

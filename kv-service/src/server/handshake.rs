@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use bytes::{Buf, BytesMut};
 use kv_client::command::UserId;
 use kv_client::protocol::{
-    ClientHello, HelloRefusal, PREAMBLE, ProtocolRange, Refusal, ServerHello, Welcome, decode_head,
-    encode_head,
+    ClientHello, Credentials, HelloRefusal, PREAMBLE, ProtocolRange, Refusal, ServerHello, Welcome,
+    decode_head, encode_head,
 };
 use raft_net::connector::{Access, BoxStream};
 use raft_net::frame::{Frame, FrameDecoder, WriteBuffer};
@@ -19,6 +19,7 @@ use super::error::ConnectionError;
 use super::limits::{
     CLOSE_TIMEOUT, HELLO_LIMITS, HELLO_TIMEOUT, IDLE_READ_BYTES, REPLY_LIMITS, REQUEST_LIMITS,
 };
+use super::rpc::policy::Policy;
 use crate::server::http::Version;
 use crate::service::{self, Service};
 
@@ -59,6 +60,8 @@ pub(crate) enum Capacity {
     Free,
     /// The connection is refused. An HTTP client can still check the health of the node.
     Full { most: u32 },
+    /// The connection belongs to the port for metrics and probes, which has its own limit.
+    Monitoring,
 }
 
 /// A connection, and the bytes that were already read from it.
@@ -81,6 +84,7 @@ pub(crate) async fn introduce(
     stream: BoxStream,
     access: &Access,
     service: &Service,
+    policy: &Policy,
     capacity: Capacity,
     source: Option<IpAddr>,
 ) -> Result<Caller, ConnectionError> {
@@ -92,7 +96,7 @@ pub(crate) async fn introduce(
         caller: service::Caller::default(),
         secret: None,
     };
-    match timeout(HELLO_TIMEOUT, caller.exchange(access, service, capacity, source)).await {
+    match timeout(HELLO_TIMEOUT, caller.exchange(access, service, policy, capacity, source)).await {
         Ok(Ok(Protocol::Native)) => Ok(Caller::Native(caller)),
         Ok(Ok(Protocol::Http(version))) => {
             Ok(Caller::Http { version, stream: caller.stream, first: caller.inbox })
@@ -112,6 +116,7 @@ impl Introduced {
         &mut self,
         access: &Access,
         service: &Service,
+        policy: &Policy,
         capacity: Capacity,
         source: Option<IpAddr>,
     ) -> Result<Protocol, ConnectionError> {
@@ -127,7 +132,9 @@ impl Introduced {
         let (client, node) =
             (ClientHello::versions(&head).unwrap_or(ProtocolRange::OURS), ProtocolRange::OURS);
         let judged = match node.common(client) {
-            Some(protocol) => judge(&decode_head(&head)?, protocol, access, service, capacity, source).await,
+            Some(protocol) => {
+                judge(&decode_head(&head)?, protocol, access, service, policy, capacity, source).await
+            }
             None => Err(HelloRefusal::Protocol { name: service.local().name.clone(), client, node }),
         };
         self.secret = service.access().secret().copied();
@@ -188,11 +195,16 @@ async fn judge(
     protocol: u16,
     access: &Access,
     service: &Service,
+    policy: &Policy,
     capacity: Capacity,
     source: Option<IpAddr>,
 ) -> Result<(Welcome, service::Caller), HelloRefusal> {
     let local = service.local();
     let name = local.name.clone();
+    if capacity == Capacity::Monitoring {
+        let reason = "this port serves only metrics and probes: use the client port".to_owned();
+        return Err(HelloRefusal::Credentials { name, reason });
+    }
     if !access.is_granted() {
         let reason = "the client needs a certificate of the cluster's authority".to_owned();
         return Err(HelloRefusal::Credentials { name, reason });
@@ -201,7 +213,13 @@ async fn judge(
         return Err(HelloRefusal::TooManyConnections { name, most });
     }
     let user = match &hello.credentials {
-        None => UserId::NONE,
+        None => match policy.certificate_user(access) {
+            Some(user) => {
+                let users = service.sure_access().await.unwrap_or_else(|_unsure| service.access());
+                users.find(user).map_or(UserId::NONE, |(user, _)| user)
+            }
+            None => UserId::NONE,
+        },
         Some(credentials) => match service.log_in(credentials, source).await {
             Ok(user) => user,
             Err(refusal @ Refusal::Access(_)) => {
@@ -210,6 +228,12 @@ async fn judge(
             Err(refusal) => return Err(HelloRefusal::NotReady { name, reason: refusal.to_string() }),
         },
     };
+    if let Some(Credentials::Token(token)) = &hello.credentials
+        && service.access().is_enabled()
+        && policy.tokens.accept(&service.access(), &token.0).is_none()
+    {
+        return Err(HelloRefusal::Credentials { name, reason: "the token has expired".to_owned() });
+    }
     let cluster_id = service.cluster_id().map(|cluster_id| cluster_id.0);
     let caller = service::Caller { user, forwards: hello.forward, ..service::Caller::default() };
     Ok((Welcome { protocol, cluster_id, node_id: local.node_id.get(), name }, caller))

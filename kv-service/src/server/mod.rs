@@ -22,19 +22,24 @@ mod native;
 mod placement;
 mod rpc;
 
+use std::collections::VecDeque;
+use std::future::pending;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_net::connector::{Accepted, Access, BoxStream, Listener};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use error::ConnectionError;
 use handshake::{Caller, Capacity, introduce};
 pub(crate) use limits::LARGEST_FRAME;
 use native::Connection;
+pub(crate) use rpc::policy::Policy;
+pub(crate) use rpc::tokens::Tokens;
 use rpc::{Api, Scope};
 
 use crate::service::{Client, Service};
@@ -62,7 +67,44 @@ pub(crate) struct Server {
     max_clients: u32,
     /// The maximum number of further connections that get a refusal. All others are closed without an answer.
     max_turned_away: usize,
+    policy: Arc<Policy>,
+    monitoring: Option<Monitoring>,
     clients: Clients,
+}
+
+/// The port for metrics and probes. Above its limit, a new connection replaces the oldest one. So idle connections
+/// cannot make a probe fail.
+pub(crate) struct Monitoring {
+    listener: Box<dyn Listener>,
+    most: usize,
+    tasks: JoinSet<()>,
+    /// The tasks that are not aborted, from the oldest to the newest.
+    order: VecDeque<AbortHandle>,
+}
+
+impl Monitoring {
+    pub(crate) fn new(listener: Box<dyn Listener>, most: usize) -> Self {
+        Self { listener, most, tasks: JoinSet::new(), order: VecDeque::new() }
+    }
+
+    async fn accept(port: Option<&mut Self>) -> io::Result<Accepted> {
+        let Some(port) = port else { return pending().await };
+        // An aborted task holds its descriptor until it has ended.
+        while port.tasks.len() > port.most {
+            port.tasks.join_next().await;
+        }
+        port.listener.accept().await
+    }
+
+    fn admit(&mut self, connection: impl Future<Output = ()> + Send + 'static) {
+        self.order.retain(|task| !task.is_finished());
+        self.order.push_back(self.tasks.spawn(connection));
+        if self.order.len() > self.most
+            && let Some(oldest) = self.order.pop_front()
+        {
+            oldest.abort();
+        }
+    }
 }
 
 /// The tasks that serve the connections.
@@ -78,8 +120,11 @@ impl Server {
         listener: Box<dyn Listener>,
         max_clients: u32,
         max_turned_away: usize,
+        policy: Policy,
+        monitoring: Option<Monitoring>,
     ) -> Self {
-        Self { context, listener, max_clients, max_turned_away, clients: Clients::default() }
+        let (policy, clients) = (Arc::new(policy), Clients::default());
+        Self { context, listener, max_clients, max_turned_away, policy, monitoring, clients }
     }
 
     /// Accepts clients until the node begins to stop, and then returns their connections.
@@ -95,10 +140,11 @@ impl Server {
                 _ = stopping.changed() => return self.clients,
                 accepted = self.listener.accept() => match accepted {
                     Ok(accepted) => self.admit(accepted),
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot accept a client's connection; retrying");
-                        sleep(ACCEPT_PAUSE).await;
-                    }
+                    Err(error) => pause_after(error).await,
+                },
+                accepted = Monitoring::accept(self.monitoring.as_mut()) => match accepted {
+                    Ok(accepted) => self.admit_monitor(accepted),
+                    Err(error) => pause_after(error).await,
                 },
                 Some(_) = self.clients.connections.join_next() => {}
                 Some(_) = self.clients.turned_away.join_next() => {}
@@ -106,23 +152,35 @@ impl Server {
         }
     }
 
-    fn admit(&mut self, Accepted { stream, remote, access }: Accepted) {
+    fn admit(&mut self, accepted: Accepted) {
         let most = self.max_clients;
-        let (capacity, tasks) = if self.clients.connections.len() < most as usize {
-            (Capacity::Free, &mut self.clients.connections)
+        if self.clients.connections.len() < most as usize {
+            self.clients.connections.spawn(self.connection(accepted, Capacity::Free));
         } else if self.clients.turned_away.len() < self.max_turned_away {
-            (Capacity::Full { most }, &mut self.clients.turned_away)
+            self.clients.turned_away.spawn(self.connection(accepted, Capacity::Full { most }));
         } else {
-            return tracing::debug!(%remote, "too many clients: connection closed");
-        };
-        let context = self.context.clone();
+            tracing::debug!(remote = %accepted.remote, "too many clients: connection closed");
+        }
+    }
+
+    fn admit_monitor(&mut self, accepted: Accepted) {
+        let connection = self.connection(accepted, Capacity::Monitoring);
+        if let Some(monitoring) = &mut self.monitoring {
+            monitoring.admit(connection);
+        }
+    }
+
+    /// Returns the task of a connection.
+    fn connection(&self, accepted: Accepted, capacity: Capacity) -> impl Future<Output = ()> + use<> {
+        let Accepted { stream, remote, access } = accepted;
+        let (context, policy) = (self.context.clone(), Arc::clone(&self.policy));
         let source = remote.parse().ok().map(|address: SocketAddr| address.ip());
         let client = Client::new(&context.service.parts().budget, source);
         let connection = Box::pin(async move {
             let ended = tokio::select! {
                 biased;
                 () = client.memory.evicted() => Err(ConnectionError::Evicted),
-                ended = serve(stream, access, capacity, Arc::clone(&client), context) => ended,
+                ended = serve(stream, access, capacity, Arc::clone(&client), context, policy) => ended,
             };
             match ended {
                 Err(error) if error.is_strange() => {
@@ -132,13 +190,19 @@ impl Server {
                 Ok(()) => {}
             }
         });
-        match self.context.service.workers() {
-            workers if workers.shares_consensus_thread() => {
-                tasks.spawn(placement::share_thread(workers.clone(), connection))
+        let workers = self.context.service.workers().clone();
+        async move {
+            match workers.shares_consensus_thread() {
+                true => placement::share_thread(workers, connection).await,
+                false => connection.await,
             }
-            _ => tasks.spawn(connection),
-        };
+        }
     }
+}
+
+async fn pause_after(error: io::Error) {
+    tracing::warn!(%error, "cannot accept a client's connection; retrying");
+    sleep(ACCEPT_PAUSE).await;
 }
 
 impl Clients {
@@ -158,9 +222,10 @@ async fn serve(
     capacity: Capacity,
     client: Arc<Client>,
     context: ServerContext,
+    policy: Arc<Policy>,
 ) -> Result<(), ConnectionError> {
     let stream = Box::new(metered::Metered { stream, account: Arc::clone(&client.memory) });
-    match introduce(stream, &access, &context.service, capacity, client.source).await? {
+    match introduce(stream, &access, &context.service, &policy, capacity, client.source).await? {
         Caller::Native(introduced) => {
             Connection::new(introduced, &context, client).run(context.stopping).await
         }
@@ -170,10 +235,16 @@ async fn serve(
                 _ if !access.is_granted() => Scope::NoCertificate,
                 Capacity::Full { .. } => Scope::Full,
                 Capacity::Free => Scope::All,
+                Capacity::Monitoring => Scope::Monitoring,
             };
-            let served = http::serve(stream, first, version, Api::new(service, client, scope, stopping));
+            let served = http::serve(
+                stream,
+                first,
+                version,
+                Api::new(service, client, scope, policy, access, stopping),
+            );
             match scope {
-                Scope::All => served.await,
+                Scope::All | Scope::Monitoring => served.await,
                 _ => timeout(LIMITED_TIME, served).await.unwrap_or(Ok(())),
             }
         }

@@ -14,20 +14,26 @@ pub(super) mod call;
 pub(super) mod errors;
 pub(super) mod exchange;
 pub(super) mod framing;
+mod gzip;
 mod json;
 pub(super) mod login;
+pub(super) mod policy;
 pub(super) mod requests;
 pub(super) mod responses;
 pub(super) mod status;
+pub(super) mod tokens;
 
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, watch};
 
 use kv_client::command::UserId;
+use raft_net::connector::Access;
 
 use crate::service::{Backpressure, Client, Service, Share, Use};
-use status::Status;
+use policy::Policy;
+use status::{Code, Status};
+use tokens::InUse;
 
 /// The maximum number of reads that a connection repeats at the same time.
 const RETRIES_AT_ONCE: usize = 8;
@@ -42,13 +48,20 @@ pub(crate) enum Scope {
     /// Only requests for the health and the metrics of the node, because the node already serves the maximum
     /// number of clients.
     Full,
+    /// Only requests for the health, the version and the metrics, which need no login.
+    Monitoring,
 }
 
 impl Scope {
     /// Whether a connection may request this path.
     pub(super) fn check(self, path: &str) -> Result<(), Status> {
         match (self, path) {
-            (Self::All, _) | (_, "/livez" | "/readyz") | (Self::Full, "/metrics") => Ok(()),
+            (Self::All, _) | (Self::Full, "/metrics") => Ok(()),
+            (Self::Monitoring, "/metrics" | "/health" | "/version") => Ok(()),
+            _ if framing::is_probe(path) && path != "/health" => Ok(()),
+            (Self::Monitoring, _) => {
+                Err(Status::new(Code::NotFound, "this port serves only metrics and probes"))
+            }
             (Self::NoCertificate, _) => Err(login::no_certificate()),
             (Self::Full, _) => Err(errors::too_many_clients()),
         }
@@ -62,6 +75,13 @@ pub(crate) struct Api {
     /// The user whose permissions apply to the call.
     pub(super) user: UserId,
     pub(super) scope: Scope,
+    pub(super) policy: Arc<Policy>,
+    /// What TLS has established about the client.
+    pub(super) connection: Access,
+    /// Whether the node runs the call for a client whose certificate names no user.
+    is_guest: bool,
+    /// Keeps the token of the call from expiring.
+    _token: Option<InUse>,
     pub(super) client: Arc<Client>,
     /// How the memory of a partly received request counts.
     arriving: Use,
@@ -81,6 +101,8 @@ impl Api {
         service: Arc<Service>,
         client: Arc<Client>,
         scope: Scope,
+        policy: Arc<Policy>,
+        connection: Access,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let [backpressure, watch_backpressure] = [(); 2].map(|()| Backpressure::new(Arc::clone(&client)));
@@ -88,6 +110,10 @@ impl Api {
             service,
             user: UserId::NONE,
             scope,
+            policy,
+            connection,
+            is_guest: false,
+            _token: None,
             client,
             arriving: Use::Arriving,
             retries: Arc::new(Semaphore::new(RETRIES_AT_ONCE)),

@@ -8,15 +8,30 @@ use super::Access;
 
 /// Creates a token for a user. The token is valid on all nodes until the user gets a new password.
 pub(crate) fn token(access: &Access, user: UserId) -> Option<Secret> {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
-    let signature = hmac::sign(&key, &signed(access, user)?);
-    let signature: String = signature.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    Some(Secret(format!("{:x}.{signature}", user.0)))
+    dated_token(access, user, None)
 }
 
-/// Returns the user of a valid token.
+/// Like [`token`]. A token that can expire contains the time of its login, in seconds since 1970.
+pub(crate) fn dated_token(access: &Access, user: UserId, issued: Option<u64>) -> Option<Secret> {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
+    let signature = hmac::sign(&key, &signed(access, user, issued)?);
+    let signature: String = signature.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let issued = issued.map(|issued| format!("-{issued:x}")).unwrap_or_default();
+    Some(Secret(format!("{:x}{issued}.{signature}", user.0)))
+}
+
+/// Returns the user of a valid token. The caller checks whether the token has expired.
 pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
-    let (user, signature) = text.split_once('.')?;
+    verify(access, text).map(|(user, _issued)| user)
+}
+
+/// Returns the user of a valid token, and the time of the login if the token has one.
+pub(crate) fn verify(access: &Access, text: &str) -> Option<(UserId, Option<u64>)> {
+    let (login, signature) = text.split_once('.')?;
+    let (user, issued) = match login.split_once('-') {
+        Some((user, issued)) => (user, Some(u64::from_str_radix(issued, 16).ok()?)),
+        None => (login, None),
+    };
     let user = UserId(u64::from_str_radix(user, 16).ok()?);
     let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
     let signature: Option<Vec<u8>> = signature
@@ -25,21 +40,31 @@ pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
         .map(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok())
         .collect();
     // The comparison takes constant time, to prevent timing attacks.
-    hmac::verify(&key, &signed(access, user)?, &signature?).ok()?;
-    Some(user)
+    hmac::verify(&key, &signed(access, user, issued)?, &signature?).ok()?;
+    Some((user, issued))
 }
 
-/// Returns the bytes that a token's signature covers: the id and the name of its user. The name is
+/// Returns the bytes that a token's signature covers: its time, and the id and the name of its user. The name is
 /// included because another user can get the same id after `kvd recover`.
-fn signed(access: &Access, user: UserId) -> Option<Vec<u8>> {
+fn signed(access: &Access, user: UserId, issued: Option<u64>) -> Option<Vec<u8>> {
     let name = if user == UserId::CLUSTER { "" } else { access.name(user)? };
-    Some(encode_head(&(user, name)))
+    Some(issued.map_or_else(|| encode_head(&(user, name)), |issued| encode_head(&(user, name, issued))))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::store::tests::access_with_user;
+
+    #[test]
+    fn the_time_of_a_token_can_be_neither_changed_nor_removed() {
+        let (access, ann) = access_with_user("ann");
+        let Secret(token) = dated_token(&access, ann, Some(7)).unwrap();
+        assert_eq!(verify(&access, &token), Some((ann, Some(7))));
+        for time in ["-8", "-", ""] {
+            assert_eq!(verify(&access, &token.replace("-7", time)), None, "{time}");
+        }
+    }
 
     #[test]
     fn a_token_is_valid_until_its_user_is_removed() {

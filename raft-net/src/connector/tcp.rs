@@ -1,13 +1,13 @@
 //! Byte streams over TCP.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
 
-use super::{Accepted, BoxStream, Connector, Listener};
+use super::{Accepted, BoxStream, Connector, Listener, UNIX_PREFIX};
 
 /// The kernel closes a connection between nodes if the other node accepts no data for this long. By default,
 /// the kernel would retry for about 15 minutes, at growing intervals. With such long intervals, the
@@ -26,7 +26,7 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// each one above this number loses a second.
 const BACKLOG: i32 = 4096;
 
-/// Connects a client to a node over TCP.
+/// Connects a client to a node over TCP, or over a Unix socket if the address is `unix://PATH`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpConnector;
 
@@ -49,6 +49,9 @@ impl Connector for PeerConnector {
 }
 
 async fn connect(address: &str, limit: Duration) -> io::Result<BoxStream> {
+    if let Some(path) = address.strip_prefix(UNIX_PREFIX) {
+        return Ok(Box::new(UnixStream::connect(path).await?));
+    }
     let stream = TcpStream::connect(address).await?;
     tune(&stream, limit)?;
     Ok(Box::new(stream))
@@ -77,7 +80,32 @@ impl TcpListener {
     /// # Errors
     /// See [`bind`](Self::bind).
     pub async fn bind_for_peers(address: &str) -> io::Result<Self> {
-        Ok(Self { limit: PEER_TIMEOUT, ..Self::bind(address).await? })
+        Self::bind(address).await.map(Self::for_peers)
+    }
+
+    /// Listens for clients on all addresses of IPv4 and, if the machine has it, of IPv6.
+    ///
+    /// # Errors
+    /// See [`bind`](Self::bind).
+    pub async fn bind_all(port: u16) -> io::Result<Self> {
+        let both = TcpSocket::new_v6().and_then(|socket| {
+            rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+            socket.set_reuseaddr(true)?;
+            socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+            socket.listen(BACKLOG.cast_unsigned())
+        });
+        match both {
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+                Self::bind(&format!("0.0.0.0:{port}")).await
+            }
+            both => Ok(Self { listener: both?, limit: CLIENT_TIMEOUT }),
+        }
+    }
+
+    /// Makes this a listener for other nodes, as [`bind_for_peers`](Self::bind_for_peers) creates it.
+    #[must_use]
+    pub fn for_peers(self) -> Self {
+        Self { limit: PEER_TIMEOUT, ..self }
     }
 
     /// The local address of the listener.
@@ -94,6 +122,8 @@ impl Listener for TcpListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let (stream, remote) = self.listener.accept().await?;
         tune(&stream, self.limit)?;
+        // A socket of IPv6 reports a caller of IPv4 as `::ffff:a.b.c.d`.
+        let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
         Ok(Accepted::new(stream, remote.to_string()))
     }
 }

@@ -1,36 +1,57 @@
 //! An incoming TLS stream. The TLS handshake runs during the first read or write.
 
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use rustls::client::verify_server_name;
-use rustls::pki_types::ServerName;
-use rustls::server::ParsedCertificate;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_rustls::Accept;
+use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::{Callers, NODE_NAME, explained};
+use super::x509::Certificate;
+use super::{Callers, Tls, explained, rules};
 use crate::connector::{Access, BoxStream};
 
 /// An accepted stream.
 pub(super) struct Accepting {
     state: State,
-    callers: Callers,
-    access: Access,
 }
 
 enum State {
-    Handshake(Accept<BoxStream>),
-    Ready(TlsStream<BoxStream>),
+    Handshake(Pin<Box<dyn Future<Output = io::Result<TlsStream<BoxStream>>> + Send>>),
+    Ready(Box<TlsStream<BoxStream>>),
     /// The handshake has failed.
     Failed,
 }
 
 impl Accepting {
-    pub(super) fn new(handshake: Accept<BoxStream>, callers: Callers, access: Access) -> Self {
-        Self { state: State::Handshake(handshake), callers, access }
+    pub(super) fn new(
+        stream: BoxStream,
+        source: Option<IpAddr>,
+        tls: Arc<Tls>,
+        callers: Callers,
+        access: Access,
+    ) -> Self {
+        let handshake = async move {
+            let stream =
+                TlsAcceptor::from(tls.for_accepting(callers)).accept(stream).await.map_err(explained)?;
+            // The handshake has verified the signatures of any certificate.
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+            rules::require_allowed(&tls, chain)?;
+            if callers == Callers::Nodes {
+                rules::require_node(&tls.options, chain.first())?;
+            }
+            if let Some(certificate) = chain.first() {
+                if let Some(source) = source.filter(|_| tls.options.checks_caller_address) {
+                    rules::require_address(certificate, source).await?;
+                }
+                access.grant_to(Certificate::parse(certificate).and_then(|parsed| parsed.common_name()));
+            }
+            Ok(stream)
+        };
+        Self { state: State::Handshake(Box::pin(handshake)) }
     }
 
     /// Returns the stream when the handshake is complete.
@@ -38,39 +59,13 @@ impl Accepting {
         if let State::Handshake(handshake) = &mut self.state {
             let completed = ready!(Pin::new(handshake).poll(context));
             self.state = State::Failed;
-            let stream = completed.map_err(explained)?;
-            if self.callers == Callers::Nodes {
-                require_node(&stream)?;
-            }
-            // The handshake has already verified any certificate, so its presence is enough to grant access.
-            if stream.get_ref().1.peer_certificates().is_some() {
-                self.access.grant();
-            }
-            self.state = State::Ready(stream);
+            self.state = State::Ready(Box::new(completed?));
         }
         match &mut self.state {
-            State::Ready(stream) => Poll::Ready(Ok(Pin::new(stream))),
+            State::Ready(stream) => Poll::Ready(Ok(Pin::new(&mut **stream))),
             State::Handshake(_) | State::Failed => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     }
-}
-
-/// Refuses a caller whose certificate is not that of a node. The handshake has already checked the CA's
-/// signature, so this function checks only the name.
-fn require_node(stream: &TlsStream<BoxStream>) -> io::Result<()> {
-    let (_, connection) = stream.get_ref();
-    let certificate = connection.peer_certificates().and_then(<[_]>::first);
-    let name = ServerName::try_from(NODE_NAME).expect("the name is valid");
-    let is_node = certificate.is_some_and(|certificate| {
-        ParsedCertificate::try_from(certificate)
-            .is_ok_and(|parsed| verify_server_name(&parsed, &name).is_ok())
-    });
-    if is_node {
-        return Ok(());
-    }
-    let refusal =
-        format!("the caller's certificate is not that of a node (expected the DNS name {NODE_NAME})");
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal))
 }
 
 impl AsyncRead for Accepting {

@@ -1,28 +1,18 @@
 //! Reads the certificates, and reads them again when the files change.
 
 use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::ring;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, ServerConfig};
 
-use super::pem::read_pem;
-use super::validity::end_of_validity;
-use super::{Callers, NODE_NAME};
+use super::loaded::Loaded;
+use super::x509::Certificate;
+use super::{Callers, Identity, TlsOptions};
 
 /// The minimum time between two checks for changed files.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-
-/// The protocols that HTTP clients can negotiate through ALPN.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The files for TLS, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +22,13 @@ pub struct TlsFiles {
     pub authority: PathBuf,
     /// The paths of this process's own certificate and of its private key. Optional for a client.
     pub identity: Option<(PathBuf, PathBuf)>,
+}
+
+impl From<TlsFiles> for TlsOptions {
+    fn from(files: TlsFiles) -> Self {
+        let identity = files.identity.map(|(certificate, key)| Identity::from_files(certificate, key));
+        Self { authority: Some(files.authority), identity, ..Self::default() }
+    }
 }
 
 /// Why TLS cannot be used.
@@ -65,12 +62,18 @@ pub enum TlsError {
         /// Why rustls rejects the certificate.
         reason: String,
     },
+    /// No connection is possible with the options.
+    #[error("cannot use TLS: {reason}")]
+    Options {
+        /// What is wrong.
+        reason: String,
+    },
 }
 
 /// The current certificates of a node or a client.
 #[derive(Debug)]
 pub struct Tls {
-    files: TlsFiles,
+    pub(super) options: TlsOptions,
     current: Mutex<Current>,
 }
 
@@ -85,28 +88,38 @@ struct Current {
     has_failed: bool,
 }
 
-#[derive(Clone, Debug)]
-struct Loaded {
-    connecting: Arc<ClientConfig>,
-    /// The configurations for accepting connections. The first requires a client certificate, and the second
-    /// makes it optional. `None` if this process has no certificate.
-    accepting: Option<[Arc<ServerConfig>; 2]>,
-    /// When the local certificate expires.
-    expires_at: Option<SystemTime>,
-    /// Whether the local certificate is a valid node certificate, which other nodes accept.
-    is_node: bool,
-}
-
 impl Tls {
     /// Reads the files.
     ///
     /// # Errors
     /// [`TlsError`]: a file cannot be read, or its contents cannot be used.
     pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
-        let changed = files.changed();
-        let current =
-            Current { loaded: files.load(false)?, changed, checked: Instant::now(), has_failed: false };
-        Ok(Self { files, current: Mutex::new(current) })
+        Self::load_with(files.into())
+    }
+
+    /// Like [`load`](Self::load), with further files and rules.
+    ///
+    /// # Errors
+    /// [`TlsError`]: a file cannot be used, or the options permit no connection.
+    pub fn load_with(options: TlsOptions) -> Result<Self, TlsError> {
+        let (changed, loaded) = (changed(&options), Loaded::read(&options, false)?);
+        let current = Current { loaded, changed, checked: Instant::now(), has_failed: false };
+        Ok(Self { options, current: Mutex::new(current) })
+    }
+
+    /// Whether an authority of `other` is one of this value's authorities, or names one of them as its issuer.
+    pub fn trusts_authority_of(&self, other: &Self) -> bool {
+        let [ours, theirs] = [self, other].map(|tls| tls.current().loaded.authorities.clone());
+        theirs.iter().filter_map(|der| Certificate::parse(der)).any(|their| {
+            ours.iter().filter_map(|der| Certificate::parse(der)).any(|our| {
+                our.public_key == their.public_key
+                    || (our.subject == their.issuer && our.subject != their.subject)
+            })
+        })
+    }
+
+    pub(super) fn is_revoked(&self, serial: &[u8]) -> bool {
+        self.current().loaded.revoked.contains(serial)
     }
 
     /// When the local certificate expires, or `None` if there is no local certificate.
@@ -132,9 +145,9 @@ impl Tls {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.checked.elapsed() >= CHECK_EVERY {
             current.checked = Instant::now();
-            let changed = self.files.changed();
+            let changed = changed(&self.options);
             if changed != current.changed || current.has_failed {
-                let loaded = self.files.load(current.loaded.is_node);
+                let loaded = Loaded::read(&self.options, current.loaded.is_node);
                 current.has_failed = loaded.is_err();
                 match loaded {
                     Ok(loaded) => {
@@ -151,87 +164,8 @@ impl Tls {
     }
 }
 
-impl TlsFiles {
-    fn changed(&self) -> Vec<Option<SystemTime>> {
-        let identity = self.identity.iter().flat_map(|(certificate, key)| [certificate, key]);
-        let changed = |path: &PathBuf| fs::metadata(path).and_then(|file| file.modified()).ok();
-        [&self.authority].into_iter().chain(identity).map(changed).collect()
-    }
-
-    /// Reads the files. If `must_be_node` is true, fails if other nodes would refuse the certificate.
-    fn load(&self, must_be_node: bool) -> Result<Loaded, TlsError> {
-        let authority = |reason: String| TlsError::Authority { path: self.authority.clone(), reason };
-        let mut roots = RootCertStore::empty();
-        for certificate in certificates(&self.authority)? {
-            roots.add(certificate).map_err(|error| authority(error.to_string()))?;
-        }
-        let roots = Arc::new(roots);
-        #[allow(deprecated, reason = "the recommended provider needs more tools to build")]
-        let provider = Arc::new(ring::default_provider());
-        let verifier =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
-        let verifier = verifier.map_err(|error| authority(error.to_string()))?;
-        let connecting = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
-            .expect("the provider supports all versions")
-            .with_webpki_verifier(Arc::clone(&verifier));
-        let Some((path, key_path)) = &self.identity else {
-            let connecting = connecting.with_no_client_auth().into();
-            return Ok(Loaded { connecting, accepting: None, expires_at: None, is_node: false });
-        };
-        let identity = |source| TlsError::Identity { path: path.clone(), source };
-        let (chain, key) = (certificates(path)?, private_key(key_path)?);
-        let name = NODE_NAME.try_into().expect("it is a DNS name");
-        let is_node = match verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()) {
-            Err(error) if must_be_node => return Err(identity(error)),
-            verified => verified.is_ok(),
-        };
-        let connecting =
-            connecting.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(identity)?;
-        let callers =
-            || WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-        let mut accepting = Vec::with_capacity(2);
-        for verifier in [callers().build(), callers().allow_unauthenticated().build()] {
-            let verifier = verifier.map_err(|error| authority(error.to_string()))?;
-            let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
-                .with_safe_default_protocol_versions()
-                .expect("the provider supports all versions")
-                .with_client_cert_verifier(verifier);
-            let mut config = config.with_single_cert(chain.clone(), key.clone_key()).map_err(identity)?;
-            config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-            accepting.push(Arc::new(config));
-        }
-        let expires_at = chain.first().and_then(|certificate| end_of_validity(certificate));
-        Ok(Loaded {
-            connecting: connecting.into(),
-            accepting: accepting.try_into().ok(),
-            expires_at,
-            is_node,
-        })
-    }
-}
-
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let failed = failed(path, "certificate");
-    let text = read_pem(path).map_err(|error| failed(rustls::pki_types::pem::Error::Io(error)))?;
-    let found =
-        CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(&failed)?;
-    if found.is_empty() { Err(failed(rustls::pki_types::pem::Error::NoItemsFound)) } else { Ok(found) }
-}
-
-fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read_pem(path).map_err(rustls::pki_types::pem::Error::Io);
-    text.and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes())).map_err(failed(path, "private key"))
-}
-
-/// Converts a PEM error without quoting the file's contents, which may include a private key.
-fn failed(path: &Path, expected: &'static str) -> impl Fn(rustls::pki_types::pem::Error) -> TlsError {
-    move |error| {
-        let reason = match error {
-            rustls::pki_types::pem::Error::Io(error) => io::Error::to_string(&error),
-            rustls::pki_types::pem::Error::NoItemsFound => format!("the file contains no {expected}"),
-            _ => "the file is not in the format PEM".to_owned(),
-        };
-        TlsError::File { path: path.to_owned(), expected, reason }
-    }
+fn changed(options: &TlsOptions) -> Vec<Option<SystemTime>> {
+    let identities = options.identity.iter().chain(&options.dial_identity).filter_map(Identity::files);
+    let paths = identities.flatten().chain(&options.authority).chain(&options.revocations);
+    paths.map(|path| fs::metadata(path).and_then(|file| file.modified()).ok()).collect()
 }

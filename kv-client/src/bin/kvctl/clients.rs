@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use kv_client::tls::{Tls, TlsConnector, TlsFiles};
+use kv_client::tls::{Servers, Tls, TlsConnector, TlsFiles, TlsOptions};
 use kv_client::{Client, Connector, Options, TcpConnector};
 use tokio::task::JoinSet;
 
@@ -32,8 +32,9 @@ pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
 
 /// Returns a TLS connector if the command line has TLS options, and a plain TCP connector otherwise.
 pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
-    let TlsArgs { tls_ca, tls_cert, tls_key } = args.clone();
+    let TlsArgs { tls_ca, tls_cert, tls_key, tls_verify_host } = args.clone();
     let files = match (tls_ca, tls_cert, tls_key) {
+        (None, None, None) if tls_verify_host => return Err(Usage("--tls-verify-host needs --tls-ca").into()),
         (None, None, None) => return Ok(Arc::new(TcpConnector)),
         (Some(authority), Some(certificate), Some(key)) => {
             TlsFiles { authority, identity: Some((certificate, key)) }
@@ -41,7 +42,12 @@ pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
         (Some(authority), None, None) => TlsFiles { authority, identity: None },
         _ => return Err(Usage("--tls-cert and --tls-key belong together, and need --tls-ca").into()),
     };
-    Ok(Arc::new(TlsConnector::new(TcpConnector, Arc::new(Tls::load(files)?))))
+    let mut options = TlsOptions::from(files);
+    if tls_verify_host {
+        options.servers = Servers::Host;
+        options.accepts_simple_certificates = true;
+    }
+    Ok(Arc::new(TlsConnector::new(TcpConnector, Arc::new(Tls::load_with(options)?))))
 }
 
 /// Closes the sessions of these clients.

@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use kv_client::ReadOptions;
 use kv_client::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
+use raft_net::connector::UNIX_PREFIX;
 
 use crate::format;
 
@@ -55,6 +56,9 @@ fn endpoint(text: &str) -> Result<String, &'static str> {
         // `compat::parse` removes empty entries from the list.
         return Ok(String::new());
     }
+    if text.strip_prefix(UNIX_PREFIX).is_some_and(|path| !path.is_empty()) {
+        return Ok(text.to_owned());
+    }
     let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/'));
     match port.map(|(_, port)| port.parse::<u16>()) {
@@ -79,6 +83,9 @@ pub(crate) struct TlsArgs {
     /// Private key of the client's certificate, as a PEM file
     #[arg(long, global = true, env = "KV_TLS_KEY", value_name = "FILE")]
     pub(crate) tls_key: Option<PathBuf>,
+    /// Expect the host of each address in the node's certificate, as etcdctl does, instead of the name node.kvd
+    #[arg(long, global = true, env = "KV_TLS_VERIFY_HOST")]
+    pub(crate) tls_verify_host: bool,
 }
 
 /// The user of the program, if the cluster requires one.

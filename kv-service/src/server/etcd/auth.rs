@@ -20,9 +20,8 @@ use kv_client::protocol::{Body, Credentials, decode_head};
 
 use super::kv;
 use crate::server::rpc::call::{Call, unexpected};
-use crate::server::rpc::errors;
 use crate::server::rpc::status::{Code, Status};
-use crate::store::token::token;
+use crate::server::rpc::{Api, errors};
 
 pub(crate) async fn authenticate(
     mut call: Call,
@@ -38,7 +37,7 @@ pub(crate) async fn authenticate(
         .log_in(&credentials, call.api.client.source)
         .await
         .map_err(|refusal| errors::refused(&refusal))?;
-    let Secret(token) = token(&service.access(), user).ok_or_else(unexpected)?;
+    let Secret(token) = call.api.policy.tokens.issue(&service.access(), user).ok_or_else(unexpected)?;
     Ok(AuthenticateResponse { header: Some(call.header().await?), token })
 }
 
@@ -67,7 +66,10 @@ pub(crate) async fn disable(call: Call, _: AuthDisableRequest) -> Result<AuthDis
 
 pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> Result<AuthUserAddResponse, Status> {
     let has_password = !request.options.is_some_and(|options| options.no_password);
-    let password = has_password.then(|| plain(request.password, &request.hashed_password)).transpose()?;
+    let password = match has_password {
+        true => Some(password_of(&call.api, request.password, &request.hashed_password).await?),
+        false => None,
+    };
     let added = AccessChange::AddUser { name: user_name(request.name)?, password };
     Ok(AuthUserAddResponse { header: change(call, added).await? })
 }
@@ -76,18 +78,13 @@ pub(crate) async fn change_password(
     call: Call,
     request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse, Status> {
-    let password = plain(request.password, &request.hashed_password)?;
+    let password = password_of(&call.api, request.password, &request.hashed_password).await?;
     let changed = AccessChange::SetPassword { name: request.name, password };
     Ok(AuthUserChangePasswordResponse { header: change(call, changed).await? })
 }
 
-/// Returns the password of a request. Refuses a hashed password, because etcd uses a different hash
-/// format than `kvd`.
-fn plain(password: String, hashed: &str) -> Result<Secret, Status> {
-    match hashed {
-        "" => Ok(Secret(password)),
-        _ => Err(errors::invalid("the node needs the password itself, and not its hash")),
-    }
+async fn password_of(api: &Api, password: String, hashed: &str) -> Result<Secret, Status> {
+    api.service.password_of(password, hashed).await.map_err(errors::invalid)
 }
 
 fn user_name(name: String) -> Result<String, Status> {

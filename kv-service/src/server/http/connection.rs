@@ -41,11 +41,12 @@ pub(crate) async fn serve(
     api: Api,
 ) -> Result<(), ConnectionError> {
     let mut stopping = api.stopping.clone();
+    let calls = Arc::clone(api.service.grpc_calls());
     let (account, api) = (Arc::clone(&api.client.memory), Arc::new(api));
     let stream = Sniffed { first, stream, stall: None };
-    let answer = move |request| routes::answer(Arc::clone(&api), request);
+    let answer = move |request| routes::answer(Arc::clone(&api), version, request);
     if version == Version::Http2 {
-        return Ok(Box::pin(http2::serve(Box::new(stream), account, stopping, answer)).await?);
+        return Ok(Box::pin(http2::serve(Box::new(stream), account, calls, stopping, answer)).await?);
     }
     let answer = service_fn(move |request: Request<_>| {
         let response = answer(request.map(Incoming::Http1));

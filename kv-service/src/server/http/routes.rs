@@ -2,25 +2,77 @@
 
 use std::sync::Arc;
 
+use hyper::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue,
+    VARY,
+};
 use hyper::{Method, Request, Response, StatusCode};
 
 use super::calls::{Route, Row, answered, boxed, unknown};
-use super::pages;
+use super::{Version, health, pages};
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::{Outgoing, text};
-use crate::server::rpc::{Api, errors, login};
+use crate::server::rpc::status::Status;
+use crate::server::rpc::{Api, Scope, errors, login};
 
 /// Answers an HTTP request.
-pub(super) fn answer(api: Arc<Api>, request: Request<Incoming>) -> impl Future<Output = Response<Outgoing>> {
+pub(super) fn answer(
+    api: Arc<Api>,
+    version: Version,
+    request: Request<Incoming>,
+) -> impl Future<Output = Response<Outgoing>> {
+    // DNS rebinding needs a browser, which uses HTTP/2 only with TLS.
+    let checks_host =
+        version == Version::Http1 && !api.connection.is_encrypted() && api.scope != Scope::Monitoring;
+    let route = if checks_host && !api.policy.allows_host(request.headers()) {
+        answered(text(
+            StatusCode::MISDIRECTED_REQUEST,
+            "the host is not in --allowed-hosts: add it, or use TLS\n",
+        ))
+    } else if let Some(origin) = api.policy.allowed_origin(request.headers()).cloned() {
+        boxed(cross_origin(api, request, origin))
+    } else if let Err(status) = login::check_origin(&request) {
+        refused(&request, &status)
+    } else {
+        select(api, request)
+    };
+    route.follow()
+}
+
+/// Answers a web page that may call the node, with the headers of CORS.
+async fn cross_origin(api: Arc<Api>, request: Request<Incoming>, origin: HeaderValue) -> Response<Outgoing> {
+    let mut response = match request.method() == Method::OPTIONS {
+        true => text(StatusCode::OK, ""),
+        false => select(api, request).follow().await,
+    };
+    response.headers_mut().extend([
+        (ACCESS_CONTROL_ALLOW_ORIGIN, origin),
+        (ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST, OPTIONS")),
+        (ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("accept, authorization, content-type")),
+        (VARY, HeaderValue::from_static("origin")),
+    ]);
+    response
+}
+
+fn refused(request: &Request<Incoming>, status: &Status) -> Route {
+    let is_json = json_call(request.uri().path()).is_some() || request.method() != Method::POST;
+    answered(encoding(is_json).failed(status))
+}
+
+fn select(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
     let is_json = json_call(path).is_some();
-    let route = match path {
-        _ if let Err(status) = api.scope.check(path).and_then(|()| login::check_origin(&request)) => {
-            answered(encoding(is_json || request.method() != Method::POST).failed(&status))
+    match path {
+        _ if let Err(status) = api.scope.check(path) => refused(&request, &status),
+        _ if health::is_probe(path) => boxed(health::answer(api, request)),
+        _ if api.scope == Scope::Monitoring => boxed(pages::answer(api, request)),
+        "/metrics" if api.policy.has_open_metrics => boxed(pages::answer(api.for_monitoring(), request)),
+        _ if is_json && !api.policy.has_json_gateway => not_found(),
+        _ if matches!(*request.method(), Method::GET | Method::HEAD) && !is_json => {
+            boxed(pages::answer(api, request))
         }
-        _ if request.method() == Method::GET && !is_json => boxed(pages::answer(api, request)),
         _ if request.method() == Method::POST
             && !is_json
             && Encoding::of(request.headers()) != Encoding::Grpc =>
@@ -29,18 +81,20 @@ pub(super) fn answer(api: Arc<Api>, request: Request<Incoming>) -> impl Future<O
         }
         _ if api.is_early(request.headers()) => boxed(async move {
             match api.service.sure_access().await {
-                Ok(_access) => call(api, request).follow().await,
-                Err(refusal) => encoding(is_json).failed(&errors::refused(&refusal)),
+                Err(refusal) if login::token(request.headers()).is_some() => {
+                    encoding(is_json).failed(&errors::refused(&refusal))
+                }
+                // Without a leader, a client with a certificate still gets what an anonymous client gets.
+                _ => call(api, request).follow().await,
             }
         }),
         _ => call(api, request),
-    };
-    route.follow()
+    }
 }
 
 /// Returns the part of a path after the version, if the path belongs to the JSON API.
 fn json_call(path: &str) -> Option<&str> {
-    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
+    ["/v3/", "/v3beta/", "/v3alpha/"].into_iter().find_map(|version| path.strip_prefix(version))
 }
 
 const fn encoding(is_json: bool) -> Encoding {
@@ -58,7 +112,14 @@ fn call(api: Arc<Api>, request: Request<Incoming>) -> Route {
         Some(path) => (Encoding::Json, Row::of_json(path)),
         None => (Encoding::Grpc, Row::of_grpc(path)),
     };
-    let api = match api.identified(row.is_none_or(|row| row.needs_login), request.headers()) {
+    if encoding == Encoding::Json && api.certificate_user().is_some() && api.service.access().is_enabled() {
+        // etcd refuses these calls, so a certificate must not gain rights here.
+        let reason =
+            "the JSON gateway does not accept a CommonName as the user: use a certificate without one\n";
+        return answered(text(StatusCode::BAD_REQUEST, reason));
+    }
+    let grpc_path = (encoding == Encoding::Grpc).then_some(path);
+    let api = match api.identified(row.is_none_or(|row| row.needs_login), grpc_path, request.headers()) {
         Ok(api) => api,
         Err(status) => return answered(encoding.failed(&status)),
     };

@@ -3,21 +3,29 @@
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
 use hyper::{Method, Request, Response, StatusCode};
-use kv_client::command::{Secret, UserId};
+use kv_client::command::{AccessError, Secret, UserId};
 use kv_client::protocol::{Credentials, Refusal};
 
 use super::body::Incoming;
 use super::responses::{Outgoing, text};
 use super::status::{Code, Status};
-use super::{Api, errors};
+use super::{Api, Scope, errors};
 use crate::service::Use;
 use crate::store::Rights;
-use crate::store::token::user_of;
 
-/// The header with the token of a gRPC client. JSON clients send the token in `authorization`.
-const TOKEN: &str = "token";
+/// The headers that can contain a token. gRPC clients use the first, and JSON clients the others.
+static TOKEN_HEADERS: [HeaderName; 4] = [
+    HeaderName::from_static("token"),
+    AUTHORIZATION,
+    HeaderName::from_static("grpc-metadata-token"),
+    HeaderName::from_static("grpc-metadata-authorization"),
+];
+
+/// The calls that etcd also answers for a certificate that names no user. `etcdctl endpoint health` needs them.
+/// Invariant (guests only read): their handlers call [`Api::check_operator`] before any change.
+const GUEST_CALLS: [&str; 2] = ["/etcdserverpb.Cluster/MemberList", "/etcdserverpb.Maintenance/Alarm"];
 
 /// The prefix of HTTP Basic authentication, with which browsers and Prometheus send name and password.
 const BASIC: &str = "Basic ";
@@ -37,23 +45,34 @@ pub(crate) fn no_certificate() -> Status {
     Status::new(Code::Unauthenticated, "the client needs a certificate of the cluster's authority")
 }
 
-fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
-    headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION))
+pub(crate) fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
+    TOKEN_HEADERS.iter().find_map(|name| headers.get(name))
 }
 
 impl Api {
-    /// Whether a request contains a token that this node cannot check yet, because the node has just started.
+    /// Whether a request names a user whom this node cannot check yet, because the node has just started.
     pub(crate) fn is_early(&self, headers: &HeaderMap) -> bool {
-        !self.service.knows_access() && token(headers).is_some()
+        !self.service.knows_access() && (token(headers).is_some() || self.certificate_user().is_some())
     }
 
-    /// Returns the `Api` for the user whose token is in the headers of a call.
+    /// The name of the user of a request without a token.
+    pub(crate) fn certificate_user(&self) -> Option<&str> {
+        self.policy.certificate_user(&self.connection)
+    }
+
+    /// Returns a copy of this `Api` for a page that needs no login.
+    pub(crate) fn for_monitoring(&self) -> Arc<Self> {
+        Arc::new(Self { scope: Scope::Monitoring, ..self.clone() })
+    }
+
+    /// Returns the `Api` for the user whose token is in the headers of a call, or else for that of the certificate.
     ///
     /// # Errors
     /// The client must log in first.
     pub(crate) fn identified(
         self: Arc<Self>,
         needs_login: bool,
+        grpc_path: Option<&str>,
         headers: &HeaderMap,
     ) -> Result<Arc<Self>, Status> {
         let access = self.service.access();
@@ -63,9 +82,21 @@ impl Api {
         if !needs_login {
             return Ok(Arc::new(Self { arriving: Use::Anonymous, ..Self::clone(&self) }));
         }
-        let token = token(headers).ok_or_else(errors::no_user)?.to_str().unwrap_or_default();
-        let user = user_of(&access, token).ok_or_else(errors::logged_out)?;
-        Ok(self.for_user(user))
+        let Some(token) = token(headers) else {
+            let is_certified = self.policy.has_certificate_users && self.connection.has_certificate();
+            let path = grpc_path.filter(|_| is_certified).ok_or_else(errors::no_user)?;
+            return match self.certificate_user().and_then(|name| access.find(name)) {
+                Some((user, _)) => Ok(self.for_user(user)),
+                None if GUEST_CALLS.contains(&path) => {
+                    Ok(Arc::new(Self { user: UserId::CLUSTER, is_guest: true, ..Self::clone(&self) }))
+                }
+                None => Err(errors::access(AccessError::Denied)),
+            };
+        };
+        let token = token.to_str().unwrap_or_default();
+        let token = token.strip_prefix("Bearer ").unwrap_or(token);
+        let (user, in_use) = self.policy.tokens.accept(&access, token).ok_or_else(errors::logged_out)?;
+        Ok(Arc::new(Self { user, _token: in_use, ..Self::clone(&self) }))
     }
 
     /// Like [`identified`](Self::identified), for a plain HTTP request with a name and a password.
@@ -73,8 +104,11 @@ impl Api {
         self: Arc<Self>,
         headers: &HeaderMap,
     ) -> Result<Arc<Self>, Response<Outgoing>> {
-        let access = self.service.sure_access().await;
-        if !access.unwrap_or_else(|_unsure| self.service.access()).is_enabled() {
+        if self.scope == Scope::Monitoring {
+            return Ok(self);
+        }
+        let access = self.service.sure_access().await.unwrap_or_else(|_unsure| self.service.access());
+        if !access.is_enabled() {
             return Ok(self);
         }
         if let Some(credentials) = headers.get(AUTHORIZATION).and_then(basic) {
@@ -86,6 +120,8 @@ impl Api {
                     return Err(text(StatusCode::SERVICE_UNAVAILABLE, reason));
                 }
             }
+        } else if let Some((user, _)) = self.certificate_user().and_then(|name| access.find(name)) {
+            return Ok(self.for_user(user));
         }
         let mut response = text(StatusCode::UNAUTHORIZED, "the cluster requires a user and a password\n");
         let scheme = HeaderValue::from_static("Basic realm=\"kvd\", charset=\"UTF-8\"");
@@ -96,6 +132,9 @@ impl Api {
     /// Checks that the user has all permissions, according to the entries that this node has applied. Fails if
     /// the node cannot tell whether access control is enabled.
     pub(crate) async fn check_operator(&self) -> Result<(), Status> {
+        if self.is_guest {
+            return Err(errors::access(AccessError::Denied));
+        }
         let access = self.service.sure_access().await.map_err(|refusal| errors::refused(&refusal))?;
         access.rights(self.user).and_then(Rights::everything).map_err(errors::access)
     }

@@ -1,0 +1,157 @@
+//! Loads the certificates of the ports, and binds their sockets.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::Poll;
+
+use async_trait::async_trait;
+use raft_net::connector::{Accepted, Connector, Listener, PeerConnector, TcpListener, UnixListener};
+use raft_net::tls::{Identity, Servers, Tls, TlsConnector, TlsError, TlsListener};
+
+use super::StartError;
+use crate::config::listen::{Plan, Port};
+use crate::replica::address::Address;
+use crate::replica::network::Network;
+
+/// The sockets on which the node listens.
+pub(crate) struct Ports {
+    pub(crate) client: Box<dyn Listener>,
+    pub(crate) peer: Box<dyn Listener>,
+    /// The network with which the node connects to other nodes.
+    pub(crate) network: Network,
+}
+
+impl Ports {
+    /// Also returns the listener for metrics and probes, if the node has one.
+    pub(super) async fn bind(plan: Plan) -> Result<(Self, Option<Box<dyn Listener>>), StartError> {
+        let Plan { client, peer, metrics, dials_with_tls } = plan;
+        let (client_tls, peer_tls) = (load(&client)?, load(&peer)?);
+        warn_of_plain_urls(&client);
+        warn_of_plain_urls(&peer);
+        if let Some(peer_tls) = &peer_tls {
+            warn_of_strangers(
+                &peer,
+                client_tls.as_ref().is_some_and(|tls| peer_tls.trusts_authority_of(tls)),
+            );
+        }
+        let connector: Arc<dyn Connector> = match &peer_tls {
+            Some(tls) if dials_with_tls => Arc::new(TlsConnector::new(PeerConnector, Arc::clone(tls))),
+            _ => Arc::new(PeerConnector),
+        };
+        let ports = Self {
+            client: listen(&client, client_tls.as_ref()).await?,
+            peer: listen(&peer, peer_tls.as_ref()).await?,
+            network: Network::with_certificates(connector, peer_tls, client_tls.clone()),
+        };
+        if metrics.is_empty() {
+            return Ok((ports, None));
+        }
+        let metrics = Port { name: "metrics", urls: metrics, has_own_urls: true, ..client };
+        Ok((ports, Some(listen(&metrics, client_tls.as_ref()).await?)))
+    }
+}
+
+fn load(port: &Port) -> Result<Option<Arc<Tls>>, TlsError> {
+    if !port.uses_tls {
+        return Ok(None);
+    }
+    let mut options = port.tls.clone();
+    if options.identity.is_none() {
+        let created = rcgen::generate_simple_self_signed(["localhost".to_owned()]);
+        let created = created.map_err(|error| TlsError::Options { reason: error.to_string() })?;
+        options.identity =
+            Some(Identity::from_der(created.cert.der().to_vec(), created.signing_key.serialize_der()));
+    }
+    Ok(Some(Arc::new(Tls::load_with(options)?)))
+}
+
+fn warn_of_plain_urls(port: &Port) {
+    let name = port.name;
+    let remedy = match port.has_own_urls {
+        true => "use a URL with https, and certificates",
+        false => "create certificates with kvctl cert, and set --tls-ca, --tls-cert and --tls-key",
+    };
+    for address in port.urls.iter().filter(|url| !url.is_encrypted()).map(|url| url.address()) {
+        if !address.is_loopback() {
+            tracing::warn!(
+                "the {name} port {address} is open to the network without TLS, so other machines can read and \
+                 change the data: {remedy}"
+            );
+        } else if port.tls.authority.is_some() {
+            tracing::warn!("the {name} port {address} has no TLS, so local programs need no certificate");
+        }
+    }
+}
+
+/// Warns if the peer port cannot tell nodes from other callers.
+fn warn_of_strangers(peer: &Port, trusts_clients: bool) {
+    if peer.tls.authority.is_none() {
+        tracing::warn!(
+            "the peer port has no authority, so each program that reaches it can act as a member: set --peer-ca \
+             (etcd's --peer-trusted-ca-file)"
+        );
+    } else if trusts_clients && peer.tls.servers != Servers::Node && !peer.has_allowed_names() {
+        let which = if peer.tls.dial_identity.is_some() { "" } else { " that is also valid for servers" };
+        tracing::warn!(
+            "clients and nodes have the same authority, so a client's certificate{which} can open the peer port: use \
+             two authorities, or set --peer-allowed-cn (etcd's --peer-cert-allowed-cn)"
+        );
+    }
+}
+
+async fn listen(port: &Port, tls: Option<&Arc<Tls>>) -> Result<Box<dyn Listener>, StartError> {
+    let (mut listeners, mut bound) = (Vec::new(), Vec::new());
+    for url in &port.urls {
+        // etcd's `localhost` is the address of IPv4, even if the resolver lists that of IPv6 first.
+        let address = match url.address().as_str().strip_prefix("localhost:").map(str::parse) {
+            Some(Ok(number)) if port.has_own_urls => SocketAddr::from(([127, 0, 0, 1], number)).into(),
+            _ => url.address().clone(),
+        };
+        let socket = (address.clone(), url.is_encrypted());
+        if bound.contains(&socket) {
+            continue;
+        }
+        bound.push(socket);
+        let listener = bind(port, &address).await;
+        let mut listener =
+            listener.map_err(|source| StartError::Listen { port: port.name, address, source })?;
+        if url.is_encrypted() {
+            let tls = tls.expect("a port with an encrypted URL has certificates");
+            listener = Box::new(TlsListener::new(listener, Arc::clone(tls), port.callers));
+        }
+        listeners.push(listener);
+    }
+    Ok(Box::new(Listeners(listeners)))
+}
+
+async fn bind(port: &Port, address: &Address) -> io::Result<Box<dyn Listener>> {
+    if let Some(path) = address.socket_path() {
+        return Ok(Box::new(UnixListener::bind(path.as_ref()).await?));
+    }
+    let listener = match address.as_str().parse::<SocketAddr>() {
+        Ok(any) if any.ip().is_unspecified() && port.has_own_urls => {
+            TcpListener::bind_all(any.port()).await?
+        }
+        _ => TcpListener::bind(address.as_str()).await?,
+    };
+    Ok(Box::new(if port.name == "peer" { listener.for_peers() } else { listener }))
+}
+
+/// The sockets of one port. There is at least one.
+struct Listeners(Vec<Box<dyn Listener>>);
+
+#[async_trait]
+impl Listener for Listeners {
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        // The sockets take turns, so that a busy one does not starve the others.
+        self.0.rotate_left(1);
+        let mut waiting: Vec<_> = self.0.iter_mut().map(|listener| listener.accept()).collect();
+        poll_fn(|context| {
+            let mut polled = waiting.iter_mut().map(|accept| accept.as_mut().poll(context));
+            polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
+        })
+        .await
+    }
+}

@@ -1,0 +1,34 @@
+//! Passes the further settings to the service and to the server.
+
+use raft_net::connector::Listener;
+
+use super::descriptors::Connections;
+use crate::config::ExtraSettings;
+use crate::server::{Monitoring, Policy, Server, ServerContext, Tokens};
+use crate::service::Settings;
+
+pub(super) const fn of_service(extra: &ExtraSettings) -> Settings {
+    Settings {
+        watch_progress_interval: extra.watch_progress_interval,
+        history_revisions: extra.history_revisions,
+    }
+}
+
+pub(super) fn server(
+    context: ServerContext,
+    clients: Box<dyn Listener>,
+    metrics: Option<Box<dyn Listener>>,
+    limits: Connections,
+    extra: &ExtraSettings,
+) -> Server {
+    let policy = Policy {
+        tokens: Tokens::new(extra.token_ttl),
+        has_certificate_users: extra.listen.client_cert_users,
+        has_json_gateway: !extra.listen.no_json_gateway,
+        has_open_metrics: extra.listen.metrics_without_login,
+        hosts: extra.listen.allowed_hosts.clone(),
+        origins: extra.listen.allowed_origins.clone(),
+    };
+    let monitoring = metrics.map(|listener| Monitoring::new(listener, limits.monitors));
+    Server::new(context, clients, limits.clients, limits.turned_away, policy, monitoring)
+}

@@ -1,0 +1,113 @@
+//! The URLs of ports: an address, and whether its connections are encrypted.
+
+use std::fmt;
+use std::str::FromStr;
+
+use raft_net::connector::UNIX_PREFIX;
+
+use super::Address;
+
+/// `http://HOST:PORT` or `unix://PATH`. The schemes `https` and `unixs` add TLS.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Url {
+    address: Address,
+    is_encrypted: bool,
+}
+
+/// The text is not a valid URL of a port.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{found:?} is not a URL (expected http://HOST:PORT, https://HOST:PORT, unix://PATH or unixs://PATH)")]
+#[non_exhaustive]
+pub struct UrlError {
+    /// The invalid text.
+    pub found: String,
+}
+
+impl Url {
+    pub(crate) const fn new(address: Address, is_encrypted: bool) -> Self {
+        Self { address, is_encrypted }
+    }
+
+    /// The address, as the configuration of a cluster stores it.
+    #[must_use]
+    pub const fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// Whether connections use TLS.
+    #[must_use]
+    pub const fn is_encrypted(&self) -> bool {
+        self.is_encrypted
+    }
+}
+
+impl fmt::Display for Url {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let secure = if self.is_encrypted { "s" } else { "" };
+        match self.address.socket_path() {
+            Some(path) => write!(f, "unix{secure}://{path}"),
+            None => write!(f, "http{secure}://{}", self.address),
+        }
+    }
+}
+
+impl FromStr for Url {
+    type Err = UrlError;
+
+    fn from_str(text: &str) -> Result<Self, UrlError> {
+        let wrong = || UrlError { found: text.to_owned() };
+        let (scheme, rest) = text.trim().split_once("://").ok_or_else(wrong)?;
+        let (scheme, rest) = (scheme.to_ascii_lowercase(), rest.trim_end_matches('/'));
+        let address = match scheme.as_str() {
+            "unix" | "unixs" => format!("{UNIX_PREFIX}{rest}"),
+            _ if rest.contains(['/', '@', '?', '#']) => return Err(wrong()),
+            "http" | "https" if rest.starts_with(':') => format!("0.0.0.0{rest}"),
+            "http" | "https" => rest.to_owned(),
+            _ => return Err(wrong()),
+        };
+        Ok(Self::new(address.parse().map_err(|_address| wrong())?, scheme.ends_with('s')))
+    }
+}
+
+/// The URLs at which others reach this node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Advertised {
+    pub(crate) client: Urls,
+    pub(crate) peer: Urls,
+}
+
+/// The advertised URLs of one port. The first one has the address that the cluster stores.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Urls(pub(crate) Vec<Url>);
+
+impl Urls {
+    /// Whether the stored addresses of this port use TLS.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.0.first().is_some_and(Url::is_encrypted)
+    }
+
+    /// The URLs of the member with this stored address. A node knows further URLs only of itself.
+    pub(crate) fn of(&self, address: &str) -> Vec<String> {
+        match self.0.first() {
+            _ if address.is_empty() => Vec::new(),
+            Some(own) if own.address.as_str() == address => self.0.iter().map(Url::to_string).collect(),
+            _ => vec![Url::new(Address(address.to_owned()), self.is_encrypted()).to_string()],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_has_a_scheme_and_an_address() {
+        for text in ["http://a:1", "https://[::1]:2379", "unix://localhost:1", "unixs:///run/kvd"] {
+            assert_eq!(text.parse::<Url>().unwrap().to_string(), text);
+        }
+        assert_eq!(" HTTPS://:1/".parse::<Url>().unwrap().to_string(), "https://0.0.0.0:1");
+        for wrong in ["", "a:1", "http://a", "http://a:1/b", "http://::1:1", "unix://", "ftps://a:1"] {
+            assert!(wrong.parse::<Url>().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The operator's rules for the requests of all clients.
+
+use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
+use raft_net::connector::Access;
+
+use super::tokens::Tokens;
+
+/// The item of a list that allows everything.
+const ANY: &str = "*";
+
+#[derive(Default)]
+pub(crate) struct Policy {
+    pub(crate) tokens: Tokens,
+    /// Whether the common name of a certificate is a user.
+    pub(crate) has_certificate_users: bool,
+    pub(crate) has_json_gateway: bool,
+    pub(crate) has_open_metrics: bool,
+    /// An empty list allows all hosts.
+    pub(crate) hosts: Vec<String>,
+    /// An empty list allows no origin.
+    pub(crate) origins: Vec<String>,
+}
+
+impl Policy {
+    /// The name of the user that a connection has without a login.
+    pub(crate) fn certificate_user<'a>(&self, connection: &'a Access) -> Option<&'a str> {
+        connection.common_name().filter(|_| self.has_certificate_users)
+    }
+
+    pub(crate) fn allows_host(&self, headers: &HeaderMap) -> bool {
+        let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+        let host = host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or(host, |(host, _port)| host);
+        self.hosts.is_empty() || is_listed(&self.hosts, host.trim_matches(['[', ']']))
+    }
+
+    /// The origin of a request from a web page, if that page may call the node.
+    pub(crate) fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
+        headers
+            .get(ORIGIN)
+            .filter(|origin| origin.to_str().is_ok_and(|origin| is_listed(&self.origins, origin)))
+    }
+}
+
+fn is_listed(list: &[String], name: &str) -> bool {
+    list.iter().map(|item| item.trim()).any(|item| item == ANY || item.eq_ignore_ascii_case(name))
+}

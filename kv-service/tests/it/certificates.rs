@@ -1,0 +1,228 @@
+//! Tests ports with their own certificates and authorities.
+
+use std::fs;
+use std::process::Command;
+
+use kv_client::etcd::etcdserverpb::AlarmRequest;
+use kv_client::grpc::Grpc;
+use kv_client::tls::{Identity, Servers, TlsOptions, TlsVersion};
+use kv_client::{Connector, TcpConnector};
+use raft_core::NodeId;
+use raft_net::{Local, greet};
+use rcgen::ExtendedKeyUsagePurpose::ServerAuth;
+
+use crate::cluster::{Cluster, Node, PATIENCE, eventually};
+use crate::listeners::{put, ready, require_logins, root_token, start, status, words};
+use crate::pki::{Authority, BOTH, Issued, connector, host};
+
+const SHARED: &str = "clients and nodes have the same authority";
+
+async fn opens_peer_port(connector: &dyn Connector, node: &Node) -> bool {
+    let local = Local {
+        node_id: NodeId::new(1).expect("it is not 0"),
+        name: "caller".to_owned(),
+        peer_address: "127.0.0.1:1".to_owned(),
+        client_address: "127.0.0.1:2".to_owned(),
+        cluster_id: None,
+        join: Vec::new(),
+    };
+    greet(connector, &node.peer, &local, PATIENCE).await.is_ok()
+}
+
+#[tokio::test]
+async fn each_port_accepts_only_its_own_authority() {
+    let (mut cluster, clients, peers) = (Cluster::plan(3, &[]), Authority::new(), Authority::new());
+    let flags = [clients.flags("client", &cluster), peers.flags("peer", &cluster)].join(" ");
+    start(&mut cluster, &flags).await;
+    let (client, peer, node) = (clients.node(&cluster), peers.node(&cluster), &cluster.nodes[0]);
+    let command = format!("put key value --tls-ca {} {}", clients.file(), client.flags("tls"));
+    cluster.kvctl(&words(&format!("{command} --tls-verify-host"))).await.succeeds();
+    let said = cluster.kvctl(&words(&format!("{command} --timeout 1s"))).await;
+    assert!(said.code != Some(0) && said.err.contains("--tls-verify-host"), "{said:?}");
+
+    for (caller, code, is_node) in [(Some(&client), 200, false), (Some(&peer), 0, true), (None, 401, false)] {
+        assert_eq!(status(&clients.connector(caller), &node.client, "/version", "").await, code);
+        assert_eq!(opens_peer_port(&peers.connector(caller), node).await, is_node);
+    }
+    assert!(!opens_peer_port(&TcpConnector, node).await);
+    assert!(!node.log().contains(SHARED));
+}
+
+#[tokio::test]
+async fn with_one_authority_the_peer_port_checks_purpose_address_and_names() {
+    let authority = Authority::new();
+    let callers = [
+        authority.client("app"),
+        authority.issue("app", &["localhost"], BOTH),
+        authority.issue("node", &["127.0.0.1"], BOTH),
+        authority.issue("node", &["127.255.255.254"], BOTH),
+    ];
+    let revoked = format!("--peer-crl {}", authority.revoke(&[&callers[2]], false));
+    for (rule, expected) in [
+        ("", [false, true, true, false]),
+        ("--peer-any-address", [false, true, true, true]),
+        ("--peer-allowed-cn other,node", [false, false, true, false]),
+        ("--peer-allowed-host localhost", [false, true, false, false]),
+        (&revoked, [false, true, false, false]),
+    ] {
+        let mut cluster = Cluster::plan(1, &[]);
+        let flags = ["client", "peer"].map(|port| authority.flags(port, &cluster)).join(" ");
+        start(&mut cluster, &format!("{flags} {rule}")).await;
+        for (at, caller) in callers.iter().enumerate() {
+            let opens = opens_peer_port(&authority.connector(Some(caller)), &cluster.nodes[0]).await;
+            assert_eq!(opens, expected[at], "caller {at} with {rule:?}");
+        }
+        assert_eq!(cluster.nodes[0].log().contains(SHARED), !rule.contains("--peer-allowed"), "{rule}");
+    }
+}
+
+#[tokio::test]
+async fn nodes_dial_with_a_second_certificate_and_verify_the_host() {
+    let (mut cluster, authority) = (Cluster::plan(2, &[]), Authority::new());
+    let (wrong, dial) = (authority.issue("node", &["localhost"], &[ServerAuth]), authority.client("node"));
+    let flags = format!("--peer-ca {} {} {}", authority.file(), wrong.flags("peer"), dial.flags("peer-dial"));
+    start(&mut cluster, &flags).await;
+    cluster.nodes[0].says("not valid for name").await;
+    let right = authority.issue("node", &[host(&cluster)], &[ServerAuth]);
+    fs::copy(&right.certificate, wrong.certificate).unwrap();
+    fs::copy(&right.key, wrong.key).unwrap();
+    cluster.client().put("key", "value").await.unwrap();
+
+    let mut options = authority.options(Some(&dial));
+    assert!(opens_peer_port(&connector(options.clone()), &cluster.nodes[0]).await);
+    options.revocations = Some(authority.revoke(&[&right], true).into());
+    assert!(!opens_peer_port(&connector(options), &cluster.nodes[0]).await, "the server is revoked");
+}
+
+#[tokio::test]
+async fn a_client_needs_an_allowed_host_and_is_revoked_without_a_restart() {
+    let (mut cluster, authority) = (Cluster::plan(1, &[]), Authority::new());
+    let issued = ["a.app.test", "*.app.test", "b.app.test"].map(|host| authority.issue("app", &[host], BOTH));
+    let (port, list) = (authority.flags("client", &cluster), authority.revoke(&[], false));
+    start(&mut cluster, &format!("{port} --client-crl {list} --client-allowed-host a.app.test")).await;
+    // A connector resumes its earlier sessions.
+    let connectors = issued.each_ref().map(|own| authority.connector(Some(own)));
+    let code = async |at: usize| status(&connectors[at], &cluster.nodes[0].client, "/version", "").await;
+    assert_eq!([code(0).await, code(1).await, code(2).await], [200, 200, 0]);
+    authority.revoke(&[&issued[0]], true);
+    eventually("the revocation", async || (code(0).await == 0).then_some(())).await;
+    cluster.nodes[0].says("is revoked").await;
+    fs::write(list, "damaged").unwrap();
+    eventually("the reload", async || {
+        assert_eq!([code(0).await, code(1).await], [0, 200]);
+        cluster.nodes[0].log().contains("the file contains no revocation list").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_common_name_is_the_user_of_a_client_without_a_token() {
+    let (mut cluster, authority) = (Cluster::plan(1, &[]), Authority::new());
+    let (flags, address) = (authority.flags("client", &cluster), cluster.nodes[0].client.clone());
+    start(&mut cluster, &flags).await;
+    let [root, ann, unknown, nameless] = ["root", "ann", "bob", ""].map(|name| authority.client(name));
+    let tls = |own: &Issued| authority.connector(Some(own));
+    let grpc = async |own: &Issued| Grpc::connect(&tls(own), &address).await.unwrap();
+    require_logins(&tls(&root), &address).await;
+    assert_eq!(put(&grpc(&root).await).await, 3, "by default, a certificate is no login");
+
+    cluster.nodes[0].restart_with(&["--client-cert-users"]);
+    ready(&tls(&root), &address).await;
+    for (own, code, page) in [(&root, 0, 200), (&ann, 7, 403), (&unknown, 7, 401), (&nameless, 7, 401)] {
+        let grpc = grpc(own).await;
+        assert_eq!(put(&grpc).await, code);
+        grpc.call::<(), ()>("etcdserverpb.Cluster/MemberList", &()).await.unwrap();
+        // All may list the alarms, and only root may raise and clear one.
+        for action in 0..3 {
+            let alarm = AlarmRequest { action, member_id: 1, alarm: 1 };
+            let answer = grpc.call::<_, ()>("etcdserverpb.Maintenance/Alarm", &alarm).await;
+            assert_eq!(answer.is_ok(), action == 0 || code == 0, "{answer:?}");
+        }
+        assert_eq!(status(&tls(own), &address, "/snapshot", "").await, page);
+        let command = format!("put a b --tls-verify-host --tls-ca {} {}", authority.file(), own.flags("tls"));
+        assert_eq!(cluster.kvctl(&words(&command)).await.code == Some(0), code == 0);
+    }
+    let token = root_token(&grpc(&ann).await).await;
+    assert_eq!(put(&grpc(&ann).await.with_header("token", token)).await, 0);
+    assert_eq!(put(&grpc(&root).await.with_header("token", "wrong".to_owned())).await, 16);
+    for (own, code) in [(&root, 400), (&nameless, 200)] {
+        let login = r#"{"name":"root","password":"secret"}"#;
+        assert_eq!(status(&tls(own), &address, "/v3/auth/authenticate", login).await, code);
+    }
+}
+
+#[tokio::test]
+async fn only_the_permitted_versions_and_cipher_suites_connect() {
+    const AES: &str = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
+    const CHACHA: &str = "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305";
+    let callers = [(TlsVersion::Tls12, AES), (TlsVersion::Tls12, CHACHA), (TlsVersion::Tls13, AES)];
+    for (rule, expected) in [
+        ("--tls-min-version TLS1.3", [0, 0, 200]),
+        ("--tls-max-version TLS1.2", [200, 200, 0]),
+        (&format!("--tls-ciphers TLS_RSA_WITH_AES_128_CBC_SHA,{CHACHA}"), [0, 200, 200]),
+    ] {
+        let mut cluster = Cluster::plan(1, &["--client-self-signed"]);
+        start(&mut cluster, rule).await;
+        for ((version, suite), expected) in callers.into_iter().zip(expected) {
+            let mut options = TlsOptions::default();
+            (options.min_version, options.max_version) = (Some(version), Some(version));
+            (options.servers, options.cipher_suites) = (Servers::Unverified, vec![suite.to_owned()]);
+            let found = status(&connector(options), &cluster.nodes[0].client, "/version", "").await;
+            assert_eq!(found, expected, "{rule}: {version:?} {suite}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn self_signed_certificates_and_those_of_version_1_work() {
+    let mut cluster = Cluster::plan(2, &[]);
+    let dir = cluster.scratch().display().to_string();
+    let hosts = format!("-addext subjectAltName=IP:{},IP:127.0.0.1", host(&cluster));
+    // Before version 3.2, `openssl x509 -req` creates version 1.
+    for line in [
+        &format!("req -x509 -newkey rsa:2048 -nodes -subj /CN=ca {hosts} -keyout ca.key -out ca"),
+        "req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -keyout key -out other-ca",
+        "req -new -key key -subj /CN=app -out request",
+        "x509 -req -in request -set_serial 1 -CA ca -CAkey ca.key -out signed",
+        "x509 -req -in request -set_serial 2 -CA ca -CAkey ca.key -days 0 -out expired",
+        "x509 -req -in request -set_serial 3 -CA other-ca -CAkey key -out foreign",
+    ] {
+        let output = Command::new("openssl").args(words(line)).current_dir(&dir).output();
+        assert!(output.expect("openssl is installed").status.success(), "{line}");
+    }
+    let flags = |port| format!("--{port}-ca {dir}/ca --{port}-cert {dir}/ca --{port}-key {dir}/ca.key");
+    start(&mut cluster, &["client", "peer"].map(flags).join(" ")).await;
+    for version in [TlsVersion::Tls12, TlsVersion::Tls13] {
+        let caller = |name: &str| {
+            let (mut options, file) = (TlsOptions::default(), |name| cluster.scratch().join(name));
+            options.identity = Some(Identity::from_files(file(name), file("key")));
+            (options.authority, options.servers) = (Some(file("ca")), Servers::Host);
+            (options.max_version, options.accepts_simple_certificates) = (Some(version), true);
+            connector(options)
+        };
+        let code = async |name| status(&caller(name), &cluster.nodes[0].client, "/version", "").await;
+        ready(&caller("signed"), &cluster.nodes[0].client).await;
+        assert_eq!([code("signed").await, code("foreign").await, code("other-ca").await], [200, 0, 0]);
+        eventually("the expiry", async || (code("expired").await == 0).then_some(())).await;
+        assert!(!opens_peer_port(&caller("signed"), &cluster.nodes[0]).await);
+    }
+}
+
+#[tokio::test]
+async fn a_restriction_that_cannot_take_effect_stops_the_start() {
+    for (flags, expected) in [
+        ("--peer-allowed-cn node", "an authority in --peer-ca"),
+        ("--client-self-signed --client-crl list", "an authority in --client-ca"),
+        ("--client-self-signed --client-cert-users", "add --client-ca"),
+        ("--client-ca ca", "add --client-cert"),
+        ("--peer-cert certificate", "needs --peer-key"),
+        ("--peer-self-signed --peer-ca ca", "needs --peer-cert"),
+        ("--client-self-signed --tls-ciphers RC4", "expected one of TLS_"),
+        ("--client-self-signed --tls-min-version TLS1.3 --tls-max-version TLS1.2", "exclude each other"),
+    ] {
+        let mut cluster = Cluster::start_with(1, &words(flags));
+        let node = &mut cluster.nodes[0];
+        assert!(!node.ended().await.success() && node.log().contains(expected), "{flags}");
+        assert!(!node.dir.exists(), "{flags}");
+    }
+}

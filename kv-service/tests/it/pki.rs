@@ -1,0 +1,125 @@
+//! Creates certificates like those of an etcd deployment, which lack the name `node.kvd`.
+
+use std::cell::Cell;
+use std::fs;
+use std::sync::Arc;
+
+use kv_client::TcpConnector;
+use kv_client::tls::{Identity, Servers, Tls, TlsConnector, TlsOptions};
+use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod,
+    KeyPair, RevokedCertParams, date_time_ymd,
+};
+use tempfile::TempDir;
+
+use crate::cluster::Cluster;
+
+pub(crate) const BOTH: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
+
+pub(crate) struct Authority {
+    dir: TempDir,
+    issuer: Issuer<'static, KeyPair>,
+    serial: Cell<u64>,
+}
+
+/// The files of a certificate.
+pub(crate) struct Issued {
+    pub(crate) certificate: String,
+    pub(crate) key: String,
+    serial: u64,
+}
+
+impl Authority {
+    pub(crate) fn new() -> Self {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("a key"));
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let certificate = params.self_signed(&key).expect("valid parameters");
+        let dir = tempfile::tempdir().expect("a folder for the test");
+        let new = Self { dir, issuer: Issuer::new(params, key), serial: Cell::new(0x80) };
+        new.write("ca.crt", certificate.pem());
+        new
+    }
+
+    pub(crate) fn file(&self) -> String {
+        self.dir.path().join("ca.crt").display().to_string()
+    }
+
+    fn write(&self, name: &str, contents: impl AsRef<[u8]>) -> String {
+        let path = self.dir.path().join(name);
+        fs::write(&path, contents).expect("a file of the test");
+        path.display().to_string()
+    }
+
+    pub(crate) fn issue(&self, name: &str, hosts: &[&str], purposes: &[ExtendedKeyUsagePurpose]) -> Issued {
+        let (serial, key) = (self.serial.replace(self.serial.get() + 1), KeyPair::generate().expect("a key"));
+        let hosts: Vec<_> = hosts.iter().map(|&host| host.to_owned()).collect();
+        let mut params = CertificateParams::new(hosts).expect("valid hosts");
+        params.distinguished_name.push(DnType::CommonName, name);
+        (params.serial_number, params.extended_key_usages) = (Some(serial.into()), purposes.to_vec());
+        let certificate = params.signed_by(&key, &self.issuer).expect("valid parameters");
+        let certificate = self.write(&format!("{serial}.crt"), certificate.pem());
+        Issued { certificate, key: self.write(&format!("{serial}.key"), key.serialize_pem()), serial }
+    }
+
+    pub(crate) fn client(&self, name: &str) -> Issued {
+        self.issue(name, &[], &[ClientAuth])
+    }
+
+    /// One certificate for all nodes. Their connections come from 127.0.0.1.
+    pub(crate) fn node(&self, cluster: &Cluster) -> Issued {
+        self.issue("node", &[host(cluster), "127.0.0.1", "::1", "localhost"], BOTH)
+    }
+
+    /// Replaces the revocation list, and returns its path.
+    pub(crate) fn revoke(&self, revoked: &[&Issued], as_der: bool) -> String {
+        let entry = |issued: &&Issued| RevokedCertParams {
+            serial_number: issued.serial.into(),
+            revocation_time: date_time_ymd(2020, 1, 1),
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let params = CertificateRevocationListParams {
+            this_update: date_time_ymd(2020, 1, 1),
+            next_update: date_time_ymd(2021, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: revoked.iter().map(entry).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        let list = params.signed_by(&self.issuer).expect("valid parameters");
+        self.write("crl", if as_der { list.der().to_vec() } else { list.pem().expect("a list").into() })
+    }
+
+    /// The options of a caller that trusts this authority.
+    pub(crate) fn options(&self, own: Option<&Issued>) -> TlsOptions {
+        let mut options = TlsOptions::default();
+        (options.authority, options.servers) = (Some(self.file().into()), Servers::Host);
+        options.identity = own.map(|own| Identity::from_files((&own.certificate).into(), (&own.key).into()));
+        options
+    }
+
+    pub(crate) fn connector(&self, own: Option<&Issued>) -> TlsConnector<TcpConnector> {
+        connector(self.options(own))
+    }
+
+    /// The flags of a port with a certificate of this authority, which requires one from its callers too.
+    pub(crate) fn flags(&self, port: &str, cluster: &Cluster) -> String {
+        format!("{} --{port}-ca {}", self.node(cluster).flags(port), self.file())
+    }
+}
+
+impl Issued {
+    pub(crate) fn flags(&self, prefix: &str) -> String {
+        format!("--{prefix}-cert {} --{prefix}-key {}", self.certificate, self.key)
+    }
+}
+
+pub(crate) fn connector(options: TlsOptions) -> TlsConnector<TcpConnector> {
+    TlsConnector::new(TcpConnector, Arc::new(Tls::load_with(options).expect("valid certificates")))
+}
+
+/// The host of all nodes.
+pub(crate) fn host(cluster: &Cluster) -> &str {
+    cluster.nodes[0].peer.split_once(':').expect("an address").0
+}

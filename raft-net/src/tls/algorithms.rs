@@ -1,0 +1,42 @@
+//! Selects the versions and the cipher suites.
+
+use rustls::SupportedCipherSuite;
+use rustls::crypto::{CryptoProvider, ring};
+
+use super::{TlsError, TlsOptions, TlsVersion};
+
+/// Returns a provider with only the permitted suites. rustls offers no version that lacks a suite.
+pub(super) fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError> {
+    #[allow(deprecated, reason = "the recommended provider needs more tools to build")]
+    let mut provider = ring::default_provider();
+    let listed = &options.cipher_suites;
+    let known: Vec<_> = provider.cipher_suites.iter().map(name).collect();
+    if !listed.is_empty() && !known.iter().any(|name| is_listed(listed, name)) {
+        let reason =
+            format!("the cipher suites are {} (expected one of {})", listed.join(", "), known.join(", "));
+        return Err(TlsError::Options { reason });
+    }
+    let versions =
+        options.min_version.unwrap_or(TlsVersion::Tls12)..=options.max_version.unwrap_or(TlsVersion::Tls13);
+    provider.cipher_suites.retain(|suite| match suite.tls13() {
+        Some(_) => versions.contains(&TlsVersion::Tls13),
+        None => {
+            versions.contains(&TlsVersion::Tls12) && (listed.is_empty() || is_listed(listed, &name(suite)))
+        }
+    });
+    if provider.cipher_suites.is_empty() {
+        let reason = "the oldest version, the newest version and the cipher suites exclude each other";
+        return Err(TlsError::Options { reason: reason.to_owned() });
+    }
+    Ok(provider)
+}
+
+fn name(suite: &SupportedCipherSuite) -> String {
+    suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_")
+}
+
+/// Go also names the suites with ChaCha20 without their hash.
+fn is_listed(listed: &[String], name: &str) -> bool {
+    let short = name.replace("POLY1305_SHA256", "POLY1305");
+    listed.iter().any(|item| [name, &short].contains(&item.trim()))
+}

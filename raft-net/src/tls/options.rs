@@ -1,0 +1,108 @@
+//! The certificates and the rules of one end of a connection.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+/// The files and the rules of one port, or of a client.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct TlsOptions {
+    /// The PEM file with the trusted authorities. Without it, a listener asks for no certificate.
+    pub authority: Option<PathBuf>,
+    /// The local certificate. Optional for a client.
+    pub identity: Option<Identity>,
+    /// The certificate for outgoing connections, if it differs from `identity`.
+    pub dial_identity: Option<Identity>,
+    /// How an outgoing connection verifies the other end.
+    pub servers: Servers,
+    /// A revocation list, as PEM or DER. A certificate with one of its serial numbers is refused.
+    pub revocations: Option<PathBuf>,
+    /// If not empty, a certificate of the other end needs one of these common names.
+    pub allowed_common_names: Vec<String>,
+    /// If not empty, a certificate of the other end must be valid for one of these hosts.
+    pub allowed_hosts: Vec<String>,
+    /// Whether a caller whose certificate names hosts must connect from one of them.
+    pub checks_caller_address: bool,
+    /// Whether the other end may use a certificate that is itself in `authority`, and a caller one of X.509 version 1.
+    pub accepts_simple_certificates: bool,
+    /// The oldest permitted version.
+    pub min_version: Option<TlsVersion>,
+    /// The newest permitted version.
+    pub max_version: Option<TlsVersion>,
+    /// If not empty, the IANA names of the permitted cipher suites of TLS 1.2.
+    pub cipher_suites: Vec<String>,
+}
+
+/// What the certificate of a server must prove.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Servers {
+    /// It contains [`NODE_NAME`](super::NODE_NAME).
+    #[default]
+    Node,
+    /// It contains the host of the dialled address. Without an authority, those of the operating system apply.
+    Host,
+    /// Nothing: the connection is encrypted, but the server can be any program.
+    Unverified,
+}
+
+/// A certificate and its private key.
+#[derive(Clone)]
+pub struct Identity(pub(super) Source);
+
+#[derive(Clone)]
+pub(super) enum Source {
+    Files { certificate: PathBuf, key: PathBuf },
+    Der { certificate: Vec<u8>, key: Vec<u8> },
+}
+
+impl Identity {
+    /// Two PEM files, which are reloaded when they change.
+    #[must_use]
+    pub const fn from_files(certificate: PathBuf, key: PathBuf) -> Self {
+        Self(Source::Files { certificate, key })
+    }
+
+    /// A certificate as DER, and a key as PKCS #8.
+    #[must_use]
+    pub const fn from_der(certificate: Vec<u8>, key: Vec<u8>) -> Self {
+        Self(Source::Der { certificate, key })
+    }
+
+    pub(super) const fn files(&self) -> Option<[&PathBuf; 2]> {
+        match &self.0 {
+            Source::Files { certificate, key } => Some([certificate, key]),
+            Source::Der { .. } => None,
+        }
+    }
+}
+
+/// Omits the key.
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Identity").field("files", &self.files()).finish_non_exhaustive()
+    }
+}
+
+/// A version of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum TlsVersion {
+    /// `TLS1.2`
+    Tls12,
+    /// `TLS1.3`
+    Tls13,
+}
+
+impl FromStr for TlsVersion {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.trim() {
+            "TLS1.2" => Ok(Self::Tls12),
+            "TLS1.3" => Ok(Self::Tls13),
+            _ => Err("expected TLS1.2 or TLS1.3"),
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Checks the certificate of the other end after the handshake has verified its signatures. These checks also
+//! apply to a resumed session, and precede all data.
+
+use std::io;
+use std::net::IpAddr;
+
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
+use tokio::net::lookup_host;
+
+use super::x509::Certificate;
+use super::{NODE_NAME, Servers, Tls, TlsOptions};
+
+/// Refuses a revoked certificate, and one without an allowed name.
+pub(super) fn require_allowed(tls: &Tls, chain: &[CertificateDer<'_>]) -> io::Result<()> {
+    for certificate in chain {
+        let serial = parse(certificate)?.serial;
+        if tls.is_revoked(serial) {
+            let serial: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            return Err(refused(format!("the certificate with the serial number {serial} is revoked")));
+        }
+    }
+    let Some(own) = chain.first() else { return Ok(()) };
+    let TlsOptions { allowed_common_names: names, allowed_hosts: hosts, .. } = &tls.options;
+    let found = parse(own)?.common_name();
+    if !names.is_empty() && !found.as_ref().is_some_and(|found| names.contains(found)) {
+        let found = found.unwrap_or_default();
+        return Err(refused(format!(
+            "the certificate has the common name {found:?} (expected one of {names:?})"
+        )));
+    }
+    if !hosts.is_empty() && !hosts.iter().any(|host| is_valid_for(own, host)) {
+        let found = parse(own)?.hosts();
+        return Err(refused(format!("the certificate has the hosts {found:?} (expected one of {hosts:?})")));
+    }
+    Ok(())
+}
+
+/// Refuses a caller whose certificate cannot be that of a node.
+pub(super) fn require_node(options: &TlsOptions, certificate: Option<&CertificateDer<'_>>) -> io::Result<()> {
+    // A node calls with the certificate of its port, unless the options describe other certificates.
+    let may_be_client_only = options.dial_identity.is_some()
+        || !options.allowed_common_names.is_empty()
+        || !options.allowed_hosts.is_empty();
+    let expected = match (certificate, options.servers) {
+        (None, _) => "a certificate of the authority".to_owned(),
+        (Some(certificate), Servers::Node) if is_valid_for(certificate, NODE_NAME) => return Ok(()),
+        (Some(_), Servers::Node) => format!("the DNS name {NODE_NAME}"),
+        (Some(certificate), _) if may_be_client_only || parse(certificate)?.is_for_servers() => return Ok(()),
+        (Some(_), _) => "a host, and the extended key usage serverAuth".to_owned(),
+    };
+    Err(refused(format!("the caller's certificate is not that of a node (expected {expected})")))
+}
+
+/// Refuses a caller whose certificate names only other machines. A wildcard passes, because it has no address.
+pub(super) async fn require_address(certificate: &CertificateDer<'_>, source: IpAddr) -> io::Result<()> {
+    let hosts = parse(certificate)?.hosts();
+    if hosts.is_empty()
+        || hosts.contains(&source.to_string())
+        || hosts.iter().any(|host| host.starts_with("*."))
+    {
+        return Ok(());
+    }
+    for host in &hosts {
+        let found = lookup_host((host.as_str(), 0)).await;
+        if found.is_ok_and(|mut addresses| addresses.any(|address| address.ip() == source)) {
+            return Ok(());
+        }
+    }
+    Err(refused(format!(
+        "the caller connects from {source} (expected a host of its certificate, {hosts:?}): add the address to the \
+         certificate, or disable the check of addresses"
+    )))
+}
+
+fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    match (ParsedCertificate::try_from(certificate), ServerName::try_from(host)) {
+        (Ok(parsed), Ok(name)) => verify_server_name(&parsed, &name).is_ok(),
+        _ => false,
+    }
+}
+
+fn parse(certificate: &[u8]) -> io::Result<Certificate<'_>> {
+    Certificate::parse(certificate).ok_or_else(|| refused("a certificate cannot be decoded".to_owned()))
+}
+
+fn refused(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, reason)
+}
