@@ -12,7 +12,7 @@ use crate::command;
 use crate::workspace;
 
 /// Files of the repository and their places in the package.
-const FILES: [(&str, &str); 29] = [
+const FILES: [(&str, &str); 30] = [
     ("kv-service/deploy/kvd.service", "usr/lib/systemd/system/kvd.service"),
     ("kv-service/deploy/sysusers.conf", "usr/lib/sysusers.d/kvd.conf"),
     ("kv-service/deploy/kvd.toml", "etc/kvd/kvd.toml"),
@@ -34,6 +34,7 @@ const FILES: [(&str, &str); 29] = [
     ("docs/troubleshooting.md", "usr/share/doc/kvd/troubleshooting.md"),
     ("docs/tutorial.md", "usr/share/doc/kvd/tutorial.md"),
     ("docs/upgrading.md", "usr/share/doc/kvd/upgrading.md"),
+    ("docs/pictures/etcd.svg", "usr/share/doc/kvd/pictures/etcd.svg"),
     ("docs/pictures/no-majority.png", "usr/share/doc/kvd/pictures/no-majority.png"),
     ("docs/pictures/node-down.png", "usr/share/doc/kvd/pictures/node-down.png"),
     ("docs/pictures/slow-disk.png", "usr/share/doc/kvd/pictures/slow-disk.png"),
