@@ -3,11 +3,11 @@
 //! The service refuses a request early if its client has not logged in. The store checks the
 //! permissions for keys, because only the store knows the users and roles at each log entry.
 
+mod password;
 mod queue;
 
 use std::collections::HashSet;
 use std::net::IpAddr;
-use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,20 +17,15 @@ use kv_client::command::{
 };
 use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_head};
 use raft_core::node::Consistency;
-use ring::{hmac, pbkdf2};
+use ring::hmac;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::reply::Reply;
 use super::{Caller, Service};
 use crate::store::token::{token, user_of};
-use crate::store::{Access, SharedAccess};
+use crate::store::{Access, SharedAccess, VERSION_3};
+use password::{Expected, hash, hash_of, verify};
 use queue::{Client, Queue};
-
-/// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
-const ITERATIONS: u32 = 600_000;
-
-/// A hash that belongs to no password.
-const NO_PASSWORD: PasswordHash = PasswordHash { iterations: ITERATIONS, salt: [0; 16], hash: [0; 32] };
 
 /// The minimum time between two warnings about failed logins.
 const QUIET: Duration = Duration::from_secs(5);
@@ -124,6 +119,9 @@ impl Service {
         loop {
             sleep(CHECK).await;
             let access = self.access();
+            if access.awaits_secret() {
+                self.propose_secret().await;
+            }
             was_enabled |= access.is_enabled();
             if was_enabled {
                 let Some(status) = node.status().await else { return };
@@ -133,6 +131,47 @@ impl Service {
                 }
             }
         }
+    }
+
+    /// Gives a restored cluster the secret for its tokens, if this node leads.
+    async fn propose_secret(&self) {
+        let (Ok(term), clock) = (self.own_term(), &self.parts.shared.clock) else { return };
+        // With the anchor, the node has applied the secret of any earlier leader.
+        if clock.is_anchored(term) && self.access().awaits_secret() {
+            let command = Command::ChangeAccess {
+                secret: Box::new(rand::random()),
+                change: Box::new(AccessChange::Enable),
+            };
+            if let Err(error) = clock.propose(&self.parts.node, term, &command).await {
+                tracing::debug!(%error, "cannot set the secret for tokens yet; retrying");
+            }
+        }
+    }
+
+    /// Waits until a restored cluster has the secret for its tokens.
+    async fn wait_for_secret(&self) -> Result<(), Refusal> {
+        let began = Instant::now();
+        while self.access().awaits_secret() {
+            if began.elapsed() >= CATCH_UP_TIMEOUT {
+                return Err(Refusal::NotApplied(Reason::DeadlinePassed));
+            }
+            sleep(CHECK).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the new password in a request of the etcd API. `hashed` has priority unless it is empty.
+    pub(crate) async fn password_of(&self, plain: String, hashed: &str) -> Result<Secret, &'static str> {
+        if hashed.is_empty() {
+            return Ok(Secret(plain));
+        }
+        // A node that has just started may not know the cluster version yet.
+        drop(self.sure_access().await);
+        if self.cluster_version() < Some(VERSION_3) {
+            return Err("a hashed password needs cluster version 3: upgrade all members");
+        }
+        password::from_hashed(hashed)
+            .ok_or("hashedPassword is invalid (expected a bcrypt hash with a cost from 4 to 16, in Base64)")
     }
 
     /// Whether a client with this user must log in before it can send other requests.
@@ -159,7 +198,9 @@ impl Service {
     ) -> Result<UserId, Refusal> {
         // If the node cannot catch up with the leader, it uses its own list of users, which may be
         // stale. So an operator can log in even while the cluster has no leader.
-        let access = self.sure_access().await.unwrap_or_else(|_unsure| self.access());
+        drop(self.sure_access().await);
+        self.wait_for_secret().await?;
+        let access = self.access();
         if let Some(user) = self.identify(&access, credentials, source).await? {
             return Ok(user);
         }
@@ -205,7 +246,7 @@ impl Service {
         let login = (user, login.as_ref().try_into().expect("SHA-256 has 32 bytes"));
         let is_right = match self.logins.is_right(&login) {
             Some(is_right) => is_right,
-            None => self.logins.check(Client::new(source, name), login, hash, password).await?,
+            None => self.logins.check(Client::new(source, name), login, &hash, password).await?,
         };
         Ok(is_right.then_some(user))
     }
@@ -283,7 +324,7 @@ impl Logins {
         &self,
         client: Client,
         login: Login,
-        hash: &PasswordHash,
+        hash: &Expected,
         password: &Secret,
     ) -> Result<bool, Refusal> {
         if login.0 == UserId::NONE || !self.queue.delays_newcomer(client) {
@@ -311,7 +352,7 @@ impl Logins {
         &self,
         client: Client,
         login: Login,
-        hash: &PasswordHash,
+        hash: &Expected,
         password: &Secret,
     ) -> Result<bool, Refusal> {
         let turn = self.queue.join(client).await.map_err(|_evicted| Refusal::Busy)?;
@@ -380,32 +421,14 @@ pub(super) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
     token(&access.get(), UserId::CLUSTER).map(Credentials::Token)
 }
 
-fn verify(PasswordHash { iterations, salt, hash }: &PasswordHash, Secret(password): &Secret) -> bool {
-    let Some(iterations) = NonZeroU32::new(*iterations) else { return false };
-    pbkdf2::verify(pbkdf2::PBKDF2_HMAC_SHA256, iterations, salt, password.as_bytes(), hash).is_ok()
-}
-
-fn hash(Secret(password): &Secret) -> PasswordHash {
-    let mut made = PasswordHash { iterations: ITERATIONS, salt: rand::random(), hash: [0; 32] };
-    let iterations = NonZeroU32::new(ITERATIONS).expect("it is not 0");
-    let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
-    pbkdf2::derive(algorithm, iterations, &made.salt, password.as_bytes(), &mut made.hash);
-    made
-}
-
-/// Returns the user with this name, and the hash to compare the password with. A name without a password gets a hash
-/// too, so that the time of a refusal does not reveal which users exist.
-fn hash_of<'a>(access: &'a Access, name: &str) -> (UserId, &'a PasswordHash) {
-    match access.find(name) {
-        Some((user, Some(hash))) => (user, hash),
-        _ => (UserId::NONE, &NO_PASSWORD),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
+    use std::num::NonZeroU32;
 
+    use futures_util::FutureExt;
+    use ring::pbkdf2;
+
+    use super::password::NO_PASSWORD;
     use super::*;
     use crate::store::tests::access_with_user;
 
@@ -413,6 +436,7 @@ mod tests {
     async fn only_a_right_password_is_answered_before_the_guesses_with_unknown_names() {
         let (logins, mut hash) = (Logins::default(), PasswordHash { iterations: 1, ..NO_PASSWORD });
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, NonZeroU32::MIN, &hash.salt, b"right", &mut hash.hash);
+        let hash = Expected { hash, decoy: None };
         let guesses: Vec<_> =
             (0..40).map(|name| logins.queue.join(Client::new(None, &name.to_string()))).collect();
         let [right, wrong] = ["right", "wrong"].map(|text| Secret(text.to_owned()));
@@ -449,8 +473,8 @@ mod tests {
         let (access, password) = (access_with_user("ann").0, Secret(String::new()));
         for name in ["ann", "unknown"] {
             let (user, found) = hash_of(&access, name);
-            assert_eq!((user, found.iterations), (UserId::NONE, hash(&password).iterations));
-            assert!(!verify(found, &password));
+            assert_eq!((user, found.hash.iterations), (UserId::NONE, hash(&password).iterations));
+            assert!(!verify(&found, &password));
         }
     }
 }

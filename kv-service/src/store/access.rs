@@ -3,6 +3,8 @@
 //! The store checks the permissions of a user when it applies a command, and again for each read.
 //! So on every node, a revocation takes effect exactly at its log entry.
 
+mod restore;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -149,6 +151,7 @@ impl Access {
         change: &AccessChange<PasswordHash>,
     ) -> Result<(), AccessError> {
         match change {
+            AccessChange::Enable if self.awaits_secret() => {}
             AccessChange::Enable => self.enable(secret)?,
             AccessChange::Disable => self.enabled = false,
             AccessChange::AddUser { name, password } => {

@@ -7,15 +7,17 @@
 //! hash are the same as in etcd's backups, so `etcdctl snapshot save` accepts the file.
 
 use std::io::{self, Read, Write};
+use std::time::Duration;
 
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::StateMachine;
 use sha2::{Digest, Sha256};
 
-use super::{RestoreError, SNAPSHOT_FORMAT, Store};
+use super::alarms::Alarms;
+use super::{Access, LEAST_SKIPPED, Lease, RestoreError, SNAPSHOT_FORMAT, Store};
 
 /// The state is padded with zeros to a multiple of this length.
-const BLOCK_BYTES: u64 = 512;
+pub(crate) const BLOCK_BYTES: u64 = 512;
 
 pub(crate) const HASH_BYTES: u64 = 32;
 
@@ -89,6 +91,38 @@ pub(crate) fn read(mut file: impl Read, length: u64) -> Result<Store, ReadError>
         _ => ReadError::Damaged(error.to_string()),
     })?;
     Ok(store)
+}
+
+impl Store {
+    /// Prepares the store for a new cluster that continues its revisions. The result is the same on each member.
+    /// If `skipped` is not 0, the revision advances by that number, and the history is removed.
+    pub(crate) fn continue_in_new_cluster(&mut self, cluster_version: u32, skipped: u64) {
+        if self.state.access.revision() > 0 {
+            let mut access = Access::clone(&self.state.access);
+            access.remove_secret();
+            self.state.set_access(access);
+        }
+        self.state.alarms = Alarms::default();
+        self.state.cluster_version = cluster_version;
+        // The ids of leases and sessions are log indexes, and must not repeat.
+        self.state.applied.0 += LEAST_SKIPPED;
+        if skipped > 0 {
+            self.state.skip_to(self.state.keys.revision() + skipped);
+        }
+    }
+
+    /// Lets each lease last for at least `time`, or until its next renewal.
+    pub(crate) fn hold_leases(&mut self, time: Duration) {
+        let micros = time.as_micros().min(1 << 62) as u64;
+        let end = self.state.cluster_time + micros;
+        for Lease { id, ttl_ms, granted, deadline } in self.state.keys.leases.clone().iter() {
+            let left =
+                if deadline == 0 { ttl_ms * 1000 } else { deadline.saturating_sub(self.state.cluster_time) };
+            if left < micros {
+                self.state.keys.leases.set_deadline(id, granted, end);
+            }
+        }
+    }
 }
 
 /// A writer that counts the bytes and discards them.

@@ -1,7 +1,9 @@
 //! Backups: files with the complete state of a store. `kvctl snapshot save` creates them, and
-//! `kvd snapshot restore` creates a new cluster from one.
+//! `kvd snapshot restore` creates a new cluster from one, or from a snapshot of etcd.
 
+mod etcd;
 mod file;
+mod options;
 mod restore;
 
 use std::io;
@@ -12,7 +14,8 @@ use raft_core::storage::StoreError;
 use crate::replica::data_folder::FolderError;
 
 pub use file::Backup;
-pub use restore::{NewNode, Restored, restore};
+pub use options::RestoreOptions;
+pub use restore::{NewNode, Restored, restore, restore_with};
 
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +63,13 @@ pub enum BackupError {
         found: u32,
         /// The newest format that this program reads.
         newest: u32,
+    },
+    /// The options of a restore contradict each other or the backup.
+    #[error("{reason}; nothing was changed")]
+    #[non_exhaustive]
+    Options {
+        /// What is wrong.
+        reason: String,
     },
     /// The data folder already contains a node.
     #[error(

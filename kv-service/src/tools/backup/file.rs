@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use kv_client::escape::printable;
 
-use super::BackupError;
+use super::{BackupError, etcd};
 use crate::store::backup::{self, ReadError};
 use crate::store::{SNAPSHOT_FORMAT, Store};
 
@@ -16,14 +16,30 @@ use crate::store::{SNAPSHOT_FORMAT, Store};
 pub struct Backup {
     path: PathBuf,
     pub(super) store: Store,
+    pub(super) is_of_etcd: bool,
+    /// What the store could not take over from etcd.
+    pub(super) warnings: Vec<String>,
 }
 
 impl Backup {
-    /// Reads a backup, and verifies all of it. Needs as much memory as a node that holds the same state.
+    /// Reads a backup or a snapshot of etcd, and verifies all of it. Needs as much memory as a node that holds
+    /// the same state.
     ///
     /// # Errors
     /// [`BackupError`]: the file is not a backup, or it is damaged.
     pub fn read(path: &Path) -> Result<Self, BackupError> {
+        Self::load(path, true)
+    }
+
+    /// Like [`read`](Self::read), but ignores the hash of a snapshot of etcd. A copy of etcd's `member/snap/db` has none.
+    ///
+    /// # Errors
+    /// See [`read`](Self::read).
+    pub fn read_without_hash(path: &Path) -> Result<Self, BackupError> {
+        Self::load(path, false)
+    }
+
+    fn load(path: &Path, checks_hash: bool) -> Result<Self, BackupError> {
         let failed = |source| BackupError::Read { path: path.to_owned(), source };
         let file = File::open(path).map_err(failed)?;
         let metadata = file.metadata().map_err(failed)?;
@@ -31,7 +47,12 @@ impl Backup {
             return Err(failed(io::Error::other("not a regular file; save the backup to a file first")));
         }
         let found = metadata.len();
-        let store = backup::read(file, found).map_err(|error| match error {
+        let is_of_etcd = etcd::is_database(&file);
+        let read = match is_of_etcd {
+            true => etcd::read(&file, found, checks_hash),
+            false => backup::read(file, found).map(|store| (store, Vec::new())),
+        };
+        let (store, mut warnings) = read.map_err(|error| match error {
             ReadError::Io(source) => failed(source),
             ReadError::Length => BackupError::Length { path: path.to_owned(), found },
             ReadError::Damaged(reason) => BackupError::Damaged { path: path.to_owned(), reason },
@@ -41,7 +62,10 @@ impl Backup {
                 newest: SNAPSHOT_FORMAT.into(),
             },
         })?;
-        Ok(Self { path: path.to_owned(), store })
+        if is_of_etcd && !checks_hash {
+            warnings.push("the hash was not checked, so damaged values stay undetected".to_owned());
+        }
+        Ok(Self { path: path.to_owned(), store, is_of_etcd, warnings })
     }
 
     /// The file.
@@ -60,12 +84,17 @@ impl Backup {
 impl fmt::Display for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stats = self.store.stats();
-        writeln!(f, "{}: the backup is intact\n", printable(&self.path.to_string_lossy()))?;
+        let kind = if self.is_of_etcd { "snapshot of etcd" } else { "backup" };
+        writeln!(f, "{}: the {kind} is intact\n", printable(&self.path.to_string_lossy()))?;
         writeln!(f, "  keys       {}", stats.keys)?;
         writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
         writeln!(f, "  revisions  {} to {}", stats.oldest_revision, stats.revision)?;
         writeln!(f, "  leases     {}", stats.leases)?;
-        write!(f, "  sessions   {}", stats.sessions)
+        match self.is_of_etcd {
+            true => write!(f, "  users      {}", self.store.access().user_count())?,
+            false => write!(f, "  sessions   {}", stats.sessions)?,
+        }
+        self.warnings.iter().try_for_each(|warning| write!(f, "\nwarning: {}", printable(warning)))
     }
 }
 

@@ -1,13 +1,13 @@
-//! Creates the data folder of a new cluster with one member from a backup.
+//! Creates the data folder of a member of a new cluster from a backup.
 //!
 //! The restore writes all files to a temporary folder, and then moves them into the data folder:
 //! first the snapshot, then the log. `kvd run` refuses a folder with a snapshot but no log, so a
 //! node never starts from a partly restored state.
 
 use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use kv_client::escape::{printable, shell_option};
 use raft_core::configuration::{Configuration, Member, MemberRole};
@@ -18,10 +18,11 @@ use raft_core::storage::Write;
 use raft_core::types::{ClusterId, EntryId, HardState, LogIndex, Term, WriteId};
 use raft_log::LogOptions;
 
-use super::{Backup, BackupError};
+use super::{Backup, BackupError, RestoreOptions};
 use crate::CLUSTER_VERSION;
+use crate::replica::bootstrap::restored::{Seed, write_state};
 use crate::replica::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
-use crate::store::Stats;
+use crate::store::{Stats, Store};
 
 /// The folder that contains the new files until they are complete.
 const UNFINISHED: &str = "restore.part";
@@ -54,23 +55,105 @@ pub struct Restored {
 }
 
 /// Creates the data folder of `node`. The node is the only member of a new
-/// cluster, which starts with the state of the backup.
+/// cluster, which starts with the state of the backup, at a later revision and without the history.
 ///
 /// # Errors
 /// [`BackupError`]: the node was not created. Remove any files that this call has left before you retry.
 pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
-    let dir = &node.dir;
+    let Backup { mut store, .. } = backup;
+    store.start_new_cluster(CLUSTER_VERSION);
+    create(&node.dir, |_, unfinished| write(&store, node, unfinished))
+}
+
+/// Like [`restore`], with options. A snapshot of etcd keeps its revisions and its history.
+/// Returns instructions for the operator.
+///
+/// # Errors
+/// See [`restore`].
+pub fn restore_with(
+    backup: Backup,
+    node: &NewNode,
+    options: &RestoreOptions,
+) -> Result<impl fmt::Display + use<>, BackupError> {
+    let checked = options.check(&node.name, &node.peer_address, backup.store.stats().revision);
+    checked.map_err(|reason| BackupError::Options { reason })?;
+    let mut text: String =
+        backup.warnings.iter().map(|text| format!("warning: {}\n", printable(text))).collect();
+    let keeps_revisions = keeps_revisions(&backup, options);
+    let store = prepare(backup, options);
+    let Stats { keys, leases, revision, oldest_revision, applied_index, .. } = store.stats();
+    let next = if options.initial_cluster.len() > 1 {
+        let seed = Seed {
+            digest: format!("{:032x}", store.checkpoint().hash),
+            token: Some(options.token.clone()).filter(|token| !token.is_empty()),
+            peer_address: node.peer_address.clone(),
+            join: options.initial_cluster.iter().map(|(_, address)| address.clone()).collect(),
+        };
+        create(&node.dir, |folder, unfinished| {
+            write_state(&DataFolder::lock(unfinished)?, applied_index, store.freeze()).map_err(|error| {
+                BackupError::Write {
+                    doing: "write the state",
+                    path: node.dir.clone(),
+                    source: io::Error::other(error),
+                }
+            })?;
+            Ok(seed.write(folder)?)
+        })?;
+        "Restore the same file with the same options on each other member. The cluster forms when all of them run."
+    } else {
+        let restored = create(&node.dir, |_, unfinished| write(&store, node, unfinished))?;
+        if !keeps_revisions {
+            return Ok(restored.to_string());
+        }
+        "It is the only member of a new cluster. Start it with the same name and addresses."
+    };
+    text += &format!(
+        "{} is restored in {}.\n\n  keys       {keys}\n  revisions  {oldest_revision} to {revision}\n  \
+         leases     {leases}\n\n{next}",
+        printable(&node.name),
+        printable(&node.dir.to_string_lossy())
+    );
+    Ok(text)
+}
+
+/// Whether the revisions depend only on the file and the options, as with `etcdutl`.
+const fn keeps_revisions(backup: &Backup, options: &RestoreOptions) -> bool {
+    backup.is_of_etcd || !options.initial_cluster.is_empty() || options.bump_revision > 0
+}
+
+/// Returns the state with which the new cluster starts.
+fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
+    match keeps_revisions(&backup, options) {
+        true => backup.store.continue_in_new_cluster(CLUSTER_VERSION, options.bump_revision),
+        false => backup.store.start_new_cluster(CLUSTER_VERSION),
+    }
+    backup.store.hold_leases(options.hold_leases);
+    backup.store
+}
+
+/// Creates the data folder `dir`. `write` gets this folder, and the temporary one for the log and the snapshot.
+fn create<T>(
+    dir: &Path,
+    write: impl FnOnce(&DataFolder, &Path) -> Result<T, BackupError>,
+) -> Result<T, BackupError> {
+    if dir.join("member").exists() {
+        let reason = format!(
+            "data folder {}: contains the data of etcd: choose another folder, or move this one away",
+            dir.display()
+        );
+        return Err(BackupError::Options { reason });
+    }
     if DataFolder::identify(&StdFs, dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists()
     {
-        return Err(BackupError::NotEmpty { path: dir.clone() });
+        return Err(BackupError::NotEmpty { path: dir.to_owned() });
     }
     let folder = DataFolder::lock(dir)?;
-    let failed = |doing| move |source| BackupError::Write { doing, path: dir.clone(), source };
+    let failed = |doing| move |source| BackupError::Write { doing, path: dir.to_owned(), source };
     let unfinished = dir.join(UNFINISHED);
     if unfinished.exists() {
         fs::remove_dir_all(&unfinished).map_err(failed("remove the files of an earlier restore"))?;
     }
-    let restored = write(backup, node, &unfinished)?;
+    let restored = write(&folder, &unfinished)?;
     folder.add_format(FORMAT)?;
     for name in [SNAPSHOTS, LOG] {
         fs::rename(unfinished.join(name), dir.join(name)).map_err(failed("rename the new files"))?;
@@ -81,9 +164,7 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
 }
 
 /// Writes the term, the id of the new cluster, and the snapshot.
-fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
-    let Backup { mut store, .. } = backup;
-    store.start_new_cluster(CLUSTER_VERSION);
+fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let stats = store.stats();
     let folder = DataFolder::lock(dir)?;
     let (sinks, errors) = error_sinks();

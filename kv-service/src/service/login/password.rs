@@ -1,0 +1,91 @@
+//! Calculates and checks the hashes of passwords. New passwords use PBKDF2, and those from etcd use bcrypt.
+
+use std::hint::black_box;
+use std::num::NonZeroU32;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use kv_client::command::{PasswordHash, Secret, UserId};
+use ring::pbkdf2;
+
+use crate::store::{Access, bcrypt};
+
+/// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
+const ITERATIONS: u32 = 600_000;
+
+/// A hash that belongs to no password.
+pub(super) const NO_PASSWORD: PasswordHash =
+    PasswordHash { iterations: ITERATIONS, salt: [0; 16], hash: [0; 32] };
+
+/// Starts a new password that is a bcrypt hash already. A request to the leader has no other field for it (ADR 0020).
+const HASHED: &str = "\0bcrypt\0";
+
+/// What a password is compared with.
+#[derive(Clone)]
+pub(super) struct Expected {
+    pub(super) hash: PasswordHash,
+    /// A hash of the other algorithm, if the cluster uses both. A wrong password costs both calculations.
+    pub(super) decoy: Option<PasswordHash>,
+}
+
+/// Returns the user with this name, and the hash to compare the password with. A name without a password gets a hash
+/// too, so that the time of a refusal does not reveal which users exist.
+pub(super) fn hash_of(access: &Access, name: &str) -> (UserId, Expected) {
+    let (user, hash) = match access.find(name) {
+        Some((user, Some(hash))) => (user, hash.clone()),
+        _ => (UserId::NONE, NO_PASSWORD),
+    };
+    let decoy = match bcrypt::is_bcrypt(&hash) {
+        true => Some(NO_PASSWORD),
+        false => access.passwords().find(|hash| bcrypt::is_bcrypt(hash)).cloned(),
+    };
+    (user, Expected { hash, decoy })
+}
+
+pub(super) fn verify(expected: &Expected, Secret(password): &Secret) -> bool {
+    let is_right = matches(&expected.hash, password);
+    if !is_right && let Some(decoy) = &expected.decoy {
+        black_box(matches(decoy, password));
+    }
+    is_right
+}
+
+fn matches(hash: &PasswordHash, password: &str) -> bool {
+    let Some(iterations) = NonZeroU32::new(hash.iterations) else { return bcrypt::verify(hash, password) };
+    pbkdf2::verify(pbkdf2::PBKDF2_HMAC_SHA256, iterations, &hash.salt, password.as_bytes(), &hash.hash)
+        .is_ok()
+}
+
+/// Converts etcd's `hashedPassword`, a bcrypt hash in Base64, to a password for [`hash`].
+pub(super) fn from_hashed(encoded: &str) -> Option<Secret> {
+    let text = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
+    bcrypt::parse(text.as_bytes()).map(|_| Secret(format!("{HASHED}{text}")))
+}
+
+pub(super) fn hash(Secret(password): &Secret) -> PasswordHash {
+    if let Some(hash) = password.strip_prefix(HASHED).and_then(|text| bcrypt::parse(text.as_bytes())) {
+        return hash;
+    }
+    let mut made = PasswordHash { iterations: ITERATIONS, salt: rand::random(), hash: [0; 32] };
+    let iterations = NonZeroU32::new(ITERATIONS).expect("it is not 0");
+    let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
+    pbkdf2::derive(algorithm, iterations, &made.salt, password.as_bytes(), &mut made.hash);
+    made
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neither_the_hash_nor_the_password_of_the_decoy_logs_in() {
+        let text = "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
+        let (hashed, password) =
+            (from_hashed(&BASE64_STANDARD.encode(text)).unwrap(), Secret("U*U".to_owned()));
+        let mut access = Access::default();
+        access.load_user("ann", Some(hash(&hashed)), Vec::new());
+        let [ann, unknown] = ["ann", "unknown"].map(|name| hash_of(&access, name).1);
+        assert_eq!((ann.decoy.as_ref(), unknown.decoy.as_ref()), (Some(&unknown.hash), Some(&ann.hash)));
+        assert!(verify(&ann, &password) && !matches(&ann.hash, &hashed.0) && !verify(&unknown, &password));
+    }
+}

@@ -1,0 +1,54 @@
+//! The users and roles of a restored cluster.
+//!
+//! All members must restore the same state, so none of them can choose a random secret for the tokens. A secret that
+//! is derived from the file would let each reader of the file sign tokens. So a restored cluster has no secret until
+//! its first leader proposes one, with `AccessChange::Enable`.
+
+use kv_client::command::{PasswordHash, Permission, UserId};
+
+use super::{Access, User};
+
+impl Access {
+    /// Whether clients must log in, but the nodes cannot sign tokens yet.
+    pub(crate) const fn awaits_secret(&self) -> bool {
+        self.enabled && self.secret.is_none()
+    }
+
+    pub(in crate::store) const fn remove_secret(&mut self) {
+        self.secret = None;
+    }
+
+    pub(crate) fn user_count(&self) -> usize {
+        self.users.len()
+    }
+
+    pub(crate) fn passwords(&self) -> impl Iterator<Item = &PasswordHash> {
+        self.users.values().filter_map(|user| user.password.as_ref())
+    }
+
+    /// Adds a user of etcd. The ids count from 1.
+    pub(crate) fn load_user(&mut self, name: &str, password: Option<PasswordHash>, roles: Vec<String>) {
+        let user = User { name: name.to_owned(), password, roles: roles.into_iter().collect() };
+        self.users.insert(UserId(self.users.len() as u64 + 1), user);
+    }
+
+    /// Adds a role of etcd. Several permissions for the same range add up.
+    pub(crate) fn load_role(&mut self, name: &str, mut permissions: Vec<Permission>) {
+        permissions.sort_by(|left, right| (&left.start, &left.end).cmp(&(&right.start, &right.end)));
+        permissions.dedup_by(|later, kept| {
+            let is_same = later.keys() == kept.keys();
+            kept.read |= is_same && later.read;
+            kept.write |= is_same && later.write;
+            is_same
+        });
+        self.roles.insert(name.to_owned(), permissions);
+    }
+
+    /// `revision` is the revision that clients see once the cluster has its secret.
+    pub(crate) fn finish_loading(&mut self, enabled: bool, revision: u64) {
+        self.enabled = enabled;
+        // A snapshot omits the users and roles at revision 0.
+        let least = u64::from(*self != Self::default());
+        self.revision = revision.saturating_sub(enabled.into()).max(least);
+    }
+}

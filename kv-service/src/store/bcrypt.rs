@@ -1,0 +1,71 @@
+//! The password hashes of etcd.
+//!
+//! [`PasswordHash`] cannot get a field for the algorithm (ADR 0020). So from cluster version 3 on, 0 iterations mean
+//! bcrypt. The field `hash` then has the 23 bytes of bcrypt's result, followed by the cost.
+
+use base64::Engine;
+use base64::alphabet::BCRYPT;
+use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
+use kv_client::command::PasswordHash;
+
+/// Each step of the cost doubles the time of a check. This cost takes seconds, during which other logins wait.
+pub(crate) const MOST_COST: u8 = 16;
+const LEAST_COST: u8 = 4;
+
+const RESULT_BYTES: usize = 23;
+
+/// bcrypt ignores the rest of a longer password.
+const PASSWORD_BYTES: usize = 72;
+
+const BASE64: GeneralPurpose = GeneralPurpose::new(&BCRYPT, NO_PAD.with_decode_allow_trailing_bits(true));
+
+/// Decodes a hash such as `$2a$10$…`.
+pub(crate) fn parse(text: &[u8]) -> Option<PasswordHash> {
+    let [b'$', b'2', b'a' | b'b' | b'y', b'$', tens, ones, b'$', rest @ ..] = text else { return None };
+    let (salt, result) = rest.split_at_checked(22)?;
+    let result: [u8; RESULT_BYTES] = BASE64.decode(result).ok()?.try_into().ok()?;
+    let mut hash = [0; 32];
+    hash[..RESULT_BYTES].copy_from_slice(&result);
+    hash[RESULT_BYTES] = str::from_utf8(&[*tens, *ones]).ok()?.parse().ok()?;
+    Some(PasswordHash { iterations: 0, salt: BASE64.decode(salt).ok()?.try_into().ok()?, hash })
+        .filter(is_bcrypt)
+}
+
+pub(crate) const fn is_bcrypt(hash: &PasswordHash) -> bool {
+    hash.iterations == 0 && matches!(hash.hash[RESULT_BYTES], LEAST_COST..=MOST_COST)
+}
+
+/// Whether `hash` is the bcrypt hash of this password.
+pub(crate) fn verify(hash: &PasswordHash, password: &str) -> bool {
+    if !is_bcrypt(hash) {
+        return false;
+    }
+    let key: Vec<_> = password.bytes().chain([0]).take(PASSWORD_BYTES).collect();
+    let found = bcrypt::bcrypt(hash.hash[RESULT_BYTES].into(), hash.salt, &key);
+    // The comparison visits all bytes, to prevent timing attacks.
+    found.iter().zip(&hash.hash[..RESULT_BYTES]).fold(0, |bits, (left, right)| bits | (left ^ right)) == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HASH: &str = "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
+
+    #[test]
+    fn only_the_right_password_matches() {
+        let hash = parse(HASH.as_bytes()).unwrap();
+        assert_eq!((hash.iterations, &hash.hash[23..]), (0, &[5, 0, 0, 0, 0, 0, 0, 0, 0][..]));
+        assert!(verify(&hash, "U*U"));
+        assert!(["", "U*U*", &"U".repeat(100)].iter().all(|wrong| !verify(&hash, wrong)));
+    }
+
+    #[test]
+    fn other_texts_and_extreme_costs_are_refused() {
+        for text in
+            ["", &HASH[..59], &HASH.replace("05", "03"), &HASH.replace("05", "17"), &HASH.replace("2a", "2x")]
+        {
+            assert_eq!(parse(text.as_bytes()), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Reads a snapshot of etcd 3.4 to 3.6: a bbolt database, followed by its SHA-256 hash.
+//!
+//! ```text
+//! bucket   key                                                 value
+//! key      revision u64 | '_' | position u64 | ['t': deleted]  mvccpb.KeyValue
+//! lease    id u64                                              Lease
+//! meta     scheduledCompactRev, finishedCompactRev             a key of the bucket "key"
+//!          consistent_index                                    u64
+//! ```
+//! These numbers are big-endian. The module `access` reads the users and roles. The other buckets describe the old
+//! cluster's members and alarms, which a restore leaves behind.
+
+mod access;
+mod bbolt;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::{io, thread};
+
+use bytes::Bytes;
+use kv_client::command::{KeyMeta, KeyValue, LEASE_TTL_MS};
+use kv_client::etcd::mvccpb;
+use prost::Message;
+use raft_core::types::LogIndex;
+use ring::digest::{Context, SHA256};
+
+use crate::store::backup::{BLOCK_BYTES, HASH_BYTES, ReadError};
+use crate::store::{Builder, Store};
+use bbolt::Database;
+pub(super) use bbolt::is_database;
+
+/// The highest revision or log index that a restore accepts. Clients store these numbers as `i64`.
+pub(super) const MOST_COUNTED: u64 = 1 << 62;
+
+/// The number of bytes that the check of the hash reads at once.
+const CHUNK_BYTES: usize = 256 << 10;
+
+#[derive(Message)]
+struct Lease {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(uint64, tag = "2")]
+    seconds: u64,
+    /// The remaining time at the last checkpoint, or 0.
+    #[prost(uint64, tag = "3")]
+    seconds_left: u64,
+}
+
+/// Reads a snapshot of `length` bytes. Also returns warnings about what the store could not take over.
+pub(super) fn read(file: &File, length: u64, checks_hash: bool) -> Result<(Store, Vec<String>), ReadError> {
+    let database = Database::open(file, length)?;
+    if !checks_hash {
+        return convert(&database);
+    }
+    if length % BLOCK_BYTES != HASH_BYTES {
+        return Err(damaged(
+            "its hash is missing, so the file is cut (a copy of member/snap/db has no hash, and needs \
+             --skip-hash-check)",
+        ));
+    }
+    thread::scope(|scope| {
+        let matches = scope.spawn(|| matches_hash(file, length - HASH_BYTES));
+        let converted = convert(&database);
+        match matches.join().expect("hashing does not panic").map_err(ReadError::Io)? {
+            true => converted,
+            false => Err(damaged("its contents do not match its SHA-256 hash")),
+        }
+    })
+}
+
+fn matches_hash(file: &File, hashed: u64) -> io::Result<bool> {
+    let (mut hash, mut chunk) = (Context::new(&SHA256), vec![0; CHUNK_BYTES]);
+    for offset in (0..hashed).step_by(CHUNK_BYTES) {
+        chunk.truncate((hashed - offset).min(CHUNK_BYTES as u64) as usize);
+        file.read_exact_at(&mut chunk, offset)?;
+        hash.update(&chunk);
+    }
+    let mut expected = [0; HASH_BYTES as usize];
+    file.read_exact_at(&mut expected, hashed)?;
+    Ok(hash.finish().as_ref() == expected)
+}
+
+fn convert(database: &Database<'_>) -> Result<(Store, Vec<String>), ReadError> {
+    let (mut compacted, mut index, mut warnings) = (0, 0, Vec::new());
+    database.scan("meta", |name, value| {
+        match name {
+            // A compaction takes effect when it is scheduled, although its old records may still exist.
+            b"scheduledCompactRev" | b"finishedCompactRev" => compacted = counter(value)?.max(compacted),
+            b"consistent_index" => index = counter(value)?,
+            _ => {}
+        }
+        Ok(())
+    })?;
+    let mut builder = Builder::new(compacted);
+    database.scan("key", |position, value| match value {
+        // `etcdutl snapshot restore --bump-revision` adds an empty record, and compacts at its revision.
+        [] if counter(position)? <= compacted => Ok(()),
+        _ => add_change(&mut builder, position, value),
+    })?;
+    database.scan("lease", |key, value| {
+        let Lease { id, seconds, seconds_left } = Lease::decode(value).map_err(damaged)?;
+        if id == 0 || key != id.to_be_bytes() {
+            return Err(damaged(format!("the lease {id:x} is stored under another id")));
+        }
+        let ttl_ms = seconds.max(1).saturating_mul(1000).min(*LEASE_TTL_MS.end());
+        builder.lease(id, ttl_ms, seconds_left.saturating_mul(1000).min(ttl_ms));
+        Ok(())
+    })?;
+    let access = access::read(database, &mut warnings)?;
+    // A new user gets the index of a log entry as its id, so the log starts after the ids of these users.
+    let applied = LogIndex(index.max(access.user_count() as u64 + 1));
+    builder.access(access);
+    Ok((builder.finish(applied), warnings))
+}
+
+fn add_change(builder: &mut Builder, position: &[u8], value: &[u8]) -> Result<(), ReadError> {
+    let revision = counter(position)?;
+    let invalid = |problem: &dyn Display| damaged(format!("revision {revision}: {problem}"));
+    let pair = mvccpb::KeyValue::decode(Bytes::copy_from_slice(value)).map_err(|error| invalid(&error))?;
+    if pair.key.len() > u16::MAX.into() {
+        return Err(ReadError::Io(io::Error::other(format!(
+            "the key \"{}…\" at revision {revision} has {} bytes (expected at most 65535): delete it in etcd, \
+             compact after the deletion, and save another snapshot",
+            pair.key[..64].escape_ascii(),
+            pair.key.len()
+        ))));
+    }
+    let [create_revision, mod_revision, version, lease] =
+        [pair.create_revision, pair.mod_revision, pair.version, pair.lease].map(i64::cast_unsigned);
+    let meta = KeyMeta { create_revision, mod_revision, version, lease };
+    let added = match position.get(17..) {
+        Some(b"t") => builder.delete(revision, &pair.key),
+        Some(b"") if mod_revision == revision => {
+            builder.put(KeyValue { meta, key: &pair.key, value: &pair.value })
+        }
+        _ => return Err(invalid(&"the record is no put or deletion of this revision")),
+    };
+    added.map_err(damaged)
+}
+
+/// Decodes the revision or index at the start of `bytes`.
+fn counter(bytes: &[u8]) -> Result<u64, ReadError> {
+    let number = bytes.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
+    number.filter(|number| *number <= MOST_COUNTED).ok_or_else(|| damaged("a revision or index is invalid"))
+}
+
+fn damaged(problem: impl Display) -> ReadError {
+    ReadError::Damaged(problem.to_string())
+}

@@ -1,0 +1,74 @@
+//! Reads the users and roles in a snapshot of etcd.
+
+use kv_client::command::Permission;
+use kv_client::etcd::authpb::{self, permission::Type};
+use prost::Message;
+
+use super::bbolt::Database;
+use super::{counter, damaged};
+use crate::store::backup::ReadError;
+use crate::store::{Access, bcrypt};
+
+#[derive(Message)]
+struct User {
+    #[prost(bytes = "vec", tag = "2")]
+    hash: Vec<u8>,
+    #[prost(string, repeated, tag = "3")]
+    roles: Vec<String>,
+    #[prost(message, optional, tag = "4")]
+    options: Option<authpb::UserAddOptions>,
+}
+
+#[derive(Message)]
+struct Role {
+    #[prost(message, repeated, tag = "2")]
+    permissions: Vec<authpb::Permission>,
+}
+
+pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Result<Access, ReadError> {
+    let (mut access, mut enabled, mut revision) = (Access::default(), false, 0);
+    database.scan("auth", |name, value| {
+        match name {
+            b"authEnabled" => enabled = value != [0],
+            b"authRevision" => revision = counter(value)?,
+            _ => {}
+        }
+        Ok(())
+    })?;
+    database.scan("authRoles", |name, value| {
+        let Role { permissions } = Role::decode(value).map_err(damaged)?;
+        access.load_role(
+            str::from_utf8(name).map_err(damaged)?,
+            permissions.iter().filter_map(permission).collect(),
+        );
+        Ok(())
+    })?;
+    database.scan("authUsers", |name, value| {
+        let name = str::from_utf8(name).map_err(damaged)?;
+        let User { hash, roles, options } = User::decode(value).map_err(damaged)?;
+        let has_password = !hash.is_empty() && !options.is_some_and(|options| options.no_password);
+        let password = bcrypt::parse(&hash).filter(|_| has_password);
+        if has_password && password.is_none() {
+            warnings.push(format!(
+                "the user {name} loses its password (expected a bcrypt hash with a cost up to {}): set a new one",
+                bcrypt::MOST_COST
+            ));
+        }
+        access.load_user(name, password, roles);
+        Ok(())
+    })?;
+    // etcd counts the revisions of users and roles from 1, and the store counts them from 0.
+    access.finish_loading(enabled, revision.saturating_sub(1));
+    Ok(access)
+}
+
+/// Returns `None` for an unknown type, which permits nothing in etcd.
+fn permission(theirs: &authpb::Permission) -> Option<Permission> {
+    let kind = Type::try_from(theirs.perm_type).ok()?;
+    let bound = |key: &[u8]| if key == [0] { Vec::new() } else { key.to_vec() };
+    let (start, end) = match (&theirs.key[..], &theirs.range_end[..]) {
+        (key, []) => (key.to_vec(), [key, &[0]].concat()),
+        (key, end) => (bound(key), bound(end)),
+    };
+    Some(Permission { start, end, read: kind != Type::Write, write: kind != Type::Read })
+}

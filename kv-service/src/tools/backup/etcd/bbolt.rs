@@ -1,0 +1,214 @@
+//! Reads a database of bbolt, the storage engine of etcd: named *buckets*, each a B+ tree of pages.
+//!
+//! ```text
+//! page            id u64 | kind u16 | elements u16 | further pages u32 | elements | their keys and values
+//! meta (0 and 1)  page header | magic u32 | version u32 | page size u32 | flags u32 | root page u64
+//!                 | sequence u64 | free list u64 | pages u64 | transaction u64 | FNV-1a u64
+//! branch element  offset u32 | key length u32 | child page u64
+//! leaf element    flags u32 | offset u32 | key length u32 | value length u32
+//! bucket          root page u64 | sequence u64 | a leaf page, if the root page is 0
+//! ```
+//! All numbers are little-endian. An offset counts from the start of its element.
+//!
+//! Invariant (bounded walk): a walk reads and returns at most as many bytes as the file has, whatever the file
+//! contains. It keeps only the pages from the root to one leaf in memory.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use crate::store::backup::ReadError;
+
+const MAGIC: u32 = 0xED0C_DAED;
+const VERSION: u64 = 2;
+
+const HEADER_BYTES: usize = 16;
+const ELEMENT_BYTES: usize = 16;
+const BUCKET_BYTES: usize = 16;
+const META_BYTES: usize = 80;
+
+const BRANCH: u64 = 1;
+const LEAF: u64 = 2;
+
+/// A branch has at least two children, so no real tree is deeper.
+const MOST_LEVELS: usize = 64;
+
+/// Receives a key and its value.
+type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), ReadError>;
+
+/// Whether a file starts like a database.
+pub(in crate::tools::backup) fn is_database(file: &File) -> bool {
+    let mut start = [0; HEADER_BYTES + 4];
+    file.read_exact_at(&mut start, 0).is_ok() && start[..8] == [0; 8] && start.ends_with(&MAGIC.to_le_bytes())
+}
+
+/// Decodes the number of `N` bytes at `at`. The caller has checked the length of `bytes`.
+fn number<const N: usize>(bytes: &[u8], at: usize) -> u64 {
+    let mut wide = [0; 8];
+    wide[..N].copy_from_slice(&bytes[at..at + N]);
+    u64::from_le_bytes(wide)
+}
+
+pub(super) fn checksum(bytes: &[u8]) -> u64 {
+    bytes
+        .iter()
+        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+}
+
+#[derive(Clone, Copy)]
+struct Meta {
+    page_bytes: u64,
+    root: u64,
+    pages: u64,
+    transaction: u64,
+}
+
+impl Meta {
+    /// Returns `None` if there is no valid meta page at `offset`.
+    fn read(file: &File, offset: u64) -> Option<Self> {
+        let mut page = [0; META_BYTES];
+        file.read_exact_at(&mut page, offset).ok()?;
+        let [magic, version, page_bytes] = [16, 20, 24].map(|at| number::<4>(&page, at));
+        let [root, pages, transaction, sum] = [32, 56, 64, 72].map(|at| number::<8>(&page, at));
+        let is_valid = (magic, version, sum) == (MAGIC.into(), VERSION, checksum(&page[HEADER_BYTES..72]))
+            && page_sizes().any(|size| size == page_bytes)
+            && [0, page_bytes].contains(&offset);
+        is_valid.then_some(Self { page_bytes, root, pages, transaction })
+    }
+}
+
+fn page_sizes() -> impl Iterator<Item = u64> {
+    (10..=16).map(|bits| 1 << bits)
+}
+
+pub(super) struct Database<'a> {
+    file: &'a File,
+    meta: Meta,
+}
+
+impl<'a> Database<'a> {
+    /// Opens the newest complete transaction of a file with `length` bytes.
+    pub(super) fn open(file: &'a File, length: u64) -> Result<Self, ReadError> {
+        let first = Meta::read(file, 0);
+        let second = match first {
+            Some(first) => Meta::read(file, first.page_bytes),
+            None => page_sizes().find_map(|size| Meta::read(file, size)),
+        };
+        let newest = second.into_iter().chain(first).max_by_key(|meta| meta.transaction);
+        let meta =
+            newest.ok_or_else(|| ReadError::Damaged("both meta pages are cut or invalid".to_owned()))?;
+        let expected = meta.pages.saturating_mul(meta.page_bytes);
+        if length < expected {
+            return Err(ReadError::Damaged(format!(
+                "the file is cut after {length} bytes (expected at least {expected})"
+            )));
+        }
+        Ok(Self { file, meta })
+    }
+
+    /// Passes the keys and values of a bucket to `visit`, in ascending order.
+    pub(super) fn scan(
+        &self,
+        bucket: &str,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), ReadError>,
+    ) -> Result<(), ReadError> {
+        let mut found = Vec::new();
+        let mut find = |name: &[u8], value: &[u8]| {
+            if name == bucket.as_bytes() {
+                found = value.to_vec();
+            }
+            Ok(())
+        };
+        self.walk("the list of buckets", &mut find).page(self.meta.root, 0, &mut Vec::new())?;
+        let Some((head, inline)) = found.split_at_checked(BUCKET_BYTES) else {
+            return Err(ReadError::Damaged(format!(
+                "it has no bucket \"{bucket}\" (expected a snapshot of etcd 3)"
+            )));
+        };
+        let place = format!("bucket \"{bucket}\"");
+        let mut walk = self.walk(&place, &mut visit);
+        match number::<8>(head, 0) {
+            0 => walk.elements(0, inline, 0),
+            root => walk.page(root, 0, &mut Vec::new()),
+        }
+    }
+
+    fn walk<'w>(&'w self, place: &'w str, visit: Visit<'w>) -> Walk<'w> {
+        Walk { database: self, place, visit, pages_left: self.meta.pages, last_key: Vec::new() }
+    }
+}
+
+/// One pass over a tree.
+struct Walk<'a> {
+    database: &'a Database<'a>,
+    /// The name of the tree in errors.
+    place: &'a str,
+    visit: Visit<'a>,
+    pages_left: u64,
+    last_key: Vec<u8>,
+}
+
+impl Walk<'_> {
+    fn damaged(&self, id: u64, problem: &str) -> ReadError {
+        ReadError::Damaged(format!("{}, page {id}: {problem}", self.place))
+    }
+
+    /// Reads a page into `buffer`, and visits everything below it.
+    fn page(&mut self, id: u64, level: usize, buffer: &mut Vec<u8>) -> Result<(), ReadError> {
+        let Database { file, meta: Meta { page_bytes, pages, .. } } = *self.database;
+        if !(2..pages).contains(&id) {
+            return Err(
+                self.damaged(id, &format!("no such page (expected at least 2, and less than {pages})"))
+            );
+        }
+        buffer.resize(page_bytes as usize, 0);
+        file.read_exact_at(buffer, id * page_bytes).map_err(ReadError::Io)?;
+        let count = 1 + number::<4>(buffer, 12);
+        if number::<8>(buffer, 0) != id || count > pages - id {
+            return Err(self.damaged(id, "its header has a wrong id or length"));
+        }
+        if count > self.pages_left || level > MOST_LEVELS {
+            return Err(self.damaged(id, "the tree contains a page more than once"));
+        }
+        self.pages_left -= count;
+        buffer.resize((count * page_bytes) as usize, 0);
+        file.read_exact_at(&mut buffer[page_bytes as usize..], (id + 1) * page_bytes)
+            .map_err(ReadError::Io)?;
+        self.elements(id, buffer, level)
+    }
+
+    fn elements(&mut self, id: u64, page: &[u8], level: usize) -> Result<(), ReadError> {
+        let end = page
+            .get(..HEADER_BYTES)
+            .map(|head| HEADER_BYTES + number::<2>(head, 10) as usize * ELEMENT_BYTES);
+        let end = end.filter(|end| *end <= page.len());
+        let end = end.ok_or_else(|| self.damaged(id, "it is too short for its elements"))?;
+        let mut elements = (HEADER_BYTES..end).step_by(ELEMENT_BYTES);
+        match number::<2>(page, 8) {
+            BRANCH => {
+                let mut buffer = Vec::new();
+                elements.try_for_each(|at| self.page(number::<8>(page, at + 8), level + 1, &mut buffer))
+            }
+            LEAF => elements.try_fold(end as u64, |used, at| self.leaf_element(id, page, at, used)).map(drop),
+            kind => Err(self.damaged(id, &format!("its kind is {kind} (expected a branch or a leaf)"))),
+        }
+    }
+
+    /// Visits the element at `at`, whose key must not start before `used`. Returns the end of its value.
+    fn leaf_element(&mut self, id: u64, page: &[u8], at: usize, used: u64) -> Result<u64, ReadError> {
+        let [offset, key_bytes, value_bytes] = [4, 8, 12].map(|field| number::<4>(page, at + field));
+        let start = at as u64 + offset;
+        let end = start + key_bytes + value_bytes;
+        if start < used || end > page.len() as u64 {
+            return Err(self.damaged(id, "an element overlaps another one, or ends after the page"));
+        }
+        let (key, value) = page[start as usize..end as usize].split_at(key_bytes as usize);
+        if key <= &self.last_key[..] {
+            return Err(self.damaged(id, "its keys are out of order"));
+        }
+        key.clone_into(&mut self.last_key);
+        match (self.visit)(key, value) {
+            Err(ReadError::Damaged(problem)) => Err(self.damaged(id, &problem)),
+            visited => visited.map(|()| end),
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The options that `kvd snapshot restore` shares with `etcdutl snapshot restore`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::etcd::MOST_COUNTED;
+
+/// The options of [`restore_with`](super::restore_with).
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// The name and the peer address of each member, including this node. All of them must restore the same file with
+    /// the same options. With this list, a backup of `kvd` keeps its revisions, as a snapshot of etcd always does.
+    pub initial_cluster: Vec<(String, String)>,
+    /// Only nodes with the same token form a cluster.
+    pub token: String,
+    /// If this is not 0, the revision advances by this number, and the history is removed.
+    pub bump_revision: u64,
+    /// No lease expires for this time after the start of the cluster, unless it is renewed.
+    pub hold_leases: Duration,
+}
+
+impl RestoreOptions {
+    /// Checks the options for this node, and a backup at this revision.
+    pub(super) fn check(&self, name: &str, peer_address: &str, revision: u64) -> Result<(), String> {
+        let most = MOST_COUNTED.saturating_sub(revision);
+        if self.bump_revision > most {
+            return Err(format!("--bump-revision is {} (expected at most {most})", self.bump_revision));
+        }
+        let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        for (name, address) in &self.initial_cluster {
+            if !names.insert(name) || !addresses.insert(address) {
+                return Err(format!("--initial-cluster repeats the name or the address of {name}={address}"));
+            }
+        }
+        match self.initial_cluster.iter().find(|(listed, _)| listed == name) {
+            Some((_, listed)) if listed != peer_address => Err(format!(
+                "--initial-cluster has the address {listed} for {name} (expected {peer_address}, from \
+                 --initial-advertise-peer-urls)"
+            )),
+            None if !names.is_empty() => {
+                Err(format!("--initial-cluster has no member {name}: correct it or --name"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_contains_this_node_and_no_member_twice() {
+        let check = |list: &[(&str, &str)], bump_revision| {
+            let initial_cluster = list.iter().map(|&(name, address)| (name.into(), address.into())).collect();
+            RestoreOptions { initial_cluster, bump_revision, ..RestoreOptions::default() }
+                .check("a", "a:1", 5)
+        };
+        assert_eq!(check(&[("a", "a:1"), ("b", "b:1")], 7), Ok(()));
+        assert!(check(&[("b", "a:1")], 0).unwrap_err().contains("no member a"));
+        assert!(check(&[("a", "a:2")], 0).unwrap_err().contains("expected a:1"));
+        assert!(check(&[("a", "a:1"), ("b", "a:1")], 0).unwrap_err().contains("repeats"));
+        assert!(check(&[], u64::MAX).unwrap_err().contains("--bump-revision"));
+    }
+}
