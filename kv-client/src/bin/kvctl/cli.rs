@@ -77,7 +77,7 @@ pub(crate) enum Command {
     /// Move leadership to another node
     #[command(subcommand)]
     Leader(leader::LeaderCommand),
-    /// Import key-value pairs from a file of JSON lines
+    /// Import key-value pairs from a file of JSON lines, or from a running etcd
     Import(import::ImportArgs),
     /// Export all key-value pairs as JSON lines, sorted by key
     Export(export::ExportArgs),

@@ -37,7 +37,7 @@ async fn token(grpc: &Grpc, name: &str, password: &str) -> Result<String, Failed
     Ok(answer.token)
 }
 
-async fn log_in(grpc: &Grpc, name: &str, password: &str) -> Result<Grpc, Failed> {
+pub(super) async fn log_in(grpc: &Grpc, name: &str, password: &str) -> Result<Grpc, Failed> {
     Ok(grpc.with_header("token", token(grpc, name, password).await?))
 }
 

@@ -80,7 +80,7 @@ fn import(new: &Cluster, from: &str) -> Child {
     command.stderr(Stdio::piped()).kill_on_drop(true).spawn().expect("kvctl starts")
 }
 
-async fn fails_with(import: Child, text: &str) {
+pub(super) async fn fails_with(import: Child, text: &str) {
     let ended = timeout(Duration::from_secs(30), import.wait_with_output()).await;
     let ended = ended.expect("the import ends").expect("kvctl has started");
     let said = String::from_utf8_lossy(&ended.stderr);

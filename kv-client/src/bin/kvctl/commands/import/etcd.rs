@@ -6,9 +6,12 @@
 //!
 //! The new cluster starts at a much higher revision than etcd's. After the switch, a client may
 //! resume a watch at a revision that it got from etcd. The new cluster reports that revision as
-//! compacted, so the client reads the keys again instead of silently missing changes.
+//! compacted, so the client reads the keys again instead of silently missing changes. The module `revisions` keeps
+//! the revisions instead.
 
 mod leases;
+mod replay;
+mod revisions;
 mod source;
 
 use std::collections::BTreeSet;
@@ -50,6 +53,7 @@ const ATTEMPTS: usize = 3;
 
 /// The remedy for an import that cannot continue.
 const START_AGAIN: &str = "delete all keys of the new cluster, and start again";
+const RESTORE_AGAIN: &str = "restore a new snapshot of etcd with --hold-leases, and start again";
 
 #[derive(Debug, Args)]
 pub(crate) struct EtcdArgs {
@@ -57,9 +61,15 @@ pub(crate) struct EtcdArgs {
     ///
     /// The new cluster must be empty. When the copy is complete, stop the clients of etcd. Then press Ctrl-C to
     /// end the import, and start the clients with the addresses of the new cluster.
-    /// Values and leases are the same; revisions and versions are new.
+    /// Values and leases are the same; revisions and versions are new, unless you add --keep-revisions.
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
     from_etcd: Vec<String>,
+    /// Give each change the revision that it has in etcd, so that watches and saved revisions stay valid
+    ///
+    /// Instead of an empty cluster, this needs one that kvd snapshot restore --hold-leases has created from a recent
+    /// snapshot of etcd. No other program may write to it.
+    #[arg(long, requires = "from_etcd", conflicts_with = "file")]
+    keep_revisions: bool,
     /// CA certificate that verifies etcd, as a PEM file, if etcd uses TLS
     #[arg(long, value_name = "FILE", requires = "from_etcd")]
     from_ca: Option<PathBuf>,
@@ -84,6 +94,9 @@ impl EtcdArgs {
 /// signal during the initial copy, or a second signal, aborts the import. Returns the exit code.
 pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
     let mut signals = Signals::new().context("cannot watch for signals")?;
+    if args.keep_revisions {
+        return revisions::follow(client, args, signals).await;
+    }
     let aborted = || format!("the import is incomplete ({START_AGAIN})");
     let (mut mirror, revision) = tokio::select! {
         started = start(client, args) => started?,
@@ -109,7 +122,11 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
 async fn start(client: &Client, args: EtcdArgs) -> Result<(Mirror<'_>, i64)> {
     let first = client.prefix("").next_page().await?;
     let is_empty = first.is_none_or(|page| page.records.is_empty());
-    ensure!(is_empty, "the cluster already contains keys: delete them first, with kvctl del --prefix \"\"");
+    ensure!(
+        is_empty,
+        "the cluster already contains keys: delete them first, with kvctl del --prefix \"\", or add \
+         --keep-revisions if it was restored from a snapshot of etcd"
+    );
     if args.from_user.is_some() && !client.access().await?.enabled {
         eprintln!(
             "warning: users and roles are not copied, and the new cluster requires no login: see kvctl auth"
@@ -134,7 +151,7 @@ async fn finish(mirror: &mut Mirror<'_>, copied: i64) -> Result<u8> {
     for lease in mirror.source.leases().await? {
         mirror.adopt(lease).await?;
     }
-    let compared = mirror.compare(copied).await;
+    let compared = compare(&mut mirror.source, mirror.client, copied, false).await;
     // An expired lease is reported before any error in `compared`. The expiry deletes keys, so it would be
     // the cause of a difference between the clusters.
     mirror.check_leases().await?;
@@ -274,39 +291,6 @@ impl Mirror<'_> {
         }
     }
 
-    /// Compares all keys and values of both clusters. Returns the number of keys.
-    async fn compare(&mut self, revision: i64) -> Result<u64> {
-        let (mut own, mut after, mut count) = (self.client.prefix(""), Vec::new(), 0);
-        let mut records = Vec::new().into_iter();
-        loop {
-            let page = self.source.page(&after, revision).await?;
-            for pair in &page.kvs {
-                let mut record = records.next();
-                if record.is_none() {
-                    records = own.next_page().await?.map(|page| page.records).unwrap_or_default().into_iter();
-                    record = records.next();
-                }
-                let is_equal = record.is_some_and(|record| {
-                    let (found, lease) = (record.meta.lease.cast_signed(), pair.lease);
-                    (&record.key, &record.value, found) == (&pair.key, &pair.value, lease)
-                });
-                ensure!(is_equal, "the clusters differ from the key \"{}\" on", pair.key.escape_ascii());
-                count += 1;
-            }
-            match page.kvs.last() {
-                Some(last) if page.more => after = last.key.to_vec(),
-                _ => break,
-            }
-        }
-        let is_over =
-            records.next().is_none() && own.next_page().await?.is_none_or(|page| page.records.is_empty());
-        ensure!(
-            is_over,
-            "the new cluster has keys that etcd does not have: does another program write to it?"
-        );
-        Ok(count)
-    }
-
     /// Creates a lease with the id that it has in etcd, unless it was already copied.
     async fn adopt(&mut self, id: i64) -> Result<()> {
         if self.leases.contains(id) {
@@ -323,6 +307,40 @@ impl Mirror<'_> {
         self.leases.add(id, ttl);
         Ok(())
     }
+}
+
+/// Compares all keys and values of both clusters. Returns the number of keys.
+async fn compare(source: &mut Source, client: &Client, revision: i64, with_revisions: bool) -> Result<u64> {
+    let (mut own, mut after, mut count) = (client.prefix(""), Vec::new(), 0);
+    let mut records = Vec::new().into_iter();
+    loop {
+        let page = source.page(&after, revision).await?;
+        for pair in &page.kvs {
+            let mut record = records.next();
+            if record.is_none() {
+                records = own.next_page().await?.map(|page| page.records).unwrap_or_default().into_iter();
+                record = records.next();
+            }
+            let is_equal = record.is_some_and(|record| {
+                let (found, lease) = (record.meta.lease.cast_signed(), pair.lease);
+                let ours = [record.meta.create_revision, record.meta.mod_revision, record.meta.version];
+                (&record.key, &record.value, found) == (&pair.key, &pair.value, lease)
+                    && (!with_revisions
+                        || ours.map(u64::cast_signed)
+                            == [pair.create_revision, pair.mod_revision, pair.version])
+            });
+            ensure!(is_equal, "the clusters differ from the key \"{}\" on", pair.key.escape_ascii());
+            count += 1;
+        }
+        match page.kvs.last() {
+            Some(last) if page.more => after = last.key.to_vec(),
+            _ => break,
+        }
+    }
+    let is_over =
+        records.next().is_none() && own.next_page().await?.is_none_or(|page| page.records.is_empty());
+    ensure!(is_over, "the new cluster has keys that etcd does not have: does another program write to it?");
+    Ok(count)
 }
 
 /// Whether a key may be a *candidate*: a key with which a client competes for a lock or an election. The

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
 use kv_client::{Client, Error, Rejection};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
@@ -11,14 +12,15 @@ use tokio::time::sleep;
 /// The pause between two checks for leases that must be renewed.
 const CHECK: Duration = Duration::from_millis(200);
 
-/// The maximum number of leases that are renewed at the same time.
-const AT_ONCE: usize = 100;
+/// The maximum number of leases that are renewed or read at the same time.
+pub(super) const AT_ONCE: usize = 100;
 
 type Known = Arc<Mutex<BTreeMap<i64, Lease>>>;
 
 struct Lease {
     ttl: Duration,
-    renewed: Instant,
+    /// The time of the next renewal.
+    due: Instant,
     /// Whether the lease has expired in the new cluster.
     is_expired: bool,
 }
@@ -43,7 +45,21 @@ impl Leases {
     }
 
     pub(super) fn add(&self, id: i64, ttl: Duration) {
-        lock(&self.known).insert(id, Lease { ttl, renewed: Instant::now(), is_expired: false });
+        lock(&self.known).insert(id, Lease { ttl, due: Instant::now() + ttl / 3, is_expired: false });
+    }
+
+    /// Adds a lease that the new cluster had before the import, and that may be about to expire.
+    pub(super) fn add_due(&self, id: i64, ttl: Duration) {
+        lock(&self.known).insert(id, Lease { ttl, due: Instant::now(), is_expired: false });
+    }
+
+    /// Returns the id and the time to live of each lease.
+    pub(super) fn all(&self) -> Vec<(i64, Duration)> {
+        lock(&self.known).iter().map(|(id, lease)| (*id, lease.ttl)).collect()
+    }
+
+    pub(super) async fn renew_all(&self) -> Result<(), Error> {
+        in_groups(self.all().into_iter().map(|(id, _)| self.client.renew_lease(id.cast_unsigned()))).await
     }
 
     /// Returns the leases that have expired in the new cluster.
@@ -72,6 +88,14 @@ impl Drop for Leases {
     }
 }
 
+/// Makes the calls, [`AT_ONCE`] at a time.
+pub(super) async fn in_groups<T>(
+    mut calls: impl Iterator<Item: Future<Output = Result<T, Error>>>,
+) -> Result<(), Error> {
+    while !try_join_all(calls.by_ref().take(AT_ONCE)).await?.is_empty() {}
+    Ok(())
+}
+
 fn lock(known: &Known) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
     // A panic never leaves the map invalid, so a poisoned lock is safe to use.
     known.lock().unwrap_or_else(PoisonError::into_inner)
@@ -79,8 +103,7 @@ fn lock(known: &Known) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
 
 async fn renew(client: Client, known: Known) {
     loop {
-        let is_due =
-            |(_, lease): &(&i64, &Lease)| !lease.is_expired && lease.renewed.elapsed() >= lease.ttl / 3;
+        let is_due = |(_, lease): &(&i64, &Lease)| !lease.is_expired && lease.due <= Instant::now();
         let due: Vec<_> = lock(&known).iter().filter(is_due).map(|(id, _)| *id).take(AT_ONCE).collect();
         let is_idle = due.len() < AT_ONCE;
         let renewed = due.into_iter().map(|id| {
@@ -90,7 +113,7 @@ async fn renew(client: Client, known: Known) {
         let mut renewed: JoinSet<_> = renewed.collect();
         while let Some(Ok((id, renewed))) = renewed.join_next().await {
             match (renewed, lock(&known).get_mut(&id)) {
-                (Ok(_), Some(lease)) => lease.renewed = Instant::now(),
+                (Ok(_), Some(lease)) => lease.due = Instant::now() + lease.ttl / 3,
                 (Err(Error::Rejected(Rejection::LeaseUnknown { .. })), Some(lease)) => {
                     lease.is_expired = true
                 }

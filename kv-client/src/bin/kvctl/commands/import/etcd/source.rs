@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use futures_util::future::try_join_all;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{
-    AuthenticateRequest, AuthenticateResponse, LeaseLeasesRequest, LeaseLeasesResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, WatchCreateRequest,
-    WatchRequest, WatchResponse,
+    AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, LeaseLeasesRequest,
+    LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
+    WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use kv_client::etcd::mvccpb::Event;
 use kv_client::grpc::{Call, Grpc, GrpcError};
@@ -21,7 +22,8 @@ use prost::Message;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
-use super::EtcdArgs;
+use super::leases::AT_ONCE;
+use super::{EtcdArgs, RESTORE_AGAIN, START_AGAIN};
 use crate::exit::Usage;
 
 /// The environment variable with the password of the user.
@@ -128,11 +130,30 @@ impl Source {
 
     /// Returns the time to live that a lease was granted, or `None` if the lease does not exist.
     pub(super) async fn granted_ttl(&mut self, id: i64) -> Result<Option<Duration>> {
-        let request = LeaseTimeToLiveRequest { id, keys: false };
-        let found: LeaseTimeToLiveResponse =
-            self.call("etcdserverpb.Lease/LeaseTimeToLive", &request).await?;
-        let seconds = u64::try_from(found.granted_ttl).unwrap_or(0);
-        Ok((found.ttl >= 0).then(|| Duration::from_secs(seconds.max(1))))
+        Ok(self.granted_ttls(&[id]).await?.pop().flatten())
+    }
+
+    /// Like [`granted_ttl`](Self::granted_ttl), for many leases.
+    pub(super) async fn granted_ttls(&mut self, ids: &[i64]) -> Result<Vec<Option<Duration>>> {
+        let mut ttls = Vec::new();
+        while ttls.len() < ids.len() {
+            let next = ids[ttls.len()..].iter().take(AT_ONCE);
+            let requests: Vec<_> = next.map(|&id| LeaseTimeToLiveRequest { id, keys: false }).collect();
+            let calls =
+                requests.iter().map(|request| self.grpc.call("etcdserverpb.Lease/LeaseTimeToLive", request));
+            let answered = timeout(PATIENCE, try_join_all(calls)).await;
+            for LeaseTimeToLiveResponse { ttl, granted_ttl, .. } in
+                self.settle(answered).await?.unwrap_or_default()
+            {
+                ttls.push((ttl >= 0).then(|| Duration::from_secs(granted_ttl.max(1).cast_unsigned())));
+            }
+        }
+        Ok(ttls)
+    }
+
+    /// Returns `None` if the user may not make this call, or if etcd is older than 3.5.
+    pub(super) async fn access_status(&mut self) -> Option<AuthStatusResponse> {
+        self.call("etcdserverpb.Auth/AuthStatus", &AuthStatusRequest {}).await.ok()
     }
 
     /// Starts a watch of all keys, for the changes after this revision.
@@ -156,9 +177,9 @@ impl Source {
             Ok(Some(response)) => {
                 if response.canceled {
                     bail!(
-                        "etcd has removed changes that were not copied yet, or has ended the watch: {}; delete all keys of \
-                         the new cluster, and start again",
-                        response.cancel_reason
+                        "etcd has removed changes that were not copied yet, or has ended the watch: {}; {}",
+                        response.cancel_reason,
+                        if self.args.keep_revisions { RESTORE_AGAIN } else { START_AGAIN }
                     );
                 }
                 let newest =
@@ -177,7 +198,23 @@ impl Source {
     }
 
     pub(super) async fn revision(&mut self) -> Result<i64> {
-        Ok(self.page(&[], 0).await?.header.context("etcd sends no revision")?.revision)
+        Ok(self.count_until(b"").await?.0)
+    }
+
+    /// Returns the current revision, and the number of keys.
+    pub(super) async fn count(&mut self) -> Result<(i64, u64)> {
+        self.count_until(OPEN).await
+    }
+
+    async fn count_until(&mut self, end: &'static [u8]) -> Result<(i64, u64)> {
+        let request = RangeRequest {
+            key: OPEN.into(),
+            range_end: end.into(),
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let found: RangeResponse = self.call("etcdserverpb.KV/Range", &request).await?;
+        Ok((found.header.context("etcd sends no revision")?.revision, found.count.cast_unsigned()))
     }
 }
 

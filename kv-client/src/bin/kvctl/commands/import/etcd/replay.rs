@@ -1,0 +1,183 @@
+//! Repeats revisions of etcd in the new cluster, each as one command.
+//!
+//! Many transactions are in flight at once, and may arrive in any order. So each has a comparison that holds only
+//! after its predecessor. A transaction that arrives early changes nothing, and is sent again. The session of the
+//! client prevents duplicates.
+
+use std::collections::{BTreeSet, HashSet};
+use std::ops::Bound::{Excluded, Unbounded};
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use kv_client::Client;
+use kv_client::command::{
+    Comparison, Delete, KeyRange, Keys, Operation, Put, RangeQuery, Target, Transaction,
+};
+use kv_client::etcd::mvccpb::KeyValue;
+
+use super::{BYTES_AT_ONCE, CHANGES_AT_ONCE, RESTORE_AGAIN, operation};
+
+/// The maximum number of transactions in flight.
+const REVISIONS_AT_ONCE: usize = 256;
+
+/// A put, or the deletion of a key.
+pub(super) struct Change {
+    pub(super) is_put: bool,
+    pub(super) pair: KeyValue,
+}
+
+/// Whether a revision needs [`revoked_by`] or [`large`], because its changes may not fit into a request.
+pub(super) fn is_large(revision: &[Change]) -> bool {
+    revision.len() > CHANGES_AT_ONCE || size(revision) > BYTES_AT_ONCE
+}
+
+fn size(revision: &[Change]) -> usize {
+    revision.iter().map(|Change { pair, .. }| pair.key.len() + pair.value.len()).sum()
+}
+
+/// Fails unless the new cluster is at the revision of etcd.
+pub(super) fn check_revision(found: u64, expected: i64) -> Result<()> {
+    ensure!(
+        found == expected.cast_unsigned(),
+        "the new cluster is at revision {found} (expected {expected}, as in etcd). Another program has written to it, a \
+         lease has expired there, or a revision has exceeded its --history-size or --quota: {RESTORE_AGAIN}"
+    );
+    Ok(())
+}
+
+/// Returns the transactions for as many of the first revisions as can be in flight together.
+fn chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
+    let (mut chain, mut compare, mut changed, mut bytes) = (Vec::new(), Vec::new(), HashSet::new(), 0);
+    for revision in revisions.iter().take(REVISIONS_AT_ONCE).take_while(|revision| !is_large(revision)) {
+        let Some((last, others)) = revision.split_last() else { break };
+        bytes += size(revision);
+        if bytes > BYTES_AT_ONCE {
+            break;
+        }
+        let then = revision.iter().map(|change| operation(change.is_put, &change.pair)).collect();
+        chain.push(Transaction { compare, then, or_else: Vec::new() });
+        changed.extend(others.iter().map(|change| &change.pair.key[..]));
+        let KeyValue { key, mod_revision, .. } = &last.pair;
+        compare = match (last.is_put, changed.insert(&key[..])) {
+            (true, _) => vec![Comparison::equal(key, Target::ModRevision(mod_revision.cast_unsigned()))],
+            (false, true) => vec![Comparison::absent(key)],
+            // The key may also be absent before this revision, so its absence proves nothing.
+            (false, false) => break,
+        };
+    }
+    chain
+}
+
+/// Applies some of the first revisions, and returns their number. The first one must not be large.
+pub(super) async fn small(client: &Client, revisions: &[&[Change]]) -> Result<usize> {
+    let sent = chain(revisions).into_iter().map(|transaction| client.wide_transaction(transaction));
+    let mut applied = 0;
+    for response in join_all(sent).await {
+        let response = response?;
+        if !response.value.succeeded {
+            break;
+        }
+        check_revision(response.revision, revisions[applied][0].pair.mod_revision)?;
+        applied += 1;
+    }
+    Ok(applied)
+}
+
+/// Returns the lease whose revocation makes exactly these changes, if there is one.
+pub(super) async fn revoked_by(client: &Client, revision: &[Change]) -> Result<Option<u64>> {
+    if revision.iter().any(|change| change.is_put) {
+        return Ok(None);
+    }
+    let first = client.get(&revision[0].pair.key).await?.value;
+    let Some(lease @ 1..) = first.map(|found| found.meta.lease) else { return Ok(None) };
+    let (_, keys) = client.show_lease(lease).await?;
+    Ok(keys.iter().eq(revision.iter().map(|change| &change.pair.key)).then_some(lease))
+}
+
+/// Applies a revision with one range for each run of adjacent deleted keys, and without the values that stay the
+/// same. The transaction is then about as long as the one that etcd has received.
+pub(super) async fn large(client: &Client, revision: &[Change]) -> Result<()> {
+    let written = revision.iter().filter(|change| change.is_put).map(|change| &change.pair.key[..]).collect();
+    let mut keys = Successors { client, written, page: Vec::new() };
+    // The first change of each run, and the end of its range if it has several keys.
+    let mut runs = vec![(&revision[0], None)];
+    for (before, change) in revision.iter().zip(&revision[1..]) {
+        let key = &change.pair.key;
+        let continues = !before.is_put && !change.is_put && keys.are_adjacent(&before.pair.key, key).await?;
+        match runs.last_mut() {
+            Some((_, end)) if continues => *end = Some([&key[..], &[0]].concat()),
+            _ => runs.push((change, None)),
+        }
+    }
+    let (mut then, is_long) = (Vec::new(), size(revision) > BYTES_AT_ONCE);
+    for (Change { is_put, pair }, end) in &runs {
+        then.push(match (operation(*is_put, pair), end) {
+            (_, Some(end)) => Operation::Delete(Delete {
+                keys: Keys::Range(KeyRange { start: &pair.key, end }),
+                previous: false,
+            }),
+            (Operation::Put(put), _) if is_long && keeps_value(client, pair).await? => {
+                Operation::Put(Put { value: None, ..put })
+            }
+            (single, None) => single,
+        });
+    }
+    let response = client.wide_transaction(Transaction { then, ..Transaction::default() }).await?;
+    check_revision(response.revision, revision[0].pair.mod_revision)
+}
+
+/// Whether `pair` directly follows the current version of its key, and has the same value.
+async fn keeps_value(client: &Client, pair: &KeyValue) -> Result<bool> {
+    Ok(client.get(&pair.key).await?.value.is_some_and(|old| {
+        [old.meta.create_revision, old.meta.version + 1].map(u64::cast_signed)
+            == [pair.create_revision, pair.version]
+            && old.bytes == pair.value
+    }))
+}
+
+/// Finds the key that follows a key in the new cluster.
+struct Successors<'a> {
+    client: &'a Client,
+    /// The keys that the revision itself sets.
+    written: BTreeSet<&'a [u8]>,
+    /// The successive keys that were read last.
+    page: Vec<Bytes>,
+}
+
+impl Successors<'_> {
+    /// Whether `right` follows `left`, with no key between them.
+    async fn are_adjacent(&mut self, left: &[u8], right: &[u8]) -> Result<bool> {
+        let written = self.written.range::<[u8], _>((Excluded(left), Unbounded)).next();
+        if right <= left || written.is_some_and(|key| *key < right) {
+            return Ok(false);
+        }
+        if !matches!(&self.page[..], [first, .., last] if first <= left && left < last) {
+            let query = RangeQuery { start: left.to_vec(), keys_only: true, ..RangeQuery::default() };
+            self.page =
+                self.client.range(query).await?.value.records.into_iter().map(|record| record.key).collect();
+        }
+        Ok(self.page.get(self.page.partition_point(|key| key <= left)).is_some_and(|key| key == right))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chain_ends_where_no_comparison_proves_the_order() {
+        let changes = [(true, "a", 5), (false, "b", 6), (false, "a", 7), (true, "c", 8)].map(
+            |(is_put, key, mod_revision)| Change {
+                is_put,
+                pair: KeyValue { key: key.into(), mod_revision, ..KeyValue::default() },
+            },
+        );
+        let revisions: Vec<_> = changes.chunks(1).collect();
+        let found: Vec<_> = chain(&revisions).into_iter().map(|transaction| transaction.compare).collect();
+        assert_eq!(
+            found,
+            [vec![], vec![Comparison::equal(b"a", Target::ModRevision(5))], vec![Comparison::absent(b"b")]]
+        );
+    }
+}

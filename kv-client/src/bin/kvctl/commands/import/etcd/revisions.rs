@@ -1,0 +1,232 @@
+//! `--keep-revisions`: follows etcd revision by revision, in a cluster that was restored from its snapshot.
+//!
+//! The import compares all keys once, at the revision of the new cluster. It then checks that each change gets the
+//! revision that it has in etcd. So the switch itself needs no comparison, and an interrupted import can continue.
+//!
+//! Invariant (no own revision): a lease with keys ends only with the revision in which etcd deletes these keys.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::FutureExt;
+use kv_client::etcd::mvccpb::Event;
+use kv_client::etcd::mvccpb::event::EventType;
+use kv_client::{Client, Error, Rejection};
+use prost::Message;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+use super::leases::{Leases, in_groups};
+use super::replay::{self, Change, check_revision};
+use super::source::Source;
+use super::{BYTES_AT_ONCE, EtcdArgs, LEASE_CHECK, RESTORE_AGAIN, compare};
+use crate::signals::Signals;
+
+/// The time to live for a lease that has ended in etcd before the import could copy it.
+const ENDED_TTL: Duration = Duration::from_secs(60);
+
+const CONTINUE: &str = "run the same command again to continue";
+
+/// Follows etcd until a signal, and then until the new cluster has caught up. A second signal aborts.
+pub(super) async fn follow(client: &Client, args: EtcdArgs, mut signals: Signals) -> Result<u8> {
+    let switch = Notify::new();
+    let second_signal = async {
+        signals.next().await;
+        switch.notify_one();
+        eprintln!("copying the last changes; a second Ctrl-C aborts");
+        signals.next().await
+    };
+    let import = async {
+        let mut follower = Follower::start(client, args).await?;
+        let newest = follower.source.revision().await?;
+        follower.follow(newest, &Notify::new()).await?;
+        eprintln!(
+            "reached revision {} of etcd; following the changes\nStop the clients of etcd, and then press Ctrl-C",
+            follower.revision
+        );
+        follower.follow(i64::MAX, &switch).await?;
+        follower.finish().await
+    };
+    tokio::select! {
+        done = import => done.map(|()| 0),
+        signal = second_signal => Err(signal).context(format!("the import is incomplete ({CONTINUE})")),
+    }
+}
+
+struct Follower<'a> {
+    source: Source,
+    client: &'a Client,
+    leases: Leases,
+    /// The revision of the new cluster.
+    revision: i64,
+}
+
+impl<'a> Follower<'a> {
+    async fn start(client: &'a Client, args: EtcdArgs) -> Result<Self> {
+        let mut source = Source::connect(args).await?;
+        // A renewal ends the effect of `--hold-leases`, so the import first checks that it can read etcd.
+        source.revision().await?;
+        let leases = Leases::renewed_by(client);
+        for lease in client.leases().await? {
+            leases.add_due(lease.lease.cast_signed(), Duration::from_millis(lease.ttl_ms));
+        }
+        let revision = client.count("").await?.revision.cast_signed();
+        compare(&mut source, client, revision, true).await.with_context(|| {
+            format!(
+                "cannot confirm that the new cluster has etcd's keys of revision {revision} ({RESTORE_AGAIN})"
+            )
+        })?;
+        Ok(Self { source, client, leases, revision })
+    }
+
+    /// Copies the revisions through `until`. When `switch` is notified, etcd's current revision replaces `until`.
+    async fn follow(&mut self, mut until: i64, switch: &Notify) -> Result<()> {
+        let mut check_at = Instant::now() + LEASE_CHECK;
+        while self.revision < until {
+            tokio::select! {
+                events = arrived(&mut self.source, self.revision) => self.apply(events?).await?,
+                () = sleep_until(check_at) => {
+                    self.match_leases().await?;
+                    check_at = Instant::now() + LEASE_CHECK;
+                }
+                () = switch.notified() => until = self.source.revision().await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn apply(&mut self, events: Vec<Event>) -> Result<()> {
+        let change =
+            |event: Event| Some(Change { is_put: event.r#type() == EventType::Put, pair: event.kv? });
+        let changes: Vec<_> = events.into_iter().filter_map(change).collect();
+        let revisions: Vec<_> =
+            changes.chunk_by(|left, right| left.pair.mod_revision == right.pair.mod_revision).collect();
+        for (revision, expected) in revisions.iter().zip(self.revision + 1..) {
+            let found = revision[0].pair.mod_revision;
+            ensure!(found == expected, "etcd sends revision {found} (expected {expected}): {RESTORE_AGAIN}");
+        }
+        // A large revision can revoke a lease, so the leases of later revisions are created after it.
+        for mut rest in revisions.split_inclusive(|revision| replay::is_large(revision)) {
+            self.adopt(rest.iter().copied().flatten().map(|change| change.pair.lease).collect()).await?;
+            while !rest.is_empty() {
+                let applied = self.apply_first(rest).await;
+                let count = applied
+                    .with_context(|| format!("cannot copy the changes after revision {}", self.revision))?;
+                self.revision += count as i64;
+                rest = &rest[count..];
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies at least the first revision. Returns the number of applied revisions.
+    async fn apply_first(&self, revisions: &[&[Change]]) -> Result<usize> {
+        if !replay::is_large(revisions[0]) {
+            return replay::small(self.client, revisions).await;
+        }
+        match replay::revoked_by(self.client, revisions[0]).await? {
+            Some(lease) => {
+                self.leases.forget(lease.cast_signed());
+                check_revision(self.client.revoke_lease(lease).await?.revision, self.revision + 1)?;
+            }
+            None => replay::large(self.client, revisions[0]).await?,
+        }
+        Ok(1)
+    }
+
+    /// Creates those of the leases that the new cluster lacks.
+    async fn adopt(&mut self, mut ids: Vec<i64>) -> Result<()> {
+        ids.retain(|id| *id != 0 && !self.leases.contains(*id));
+        ids.sort_unstable();
+        ids.dedup();
+        let ttls = self.source.granted_ttls(&ids).await?;
+        let (client, leases) = (self.client, &self.leases);
+        let grants = ids.into_iter().zip(ttls).map(|(id, ttl)| async move {
+            let ttl = ttl.unwrap_or(ENDED_TTL);
+            client.grant_lease(id.cast_unsigned(), ttl).await.map(|_| leases.add(id, ttl))
+        });
+        Ok(in_groups(grants).await?)
+    }
+
+    /// Gives the new cluster the leases of etcd, and checks that nothing else has created a revision.
+    async fn match_leases(&mut self) -> Result<()> {
+        let theirs = self.source.leases().await?;
+        // An expired lease without keys is created again. One with keys has changed the revision.
+        self.leases.expired().into_iter().for_each(|id| self.leases.forget(id));
+        let ended = self.leases.all().into_iter().filter(|(id, _)| !theirs.contains(id));
+        in_groups(ended.map(|(id, _)| self.revoke_if_unused(id))).await?;
+        self.adopt(theirs.into_iter().collect()).await?;
+        check_revision(self.client.count("").await?.revision, self.revision)
+    }
+
+    async fn revoke_if_unused(&self, id: i64) -> Result<(), Error> {
+        let revoked = match self.client.show_lease(id.cast_unsigned()).await {
+            Ok((_, keys)) if !keys.is_empty() => return Ok(()),
+            Ok(_) => self.client.revoke_lease(id.cast_unsigned()).await.map(drop),
+            Err(error) => Err(error),
+        };
+        self.leases.forget(id);
+        if matches!(revoked, Err(Error::Rejected(Rejection::LeaseUnknown { .. }))) { Ok(()) } else { revoked }
+    }
+
+    /// Finds the leases that a client has revoked, and granted again with the same id and another time to live.
+    async fn match_ttls(&mut self) -> Result<()> {
+        let (ids, ours): (Vec<_>, Vec<_>) = self.leases.all().into_iter().unzip();
+        let theirs = self.source.granted_ttls(&ids).await?;
+        for ((id, ours), theirs) in ids.into_iter().zip(ours).zip(theirs) {
+            let Some(theirs) = theirs.filter(|theirs| *theirs != ours) else { continue };
+            self.revoke_if_unused(id).await?;
+            if self.leases.contains(id) {
+                eprintln!(
+                    "warning: the lease {id} keeps its time to live of {ours:?}, but etcd has granted it again for {theirs:?}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish(&mut self) -> Result<()> {
+        self.match_ttls().await?;
+        self.match_leases().await?;
+        // A client that has just renewed its lease in etcd relies on the whole time to live.
+        self.leases.renew_all().await?;
+        if let Some(theirs) = self.source.access_status().await {
+            let ours = self.client.access().await?;
+            if (ours.enabled, ours.revision + 1) != (theirs.enabled, theirs.auth_revision) {
+                eprintln!(
+                    "warning: users or roles have changed since the snapshot: repeat these changes in the new cluster"
+                );
+            }
+        }
+        let (revision, ours, (newest, keys)) =
+            (self.revision, self.client.count("").await?, self.source.count().await?);
+        check_revision(ours.revision, revision)?;
+        ensure!(
+            newest == revision,
+            "the new cluster has revision {revision}, but etcd has reached revision {newest} since then: either a client \
+             still writes to etcd, or leases have expired; {CONTINUE}"
+        );
+        ensure!(
+            ours.value == keys,
+            "the new cluster has {} keys (expected {keys}, as in etcd): {RESTORE_AGAIN}",
+            ours.value
+        );
+        println!(
+            "both clusters have the same {keys} keys at revision {revision}; start the clients with the addresses of the new one"
+        );
+        Ok(())
+    }
+}
+
+/// Waits for the changes after the revision `last`, and adds those that have arrived with them. If the caller drops
+/// the future, no change is lost.
+async fn arrived(source: &mut Source, mut last: i64) -> Result<Vec<Event>> {
+    let (mut events, mut bytes) = (source.next(&mut last).await?, 0);
+    while bytes < BYTES_AT_ONCE
+        && let Some(more) = source.next(&mut last).now_or_never().transpose()?
+    {
+        bytes += more.iter().map(Event::encoded_len).sum::<usize>();
+        events.extend(more);
+    }
+    Ok(events)
+}
