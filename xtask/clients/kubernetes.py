@@ -15,21 +15,22 @@ REPLICAS = 3
 class ControlPlane:
     """An API server and a controller manager."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, stores=nodes.ADDRESSES, controllers=True):
         self.folder, self.port = folder, nodes.free_port()
         self.processes = []
         key, tokens = f"{folder}/accounts.key", f"{folder}/tokens.csv"
         subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, stderr=subprocess.DEVNULL)
         with open(tokens, "w") as file:
             file.write(f"{TOKEN},admin,admin,system:masters\n")
-        self.run("kube-apiserver", "--etcd-servers=" + ",".join(f"http://{node}" for node in nodes.ADDRESSES),
+        self.run("kube-apiserver", "--etcd-servers=" + ",".join(f"http://{node}" for node in stores),
                  f"--secure-port={self.port}", "--bind-address=127.0.0.1", f"--cert-dir={folder}",
                  f"--token-auth-file={tokens}", "--authorization-mode=RBAC",
                  "--service-cluster-ip-range=10.0.0.0/24", "--service-account-issuer=test",
                  f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}")
         until("the API server is ready", self.is_ready, START_LIMIT)
-        self.run("kube-controller-manager", f"--kubeconfig={self.settings()}", "--secure-port=0",
-                 "--use-service-account-credentials=false", f"--service-account-private-key-file={key}")
+        if controllers:
+            self.run("kube-controller-manager", f"--kubeconfig={self.settings()}", "--secure-port=0",
+                     "--use-service-account-credentials=false", f"--service-account-private-key-file={key}")
 
     def run(self, *command):
         self.processes.append(subprocess.Popen(command))
@@ -99,10 +100,11 @@ def deployment(plane):
     until("no pod remains", lambda: plane.count("pods", "app=web") == 0, START_LIMIT)
 
 
-with tempfile.TemporaryDirectory() as root:
-    control_plane = ControlPlane(root)
-    try:
-        objects(control_plane)
-        deployment(control_plane)
-    finally:
-        control_plane.stop()
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as root:
+        control_plane = ControlPlane(root)
+        try:
+            objects(control_plane)
+            deployment(control_plane)
+        finally:
+            control_plane.stop()

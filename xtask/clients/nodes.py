@@ -11,7 +11,7 @@ import subprocess
 
 from etcd_json import Server, until
 
-ADDRESSES = os.environ["KV_ENDPOINTS"].split(",")
+ADDRESSES = os.environ.get("KV_ENDPOINTS", "").split(",")
 
 # Outgoing connections use higher ports, so they cannot take one of these before its server starts.
 _PORTS = iter(range(25000, 32000))

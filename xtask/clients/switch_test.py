@@ -1,0 +1,71 @@
+"""Runs the commands of docs/etcd.md that replace etcd on three members, and those that go back."""
+
+import os
+import shutil
+
+from etcd_cluster import answers
+from etcd_json import Server, until
+from switching import ALL_KEYS, Site, address, manual
+
+
+def keys(server):
+    return Server(server).call("kv/range", ALL_KEYS)[0].get("kvs", [])
+
+
+def values(server):
+    return {pair["key"]: pair["value"] for pair in keys(server)}
+
+
+class Machine:
+    """A member with its own program `etcd`. This class takes the place of systemd."""
+
+    def __init__(self, site, member):
+        programs = site.folder / member["ETCD_NAME"]
+        programs.mkdir()
+        (programs / "etcd").symlink_to(shutil.which("etcd"))
+        self.site, self.variables = site, member | {"PATH": f"{programs}:{os.environ['PATH']}"}
+        self.process = site.start("etcd", self.variables)
+
+    def run(self, command):
+        if command == "systemctl stop etcd":
+            self.process.kill()
+            self.process.wait()
+        elif command == "systemctl start --no-block etcd":
+            self.process = self.site.start("etcd", self.variables)
+        else:
+            assert "systemctl" not in command, command
+            self.site.run(command, self.variables)
+
+
+with Site() as site:
+    before, on_each, after = manual("Replace the program")
+    assert len(before + on_each + after) <= 10
+    members = site.members(3)
+    machines, servers = [Machine(site, member) for member in members], list(map(address, members))
+    client = {"ETCDCTL_ENDPOINTS": servers[0]}
+    until("etcd answers", lambda: all(map(answers, servers)))
+    for key in "aba":
+        site.run(f"etcdctl put {key} old", client)
+    saved = keys(servers[0])
+
+    for command in before:
+        site.run(command, client)
+    for machine in machines:
+        for command in on_each:
+            machine.run(command)
+    until("kvd answers", lambda: all(map(answers, servers)))
+    for command in after:
+        site.run(command, client)
+    assert len(saved) == 2 and all(keys(server) == saved for server in servers)
+    # Only kvd answers kvctl.
+    site.run(f"kvctl -e {servers[2]} put c new", {})
+    assert [Server(server).revision() for server in servers] == [5, 5, 5]
+    listed = Server(servers[0]).call("cluster/member/list", {})[0]["members"]
+    expected = {member["ETCD_NAME"]: [member["ETCD_ADVERTISE_CLIENT_URLS"]] for member in members}
+    assert {member["name"]: member["clientURLs"] for member in listed} == expected
+
+    [[command]], empty = manual("Go back to etcd"), site.etcd()
+    site.start(command, {"NEW": servers[0], "EMPTY": empty})
+    until("etcd has the keys", lambda: values(empty) == values(servers[0]))
+    site.run("etcdctl del a", client)
+    until("etcd has the change", lambda: values(empty) == values(servers[0]))
