@@ -8,17 +8,19 @@ fn main() {
 
 #[cfg(feature = "etcd")]
 mod etcd {
-    const FILES: [&str; 8] = [
+    const FILES: [&str; 9] = [
         "access.proto",
         "cluster.proto",
         "election.proto",
+        "health.proto",
         "lease.proto",
         "lock.proto",
         "maintenance.proto",
         "store.proto",
         "watch.proto",
     ];
-    const PACKAGES: [&str; 5] = [".authpb", ".etcdserverpb", ".mvccpb", ".v3electionpb", ".v3lockpb"];
+    const PACKAGES: [&str; 6] =
+        [".authpb", ".etcdserverpb", ".grpc", ".mvccpb", ".v3electionpb", ".v3lockpb"];
 
     pub(crate) fn generate() {
         let files = protox::compile(FILES, ["proto"]).expect("the files in proto are valid");

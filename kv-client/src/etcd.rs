@@ -15,15 +15,19 @@
 /// Defines a module that contains the generated code for one Protocol Buffers package.
 macro_rules! package {
     ($name:ident) => {
+        package!($name, stringify!($name));
+    };
+    ($name:ident, $package:expr) => {
         pub mod $name {
-            include!(concat!(env!("OUT_DIR"), "/", stringify!($name), ".rs"));
-            include!(concat!(env!("OUT_DIR"), "/", stringify!($name), ".serde.rs"));
+            include!(concat!(env!("OUT_DIR"), "/", $package, ".rs"));
+            include!(concat!(env!("OUT_DIR"), "/", $package, ".serde.rs"));
         }
     };
 }
 
 package!(authpb);
 package!(etcdserverpb);
+package!(health, "grpc.health.v1");
 package!(mvccpb);
 package!(v3electionpb);
 package!(v3lockpb);

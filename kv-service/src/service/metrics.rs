@@ -4,6 +4,7 @@
 //! `raft-net` and `raft-core`. If etcd has an equivalent metric, the page repeats the value under
 //! etcd's name, so that dashboards for etcd work without changes.
 
+mod grpc;
 mod page;
 mod process;
 mod writer;
@@ -15,6 +16,7 @@ use raft_core::metrics::{Counter, Histogram};
 use raft_core::node::NodeHandle;
 use tokio::time::Instant;
 
+pub(crate) use grpc::{GrpcCall, GrpcCalls};
 pub(crate) use page::Page;
 pub(crate) use process::Usage;
 
@@ -79,6 +81,8 @@ pub(crate) struct Requests {
     /// The time from the request to its answer, for each kind.
     durations: [Histogram; Kind::ALL.len()],
     refused: [Counter; REASONS.len()],
+    /// The writes that have failed for lack of a leader or of a majority.
+    failed_writes: Counter,
 }
 
 impl Requests {
@@ -93,6 +97,11 @@ impl Requests {
         self.durations[kind as usize].record(duration);
         if let Some(refusal) = refusal {
             self.refused[reason(refusal)].add(1);
+            if kind == Kind::Write
+                && matches!(refusal, Refusal::NoLeader | Refusal::NotApplied(_) | Refusal::Unknown(_))
+            {
+                self.failed_writes.add(1);
+            }
         }
     }
 }

@@ -10,6 +10,7 @@
 //! of the service run on any thread.
 
 mod admission;
+mod alarms;
 mod availability;
 mod backpressure;
 mod budget;
@@ -20,7 +21,7 @@ mod fairness;
 mod forward;
 mod leases;
 mod login;
-mod members;
+pub(crate) mod members;
 mod metrics;
 mod peers;
 mod reads;
@@ -28,6 +29,7 @@ pub(crate) mod removal;
 mod renewals;
 mod reply;
 mod request;
+mod settings;
 mod status;
 pub(crate) mod upgrade;
 mod watch;
@@ -67,15 +69,19 @@ pub(crate) use leases::AFTER_ALL_KEYS;
 use login::Logins;
 use login::own_credentials;
 use members::MemberRequest;
+pub(crate) use metrics::{GrpcCall, GrpcCalls};
 use reads::{Read, Subject};
 pub(crate) use renewals::{RENEWED_AT_ONCE, Renewed};
 pub(crate) use reply::{Answered, CallId, Demand, Outlet, Reply};
 use request::Effect;
-pub(crate) use request::{Caller, Request, RequestContext};
+pub(crate) use request::{Caller, Request, RequestContext, RequestLimits};
+pub(crate) use settings::Settings;
 pub(crate) use status::member_status;
 
+use crate::replica::Profile;
+use crate::replica::address::url::Advertised;
 use crate::replica::calls::forward::Forwarder;
-use crate::store::{self, SharedAccess, Store, VERSION_2, encode_envelope};
+use crate::store::{self, SharedAccess, SharedAlarms, Store, VERSION_2, encode_envelope};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;
 use crate::tasks::notifier::Notifier;
@@ -97,12 +103,16 @@ pub(crate) struct Service {
     started: Instant,
     seen: Seen,
     requests: Arc<Requests>,
+    grpc_calls: Arc<GrpcCalls>,
+    unreported: alarms::Unreported,
     old_leader: OldLeader,
     /// The source of random waiting times.
     rng: Mutex<Rng>,
     logins: Logins,
     /// Whether members have different data after the same log entry.
     has_diverged: AtomicBool,
+    /// See [`take_was_full`](Self::take_was_full).
+    was_full: AtomicBool,
     permits: Permits,
     /// All other nodes together count as one client.
     peers: Arc<Client>,
@@ -114,6 +124,8 @@ pub(crate) struct Service {
 pub(crate) struct Parts {
     pub(crate) node: NodeHandle<Store>,
     pub(crate) local: Local,
+    pub(crate) profile: Profile,
+    pub(crate) advertised: Advertised,
     pub(crate) forwarder: Forwarder,
     /// The seed of random waiting times.
     pub(crate) seed: u64,
@@ -129,6 +141,8 @@ pub(crate) struct Parts {
     pub(crate) note: Receiver<Option<String>>,
     pub(crate) shared: Shared,
     pub(crate) budget: Arc<Budget>,
+    pub(crate) settings: Settings,
+    pub(crate) request_limits: RequestLimits,
     /// The time limit for a request whose client sets no time limit.
     pub(crate) request_timeout: Duration,
     /// The maximum size of the store in bytes.
@@ -138,8 +152,8 @@ pub(crate) struct Parts {
     /// The time without a message from a member after which the member counts as unreachable.
     pub(crate) election_timeout: Duration,
     pub(crate) stopping: Receiver<bool>,
-    /// The certificates of the node, if the nodes use TLS.
-    pub(crate) tls: Option<Arc<Tls>>,
+    /// The certificates of the node.
+    pub(crate) tls: Vec<Arc<Tls>>,
 }
 
 /// The state that the service shares with the other tasks of the node.
@@ -151,6 +165,7 @@ pub(crate) struct Shared {
     pub(crate) watches: Notifier,
     pub(crate) health: Health,
     pub(crate) access: SharedAccess,
+    pub(crate) alarms: SharedAlarms,
     pub(crate) workers: Workers,
 }
 
@@ -173,9 +188,12 @@ impl Service {
             started: Instant::now(),
             seen: Seen::default(),
             requests: Arc::default(),
+            grpc_calls: Arc::default(),
+            unreported: alarms::Unreported::default(),
             old_leader: OldLeader::default(),
             logins: Logins::default(),
             has_diverged: AtomicBool::new(false),
+            was_full: AtomicBool::new(false),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_AT_ONCE)),
         }
     }
@@ -206,13 +224,25 @@ impl Service {
         self.permits.try_acquire(&client.permits, work, 1)
     }
 
-    pub(crate) fn term(&self) -> u64 {
-        self.observed.borrow().term.0
+    pub(crate) const fn grpc_calls(&self) -> &Arc<GrpcCalls> {
+        &self.grpc_calls
     }
 
-    /// Whether the nodes use TLS.
-    pub(crate) const fn is_encrypted(&self) -> bool {
-        self.parts.tls.is_some()
+    pub(crate) fn has_leader(&self) -> bool {
+        self.observed.borrow().leader.is_some()
+    }
+
+    /// Whether this node is a member that does not vote.
+    pub(crate) fn is_learner(&self) -> bool {
+        let (id, observation) = (self.parts.local.node_id, self.observed.borrow());
+        observation
+            .configuration
+            .as_ref()
+            .is_some_and(|all| all.member(id).is_some() && !all.quorum().contains(id))
+    }
+
+    pub(crate) fn term(&self) -> u64 {
+        self.observed.borrow().term.0
     }
 
     /// See [`NodeHandle::observe`].
@@ -259,7 +289,9 @@ impl Service {
         } = request;
         match body {
             Body::Write { .. } if effect == Effect::None => {
-                return self.read(Read::new(Subject::Transaction(command), user, deadline, share, reply));
+                return self.read(
+                    Read::new(Subject::Transaction(command), user, deadline, share, reply).for_caller(caller),
+                );
             }
             Body::Write { tag } => return self.write(tag, caller, command, share, reply),
             Body::Read { consistency, min_revision, query } => {
@@ -302,6 +334,7 @@ impl Service {
         self.admit(request.context.caller.user, &request.body).map_err(Refusal::Access)?;
         let grows = matches!(request.effect, Effect::Grows | Effect::Copies);
         if grows && role == RoleName::Leader && self.lacks_room() {
+            self.report_no_room();
             return Err(Refusal::NoRoom);
         }
         // Refuses a request that needs a newer cluster version, see `crate::service::upgrade`. A node
@@ -312,7 +345,7 @@ impl Service {
         }
     }
 
-    fn cluster_version(&self) -> Option<u32> {
+    pub(crate) fn cluster_version(&self) -> Option<u32> {
         self.observed.borrow().configuration.as_ref().map(|configuration| configuration.cluster_version())
     }
 
@@ -320,11 +353,6 @@ impl Service {
     /// nor the current users and members, so clients must use another node.
     fn state_is_lost(&self) -> bool {
         self.observed.borrow().state_is_lost
-    }
-
-    /// Whether the cluster refuses writes that make the store larger, because of the quota or low disk space.
-    fn lacks_room(&self) -> bool {
-        self.parts.shared.quota.is_reached() || self.observed.borrow().lacks_room
     }
 
     /// Proposes a command. Holds `share`, the request's reserved memory, until the outcome is known.
@@ -429,7 +457,9 @@ impl Service {
     fn members(&self) -> Vec<Member> {
         let observation = self.observed.borrow();
         let Some(configuration) = &observation.configuration else { return Vec::new() };
-        let members = configuration.members().iter().map(|member| Member {
+        // A member has no client address until its first start.
+        let started = configuration.members().iter().filter(|member| !member.client_address.is_empty());
+        let members = started.map(|member| Member {
             id: member.id.get(),
             name: member.name.clone(),
             voter: configuration.quorum().contains(member.id),

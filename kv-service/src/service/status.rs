@@ -25,7 +25,7 @@ use crate::CLUSTER_VERSION;
 use crate::replica::remedies::{AWAIT_SNAPSHOT, REPLACE};
 use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
-use crate::tasks::retention::live_bytes;
+use crate::tasks::retention::{live_bytes, used_bytes};
 
 /// The time limit for reading the store. The store is not available while another thread loads a
 /// snapshot, or applies an entry that takes long. After this time limit, the service sends the
@@ -48,13 +48,24 @@ impl Service {
             status: self.status().await?,
             node: self.parts.node.clone(),
             requests: Arc::clone(&self.requests),
+            used_bytes: self.used_bytes().await,
+            grpc_calls: Arc::clone(&self.grpc_calls),
             log: Arc::clone(&self.parts.log),
             budget: Arc::clone(&self.parts.budget),
             traffic: Arc::clone(&self.parts.traffic),
-            certificate_ends: self.parts.tls.as_ref().and_then(|tls| tls.expires_at()),
+            peers: self.parts.forwarder.peers.all(),
+            certificate_ends: self.parts.tls.iter().filter_map(|tls| tls.expires_at()).min(),
             has_diverged: self.has_diverged.load(Ordering::Relaxed),
         };
         Some(page.text())
+    }
+
+    /// The size of the store as the quota counts it, or 0 while the store is not available.
+    pub(crate) async fn used_bytes(&self) -> u64 {
+        match timeout(STATE_TIMEOUT, self.parts.node.read(Consistency::Serializable, Store::stats)).await {
+            Ok(Ok(stats)) => used_bytes(&stats),
+            _ => 0,
+        }
     }
 
     /// Returns the status of each member that answers within a second, in the order of the members.

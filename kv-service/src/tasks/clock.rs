@@ -137,6 +137,16 @@ impl ClusterClock {
     ) -> Result<Applied<store::Applied>, ProposeError> {
         let mut body = Vec::new();
         command.encode(&mut body).expect("the commands of the leader are within the limits");
+        self.propose_encoded(node, term, body).await
+    }
+
+    /// Like [`propose`](Self::propose), for an encoded command.
+    pub(crate) async fn propose_encoded(
+        &self,
+        node: &NodeHandle<Store>,
+        term: Term,
+        body: Vec<u8>,
+    ) -> Result<Applied<store::Applied>, ProposeError> {
         let envelope = Envelope { tag: None, user: UserId::CLUSTER, cluster_time_micros: self.micros(term) };
         let head = SmallVec::from_slice(&envelope.to_bytes());
         node.propose(node::Command { head, body: body.into() }).await

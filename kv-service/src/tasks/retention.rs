@@ -23,7 +23,11 @@ use super::clock::ClusterClock;
 use crate::store::{Stats, Store};
 
 /// The time between two measurements of the store.
-const PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const PAUSE: Duration = Duration::from_millis(100);
+
+/// The time between two compactions by number of revisions, as in etcd. With shorter pauses, a small number would abort
+/// the scans and watches of a busy store.
+const COUNT_EVERY: Duration = Duration::from_secs(300);
 
 /// The minimum time between two [`Mark`]s. A mark records the store's revision at a point in time,
 /// so that the history can be compacted by age.
@@ -75,9 +79,15 @@ impl Quota {
     }
 }
 
-/// Measures the store, and removes old history while this node leads. Returns when the node has
-/// stopped.
-pub(crate) async fn run(limits: Limits, quota: Quota, clock: ClusterClock, node: NodeHandle<Store>) {
+/// Measures the store, and removes old history while this node leads. `revisions` is the number of earlier
+/// revisions to keep. Returns when the node has stopped.
+pub(crate) async fn run(
+    limits: Limits,
+    revisions: Option<u64>,
+    quota: Quota,
+    clock: ClusterClock,
+    node: NodeHandle<Store>,
+) {
     let mut history = History::default();
     let observed = node.observe();
     let mut checked_at = Instant::now();
@@ -93,7 +103,7 @@ pub(crate) async fn run(limits: Limits, quota: Quota, clock: ClusterClock, node:
         };
         let now = Instant::now();
         history.measured(now, &stats);
-        let is_reached = live_bytes(&stats) + stats.history_bytes >= limits.quota;
+        let is_reached = history.reaches(limits.quota, &stats);
         if quota.0.swap(is_reached, Ordering::Relaxed) != is_reached {
             report(is_reached, limits.quota);
         }
@@ -102,6 +112,7 @@ pub(crate) async fn run(limits: Limits, quota: Quota, clock: ClusterClock, node:
             (seen.own_term_committed, seen.term, seen.lacks_room)
         };
         let limits = if lacks_room { limits.on_full_disks(&stats) } else { limits };
+        let by_count = revisions.and_then(|kept| history.surplus(kept, &stats, now));
         if leads {
             let by_size = match history.shrinks_to(&limits, &stats) {
                 Some(bytes) => {
@@ -115,7 +126,7 @@ pub(crate) async fn run(limits: Limits, quota: Quota, clock: ClusterClock, node:
             // until the memory is free.
             let repeated = (stats.compacted_bytes > 0 && !lacks_room).then_some(stats.oldest_revision);
             let by_age = history.expired(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
-            if let Some(revision) = by_size.max(by_age).max(repeated)
+            if let Some(revision) = by_size.max(by_age).max(by_count).max(repeated)
                 && let Err(error) = clock.propose(&node, term, &Command::Compact { revision }).await
             {
                 tracing::debug!(revision, %error, "cannot remove old history yet; retrying");
@@ -146,6 +157,11 @@ pub(crate) const fn live_bytes(stats: &Stats) -> u64 {
     stats.bytes + (stats.keys + stats.leases) * KEY_BYTES
 }
 
+/// The bytes that count towards the quota.
+pub(crate) const fn used_bytes(stats: &Stats) -> u64 {
+    live_bytes(stats) + stats.history_bytes
+}
+
 fn report(is_reached: bool, quota: u64) {
     if is_reached {
         tracing::warn!(
@@ -164,6 +180,10 @@ struct History {
     marks: VecDeque<Mark>,
     /// The samples of [`live_bytes`] that are no older than [`DELETED_STAY`].
     live: VecDeque<(Instant, u64)>,
+    /// When the revisions were last counted.
+    counted_at: Option<Instant>,
+    /// The oldest revision at the last measurement, if the store was above its quota then.
+    exceeded_from: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -186,6 +206,14 @@ impl History {
         }
     }
 
+    /// Whether the store is full. The history alone refuses no write while compactions keep removing it.
+    fn reaches(&mut self, quota: u64, stats: &Stats) -> bool {
+        let exceeds = used_bytes(stats) >= quota;
+        let is_stuck = exceeds && self.exceeded_from == Some(stats.oldest_revision);
+        self.exceeded_from = exceeds.then_some(stats.oldest_revision);
+        is_stuck || live_bytes(stats) >= quota
+    }
+
     /// If the history is too large, returns the size to which it must shrink, in bytes. This size is
     /// below the limit, so that compactions are rare.
     fn shrinks_to(&self, limits: &Limits, stats: &Stats) -> Option<u64> {
@@ -197,6 +225,15 @@ impl History {
         let deleted = most_live.saturating_sub(live_bytes(stats)) / 3 * 4;
         let allowed = limits.history_bytes.saturating_add(deleted).min(free - free / 8);
         (stats.history_bytes > allowed).then(|| allowed - allowed.min(limits.history_bytes) / 4)
+    }
+
+    /// If a compaction by number is due, returns the revision that is `kept` revisions before the newest one.
+    fn surplus(&mut self, kept: u64, stats: &Stats, now: Instant) -> Option<u64> {
+        if now < *self.counted_at.get_or_insert(now) + COUNT_EVERY {
+            return None;
+        }
+        self.counted_at = Some(now);
+        stats.revision.checked_sub(kept).filter(|revision| *revision > stats.oldest_revision)
     }
 
     /// Returns the newest revision that is older than `age`. To make compactions rare, returns
@@ -216,6 +253,27 @@ mod tests {
 
     fn stats(bytes: u64, history_bytes: u64) -> Stats {
         Stats { bytes, history_bytes, ..Store::new().stats() }
+    }
+
+    #[test]
+    fn history_fills_the_store_only_if_no_compaction_removes_it() {
+        let mut history = History::default();
+        let found = [(90, 20, 1), (90, 20, 2), (90, 20, 2), (90, 0, 3), (100, 0, 3)].map(
+            |(live, old, oldest_revision)| {
+                history.reaches(100, &Stats { oldest_revision, ..stats(live, old) })
+            },
+        );
+        assert_eq!(found, [false, false, true, false, true]);
+    }
+
+    #[test]
+    fn surplus_revisions_are_removed_every_five_minutes() {
+        let (mut history, start) = (History::default(), Instant::now());
+        let compactions = (0..1000).filter_map(|second| {
+            let stats = Stats { revision: second, ..stats(0, 0) };
+            Some((second, history.surplus(400, &stats, start + Duration::from_secs(second))?))
+        });
+        assert_eq!(compactions.collect::<Vec<_>>(), [(600, 200), (900, 500)]);
     }
 
     #[test]

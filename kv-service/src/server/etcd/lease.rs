@@ -35,7 +35,9 @@ const MOST_WAITING: usize = 8 * RENEWED_AT_ONCE;
 const NO_TIME: i64 = -1;
 
 pub(crate) async fn grant(mut call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
-    let ttl = request.ttl.max(SHORTEST);
+    // As in etcd, a lease lasts for at least one and a half election timeouts.
+    let election = (1.5 * call.api.service.parts().election_timeout.as_secs_f64()).ceil() as i64;
+    let ttl = request.ttl.max(SHORTEST).max(election);
     let command = Command::GrantLease {
         lease: request.id.cast_unsigned(),
         ttl_ms: ttl.cast_unsigned().saturating_mul(1000),

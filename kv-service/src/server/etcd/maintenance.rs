@@ -14,6 +14,7 @@ use super::cluster::id;
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::status::Status;
+use crate::store::{Alarm, AlarmKind, ExtraCommand};
 
 /// Returns the status of this node.
 pub(crate) async fn node_status(call: &mut Call) -> Result<(Served<()>, NodeStatus), Status> {
@@ -26,7 +27,10 @@ pub(crate) async fn node_status(call: &mut Call) -> Result<(Served<()>, NodeStat
 pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
     let (served, status) = node_status(&mut call).await?;
     let NodeStatus { log, store, members, node_id, leader_id, note, .. } = status;
-    let bytes = store.bytes.cast_signed();
+    let bytes = call.api.service.used_bytes().await.cast_signed();
+    let describe =
+        |alarm: Alarm| format!("memberID:{} alarm:{} ", alarm.member, alarm_type(alarm.kind).as_str_name());
+    let alarms = call.api.service.alarms().into_iter().map(describe);
     let no_leader = leader_id.is_none().then(|| errors::no_leader().text.into_owned());
     Ok(StatusResponse {
         header: Some(served.header),
@@ -36,34 +40,78 @@ pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusRes
         raft_index: log.commit_index,
         raft_term: status.term,
         raft_applied_index: log.applied_index,
-        errors: note.into_iter().chain(no_leader).collect(),
+        errors: note.into_iter().chain(no_leader).chain(alarms).collect(),
         db_size_in_use: bytes,
         is_learner: members.iter().any(|member| member.node_id == node_id && !member.voter),
-        storage_version: ETCD_VERSION.rsplit_once('.').map_or("", |(minor, _)| minor).to_owned(),
+        storage_version: ETCD_VERSION.to_owned(),
         db_size_quota: store.quota.cast_signed(),
         downgrade_info: Some(DowngradeInfo::default()),
     })
 }
 
-/// Lists the alarms. Clients cannot raise or clear an alarm, because the nodes do both automatically.
+pub(crate) const fn alarm_type(kind: AlarmKind) -> AlarmType {
+    match kind {
+        AlarmKind::NoSpace => AlarmType::Nospace,
+        AlarmKind::Corrupt => AlarmType::Corrupt,
+    }
+}
+
+/// Lists, raises or clears alarms. The response contains the alarms that the request concerns.
 pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
-    if request.action() == AlarmAction::Activate {
-        return Err(errors::invalid("only the nodes raise alarms"));
+    if request.action() != AlarmAction::Get {
+        call.api.check_operator().await?;
     }
-    let (served, status) = node_status(&mut call).await?;
-    if request.action() == AlarmAction::Deactivate && status.store.lacks_room {
-        return Err(errors::invalid(
-            "the alarm ends by itself when there is room: delete keys, or add space",
-        ));
+    // A node without a leader lists the alarms that it knows.
+    if call.api.service.has_leader() {
+        call.catch_up().await?;
     }
-    let no_space = AlarmMember { member_id: id(&status.node_id), alarm: AlarmType::Nospace.into() };
-    let alarms = status.store.lacks_room.then_some(no_space).into_iter();
-    let is_wanted = |alarm: &AlarmMember| request.alarm() == AlarmType::None || request.alarm == alarm.alarm;
-    Ok(AlarmResponse { header: Some(served.header), alarms: alarms.filter(is_wanted).collect() })
+    let kind = [AlarmKind::NoSpace, AlarmKind::Corrupt]
+        .into_iter()
+        .find(|kind| alarm_type(*kind) == request.alarm());
+    let named = kind.map(|kind| Alarm { kind, member: request.member_id, is_automatic: false });
+    let alarms = match (request.action(), named) {
+        (AlarmAction::Get, _) => {
+            let all = call.api.service.alarms().into_iter();
+            all.filter(|alarm| kind.is_none_or(|kind| kind == alarm.kind)).collect()
+        }
+        (AlarmAction::Activate, Some(alarm)) => {
+            call.apply_extra(&ExtraCommand::RaiseAlarm(alarm)).await?;
+            call.catch_up().await?;
+            Vec::from_iter(active(&call, alarm))
+        }
+        (AlarmAction::Deactivate, Some(alarm)) => Vec::from_iter(disarm(&mut call, alarm).await?),
+        (_, None) => Vec::new(),
+    };
+    let member = |alarm: Alarm| AlarmMember { member_id: alarm.member, alarm: alarm_type(alarm.kind).into() };
+    let header = Some(node_status(&mut call).await?.0.header);
+    Ok(AlarmResponse { header, alarms: alarms.into_iter().map(member).collect() })
+}
+
+/// Returns the active alarm with the kind and the member of `named`.
+fn active(call: &Call, named: Alarm) -> Option<Alarm> {
+    call.api
+        .service
+        .alarms()
+        .into_iter()
+        .find(|alarm| (alarm.kind, alarm.member) == (named.kind, named.member))
+}
+
+/// Clears an alarm. Returns it if it was active.
+async fn disarm(call: &mut Call, named: Alarm) -> Result<Option<Alarm>, Status> {
+    let found = active(call, named);
+    if found.is_some_and(|alarm| alarm.kind == AlarmKind::NoSpace) {
+        call.api.service.prepare_disarm().await;
+    }
+    if call.api.service.replicates_alarms() {
+        call.apply_extra(&ExtraCommand::ClearAlarm(named)).await?;
+        call.catch_up().await?;
+    }
+    Ok(found)
 }
 
 /// Does nothing, because the store has no file that could be fragmented.
-pub(crate) async fn defragment(_: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
+pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
+    call.api.check_operator().await?;
     Ok(DefragmentResponse { header: None })
 }
 

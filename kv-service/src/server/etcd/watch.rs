@@ -14,7 +14,7 @@ mod watcher;
 use std::collections::BTreeMap;
 use std::mem;
 use std::ops::RangeInclusive;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use kv_client::command::AccessError;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 pub(crate) use events::events;
 use watcher::{Found, Watcher};
@@ -43,8 +43,11 @@ const PROGRESS_PAUSE: RangeInclusive<Duration> = Duration::from_millis(10)..=Dur
 /// The pause before the node repeats a failed read.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The interval at which a watch without changes reports its progress, if the client has asked for that.
+/// The default interval at which a watch without changes reports its progress, if the client has asked for that.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
+
+/// The node raises a shorter interval to this one, as etcd does.
+const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum number of watches that read their changes before the stream lets other tasks run.
 const READ_AT_ONCE: usize = 64;
@@ -89,9 +92,11 @@ pub(crate) async fn serve(
     mut requests: Requests<WatchRequest>,
     answers: Answers,
 ) -> Result<(), Status> {
+    let interval = api.service.parts().settings.watch_progress_interval.unwrap_or(REPORT_EVERY);
+    let interval = interval.max(SHORTEST_INTERVAL);
     let mut stream =
         Stream { api, answers, inbox: Arc::default(), open: Open::default(), revision: 0, needed_bytes: 0 };
-    let (mut waiting, mut is_over, mut report_at) = (Batch::new(), false, Instant::now() + REPORT_EVERY);
+    let (mut waiting, mut is_over, mut report) = (Batch::new(), false, pin!(sleep(interval)));
     let mut confirming: Option<Pin<Box<dyn Future<Output = Batch> + Send>>> = None;
     loop {
         stream.answer_progress_request();
@@ -117,8 +122,8 @@ pub(crate) async fn serve(
                 confirming = None;
                 stream.handle(batch).await;
             }
-            () = sleep_until(report_at) => {
-                report_at = Instant::now() + REPORT_EVERY;
+            () = &mut report => {
+                report.set(sleep(interval));
                 stream.report_idle_watches();
             }
             () = async { stream.inbox.filled().await; stream.answers.ready(stream.needed_bytes).await } => stream.deliver().await?,

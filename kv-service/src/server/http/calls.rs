@@ -5,11 +5,12 @@ use std::pin::Pin;
 
 use hyper::Response;
 
-use crate::server::etcd::{auth, cluster, kv, lease, lock, maintenance, snapshot, watch};
+use crate::server::etcd::{auth, cluster, health, kv, lease, lock, maintenance, snapshot, watch};
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::Outgoing;
 use crate::server::rpc::status::{Code, Status};
+use crate::service::{GrpcCall, GrpcCalls};
 
 /// The most frequent calls come first, because the search is linear.
 #[rustfmt::skip]
@@ -19,10 +20,10 @@ static CALLS: &[Row] = &[
     row("/etcdserverpb.KV/Txn", &["kv/txn"], Route::Transaction),
     row("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call| boxed(call.unary(kv::delete))),
     row("/etcdserverpb.KV/Compact", &["kv/compaction"], |call| boxed(call.unary(kv::compact))),
-    row("/etcdserverpb.Watch/Watch", &["watch"], |call| boxed(call.watch(watch::serve))),
+    row("/etcdserverpb.Watch/Watch", &["watch"], |call| boxed(call.watch(watch::serve))).bidi_stream(),
     row("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], |call| boxed(call.unary(lease::grant))),
     row("/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"], |call| boxed(call.unary(lease::revoke))),
-    row("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], |call| answered(call.stream(false, lease::keep_alive))),
+    row("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], |call| answered(call.stream(false, lease::keep_alive))).bidi_stream(),
     row("/etcdserverpb.Lease/LeaseTimeToLive", &["lease/timetolive", "kv/lease/timetolive"], |call| boxed(call.unary(lease::time_to_live))),
     row("/etcdserverpb.Lease/LeaseLeases", &["lease/leases", "kv/lease/leases"], |call| boxed(call.unary(lease::leases))),
     row("/etcdserverpb.Cluster/MemberList", &["cluster/member/list"], |call| boxed(call.unary(cluster::list))),
@@ -35,7 +36,7 @@ static CALLS: &[Row] = &[
     row("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |call| boxed(call.unary(maintenance::defragment))),
     row("/etcdserverpb.Maintenance/Hash", &["maintenance/hash"], |call| boxed(call.unary(maintenance::hash))),
     row("/etcdserverpb.Maintenance/HashKV", &["maintenance/hashkv"], |call| boxed(call.unary(maintenance::hash_kv))),
-    row("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |call| answered(call.stream(false, snapshot::stream))),
+    row("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |call| answered(call.stream(false, snapshot::stream))).server_stream(),
     row("/etcdserverpb.Maintenance/MoveLeader", &["maintenance/transfer-leadership"], |call| boxed(call.unary(maintenance::move_leader))),
     row("/etcdserverpb.Maintenance/Downgrade", &["maintenance/downgrade"], |call| unknown(call.encoding, "/etcdserverpb.Maintenance/Downgrade")),
     row("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call| boxed(call.unary(auth::status))),
@@ -60,15 +61,22 @@ static CALLS: &[Row] = &[
     row("/v3electionpb.Election/Campaign", &["election/campaign"], |call| boxed(call.unary(lock::campaign))),
     row("/v3electionpb.Election/Proclaim", &["election/proclaim"], |call| boxed(call.unary(lock::proclaim))),
     row("/v3electionpb.Election/Leader", &["election/leader"], |call| boxed(call.unary(lock::leader))),
-    row("/v3electionpb.Election/Observe", &["election/observe"], |call| answered(call.stream(true, lock::observe))),
+    row("/v3electionpb.Election/Observe", &["election/observe"], |call| answered(call.stream(true, lock::observe))).server_stream(),
     row("/v3electionpb.Election/Resign", &["election/resign"], |call| boxed(call.unary(lock::resign))),
+    grpc_only("/etcdserverpb.KV/RangeStream", |call| boxed(kv::range_stream(call))).server_stream(),
+    grpc_only("/grpc.health.v1.Health/Check", |call| boxed(call.unary(health::check))).without_login(),
+    grpc_only("/grpc.health.v1.Health/Watch", |call| answered(call.stream(false, health::watch))).server_stream().without_login(),
 ];
+
+const _: () = assert!(CALLS.len() <= GrpcCalls::MOST_METHODS);
 
 /// One call of the etcd API.
 pub(super) struct Row {
     grpc_path: &'static str,
     /// The paths of the call in the JSON API, after `/v3/`.
     json_paths: &'static [&'static str],
+    /// The label `grpc_type` of the metrics.
+    kind: &'static str,
     pub(super) needs_login: bool,
     pub(super) handler: fn(Exchange) -> Route,
 }
@@ -78,10 +86,28 @@ const fn row(
     json_paths: &'static [&'static str],
     handler: fn(Exchange) -> Route,
 ) -> Row {
-    Row { grpc_path, json_paths, needs_login: true, handler }
+    Row { grpc_path, json_paths, kind: "unary", needs_login: true, handler }
+}
+
+const fn grpc_only(grpc_path: &'static str, handler: fn(Exchange) -> Route) -> Row {
+    row(grpc_path, &[], handler)
+}
+
+/// Counts the start of a call, if `path` is the gRPC path of one.
+pub(super) fn count_start(calls: &GrpcCalls, path: &str) -> Option<GrpcCall> {
+    let (number, row) = CALLS.iter().enumerate().find(|(_, row)| row.grpc_path == path)?;
+    Some(calls.start(number, row.grpc_path, row.kind))
 }
 
 impl Row {
+    const fn server_stream(self) -> Self {
+        Self { kind: "server_stream", ..self }
+    }
+
+    const fn bidi_stream(self) -> Self {
+        Self { kind: "bidi_stream", ..self }
+    }
+
     const fn without_login(self) -> Self {
         Self { needs_login: false, ..self }
     }

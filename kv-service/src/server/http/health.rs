@@ -1,42 +1,131 @@
-//! The probes `/livez`, `/readyz` and `/health`.
-//!
-//! A node is ready and healthy if it can make a linearizable read, which needs a leader and a majority.
+//! The probes `/livez`, `/readyz` and `/health`, with the checks and parameters of etcd.
 
 use std::sync::Arc;
 
-use hyper::{Response, StatusCode};
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode};
 use serde_json::json;
+use tokio::time::timeout_at;
 
+use crate::server::etcd::maintenance::alarm_type;
 use crate::server::rpc::Api;
+use crate::server::rpc::body::Incoming;
 use crate::server::rpc::call::Call;
 use crate::server::rpc::framing::Encoding;
+pub(super) use crate::server::rpc::framing::is_probe;
 use crate::server::rpc::responses::{Outgoing, text};
+use crate::store::AlarmKind;
 
-/// The response itself shows that the process runs.
-pub(super) fn livez(api: &Api) -> Response<Outgoing> {
-    match api.service.health().now().is_removed {
-        true => text(StatusCode::SERVICE_UNAVAILABLE, "the node is no longer a member of its cluster\n"),
-        false => text(StatusCode::OK, "ok\n"),
+#[derive(Clone, Copy)]
+enum Check {
+    /// The consensus thread answers. This check reads no key, because a restart does not help a node that waits for
+    /// its cluster or loads a snapshot.
+    Alive,
+    NoCorruption,
+    SerializableRead,
+    LinearizableRead,
+    Voter,
+}
+
+/// The checks of each probe, with their names in etcd.
+const LIVEZ: &[(&str, Check)] = &[("serializable_read", Check::Alive)];
+const READYZ: &[(&str, Check)] = &[
+    ("data_corruption", Check::NoCorruption),
+    ("serializable_read", Check::SerializableRead),
+    ("linearizable_read", Check::LinearizableRead),
+    ("non_learner", Check::Voter),
+];
+
+impl Check {
+    /// The error is the reason why the check fails.
+    async fn run(self, call: &mut Call) -> Result<(), String> {
+        let service = &call.api.service;
+        let require = |holds: bool, reason: &str| holds.then_some(()).ok_or_else(|| reason.to_owned());
+        match self {
+            Self::Alive => {
+                require(!service.health().now().is_removed, "the node is no longer a member of its cluster")?;
+                let status = timeout_at(call.deadline, service.parts().node.status()).await;
+                require(matches!(status, Ok(Some(_))), "the consensus thread does not answer")
+            }
+            Self::NoCorruption => {
+                let is_sound = service.alarms().iter().all(|alarm| alarm.kind != AlarmKind::Corrupt);
+                require(is_sound, "alarm activated: CORRUPT")
+            }
+            Self::SerializableRead => call.header().await.map(drop).map_err(|status| status.text.into()),
+            Self::LinearizableRead => call.catch_up().await.map_err(|status| status.text.into()),
+            Self::Voter => require(!service.is_learner(), "not supported for learner"),
+        }
     }
 }
 
-pub(super) async fn readyz(api: &Arc<Api>) -> Response<Outgoing> {
-    match Call::within(api).catch_up().await {
-        Ok(()) => text(StatusCode::OK, "ok\n"),
-        Err(status) => respond(StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", status.text)),
+/// Answers a request for whose path [`is_probe`] is true. Probes need no login.
+pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
+    if request.method() != Method::GET {
+        let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+        return response;
     }
-}
-
-pub(super) async fn health(api: &Arc<Api>) -> Response<Outgoing> {
-    let (health, reason, status) = match Call::within(api).catch_up().await {
-        Ok(()) => ("true", String::new(), StatusCode::OK),
-        Err(status) => ("false", status.text.into_owned(), StatusCode::SERVICE_UNAVAILABLE),
+    let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+    let mut call = Call::within(&api);
+    if path == "/health" {
+        let result = health(&mut call, query).await;
+        let is_healthy = result.is_ok();
+        let body = json!({ "health": is_healthy.to_string(), "reason": result.err().unwrap_or_default() });
+        return with_status(is_healthy, Encoding::Json.whole(body.to_string().into()));
+    }
+    let mut checks = if path.starts_with("/livez") { LIVEZ } else { READYZ }.to_vec();
+    if let Some(only) = path.splitn(3, '/').nth(2) {
+        checks.retain(|(name, _)| *name == only);
+        if checks.is_empty() {
+            return text(StatusCode::NOT_FOUND, "404 page not found\n");
+        }
+    } else {
+        checks.retain(|(name, _)| !is_excluded(query, name));
+    }
+    let (mut lines, mut passes) = (String::new(), true);
+    for (name, check) in checks {
+        let result = check.run(&mut call).await;
+        passes &= result.is_ok();
+        lines += &match result {
+            Ok(()) => format!("[+]{name} ok\n"),
+            Err(reason) => format!("[-]{name} failed: {reason}\n"),
+        };
+    }
+    let body = match (passes, values(query, "verbose").next()) {
+        (true, None) => "ok\n".to_owned(),
+        (true, Some(_)) => lines + "ok\n",
+        (false, _) => lines + "\n",
     };
-    respond(status, json!({ "health": health, "reason": reason }).to_string())
+    let mut response = Response::new(Outgoing::Text(body.into()));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    with_status(passes, response)
 }
 
-fn respond(status: StatusCode, body: String) -> Response<Outgoing> {
-    let mut response = Encoding::Json.whole(body.into());
-    *response.status_mut() = status;
+async fn health(call: &mut Call, query: &str) -> Result<(), String> {
+    let service = &call.api.service;
+    let mut alarms = service.alarms().into_iter().map(|alarm| alarm_type(alarm.kind).as_str_name());
+    if let Some(name) = alarms.find(|name| !is_excluded(query, name)) {
+        return Err(format!("ALARM {name}"));
+    }
+    let check = match values(query, "serializable").next() {
+        Some("true") => Check::Alive,
+        _ if service.has_leader() => Check::LinearizableRead,
+        _ => return Err("RAFT NO LEADER".to_owned()),
+    };
+    check.run(call).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
+}
+
+/// The values of a parameter. No name or value that has a meaning here needs escapes.
+fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.filter_map(move |(found, value)| (found == name).then_some(value))
+}
+
+fn is_excluded(query: &str, name: &str) -> bool {
+    values(query, "exclude").any(|excluded| excluded == name)
+}
+
+fn with_status(passes: bool, mut response: Response<Outgoing>) -> Response<Outgoing> {
+    *response.status_mut() = if passes { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     response
 }

@@ -32,7 +32,7 @@ use crate::server::close::close_gracefully;
 use crate::server::limits::READ_BYTES;
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::responses::Outgoing;
-use crate::service::{Account, Share, Use};
+use crate::service::{Account, GrpcCalls, Share, Use};
 use frames::Violation;
 use session::Session;
 use stream::OUTPUT_BYTES;
@@ -53,6 +53,7 @@ const LINGER: Duration = Duration::from_millis(200);
 pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     socket: BoxStream,
     account: Arc<Account>,
+    calls: Arc<GrpcCalls>,
     mut stopping: watch::Receiver<bool>,
     answer: impl Fn(Request<Incoming>) -> F,
 ) -> io::Result<()> {
@@ -60,7 +61,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
         socket,
         input: BytesMut::new(),
         buffers: account.charge(Use::Answers, 0),
-        session: Session::new(account, answer),
+        session: Session::new(account, calls, answer),
         needs_input: true,
         is_writing: false,
         silent_intervals: 0,

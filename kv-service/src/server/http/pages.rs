@@ -1,4 +1,4 @@
-//! Answers the GET requests of operators and their tools: probes, version, metrics, backups and `/ui`.
+//! Answers the GET requests of operators and their tools: version, metrics, backups and `/ui`.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Request, Response, StatusCode};
 use serde_json::json;
 
-use super::{health, ui};
+use super::ui;
 use crate::server::etcd::{ETCD_VERSION, snapshot};
 use crate::server::placement::leave_consensus_thread;
 use crate::server::rpc::Api;
@@ -19,8 +19,8 @@ use crate::server::rpc::responses::{Outgoing, text};
 pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
     let path = request.uri().path();
     let api = match path {
-        // These paths need no login, because clients and health probes request them without credentials.
-        "/livez" | "/readyz" | "/health" | "/version" => api,
+        // Clients request the version without credentials.
+        "/version" => api,
         _ => match api.signed_in(request.headers()).await {
             Ok(api) => api,
             Err(refused) => return refused,
@@ -35,9 +35,6 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
             let versions = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION });
             Encoding::Json.whole(versions.to_string().into())
         }
-        "/health" => health::health(&api).await,
-        "/livez" => health::livez(&api),
-        "/readyz" => health::readyz(&api).await,
         "/metrics" => match api.service.metrics().await {
             Some(page) => metrics(api.backpressure.count(page.into_bytes())),
             None => text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"),

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::body::Incoming;
 use super::call::{Call, Needs};
 use super::framing::Encoding;
-use super::requests::{Check, Requests};
+use super::requests::Requests;
 use super::responses::{Answers, Outgoing, Stream, in_task};
 use super::status::{Status, add_result};
 use super::{Api, errors, json};
@@ -31,8 +31,6 @@ pub(crate) struct Exchange {
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
     needs_leader: bool,
-    /// A check of the encoded request. If it returns true, the node refuses the request without decoding it.
-    pub(crate) is_refused: Check,
     deadline: Instant,
     body: Incoming,
 }
@@ -42,10 +40,11 @@ impl Exchange {
         let (headers, service) = (request.headers(), &api.service);
         let limit = headers.get("grpc-timeout").and_then(limit);
         let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1));
-        let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
+        let is_set = |name: &str| headers.get(name).is_some_and(|value| value == "true");
+        let needs_leader =
+            is_set("hasleader") || encoding == Encoding::Json && is_set("grpc-metadata-hasleader");
         let deadline = Instant::now() + service.time_limit(millis);
-        let (is_refused, body): (Check, _) = (|_, _| false, request.into_body());
-        Self { api, encoding, needs_leader, is_refused, deadline, body }
+        Self { api, encoding, needs_leader, deadline, body: request.into_body() }
     }
 
     /// Answers a call that has one request and one answer.
@@ -75,11 +74,11 @@ impl Exchange {
     where
         Q: Message + Default + DeserializeOwned,
     {
-        if self.needs_leader && self.api.service.observe().borrow().leader.is_none() {
+        if self.needs_leader && !self.api.service.has_leader() {
             return Err(errors::no_leader());
         }
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let (request, share) = requests.refusing(self.is_refused).only().await?;
+        let (request, share) = requests.only().await?;
         Ok((Call { api: self.api, deadline: self.deadline, share, needs_leader: self.needs_leader }, request))
     }
 

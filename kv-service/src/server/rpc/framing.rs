@@ -1,13 +1,12 @@
 //! The framing of messages in the body of an HTTP request or response.
 //!
 //! ```text
-//! gRPC     for each message: compressed u8 = 0 | length u32 (big-endian) | message,
+//! gRPC     for each message: compressed u8 | length u32 (big-endian) | message,
 //!          then the result as trailers
 //! JSON     one object; in a stream, a line {"result": message} for each message
 //! ```
 
 use hyper::header::{CONTENT_TYPE, HeaderMap};
-use kv_client::command::MAX_COMMAND_BYTES;
 use prost::Message;
 use serde::Serialize;
 
@@ -15,10 +14,6 @@ use super::status::{Code, Status};
 
 /// The length of the fields before each gRPC message, in bytes.
 pub(crate) const PREFIX_BYTES: usize = 5;
-
-/// The maximum length of a request, in bytes. A command with the maximum length fits into a JSON
-/// request, although Base64 makes the command a third longer.
-pub(super) const MOST_BYTES: usize = MAX_COMMAND_BYTES / 3 * 4 + (64 << 10);
 
 /// The format of the messages in a request and in its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,24 +50,29 @@ pub(crate) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     [0, a, b, c, d]
 }
 
-/// Returns the length of the first request including its prefix, or `None` if the request is incomplete.
-pub(super) fn complete(data: &[u8]) -> Option<usize> {
-    announced(data).ok().flatten().filter(|length| *length <= data.len())
+/// Whether `data` is exactly one request without compression, of at most `most` bytes.
+pub(super) fn is_one_plain(data: &[u8], most: usize) -> bool {
+    matches!(announced(data, most), Ok(Some(length)) if length == data.len()) && !is_compressed(data)
+}
+
+pub(super) const fn is_compressed(request: &[u8]) -> bool {
+    matches!(request, [1..=u8::MAX, ..])
 }
 
 /// Returns the length of the first request including its prefix, or `None` if the prefix is incomplete.
-pub(super) fn announced(data: &[u8]) -> Result<Option<usize>, Status> {
-    let Some(&[compressed, a, b, c, d]) = data.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
-    if compressed != 0 {
-        return Err(Status::new(
-            Code::Unimplemented,
-            "the node does not support compressed requests: disable compression in the client",
-        ));
+pub(super) fn announced(data: &[u8], most: usize) -> Result<Option<usize>, Status> {
+    let Some(&[_compressed, length @ ..]) = data.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+    match u32::from_be_bytes(length) as usize {
+        length if length <= most => Ok(Some(PREFIX_BYTES + length)),
+        length => Err(too_long(length, most)),
     }
-    match u32::from_be_bytes([a, b, c, d]) as usize {
-        length @ ..=MOST_BYTES => Ok(Some(PREFIX_BYTES + length)),
-        length => Err(too_long(length, MOST_BYTES)),
-    }
+}
+
+/// Whether a path belongs to a health probe, whose request and response have no framing.
+pub(crate) fn is_probe(path: &str) -> bool {
+    matches!(path, "/health" | "/livez" | "/readyz")
+        || path.starts_with("/livez/")
+        || path.starts_with("/readyz/")
 }
 
 pub(super) fn too_long(found: usize, most: usize) -> Status {

@@ -17,10 +17,12 @@ use tokio::time::timeout;
 
 use super::body::{INCLUDED_BYTES, Incoming};
 use super::errors::{invalid, too_many_requests};
-use super::framing::{Encoding, MOST_BYTES, PREFIX_BYTES, announced, complete, too_long};
+use super::framing::{Encoding, PREFIX_BYTES, announced, is_compressed, is_one_plain, too_long};
+use super::gzip::Gunzip;
 use super::status::{Code, Status};
 use super::{Api, json};
 use crate::server::limits::REQUEST_BYTES;
+use crate::server::placement::leave_consensus_thread;
 use crate::service::{Account, Share, Use};
 
 /// The maximum length of a request in a JSON stream, in bytes.
@@ -35,9 +37,6 @@ const REST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time limit for the arrival of the request, if a call has only one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A check that returns true if the node must refuse a message without decoding it.
-pub(crate) type Check = fn(Encoding, &[u8]) -> bool;
-
 /// Reads and decodes the requests of one call.
 pub(crate) struct Requests<M> {
     body: Incoming,
@@ -47,8 +46,12 @@ pub(crate) struct Requests<M> {
     reserved: Share,
     /// The bytes that have arrived, but are not decoded yet.
     rest: BytesMut,
+    /// The maximum length of a request, before and after its decompression.
+    most_bytes: usize,
+    arriving: Use,
+    /// The progress of the first request in `rest`, if it is compressed.
+    gunzip: Option<Box<Gunzip>>,
     is_over: bool,
-    is_refused: Check,
     message: PhantomData<fn() -> M>,
 }
 
@@ -60,15 +63,12 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             account: Arc::clone(&api.client.memory),
             reserved: api.client.memory.charge(api.arriving, 0),
             rest: BytesMut::new(),
+            most_bytes: api.service.parts().request_limits.message_bytes(),
+            arriving: api.arriving,
+            gunzip: None,
             is_over: false,
-            is_refused: |_, _| false,
             message: PhantomData,
         }
-    }
-
-    /// Refuses messages for which `is_refused` returns true, before they are decoded.
-    pub(crate) fn refusing(self, is_refused: Check) -> Self {
-        Self { is_refused, ..self }
     }
 
     /// Reads the request of a call that has exactly one request.
@@ -78,11 +78,11 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
                 self.body.poll_data(&mut Context::from_waker(Waker::noop()))?
         {
             // Most requests have arrived completely when their handler starts.
-            if complete(&data) == Some(data.len())
+            if is_one_plain(&data, self.most_bytes)
                 && let Some(share) = self.account.try_take(Use::Running, running_bytes(data.len()))
             {
                 data.advance(PREFIX_BYTES);
-                return Ok((self.decode(data)?, share));
+                return Ok((Self::decode(data)?, share));
             }
             self.append(&data)?;
         }
@@ -122,7 +122,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
 
     /// Reads the next gRPC message. After its length prefix, the rest must arrive within [`REST_TIMEOUT`].
     async fn next_message(&mut self) -> Result<Option<(M, Share)>, Status> {
-        let Some(length) = announced(&self.rest)? else { return Ok(None) };
+        let Some(length) = announced(&self.rest, self.most_bytes)? else { return Ok(None) };
         let rest = async {
             while self.rest.len() < length {
                 self.continue_request().await?;
@@ -130,12 +130,32 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             Ok::<_, Status>(())
         };
         within(REST_TIMEOUT, rest).await?;
-        let share = self.share(length).await;
-        // A copy does not keep the whole buffer in memory.
-        let message = Bytes::copy_from_slice(&self.rest[PREFIX_BYTES..length]);
+        let (share, message) = if is_compressed(&self.rest) {
+            let message = self.decompress(length).await?;
+            (self.share(message.len()).await, message)
+        } else {
+            // A copy does not keep the whole buffer in memory.
+            (self.share(length).await, Bytes::copy_from_slice(&self.rest[PREFIX_BYTES..length]))
+        };
+        self.gunzip = None;
         self.rest.advance(length);
         self.shrink();
-        Ok(Some((self.decode(message)?, share)))
+        Ok(Some((Self::decode(message)?, share)))
+    }
+
+    /// Decompresses the first request of `rest`, on a worker: even a short request can take long.
+    async fn decompress(&mut self, length: usize) -> Result<Bytes, Status> {
+        loop {
+            if let Some(gunzip) = &mut self.gunzip {
+                if let Some(message) = gunzip.step(&self.rest[PREFIX_BYTES..length])? {
+                    return Ok(message);
+                }
+            } else {
+                self.gunzip =
+                    Some(Box::new(Gunzip::new(self.most_bytes, self.account.charge(self.arriving, 0))));
+            }
+            leave_consensus_thread().await;
+        }
     }
 
     /// Reads the next request of a JSON stream. Once a request exceeds `SHORT_BYTES`, the rest of
@@ -172,18 +192,17 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     }
 
     async fn text(&mut self) -> Result<(M, Share), Status> {
-        let length = self.body.length().map_or(MOST_BYTES, |exact| exact as usize);
-        if length > MOST_BYTES {
-            return Err(too_long(length, MOST_BYTES));
+        let length = self.body.length().map_or(self.most_bytes, |exact| exact as usize);
+        if length > self.most_bytes {
+            return Err(too_long(length, self.most_bytes));
         }
         while let Some(data) = self.data().await? {
             self.append(&data)?;
-            if self.rest.len() > MOST_BYTES {
-                return Err(too_long(self.rest.len(), MOST_BYTES));
+            if self.rest.len() > self.most_bytes {
+                return Err(too_long(self.rest.len(), self.most_bytes));
             }
         }
         let share = self.share(self.rest.len()).await;
-        self.check(&self.rest)?;
         Ok((json::read(&self.rest)?, share))
     }
 
@@ -197,15 +216,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         Ok(data)
     }
 
-    fn check(&self, message: &[u8]) -> Result<(), Status> {
-        match (self.is_refused)(self.encoding, message) {
-            true => Err(invalid("etcdserver: too many operations in txn request")),
-            false => Ok(()),
-        }
-    }
-
-    fn decode(&self, message: Bytes) -> Result<M, Status> {
-        self.check(&message)?;
+    fn decode(message: Bytes) -> Result<M, Status> {
         M::decode(message).map_err(|error| invalid(format!("the request is not valid: {error}")))
     }
 

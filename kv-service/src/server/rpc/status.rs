@@ -10,6 +10,8 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 /// request of any length.
 const TEXT_BYTES: usize = 512;
 
+const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+
 /// The gRPC status codes that the node uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
@@ -24,6 +26,7 @@ pub(crate) enum Code {
     Unimplemented = 12,
     Internal = 13,
     Unavailable = 14,
+    DataLoss = 15,
     Unauthenticated = 16,
 }
 
@@ -55,14 +58,13 @@ impl Status {
             Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
             Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
             Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-            Code::Unknown | Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+            Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }
 }
 
 /// Adds the result of a call to the headers or trailers of an answer.
 pub(crate) fn add_result(headers: &mut HeaderMap, result: Result<(), &Status>) {
-    const STATUS: HeaderName = HeaderName::from_static("grpc-status");
     const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
     match result {
         Ok(()) => drop(headers.insert(STATUS, HeaderValue::from_static("0"))),
@@ -72,6 +74,12 @@ pub(crate) fn add_result(headers: &mut HeaderMap, result: Result<(), &Status>) {
             headers.insert(MESSAGE, text);
         }
     }
+}
+
+/// Returns the code that [`add_result`] has added. A response without one counts as [`Code::Unknown`].
+pub(crate) fn result_code(headers: &HeaderMap) -> usize {
+    let code = headers.iter().find(|(name, _)| **name == STATUS);
+    code.and_then(|(_, code)| code.to_str().ok()?.parse().ok()).unwrap_or(Code::Unknown as usize)
 }
 
 /// Escapes all bytes that an HTTP header cannot contain, as gRPC requires.

@@ -8,12 +8,13 @@ use kv_client::protocol::{MemberStatus, NodeStatus, Role};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::registry::Registry;
+use raft_core::types::NodeId;
 use raft_log::LogStats;
-use raft_net::Statistics;
+use raft_net::{PeerStatistics, Statistics};
 
 use super::process::Usage;
 use super::writer::Writer;
-use super::{Kind, Node, REASONS, Requests};
+use super::{GrpcCalls, Kind, Node, REASONS, Requests};
 use crate::service::Budget;
 
 /// The data from which the page `/metrics` is created.
@@ -22,9 +23,13 @@ pub(crate) struct Page {
     pub(crate) status: NodeStatus,
     pub(crate) node: Node,
     pub(crate) requests: Arc<Requests>,
+    pub(crate) grpc_calls: Arc<GrpcCalls>,
+    /// The size of the store as the quota counts it.
+    pub(crate) used_bytes: u64,
     pub(crate) budget: Arc<Budget>,
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
+    pub(crate) peers: Vec<(NodeId, Arc<PeerStatistics>)>,
     /// The time at which the node's certificate expires.
     pub(crate) certificate_ends: Option<SystemTime>,
     /// Whether members have different data after the same log entry.
@@ -74,8 +79,16 @@ impl Page {
         let help = "The processor time of the longest turn since the node started";
         to.gauge("kv_loop_longest_turn_seconds", help, metrics.longest_turn())?;
         let help = "The time of the writes of this leader in each stage";
-        to.histograms(("kv_write_stage_seconds", "stage"), help, stages)?;
+        to.histograms(
+            "kv_write_stage_seconds",
+            help,
+            stages.map(|(stage, times)| ([("stage", stage)], times)),
+        )?;
 
+        let help = "The same as the stage apply of kv_write_stage_seconds";
+        to.histogram("etcd_disk_backend_commit_duration_seconds", help, &metrics.apply)?;
+        let help = "Writes that have failed for lack of a leader or of a majority";
+        to.counter("etcd_server_proposals_failed", help, self.requests.failed_writes.get())?;
         to.gauge("etcd_server_has_leader", "The same as kv_raft_has_leader", has_leader)?;
         to.gauge("etcd_server_is_leader", "The same as kv_raft_is_leader", leads)?;
         to.gauge("etcd_server_is_learner", "1 if the node does not vote", learns)?;
@@ -155,9 +168,10 @@ impl Page {
         let help = "The same as kv_store_oldest_revision";
         to.gauge("etcd_debugging_mvcc_compact_revision", help, store.oldest_revision)?;
         to.gauge("etcd_debugging_mvcc_watcher_total", "The same as kv_watches", store.watches)?;
-        let all = store.bytes + store.history_bytes;
-        to.gauge("etcd_mvcc_db_total_size_in_bytes", "The size of the store with its history", all)?;
-        to.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The same as kv_store_bytes", store.bytes)?;
+        let help = "The size of the store with its history, as the quota counts it";
+        to.gauge("etcd_mvcc_db_total_size_in_bytes", help, self.used_bytes)?;
+        let help = "The same as etcd_mvcc_db_total_size_in_bytes, because the store has no fragmentation";
+        to.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, self.used_bytes)?;
         to.gauge("etcd_server_quota_backend_bytes", "The same as kv_store_quota_bytes", store.quota)
     }
 
@@ -172,13 +186,29 @@ impl Page {
         to.counter("kv_peer_received_bytes", "Bytes received from other members", received)
     }
 
+    /// Writes the metrics of etcd about each other member. Their label is the id as `etcdctl` prints it.
+    fn links(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let labelled: Vec<_> =
+            self.peers.iter().map(|(id, peer)| (format!("{:x}", id.get()), peer)).collect();
+        let peers = || labelled.iter().map(|(id, peer)| ([("To", id.as_str())], peer));
+        let help = "Messages that the node could not send to the member";
+        let failures = peers().map(|(label, peer)| (label, peer.send_failures.get()));
+        to.counters("etcd_network_peer_sent_failures", help, failures)?;
+        let trips = peers().map(|(label, peer)| (label, &peer.round_trips));
+        to.histograms("etcd_network_peer_round_trip_time_seconds", "The round trips to the member", trips)
+    }
+
     fn requests(&self, to: &mut Writer<'_>) -> fmt::Result {
         let requests = &self.requests;
-        let durations = Kind::ALL.iter().zip(&requests.durations).map(|((_, kind), times)| (*kind, times));
+        let durations =
+            Kind::ALL.iter().zip(&requests.durations).map(|((_, kind), times)| ([("kind", *kind)], times));
         let help = "The time from a request to its answer on this node";
-        to.histograms(("kv_request_seconds", "kind"), help, durations)?;
-        let refused = REASONS.into_iter().zip(&requests.refused);
-        to.counters(("kv_requests_refused", "reason"), "Requests that were not executed", refused)
+        to.histograms("kv_request_seconds", help, durations)?;
+        let refused = REASONS
+            .into_iter()
+            .zip(&requests.refused)
+            .map(|(reason, count)| ([("reason", reason)], count.get()));
+        to.counters("kv_requests_refused", "Requests that were not executed", refused)
     }
 
     fn process(&self, to: &mut Writer<'_>) -> fmt::Result {
@@ -205,6 +235,8 @@ impl Collector for Page {
         self.store(to)?;
         self.disk(to)?;
         self.network(to)?;
+        self.links(to)?;
+        self.grpc_calls.write(to)?;
         self.process(to)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_client::escape::printable;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeCounterValue, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use raft_core::metrics::{Counter, Durations, Histogram};
+use raft_core::metrics::{Durations, Histogram};
 
 /// Writes one metric after the other. The names of counters get the suffix `_total`.
 pub(super) struct Writer<'a>(pub(super) DescriptorEncoder<'a>);
@@ -39,16 +39,16 @@ impl Writer<'_> {
         count(&mut self.0.encode_descriptor(name, help, None, MetricType::Counter)?, value)
     }
 
-    /// Writes several counters with the same name. Each has its own value for the label.
-    pub(super) fn counters<'c>(
+    /// Writes several counters with the same name. Each has its own labels.
+    pub(super) fn counters<'a, const N: usize>(
         &mut self,
-        (name, label): (&str, &str),
+        name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (&'static str, &'c Counter)>,
+        values: impl IntoIterator<Item = ([(&'a str, &'a str); N], u64)>,
     ) -> fmt::Result {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
-        for (value, counter) in values {
-            count(&mut metric.encode_family(&[(label, value)])?, counter.get())?;
+        for (labels, value) in values {
+            count(&mut metric.encode_family(&labels)?, value)?;
         }
         Ok(())
     }
@@ -59,16 +59,16 @@ impl Writer<'_> {
         distribution(&mut metric, &histogram.read())
     }
 
-    /// Writes several histograms with the same name. Each has its own value for the label.
-    pub(super) fn histograms<'h>(
+    /// Writes several histograms with the same name. Each has its own labels.
+    pub(super) fn histograms<'a, const N: usize>(
         &mut self,
-        (name, label): (&str, &str),
+        name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (&'static str, &'h Histogram)>,
+        values: impl IntoIterator<Item = ([(&'a str, &'a str); N], &'a Histogram)>,
     ) -> fmt::Result {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
-        for (value, histogram) in values {
-            distribution(&mut metric.encode_family(&[(label, value)])?, &histogram.read())?;
+        for (labels, histogram) in values {
+            distribution(&mut metric.encode_family(&labels)?, &histogram.read())?;
         }
         Ok(())
     }

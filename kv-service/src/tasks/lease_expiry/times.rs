@@ -281,8 +281,10 @@ impl Times {
         let timed =
             self.leases.entry(lease.id).or_insert(Timed { lease: Lease { deadline: 0, ..lease }, end });
         let old = *timed;
-        *timed =
-            Timed { lease, end: if old.lease.granted == lease.granted { end.max(old.end) } else { end } };
+        // A restore can record a deadline beyond the time to live. It counts only until a renewal removes it.
+        let is_removed = lease.deadline == 0 && old.end == old.lease.deadline;
+        let keeps_later = old.lease.granted == lease.granted && !is_removed;
+        *timed = Timed { lease, end: if keeps_later { end.max(old.end) } else { end } };
         let due = timed.due();
         self.unlist(old);
         self.recorded += usize::from(lease.deadline != 0);

@@ -1,8 +1,9 @@
-//! Serves `Range` calls, which read one key or a range of keys.
+//! Serves `Range` and `RangeStream` calls, which read one key or a range of keys.
 //!
 //! The store returns a range in pages, but clients of etcd expect one message. If the range has
 //! several pages, the node copies the store, which takes constant time. It reads the pages of the
 //! copy twice: first to determine the length of the message, and then to send the message.
+//! `RangeStream` reads the pages once, and sends each as its own message.
 
 use std::mem;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use kv_client::Record;
 use kv_client::command::{
     KeyRange, KeyValues, Keys, MAX_PAGE_BYTES, Order, Outcome, Query, RangeQuery, RevisionBounds, SortBy,
 };
-use kv_client::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+use kv_client::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader};
 use kv_client::etcd::mvccpb::KeyValue;
 use kv_client::protocol::{Answer, Body, Consistency};
 use prost::Message;
@@ -77,7 +78,33 @@ pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
     }
 }
 
+/// Answers a `RangeStream` call. Its messages, if merged, equal the response of `Range`.
+pub(crate) async fn stream(exchange: Exchange) -> Response<Outgoing> {
+    let (api, encoding) = (Arc::clone(&exchange.api), exchange.encoding);
+    let found = match exchange.only::<RangeRequest>().await {
+        Ok((call, request)) => read(call, request).await,
+        Err(status) => Err(status),
+    };
+    match found {
+        Ok(Found::Whole(response)) => encoding.whole(api.backpressure.count(chunk(response))),
+        Ok(Found::Long(long)) => encoding.stream(api.backpressure.clone(), |answers| {
+            in_task(api.service.workers(), long.send_chunks(answers))
+        }),
+        Err(status) => encoding.failed(&status),
+    }
+}
+
+/// Encodes one message of `RangeStream`.
+fn chunk(response: RangeResponse) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Encoding::Grpc.write(&RangeStreamResponse { range_response: Some(response) }, &mut bytes);
+    bytes
+}
+
 async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
+    if operation::cuts_before_sorting(&request) {
+        return Box::pin(super::range_in_transaction(call, request)).await.map(Found::Whole);
+    }
     let query = operation::query(&request)?;
     let consistency =
         if request.serializable { Consistency::Serializable } else { Consistency::Linearizable };
@@ -139,15 +166,34 @@ impl Long {
             length += part(kvs).encoded_len();
         }
         self.head.more = follows;
-        self.head.count = count;
-        if self.needs_total {
-            // Counts the keys again, because `self.store` is a copy that was made after the
-            // function `read` counted them. The count may have changed in between.
-            let counting =
-                RangeQuery { limit: 1, total: true, order: Order::default(), ..self.query.clone() };
-            self.head.count = self.store.range(&counting).total.cast_signed();
-        }
+        self.head.count = self.total().unwrap_or(count);
         Ok(length)
+    }
+
+    /// Counts the keys of the range, unless the response contains them all. The count of the function `read` can be
+    /// older than `self.store`.
+    fn total(&self) -> Option<i64> {
+        let counting = RangeQuery { limit: 1, total: true, order: Order::default(), ..self.query.clone() };
+        self.needs_total.then(|| self.store.range(&counting).total.cast_signed())
+    }
+
+    /// Sends a message for each page, and then one with the head.
+    async fn send_chunks(self: Box<Self>, answers: Answers) -> Result<(), Status> {
+        answers.ready_or_stalled(0).await?;
+        let permit = self.api.service.permit(&self.api.client, Work::LongRead).await;
+        let prepare = move || {
+            let _permit = permit;
+            (Pages::new(&self), self.total(), self.head)
+        };
+        let (pages, total, head) = spawn_blocking(prepare).await.map_err(|_panicked| unexpected())?;
+        let mut count = 0;
+        let encode = |kvs: Vec<KeyValue>| {
+            count += kvs.len() as i64;
+            chunk(part(kvs))
+        };
+        let more = pages?.send(&answers, encode).await?;
+        answers.send_part(&chunk(RangeResponse { more, count: total.unwrap_or(count), ..head }));
+        Ok(())
     }
 
     async fn send(mut self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
@@ -176,7 +222,7 @@ impl Long {
         // messages as one merged message.
         answers.send_part(&prefix(length));
         answers.send_part(&head.encode_to_vec());
-        pages.send(&answers, |kvs| part(kvs).encode_to_vec()).await
+        pages.send(&answers, |kvs| part(kvs).encode_to_vec()).await.map(drop)
     }
 }
 
@@ -243,12 +289,14 @@ impl Pages {
         })
     }
 
-    /// Reads each page only when the client can take it, so a waiting range holds no page.
+    /// Reads each page only when the client can take it, so a waiting range holds no page. Returns whether the
+    /// limit has excluded keys.
     async fn send(
         mut self,
         answers: &Answers,
         mut encode: impl FnMut(Vec<KeyValue>) -> Vec<u8>,
-    ) -> Result<(), Status> {
+    ) -> Result<bool, Status> {
+        let mut more = false;
         // With a filter, one page can visit any number of keys.
         let work = if self.query.bounds == RevisionBounds::default() { Work::Read } else { Work::LongRead };
         while self.rest.is_some() {
@@ -259,10 +307,12 @@ impl Pages {
                 (page, self, _permit) = spawn_blocking(move || (self.next(), self, permit))
                     .await
                     .map_err(|_panicked| unexpected())?;
-                answers.send_part(&encode(page?.unwrap_or_default().0));
+                let (kvs, follows) = page?.unwrap_or_default();
+                more = follows;
+                answers.send_part(&encode(kvs));
             }
         }
-        Ok(())
+        Ok(more)
     }
 
     /// Reads the next page. Returns its keys, and whether more keys follow.

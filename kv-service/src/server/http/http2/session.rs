@@ -13,12 +13,13 @@ use super::frames::{
 use super::hpack::{Decoder, Head};
 use super::stream::{OUTPUT_BYTES, Progress, Stream, Windows};
 use super::wakers::Woken;
+use crate::server::http::calls::count_start;
 use crate::server::limits::HTTP_HEADER_BYTES;
 use crate::server::rpc::body::{Incoming, WINDOW};
 use crate::server::rpc::errors;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::Outgoing;
-use crate::service::{Account, Use};
+use crate::service::{Account, GrpcCalls, Use};
 
 /// The maximum number of concurrent calls on one connection. The client delays further calls. The limit is
 /// high because some clients use one connection for everything, and open a call for each watch and each
@@ -37,6 +38,7 @@ const LAST_PING: &[u8] = b"stopping";
 pub(super) struct Session<A, F> {
     answer: A,
     account: Arc<Account>,
+    calls: Arc<GrpcCalls>,
     pub(super) out: Output,
     decoder: Decoder,
     streams: BTreeMap<u32, Box<Stream<F>>>,
@@ -57,7 +59,7 @@ pub(super) struct Session<A, F> {
 }
 
 impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Session<A, F> {
-    pub(super) fn new(account: Arc<Account>, answer: A) -> Self {
+    pub(super) fn new(account: Arc<Account>, calls: Arc<GrpcCalls>, answer: A) -> Self {
         let settings = [
             (frames::MAX_CONCURRENT_STREAMS, MOST_CALLS),
             (frames::INITIAL_WINDOW_SIZE, WINDOW),
@@ -71,6 +73,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         Self {
             answer,
             account,
+            calls,
             out,
             decoder: Decoder::new(),
             streams: BTreeMap::new(),
@@ -211,11 +214,16 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             Code::NoError
         };
         let request = head.into_request().map_err(|status| refuse(status, &HeaderMap::new()))?;
-        let memory = self.account.try_take(Use::Arriving, bytes).ok_or_else(|| {
-            let response = Encoding::of(request.headers()).failed(&errors::too_many_requests());
-            refuse(response.status(), response.headers())
-        })?;
-        let stream = Stream::new((id, request), (&self.account, memory), &self.woken, &self.answer);
+        let counted = count_start(&self.calls, request.uri().path());
+        let Some(memory) = self.account.try_take(Use::Arriving, bytes) else {
+            let status = errors::too_many_requests();
+            if let Some(call) = counted {
+                call.end(status.code as usize);
+            }
+            let response = Encoding::of(request.headers()).failed(&status);
+            return Err(refuse(response.status(), response.headers()));
+        };
+        let stream = Stream::new((id, request), (&self.account, memory), counted, &self.woken, &self.answer);
         self.streams.insert(id, Box::new(stream));
         self.ready.push_back(id);
         Ok(())

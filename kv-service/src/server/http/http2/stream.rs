@@ -6,13 +6,14 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
 use hyper::body::Body;
-use hyper::{Method, Request, Response};
+use hyper::{HeaderMap, Method, Request, Response};
 
 use super::frames::{Code, DATA, END_STREAM, Output, PAYLOAD_BYTES};
 use super::wakers::{StreamWaker, Woken};
 use crate::server::rpc::body::{Incoming, Pipe, WINDOW};
 use crate::server::rpc::responses::Outgoing;
-use crate::service::{Account, Share, Use};
+use crate::server::rpc::status::result_code;
+use crate::service::{Account, GrpcCall, Share, Use};
 
 /// No stream adds data while this many bytes wait for the socket.
 pub(super) const OUTPUT_BYTES: usize = 64 << 10;
@@ -32,6 +33,8 @@ pub(super) struct Stream<F> {
     /// Whether the stream is in the queue for the connection's window.
     pub(super) is_blocked: bool,
     memory: Share,
+    /// The metrics of a gRPC call.
+    counted: Option<GrpcCall>,
 }
 
 enum State<F> {
@@ -63,6 +66,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
     pub(super) fn new(
         (id, request): (u32, Request<()>),
         (account, memory): (&Arc<Account>, Share),
+        counted: Option<GrpcCall>,
         woken: &Arc<Woken>,
         answer: impl FnOnce(Request<Incoming>) -> F,
     ) -> Self {
@@ -82,6 +86,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
             omits_body,
             is_blocked: false,
             memory,
+            counted,
         }
     }
 
@@ -97,6 +102,9 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         self.has_whole_request = is_last;
         if is_last && matches!(self.state, State::Running(_)) {
             self.memory.use_for(Use::Running);
+        }
+        if let Some(call) = &self.counted {
+            call.received(data.len());
         }
         self.pipe.push(data, padding, is_last);
         Ok(())
@@ -123,6 +131,14 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         progress
     }
 
+    /// Counts the result, which is in the last headers of the response.
+    fn end(&mut self, headers: &HeaderMap) -> Progress {
+        if let Some(call) = self.counted.take() {
+            call.end(result_code(headers));
+        }
+        Progress::Done
+    }
+
     fn respond(&mut self, out: &mut Output, windows: &mut Windows) -> Progress {
         let mut context = Context::from_waker(&self.waker);
         loop {
@@ -134,7 +150,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                     let is_last = self.omits_body || response.body().is_end_stream();
                     out.headers(self.id, Some(response.status()), response.headers(), is_last);
                     if is_last {
-                        return Progress::Done;
+                        return self.end(response.headers());
                     }
                     if let Outgoing::Stream(_) = response.body() {
                         // A stream of answers has its own share.
@@ -152,6 +168,9 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                     let length = data.len().min(PAYLOAD_BYTES).min(own).min(windows.connection as usize);
                     out.frame(DATA, 0, self.id, &data[..length]);
                     data.advance(length);
+                    if let Some(call) = &self.counted {
+                        call.sent(length);
+                    }
                     self.credit -= length as i64;
                     windows.connection -= length as i64;
                 }
@@ -167,7 +186,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                     };
                     if let Some(trailers) = frame.trailers_ref() {
                         out.headers(self.id, None, trailers, true);
-                        return Progress::Done;
+                        return self.end(trailers);
                     }
                     *data = frame.into_data().unwrap_or_default();
                 }

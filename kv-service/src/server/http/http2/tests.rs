@@ -32,7 +32,7 @@ struct Peer {
 impl Peer {
     fn new() -> Self {
         let budget = Budget::new(8 << 20);
-        let mut session = Session::new(budget.open_account(), echo as _);
+        let mut session = Session::new(budget.open_account(), Arc::default(), echo as _);
         session.receive(&mut &*PREFACE).unwrap();
         session.out.bytes.clear();
         Self { session, budget }
@@ -135,7 +135,7 @@ fn a_closing_connection_answers_open_calls_and_refuses_new_ones() {
 async fn a_client_that_sends_pings_without_reading_needs_little_memory_and_is_disconnected() {
     let ((mut client, socket), budget) = (duplex(4096), Budget::new(8 << 20));
     let (_stop, stopping) = watch::channel(false);
-    let served = tokio::spawn(serve(Box::new(socket), budget.open_account(), stopping, echo));
+    let served = tokio::spawn(serve(Box::new(socket), budget.open_account(), Arc::default(), stopping, echo));
     let mut pings = Output::default();
     (0..100_000).for_each(|_| pings.frame(PING, 0, 0, &[0; 8]));
     assert!(timeout(PING_EVERY, client.write_all(&[PREFACE, &pings.bytes].concat())).await.is_err());

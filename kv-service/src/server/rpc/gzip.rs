@@ -1,0 +1,133 @@
+//! Decompresses a gRPC request in short steps, between which other calls run.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use flate2::write::MultiGzDecoder;
+
+use super::errors::too_many_requests;
+use super::status::{Code, Status};
+use crate::service::Share;
+
+/// The first bytes of gzip. `[RFC 1952 §2.3.1]`
+const MAGIC: [u8; 2] = [0x1f, 0x8b];
+
+/// A step ends after this many bytes of input or of output. Empty blocks take time without any output.
+const STEP_INPUT: usize = 1 << 10;
+const STEP_OUTPUT: usize = 32 << 10;
+
+/// The approximate memory of a decoder, in bytes.
+const DECODER_BYTES: usize = 80 << 10;
+
+/// A partly decompressed request.
+pub(super) struct Gunzip {
+    /// Exists only from the first step to the last, so that a short request never waits with it.
+    decoder: Option<Box<MultiGzDecoder<Vec<u8>>>>,
+    /// The number of compressed bytes that the decoder has taken.
+    position: usize,
+    message: Option<Bytes>,
+    most_bytes: usize,
+    memory: Share,
+}
+
+impl Gunzip {
+    pub(super) const fn new(most_bytes: usize, memory: Share) -> Self {
+        Self { decoder: None, position: 0, message: None, most_bytes, memory }
+    }
+
+    /// Continues with `input`, the whole compressed request each time. Returns the request once it is complete.
+    pub(super) fn step(&mut self, input: &[u8]) -> Result<Option<Bytes>, Status> {
+        if self.message.is_some() {
+            return Ok(self.message.clone());
+        }
+        if !input.starts_with(&MAGIC) {
+            let text = "the request has an unknown compression (expected gzip): use gzip or no compression";
+            return Err(Status::new(Code::Unimplemented, text));
+        }
+        let mut decoder = self.decoder.take().unwrap_or_else(|| Box::new(MultiGzDecoder::new(Vec::new())));
+        let (end, enough) =
+            (input.len().min(self.position + STEP_INPUT), decoder.get_ref().len() + STEP_OUTPUT);
+        while self.position < end && decoder.get_ref().len() < enough {
+            match decoder.write(&input[self.position..end]).map_err(damaged)? {
+                0 => return Err(damaged(io::ErrorKind::InvalidData.into())),
+                taken => self.position += taken,
+            }
+        }
+        if self.position < input.len() {
+            self.reserve(decoder.get_ref().len(), DECODER_BYTES)?;
+            self.decoder = Some(decoder);
+            return Ok(None);
+        }
+        let message = decoder.finish().map_err(damaged)?;
+        self.reserve(message.len(), 0)?;
+        self.message = Some(message.into_boxed_slice().into());
+        Ok(self.message.clone())
+    }
+
+    fn reserve(&mut self, length: usize, overhead: usize) -> Result<(), Status> {
+        if length > self.most_bytes {
+            let text =
+                format!("the decompressed request is too long (expected at most {} bytes)", self.most_bytes);
+            return Err(Status::new(Code::ResourceExhausted, text));
+        }
+        self.memory.try_resize(length + overhead).then_some(()).ok_or_else(too_many_requests)
+    }
+}
+
+fn damaged(error: io::Error) -> Status {
+    Status::new(Code::Internal, format!("the request cannot be decompressed: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
+
+    use super::*;
+    use crate::service::{Budget, Use};
+
+    fn gzip(data: &[u8]) -> Vec<u8> {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(data).unwrap();
+        encoder.finish().unwrap()
+    }
+
+    fn gunzip(input: &[u8], most_bytes: usize) -> Result<Bytes, Code> {
+        let mut gunzip = Gunzip::new(most_bytes, Share::none());
+        loop {
+            if let Some(message) = gunzip.step(input).map_err(|status| status.code)? {
+                return Ok(message);
+            }
+        }
+    }
+
+    #[test]
+    fn the_limit_is_exact_and_covers_all_members() {
+        let data: Vec<_> = (0..20_000_u32).flat_map(u32::to_le_bytes).collect();
+        let input = gzip(&data).repeat(2);
+        assert_eq!(gunzip(&input, 160_000).unwrap(), data.repeat(2));
+        assert_eq!(gunzip(&input, 159_999), Err(Code::ResourceExhausted));
+    }
+
+    #[test]
+    fn a_cut_or_changed_request_never_yields_other_data() {
+        let input = gzip(b"some request");
+        for at in 0..input.len() {
+            assert!(gunzip(&input[..at], 100).is_err(), "{at}");
+            let mut changed = input.clone();
+            changed[at] ^= 4;
+            assert!(gunzip(&changed, 100).ok().is_none_or(|message| message == "some request"), "{at}");
+        }
+    }
+
+    #[test]
+    fn the_output_grows_in_steps_within_the_budget() {
+        let (budget, input) = (Budget::new(1 << 20), gzip(&vec![0; 2 << 20]));
+        let mut gunzip = Gunzip::new(usize::MAX, budget.open_account().charge(Use::Arriving, 0));
+        assert_eq!(gunzip.step(&input), Ok(None));
+        assert!((DECODER_BYTES..DECODER_BYTES + 3 * STEP_OUTPUT).contains(&budget.used()));
+        assert_eq!((0..100).find_map(|_| gunzip.step(&input).err()), Some(too_many_requests()));
+        drop(gunzip);
+        assert_eq!(budget.used(), 0);
+    }
+}

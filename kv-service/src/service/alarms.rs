@@ -1,0 +1,123 @@
+//! Raises and clears the alarm `NOSPACE`.
+//!
+//! Alarms are replicated, so each member shows the same ones. The leader raises an *automatic* alarm when the cluster
+//! runs out of room, and clears it when there is room again. That alarm only reports: the quota refuses the writes. If
+//! an operator disarms it, the next refused write raises it again. An alarm that a client has raised refuses writes
+//! until a client disarms it.
+
+use std::mem;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use raft_core::node::Observation;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::{Service, Shared};
+use crate::store::{Alarm, AlarmKind, ExtraCommand, VERSION_3};
+use crate::tasks::retention::{self, Limits, PAUSE};
+
+/// A lack of room that no replicated alarm reports yet.
+#[derive(Debug, Default)]
+pub(super) struct Unreported {
+    exists: AtomicBool,
+    found: Notify,
+}
+
+impl Service {
+    /// Keeps the store within its limits, and reports a lack of room. Returns when the node has stopped.
+    pub(crate) async fn run_retention(&self, limits: Limits) {
+        let Shared { quota, clock, .. } = self.parts.shared.clone();
+        let revisions = self.parts.settings.history_revisions;
+        tokio::select! {
+            biased;
+            () = retention::run(limits, revisions, quota, clock, self.parts.node.clone()) => {}
+            () = self.follow_room() => {}
+        }
+    }
+
+    /// The active alarms, according to the entries that this node has applied.
+    pub(crate) fn alarms(&self) -> Vec<Alarm> {
+        let mut alarms = self.parts.shared.alarms.list();
+        // Full disks or an old cluster version can prevent the entry.
+        let leads = self.observed.borrow().own_term_committed;
+        if (leads || !self.replicates_alarms())
+            && self.unreported.exists.load(Relaxed)
+            && !has_no_space(&alarms)
+        {
+            alarms.push(self.own_alarm());
+        }
+        alarms
+    }
+
+    pub(crate) fn replicates_alarms(&self) -> bool {
+        self.cluster_version() >= Some(VERSION_3)
+    }
+
+    /// Prepares the disarming of `NOSPACE`. Waits until the leader has measured the store again, so that the next
+    /// write can use the room that the operator has just made.
+    pub(crate) async fn prepare_disarm(&self) {
+        sleep(2 * PAUSE).await;
+        self.unreported.exists.store(false, Relaxed);
+    }
+
+    /// Whether the cluster has been out of room since the last call. The leader has then removed the history.
+    pub(crate) fn take_was_full(&self) -> bool {
+        self.was_full.swap(false, Relaxed) || self.is_full()
+    }
+
+    /// Whether the cluster refuses writes that make the store larger.
+    pub(super) fn lacks_room(&self) -> bool {
+        self.is_full() || self.parts.shared.alarms.is_manual(AlarmKind::NoSpace)
+    }
+
+    /// Whether the store has reached its quota, or the disks are low on space.
+    fn is_full(&self) -> bool {
+        self.parts.shared.quota.is_reached() || self.observed.borrow().lacks_room
+    }
+
+    /// Makes the leader raise `NOSPACE`, unless that alarm is active.
+    pub(super) fn report_no_room(&self) {
+        if !has_no_space(&self.parts.shared.alarms.list()) && !self.unreported.exists.swap(true, Relaxed) {
+            self.unreported.found.notify_one();
+        }
+    }
+
+    fn own_alarm(&self) -> Alarm {
+        Alarm { kind: AlarmKind::NoSpace, member: self.parts.local.node_id.get(), is_automatic: true }
+    }
+
+    async fn follow_room(&self) {
+        let mut was_full = false;
+        loop {
+            _ = timeout(PAUSE, self.unreported.found.notified()).await;
+            let (is_full, alarms) = (self.is_full(), self.parts.shared.alarms.list());
+            let has_changed = mem::replace(&mut was_full, is_full) != is_full;
+            if !is_full || has_no_space(&alarms) {
+                self.unreported.exists.store(false, Relaxed);
+            } else if has_changed {
+                self.unreported.exists.store(true, Relaxed);
+            }
+            let automatic = alarms.into_iter().find(|alarm| alarm.is_automatic);
+            self.was_full.fetch_or(has_changed || is_full || automatic.is_some(), Relaxed);
+            let command = match automatic {
+                Some(alarm) if !is_full => ExtraCommand::ClearAlarm(alarm),
+                None if self.unreported.exists.load(Relaxed) => ExtraCommand::RaiseAlarm(self.own_alarm()),
+                _ => continue,
+            };
+            let Observation { own_term_committed: leads, term, .. } = *self.observed.borrow();
+            if leads && self.replicates_alarms() {
+                let mut body = Vec::new();
+                command.encode(&mut body);
+                match self.parts.shared.clock.propose_encoded(&self.parts.node, term, body).await {
+                    Ok(_) => self.unreported.exists.store(false, Relaxed),
+                    Err(error) => tracing::debug!(%error, "cannot change the alarm NOSPACE yet; retrying"),
+                }
+            }
+        }
+    }
+}
+
+fn has_no_space(alarms: &[Alarm]) -> bool {
+    alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace)
+}

@@ -1,0 +1,120 @@
+//! Counts gRPC calls by method and result. A call takes no lock and allocates nothing.
+
+use std::sync::{Arc, OnceLock};
+use std::{array, fmt};
+
+use raft_core::metrics::{Counter, Histogram};
+use tokio::time::Instant;
+
+use super::writer::Writer;
+
+/// The label of each status code.
+const CODES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+/// The code of a call that ends without a result.
+const CANCELED: usize = 1;
+
+/// The calls since the node started. A method appears with its first call.
+#[derive(Debug)]
+pub(crate) struct GrpcCalls([OnceLock<Arc<Method>>; Self::MOST_METHODS]);
+
+#[derive(Debug, Default)]
+struct Method {
+    labels: [(&'static str, &'static str); 3],
+    started: Counter,
+    handled: [Counter; CODES.len()],
+    durations: Histogram,
+    received_bytes: Counter,
+    sent_bytes: Counter,
+}
+
+/// A running call, which counts as handled when this value is dropped.
+pub(crate) struct GrpcCall {
+    method: Arc<Method>,
+    began: Instant,
+    code: usize,
+}
+
+impl Default for GrpcCalls {
+    fn default() -> Self {
+        Self(array::from_fn(|_| OnceLock::new()))
+    }
+}
+
+impl GrpcCalls {
+    pub(crate) const MOST_METHODS: usize = 64;
+
+    /// Counts the start of a call. Each `path` has its own `number`, below [`Self::MOST_METHODS`].
+    pub(crate) fn start(&self, number: usize, path: &'static str, kind: &'static str) -> GrpcCall {
+        let method = self.0[number].get_or_init(|| {
+            let (service, name) = path.trim_start_matches('/').split_once('/').unwrap_or_default();
+            let labels = [("grpc_method", name), ("grpc_service", service), ("grpc_type", kind)];
+            Arc::new(Method { labels, ..Method::default() })
+        });
+        method.started.add(1);
+        GrpcCall { method: Arc::clone(method), began: Instant::now(), code: CANCELED }
+    }
+
+    pub(super) fn write(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let methods = || self.0.iter().filter_map(OnceLock::get);
+        let help = "Started gRPC calls, by grpc_method, grpc_service and grpc_type";
+        to.counters(
+            "grpc_server_started",
+            help,
+            methods().map(|method| (method.labels, method.started.get())),
+        )?;
+        let handled = methods().flat_map(|method| {
+            let [name, service, kind] = method.labels;
+            let counts = CODES.into_iter().zip(&method.handled);
+            counts.map(move |(code, count)| ([("grpc_code", code), name, service, kind], count.get()))
+        });
+        let help = "Ended gRPC calls, by grpc_code, grpc_method, grpc_service and grpc_type";
+        to.counters("grpc_server_handled", help, handled)?;
+        let help = "The duration of gRPC calls, by grpc_method, grpc_service and grpc_type";
+        let durations = methods().map(|method| (method.labels, &method.durations));
+        to.histograms("grpc_server_handling_seconds", help, durations)?;
+        let received: u64 = methods().map(|method| method.received_bytes.get()).sum();
+        to.counter("etcd_network_client_grpc_received_bytes", "Bytes of gRPC requests", received)?;
+        let sent: u64 = methods().map(|method| method.sent_bytes.get()).sum();
+        to.counter("etcd_network_client_grpc_sent_bytes", "Bytes of gRPC responses", sent)
+    }
+}
+
+impl GrpcCall {
+    pub(crate) fn received(&self, bytes: usize) {
+        self.method.received_bytes.add(bytes as u64);
+    }
+
+    pub(crate) fn sent(&self, bytes: usize) {
+        self.method.sent_bytes.add(bytes as u64);
+    }
+
+    pub(crate) fn end(mut self, code: usize) {
+        self.code = code;
+    }
+}
+
+impl Drop for GrpcCall {
+    fn drop(&mut self) {
+        self.method.handled[self.code].add(1);
+        self.method.durations.record(self.began.elapsed());
+    }
+}

@@ -1,0 +1,12 @@
+//! The optional settings of the service.
+
+use std::time::Duration;
+
+/// The default is a node without any of these settings.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Settings {
+    /// The interval at which a watch without changes reports its progress.
+    pub(crate) watch_progress_interval: Option<Duration>,
+    /// The number of earlier revisions that a regular compaction keeps.
+    pub(crate) history_revisions: Option<u64>,
+}

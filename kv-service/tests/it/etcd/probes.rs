@@ -1,0 +1,105 @@
+//! Tests the health probes, and the metrics that etcd's dashboards query.
+
+use kv_client::TcpConnector;
+use kv_client::etcd::health::health_check_response::ServingStatus;
+use kv_client::etcd::health::{HealthCheckRequest, HealthCheckResponse};
+
+use super::gateway::ask;
+use super::store::{put, put_request};
+use super::watches::watch_from;
+use super::{Grpc, eventually, failed, start_alone};
+use crate::cluster::{Cluster, PATIENCE};
+use crate::http::{exchange, request};
+use crate::metrics::scrape;
+
+/// Adds the values of all metrics whose names and labels start with `start`.
+async fn sum(address: &str, start: &str) -> f64 {
+    scrape(address).await.iter().filter(|(name, _)| name.starts_with(start)).map(|(_, value)| value).sum()
+}
+
+async fn rises(address: &str, start: &str) {
+    eventually(start, async || (sum(address, start).await > 0.0).then_some(())).await;
+}
+
+#[tokio::test]
+async fn probes_and_metrics_show_the_loss_of_the_majority() {
+    let mut cluster = Cluster::start_with(2, &["--request-timeout", "1s"]);
+    let leader = cluster.leader().await;
+    let address = cluster.nodes[leader].client.clone();
+    let get = async |path| ask(&address, path, None).await;
+    let lines = "[+]data_corruption ok\n[+]linearizable_read ok\nok\n".to_owned();
+    assert_eq!(
+        get("/readyz?exclude=non_learner&verbose&exclude=serializable_read&exclude=x").await,
+        (200, lines)
+    );
+    assert_eq!(get("/livez/linearizable_read").await.0, 404);
+    for (method, path) in [("POST", "/health"), ("HEAD", "/livez"), ("PUT", "/readyz/non_learner")] {
+        let answer = exchange(&TcpConnector, &address, &request(method, path, b"", b""), PATIENCE).await;
+        assert!(answer.starts_with("HTTP/1.1 405") && answer.contains("allow: GET"), "{answer}");
+    }
+    rises(&address, "etcd_network_peer_round_trip_time_seconds_sum{To=").await;
+
+    cluster.nodes[1 - leader].kill();
+    Grpc::connect(&address)
+        .await
+        .call::<_, ()>("etcdserverpb.KV/Put", put_request("a", ""))
+        .await
+        .unwrap_err();
+    rises(&address, "etcd_server_proposals_failed_total").await;
+    rises(&address, "etcd_network_peer_sent_failures_total{To=").await;
+    eventually("the leader steps down", async || {
+        get("/health").await.1.contains("RAFT NO LEADER").then_some(())
+    })
+    .await;
+    let (status, lines) = get("/readyz").await;
+    assert!(status == 503 && lines.contains("[-]linearizable_read failed: "), "{lines}");
+    for path in ["/health?serializable=true", "/livez/serializable_read", "/readyz?exclude=linearizable_read"]
+    {
+        assert_eq!(get(path).await.0, 200, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn the_health_service_of_grpc_knows_only_the_whole_node() {
+    let (mut cluster, grpc) = start_alone(&[]).await;
+    let of = |service: &str| HealthCheckRequest { service: service.to_owned() };
+    let check =
+        async |name| grpc.call::<_, HealthCheckResponse>("grpc.health.v1.Health/Check", of(name)).await;
+    let watch =
+        async |name| grpc.begin::<_, HealthCheckResponse>("grpc.health.v1.Health/Watch", of(name)).await;
+    assert_eq!(check("").await.unwrap().status(), ServingStatus::Serving);
+    assert_eq!(check("other").await, Err(failed(5, "unknown service")));
+    assert_eq!(watch("other").await.expect().await.status(), ServingStatus::ServiceUnknown);
+    let mut watching = watch("").await;
+    assert_eq!(watching.expect().await.status(), ServingStatus::Serving);
+    cluster.nodes[0].terminate().await;
+    assert_eq!(watching.next().await, Err(failed(14, "etcdserver: server stopped")));
+}
+
+#[tokio::test]
+async fn grpc_calls_are_counted_by_method_and_result() {
+    let (cluster, grpc) = start_alone(&[]).await;
+    let address = &cluster.nodes[0].client;
+    put(&grpc, "a", "1").await;
+    grpc.call::<_, ()>("etcdserverpb.KV/Put", ()).await.unwrap_err();
+    let labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
+    let metrics = scrape(address).await;
+    for (name, expected) in [
+        (format!("grpc_server_started_total{{{labels}}}"), 2.0),
+        (format!("grpc_server_handling_seconds_count{{{labels}}}"), 2.0),
+        (format!("grpc_server_handled_total{{grpc_code=\"OK\",{labels}}}"), 1.0),
+        (format!("grpc_server_handled_total{{grpc_code=\"InvalidArgument\",{labels}}}"), 1.0),
+        ("etcd_network_client_grpc_received_bytes_total".to_owned(), 16.0),
+        ("etcd_server_proposals_failed_total".to_owned(), 0.0),
+    ] {
+        assert_eq!(metrics.get(&name), Some(&expected), "{name}");
+    }
+    rises(address, "etcd_network_client_grpc_sent_bytes_total").await;
+    rises(address, "etcd_disk_backend_commit_duration_seconds_count").await;
+
+    let watching = watch_from(&grpc, "a", 0).await;
+    assert_eq!(sum(address, "grpc_server_started").await - sum(address, "grpc_server_handled").await, 1.0);
+    drop(watching);
+    let labels = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
+    rises(address, &format!("grpc_server_handled_total{{grpc_code=\"Canceled\",{labels}}}")).await;
+}

@@ -1,0 +1,198 @@
+//! Tests the rarer parts of the protocol: gzip, `RangeStream`, progress reports, and the habits of old clients.
+
+use std::io::Write;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use kv_client::TcpConnector;
+use kv_client::command::MAX_COMMAND_BYTES;
+use kv_client::etcd::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, RangeRequest, RangeResponse,
+    RangeStreamResponse, WatchCreateRequest,
+};
+use prost::Message;
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::gateway::ask;
+use super::leases::{Renewing, TTL, lease, renew};
+use super::store::{put, put_request, range, range_request};
+use super::watches::{add, create, open};
+use super::{eventually, start_alone};
+use crate::cluster::{Cluster, PATIENCE};
+use crate::http::{calls, exchange, request};
+
+fn compressed(message: &impl Message) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(&message.encode_to_vec()).expect("memory is writable");
+    let data = encoder.finish().expect("memory is writable");
+    [&[1][..], &(data.len() as u32).to_be_bytes(), &data].concat()
+}
+
+#[tokio::test]
+async fn requests_can_be_compressed_with_gzip() {
+    let (cluster, grpc) = start_alone(&[]).await;
+    let raw = kv_client::grpc::Grpc::connect(&TcpConnector, &cluster.nodes[0].client).await.unwrap();
+    let raw = raw.with_header("grpc-encoding", "gzip".to_owned());
+    let put = async |value: &[u8]| {
+        let mut call = raw.open::<(), ()>("etcdserverpb.KV/Put").unwrap();
+        call.send_bytes(compressed(&put_request("a", value)).into());
+        call.end();
+        call.next().await
+    };
+    let error = put(&vec![0; 2 * MAX_COMMAND_BYTES]).await.unwrap_err().to_string();
+    assert!(error.contains("decompressed request is too long"), "{error}");
+    for count in [1, 100_000] {
+        let value: Vec<_> = (0..count).flat_map(u32::to_le_bytes).collect();
+        put(&value).await.unwrap();
+        assert!(range(&grpc, range_request("a", "")).await.unwrap().kvs[0].value == value);
+    }
+    // Each message of a stream has its own flag.
+    let (id, grpc) = (lease(&grpc).await, grpc.with_header("grpc-encoding", "gzip".to_owned()));
+    let renewals = compressed(&LeaseKeepAliveRequest { id }).repeat(50);
+    let mut renewing: Renewing = grpc.incomplete("etcdserverpb.Lease/LeaseKeepAlive", renewals).await;
+    for _ in 0..50 {
+        assert_eq!(renewing.expect().await.ttl, TTL);
+    }
+    assert_eq!(renew(&mut renewing, id + 1).await, 0);
+}
+
+#[tokio::test]
+async fn the_messages_of_a_range_stream_merge_to_the_response_of_range() {
+    let (_cluster, grpc) = start_alone(&[]).await;
+    for number in 0..12 {
+        put(&grpc, &format!("k{number}"), vec![number; 300_000]).await;
+    }
+    let all = || range_request("k", "l");
+    for (request, is_long) in [
+        (all(), true),
+        (RangeRequest { limit: 9, ..all() }, true),
+        (RangeRequest { limit: 12, ..all() }, true),
+        (RangeRequest { revision: 10, ..all() }, true),
+        (RangeRequest { count_only: true, ..all() }, false),
+        (range_request("k1", ""), false),
+        (range_request("x", "y"), false),
+    ] {
+        let expected = range(&grpc, request.clone()).await.unwrap();
+        let mut stream = grpc.begin("etcdserverpb.KV/RangeStream", request.clone()).await;
+        put(&grpc, "k9", vec![expected.header.unwrap().revision as u8; 300_000]).await;
+        let (mut merged, mut messages) = (RangeResponse::default(), 0);
+        while let Some(RangeStreamResponse { range_response }) = stream.next().await.unwrap() {
+            assert_eq!(
+                (merged.header, merged.more, merged.count),
+                (None, false, 0),
+                "only the last has a head"
+            );
+            merged.merge(&range_response.unwrap().encode_to_vec()[..]).unwrap();
+            messages += 1;
+        }
+        assert!(merged == expected && (messages > 2) == is_long, "{messages} messages for {request:?}");
+    }
+}
+
+#[tokio::test]
+async fn settings_determine_progress_reports_the_history_and_the_shortest_lease() {
+    let flags = ["--watch-progress-interval", "100ms", "--history-age", "1s", "--election-timeout", "1s"];
+    let (_cluster, grpc) = start_alone(&flags).await;
+    let (old, revision) = (put(&grpc, "b", "1").await, put(&grpc, "b", "2").await);
+    let mut stream = open(&grpc).await;
+    add(&mut stream, WatchCreateRequest { progress_notify: true, ..create("a", "") }).await;
+    for _ in 0..2 {
+        let report = stream.expect().await;
+        assert_eq!((report.events.len(), report.header.unwrap().revision), (0, revision));
+    }
+    let request = LeaseGrantRequest { ttl: 1, id: 0 };
+    let granted: LeaseGrantResponse = grpc.call("etcdserverpb.Lease/LeaseGrant", request).await.unwrap();
+    assert_eq!(granted.ttl, 2);
+    let read = async || range(&grpc, RangeRequest { revision: old, ..range_request("b", "") }).await.err();
+    assert!(eventually("the history expires", read).await.text.contains("compacted"));
+}
+
+/// What old clients send with each call. The authority is no valid host.
+const OLD_HEADERS: [(&str, &str); 9] = [
+    (":method", "POST"),
+    (":scheme", "http"),
+    (":authority", "#initially=[http://node:2379;unix://node:0]"),
+    ("content-type", "application/grpc+proto"),
+    ("grpc-encoding", "identity"),
+    ("grpc-accept-encoding", "identity,deflate,gzip"),
+    ("grpc-timeout", "9999999u"),
+    ("client-api-version", "3.3"),
+    ("hasleader", "true"),
+];
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// The first call adds [`OLD_HEADERS`] to the table of HPACK, and the others refer to them. `[RFC 7541 §6]`
+fn old_headers(stream: u32, path: &str) -> Vec<u8> {
+    let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
+    let header = |(at, (name, value)): (usize, (&str, &str))| match stream {
+        1 => [vec![0x40], text(name), text(value)].concat(),
+        _ => vec![0x80 | (61 + OLD_HEADERS.len() - at) as u8],
+    };
+    [vec![4], text(path), OLD_HEADERS.into_iter().enumerate().flat_map(header).collect()].concat()
+}
+
+/// Returns the headers with which the node ends a stream.
+async fn trailers(socket: &mut TcpStream, stream: u32) -> std::io::Result<String> {
+    loop {
+        let (head, flags, id) = (socket.read_u32().await?, socket.read_u8().await?, socket.read_u32().await?);
+        let mut payload = vec![0; head as usize >> 8];
+        socket.read_exact(&mut payload).await?;
+        if id == stream && flags & 1 == 1 {
+            return Ok(String::from_utf8_lossy(&payload).into_owned());
+        }
+    }
+}
+
+#[tokio::test]
+async fn each_call_accepts_the_headers_of_old_clients_on_every_request() {
+    let (cluster, _) = start_alone(&[]).await;
+    let mut socket = TcpStream::connect(&cluster.nodes[0].client).await.unwrap();
+    socket
+        .write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat())
+        .await
+        .unwrap();
+    let mut paths: Vec<_> = calls().into_iter().map(|(_, path)| path).collect();
+    paths.extend([
+        "etcdserverpb.KV/RangeStream",
+        "grpc.health.v1.Health/Check",
+        "grpc.health.v1.Health/Watch",
+    ]);
+    for (stream, path) in (1..).step_by(2).zip(paths.repeat(2)) {
+        // A message that cannot be decoded ends each call, and only the call's handler can report it.
+        let (message, expected): (&[u8], _) = match path.rsplit('/').next() {
+            Some("Put" | "Range" | "Snapshot") => (b"\0\0\0\0\x03\n\x01a", "grpc-status\x010"),
+            Some("Downgrade") => (b"", "unknown method Downgrade"),
+            _ => (b"\0\0\0\0\x01\xff", "the request is not valid"),
+        };
+        let headers = frame(1, 4, stream, &old_headers(stream, &format!("/{path}")));
+        socket.write_all(&[headers, frame(0, 1, stream, message)].concat()).await.unwrap();
+        let found = timeout(PATIENCE, trailers(&mut socket, stream)).await.unwrap().unwrap();
+        assert!(found.contains(expected), "{path}: {found:?}");
+    }
+    for version in ["v3alpha", "v3beta"] {
+        let body = json!({ "key": "YQ==", "sort_order": 1, "sort_target": "KEY", "limit": "1" });
+        let (_, found) = ask(&cluster.nodes[0].client, &format!("/{version}/kv/range"), Some(&body)).await;
+        assert!(found.contains(r#""count":"1""#), "{found}");
+    }
+}
+
+#[tokio::test]
+async fn the_gateway_takes_metadata_from_prefixed_headers() {
+    let mut cluster = Cluster::plan(2, &[]);
+    cluster.nodes[0].start();
+    let call = request("POST", "/v3/maintenance/status", b"Grpc-Metadata-Hasleader: true\r\n", b"{}");
+    let address = &cluster.nodes[0].client;
+    let send = async || {
+        Some(exchange(&TcpConnector, address, &call, PATIENCE).await).filter(|text| !text.is_empty())
+    };
+    let answer = eventually("the node answers", send).await;
+    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("no leader"), "{answer}");
+    assert_eq!(ask(address, "/v3/maintenance/status", Some(&json!({}))).await.0, 200);
+    assert_eq!(ask(address, "/livez", None).await.0, 200);
+}
