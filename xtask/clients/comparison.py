@@ -48,6 +48,13 @@ def comparable(path, message):
     return message
 
 
+def may_change_twice(request):
+    """Whether a transaction contains a put, and a delete that etcd may let overlap it."""
+    text = json.dumps(encode(request))
+    has_both = "request_put" in text and "request_delete_range" in text
+    return has_both and ("request_txn" in text or '"range_end": "AA=="' in text)
+
+
 class Comparison:
     """Two servers whose stores have the same content and revision."""
 
@@ -56,6 +63,8 @@ class Comparison:
         self.random = random.Random(seed)
         self.etcd, self.nodes = protocol.Server(etcd), [protocol.Server(node) for node in kvd]
         self.requests = Requests(self.random)
+        # etcd 3.5.16 can crash after a compaction at a revision that has changed a key twice.
+        self.fragile = set()
         self.empty()
 
     def empty(self):
@@ -84,6 +93,8 @@ class Comparison:
         self.compare(path, request, expected, found)
         if "header" in expected[0]:
             self.requests.revision = int(expected[0]["header"].get("revision", self.requests.revision))
+            if may_change_twice(request):
+                self.fragile.add(self.requests.revision)
         if path == "kv/compaction" and "code" not in expected[0]:
             self.requests.compacted = request["revision"]
 
@@ -143,7 +154,9 @@ class Comparison:
             elif kind < 0.06:
                 self.progress()
             elif kind < 0.08:
-                self.call("kv/compaction", self.requests.compaction())
+                request = self.requests.compaction()
+                if request["revision"] not in self.fragile:
+                    self.call("kv/compaction", request)
             else:
                 self.call(*self.requests.call())
 

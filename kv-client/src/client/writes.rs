@@ -44,8 +44,14 @@ impl Client {
         transaction: Transaction<'_>,
     ) -> Result<Response<TransactionResult>, Error> {
         let (command, mut bytes) = (Command::Transaction(transaction), Vec::new());
-        let encoded = command.encode_wide(&mut bytes).map(|()| bytes.into());
-        results(&command, self.write_encoded(&command, encoded).await?)
+        let encoded = match &command {
+            // The length of the copied values is unknown here, and can exceed the plain limit.
+            Command::Transaction(transaction) if command.copies_values() => {
+                transaction.encode_wide(&mut bytes)
+            }
+            _ => command.encode_wide(&mut bytes),
+        };
+        results(&command, self.write_encoded(&command, encoded.map(|()| bytes.into())).await?)
     }
 
     /// Sets a key. If the key had a lease, it is detached from that lease.

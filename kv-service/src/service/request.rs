@@ -150,6 +150,13 @@ impl Request {
         Ok(Self { body, command, effect, costs, needed_version, context })
     }
 
+    /// Lets a wide transaction of a native client copy as much as one of an etcd client. The limit of the results
+    /// rises too, beyond a native reply, so the transaction must return no values.
+    pub(crate) fn allow_long_copies(&mut self) {
+        self.context.caller.wants_whole_results |=
+            self.effect == Effect::Copies && !self.costs.returns_values && Command::is_wide(&self.command);
+    }
+
     /// Whether the request can have an effect. All other requests can be repeated.
     pub(crate) fn is_change(&self) -> bool {
         self.body.is_write() && self.effect != Effect::None

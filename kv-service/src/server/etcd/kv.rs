@@ -106,7 +106,7 @@ pub(crate) async fn compact(
     let was_full = call.api.service.take_was_full();
     match served.answer {
         Outcome::Done => Ok(CompactionResponse { header: Some(served.header) }),
-        // The leader compacts a full store by itself. The operator's compaction, a usual step in etcd, must not fail then.
+        // The leader compacts a full store by itself. The operator's usual compaction must not fail then.
         Outcome::Compacted { .. } if was_full => Ok(CompactionResponse { header: Some(served.header) }),
         // A store that was never compacted has nothing to remove before its first revision.
         Outcome::Compacted { oldest: 1 } if request.revision >= 0 => {

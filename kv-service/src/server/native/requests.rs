@@ -50,7 +50,8 @@ pub(super) async fn take(
         RequestContext { began, deadline, caller, share },
     ) {
         Err(error) => refuse(id, BadRequest::Command(error)),
-        Ok(request) => {
+        Ok(mut request) => {
+            request.allow_long_copies();
             let call = outbox.add(Waiter { id, deadline, then: request.late_refusal() });
             service.perform(request, Reply::new(Arc::clone(outbox) as _, call)).await;
         }

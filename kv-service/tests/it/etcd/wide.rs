@@ -1,7 +1,7 @@
 //! Tests the limits and the rules of etcd that cluster version 3 brings.
 
 use bytes::Bytes;
-use kv_client::command::{Operation, Transaction};
+use kv_client::command::{Operation, Put, Transaction};
 use kv_client::etcd::etcdserverpb::request_op::Request::{
     self, RequestDeleteRange, RequestPut, RequestRange, RequestTxn,
 };
@@ -95,7 +95,17 @@ async fn events_have_the_order_of_the_operations_in_a_long_revision_and_after_a_
 
 #[tokio::test]
 async fn a_value_of_10_mib_passes_through_a_follower_a_watch_and_a_restart() {
-    let mut cluster = Cluster::start_with(3, &["--max-request-bytes", "10MiB"]);
+    let flags = [
+        "--max-request-bytes",
+        "10MiB",
+        "--snapshot-bytes",
+        "1MiB",
+        "--snapshot-every",
+        "1",
+        "--log-retain",
+        "1",
+    ];
+    let mut cluster = Cluster::start_with(3, &flags);
     let follower = cluster.follower().await;
     let grpc = Grpc::connect(&cluster.nodes[follower].client).await;
     let value = Bytes::from(vec![7; (10 << 20) - 100]);
@@ -121,6 +131,10 @@ async fn a_value_of_10_mib_passes_through_a_follower_a_watch_and_a_restart() {
 
     cluster.nodes[follower].kill();
     client.wide_transaction(Transaction::of(Operation::put(b"b", &value))).await.unwrap();
+    client
+        .wide_transaction(Transaction::of(Operation::Put(Put { key: b"b", ..Put::default() })))
+        .await
+        .unwrap();
     cluster.nodes[follower].start();
     cluster.settle().await;
     let grpc = Grpc::connect(&cluster.nodes[follower].client).await;

@@ -60,9 +60,12 @@ pub(super) fn transaction(request: &TxnRequest, most: usize) -> Result<Transacti
 
 /// Whether all operations are serializable reads. Unlike in etcd, comparisons alone are linearizable.
 pub(super) fn is_serializable(request: &TxnRequest) -> bool {
+    let is_one = |operation: &RequestOp| match &operation.request {
+        Some(Request::RequestRange(range)) => range.serializable,
+        _ => false,
+    };
     let mut operations = request.success.iter().chain(&request.failure).peekable();
-    operations.peek().is_some()
-        && operations.all(|operation| matches!(&operation.request, Some(Request::RequestRange(range)) if range.serializable))
+    operations.peek().is_some() && operations.all(is_one)
 }
 
 /// Whether a plain transaction could fail with another of its errors than in etcd.
