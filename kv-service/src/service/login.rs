@@ -416,7 +416,8 @@ impl Checked {
     }
 }
 
-/// The credentials with which this node connects to the client port of an old node, or `None` if the cluster never had users.
+/// The credentials with which this node connects to the client port of an old node, or `None` if the cluster
+/// never had users.
 pub(super) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
     token(&access.get(), UserId::CLUSTER).map(Credentials::Token)
 }

@@ -31,7 +31,7 @@ impl Backup {
         Self::load(path, true)
     }
 
-    /// Like [`read`](Self::read), but ignores the hash of a snapshot of etcd. A copy of etcd's `member/snap/db` has none.
+    /// Like [`read`](Self::read), but ignores the hash of a snapshot of etcd. A copy of `member/snap/db` has none.
     ///
     /// # Errors
     /// See [`read`](Self::read).

@@ -40,8 +40,8 @@ fn size(revision: &[Change]) -> usize {
 pub(super) fn check_revision(found: u64, expected: i64) -> Result<()> {
     ensure!(
         found == expected.cast_unsigned(),
-        "the new cluster is at revision {found} (expected {expected}, as in etcd). Another program has written to it, a \
-         lease has expired there, or a revision has exceeded its --history-size or --quota: {RESTORE_AGAIN}"
+        "the new cluster is at revision {found} (expected {expected}, as in etcd). Another program has written to it, \
+         a lease has expired there, or a revision has exceeded its --history-size or --quota: {RESTORE_AGAIN}"
     );
     Ok(())
 }

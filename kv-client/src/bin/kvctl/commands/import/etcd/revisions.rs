@@ -178,7 +178,8 @@ impl<'a> Follower<'a> {
             self.revoke_if_unused(id).await?;
             if self.leases.contains(id) {
                 eprintln!(
-                    "warning: the lease {id} keeps its time to live of {ours:?}, but etcd has granted it again for {theirs:?}"
+                    "warning: the lease {id} keeps its time to live of {ours:?}, but etcd has granted it again \
+                     for {theirs:?}"
                 );
             }
         }
@@ -203,8 +204,8 @@ impl<'a> Follower<'a> {
         check_revision(ours.revision, revision)?;
         ensure!(
             newest == revision,
-            "the new cluster has revision {revision}, but etcd has reached revision {newest} since then: either a client \
-             still writes to etcd, or leases have expired; {CONTINUE}"
+            "the new cluster has revision {revision}, but etcd has reached revision {newest} since then: either a \
+             client still writes to etcd, or leases have expired; {CONTINUE}"
         );
         ensure!(
             ours.value == keys,
@@ -212,7 +213,8 @@ impl<'a> Follower<'a> {
             ours.value
         );
         println!(
-            "both clusters have the same {keys} keys at revision {revision}; start the clients with the addresses of the new one"
+            "both clusters have the same {keys} keys at revision {revision}; start the clients with the addresses \
+             of the new one"
         );
         Ok(())
     }
