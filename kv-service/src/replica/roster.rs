@@ -157,6 +157,8 @@ pub(crate) const CLAIM_TAG: u32 = 3;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClaimAnswer {
     Decided(Edited),
+    /// The node that answers knows no members.
+    NoCluster,
     /// No leader has decided. `is_reserved` is the opinion of the node that answers.
     Open {
         is_reserved: bool,

@@ -145,6 +145,8 @@ async fn a_folder_in_use_prevents_a_second_start() {
 async fn the_folder_of_another_member_prevents_the_start() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
+    // A folder knows the name of its member only after it has received the configuration.
+    cluster.settle().await;
     for at in [0, 1] {
         assert!(cluster.nodes[at].terminate().await.success());
     }

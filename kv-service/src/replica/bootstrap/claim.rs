@@ -36,8 +36,8 @@ pub(super) async fn claim(
             match answer.ok().flatten() {
                 Some(ClaimAnswer::Decided(Ok(id))) => return Ok(id),
                 Some(ClaimAnswer::Decided(Err(denial))) => return denied(local, profile, &denial),
-                Some(ClaimAnswer::Open { is_reserved }) => needs_answer |= is_reserved,
-                None => {}
+                Some(ClaimAnswer::Open { is_reserved }) => needs_answer |= is_reserved || profile.like_etcd,
+                Some(ClaimAnswer::NoCluster) | None => {}
             }
         }
         if !needs_answer {

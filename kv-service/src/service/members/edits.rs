@@ -135,7 +135,7 @@ impl Service {
     pub(in crate::service) async fn answer_claim(&self, node: Applicant, deadline: Instant) -> Answered {
         let members = self.observed.borrow().configuration.clone();
         let answer = match members {
-            None => ClaimAnswer::Open { is_reserved: false },
+            None => ClaimAnswer::NoCluster,
             // The cluster may need the vote of this node to elect a leader.
             Some(members) if members.member(node.id).is_some() => ClaimAnswer::Decided(Ok(node.id)),
             Some(members) => {
