@@ -97,6 +97,13 @@ def check(nodes):
     assert last.retry("get", "--prefix", "m", "--print-value-only").split() == ["written"] * 3
     voter = f"started, {last.name}, {last.url}, {last.variables['ETCD_ADVERTISE_CLIENT_URLS']}, false"
     until("the new member votes", lambda: voter in first.retry("member", "list"))
+
+    # A node with data needs none of the initial settings.
+    last.process.terminate()
+    last.process.wait(LIMIT)
+    last.boot({name: "" for name in last.variables if name.startswith("ETCD_INITIAL_")})
+    last.retry("put", "after", "the restart")
+    assert voter in first.retry("member", "list")
     first.retry("endpoint", "health", "--cluster")
 
 

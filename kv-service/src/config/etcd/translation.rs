@@ -150,7 +150,12 @@ impl Translation {
         self.check_callers(given, ["peer-client-cert-auth", "peer-trusted-ca-file"], &listen)?;
         self.set("peer", listen[0].address(), given.origin("listen-peer-urls"));
         self.set_list("listen-peer", &listen, given.origin("listen-peer-urls"));
-        let Members { own, others } = Members::read(given, is_initialised)?;
+        let Members { mut own, others } = Members::read(given, is_initialised)?;
+        // The first URL decides whether the node connects with TLS. At a restart, it can be unset or outdated.
+        let deciding = if given.text(OWN_URLS).is_some() { &listen[..] } else { &listen[..1] };
+        if is_initialised && deciding.iter().all(Url::is_encrypted) {
+            own[0] = Url::new(own[0].address().clone(), true);
+        }
         self.set("advertise-peer", own[0].address(), given.origin(OWN_URLS));
         self.set_list("peer-urls", &own, given.origin(OWN_URLS));
         let mut join: Vec<_> =
