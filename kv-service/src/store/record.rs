@@ -27,7 +27,6 @@ use std::io::{self, Write};
 use kv_client::command::{KeyValue, UserId};
 use smallvec::SmallVec;
 
-use super::access::Access;
 use super::{Applied, Lease};
 
 pub(super) const HEADER: u8 = 1;
@@ -107,7 +106,7 @@ pub(super) fn lease(Lease { id, ttl_ms, granted, deadline }: Lease) -> SmallReco
     small(LEASE, [&id, &ttl_ms, &granted, &deadline])
 }
 
-pub(super) fn access(access: &Access) -> SmallRecord {
+pub(super) fn access(access: &impl serde::Serialize) -> SmallRecord {
     small(ACCESS, [&postcard::to_stdvec(access).expect("plain data written to memory cannot fail")])
 }
 

@@ -45,7 +45,7 @@ impl SnapshotView for View {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
         out.write_all(&state.header())?;
         if state.access.revision() > 0 {
-            out.write_all(&record::access(&state.access))?;
+            out.write_all(&record::access(&*state.access))?;
         }
         let (base, changes) = write_keys(keys, &mut out)?;
         for lease in keys.leases.iter() {

@@ -21,10 +21,10 @@ const RESOURCE_EXHAUSTED: u16 = 8;
 
 /// Starts one node that has the large value. Returns it with a careless client.
 async fn start(flags: &[&str]) -> (Cluster, Noise) {
-    noise::raise_descriptor_limit().unwrap();
+    noise::raise_descriptor_limit().expect("the limit can be raised");
     let cluster = Cluster::start_with(1, flags);
     let noise = Noise::new(&cluster.nodes[cluster.leader().await].client, 2 * PATIENCE);
-    noise.put_large().await.unwrap();
+    noise.put_large().await.expect("the node stores the value");
     (cluster, noise)
 }
 
@@ -48,7 +48,7 @@ async fn call<A: Message + Default>(grpc: &Grpc, path: &str, request: &impl Mess
 async fn assert_serves(node: &Node) {
     let grpc = connect(node).await;
     let mut events = eventually("a watch", async || {
-        let mut stream = grpc.open::<_, WatchResponse>(WATCH).unwrap();
+        let mut stream = grpc.open::<_, WatchResponse>(WATCH).expect("the stream opens");
         stream.send(&watch("quiet"));
         let answer = unless_busy(stream.next()).await??;
         (answer.created && !answer.canceled).then_some(stream)
@@ -57,12 +57,15 @@ async fn assert_serves(node: &Node) {
     for value in ["1", "2", "3"] {
         call::<()>(&grpc, PUT, &put("quiet", value)).await;
         let answer = unless_busy(events.next()).await.flatten().expect("the watch continues");
-        assert_eq!(answer.events[0].kv.as_ref().unwrap().value, value);
+        assert_eq!(answer.events[0].kv.as_ref().expect("an event has a key").value, value);
     }
     let large: RangeResponse = call(&grpc, RANGE, &get(LARGE)).await;
     assert_eq!(large.kvs[0].value.len(), LARGE_BYTES);
 
     let native = node.own_client().with_deadline(PATIENCE);
-    native.put("quiet", "4").await.unwrap();
-    assert_eq!(native.get(LARGE).await.unwrap().value.unwrap().bytes.len(), LARGE_BYTES);
+    native.put("quiet", "4").await.expect("the node serves a put");
+    assert_eq!(
+        native.get(LARGE).await.expect("the node serves a get").value.expect("the key exists").bytes.len(),
+        LARGE_BYTES
+    );
 }

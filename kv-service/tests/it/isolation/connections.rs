@@ -16,7 +16,7 @@ const DESCRIPTORS: usize = 256;
 /// Opens more connections to `port` than the node has descriptors. The node must still create log files and
 /// snapshots for an earlier client.
 async fn assert_keeps_descriptors(port: fn(&Node) -> &str, greeting: &[u8]) {
-    raise_descriptor_limit().unwrap();
+    raise_descriptor_limit().expect("the limit can be raised");
     let mut cluster = Cluster::plan(1, &["--snapshot-bytes", "2MiB", "--snapshot-every", "4"]);
     cluster.nodes[0].start_with_descriptors(DESCRIPTORS);
     let node = &cluster.nodes[cluster.leader().await];

@@ -84,12 +84,12 @@ impl<T: Keyed> Node<T> {
     /// Spreads items evenly over new nodes. Replaces this node with the first one, and returns the others.
     fn refill<I: Keyed>(&mut self, items: Vec<I>, node: fn(Arc<Slots<I>>) -> Self) -> Vec<Child<T>> {
         let (count, mut items) = (items.len().div_ceil(FILLED).max(1), items.into_iter());
-        let mut next = |nodes_left| {
+        let mut nodes = (1..=count).rev().map(|nodes_left| {
             let width = items.len().div_ceil(nodes_left);
             node(Arc::new(Slots::new(items.by_ref().take(width))))
-        };
-        *self = next(count);
-        (1..count).rev().map(next).map(Child::new).collect()
+        });
+        *self = nodes.next().expect("the count is at least 1");
+        nodes.map(Child::new).collect()
     }
 
     fn remove_ranks(&mut self, mut ranks: Range<usize>) {
