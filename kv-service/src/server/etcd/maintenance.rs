@@ -129,7 +129,8 @@ pub(crate) async fn hash_kv(mut call: Call, request: HashKvRequest) -> Result<Ha
     Ok(HashKvResponse {
         header: Some(served.header),
         hash: hash as u32,
-        compact_revision: oldest.cast_signed(),
+        // etcd reports -1 before the first compaction.
+        compact_revision: if oldest > 1 { oldest.cast_signed() } else { -1 },
         hash_revision: revision.cast_signed(),
     })
 }

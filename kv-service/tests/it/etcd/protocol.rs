@@ -7,8 +7,8 @@ use flate2::write::GzEncoder;
 use kv_client::TcpConnector;
 use kv_client::command::MAX_COMMAND_BYTES;
 use kv_client::etcd::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, RangeRequest, RangeResponse,
-    RangeStreamResponse, WatchCreateRequest,
+    HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, RangeRequest,
+    RangeResponse, RangeStreamResponse, WatchCreateRequest,
 };
 use prost::Message;
 use serde_json::json;
@@ -96,6 +96,8 @@ async fn the_messages_of_a_range_stream_merge_to_the_response_of_range() {
 async fn settings_determine_progress_reports_the_history_and_the_shortest_lease() {
     let flags = ["--watch-progress-interval", "100ms", "--history-age", "1s", "--election-timeout", "1s"];
     let (_cluster, grpc) = start_alone(&flags).await;
+    let hash: HashKvResponse = grpc.call("etcdserverpb.Maintenance/HashKV", ()).await.unwrap();
+    assert_eq!(hash.compact_revision, -1);
     let (old, revision) = (put(&grpc, "b", "1").await, put(&grpc, "b", "2").await);
     let mut stream = open(&grpc).await;
     add(&mut stream, WatchCreateRequest { progress_notify: true, ..create("a", "") }).await;
