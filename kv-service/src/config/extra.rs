@@ -37,6 +37,9 @@ pub struct ExtraSettings {
     /// Time after which an unused token of a login expires [default: unlimited]
     #[arg(long, env = "KV_TOKEN_TTL", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub token_ttl: Option<Duration>,
+    /// Count --token-ttl from the login, so that a token also expires while it is in use
+    #[arg(long, env = "KV_TOKEN_TTL_FROM_LOGIN")]
+    pub token_ttl_from_login: bool,
     /// Only nodes with the same token form a new cluster together. The token is no secret
     #[arg(long, env = "KV_CLUSTER_TOKEN", value_name = "TEXT")]
     pub cluster_token: Option<String>,

@@ -156,7 +156,9 @@ const TABLE: &[Group] = &[
     (&[("enable-grpc-gateway", Switch)], Converted("`false` sets `--no-json-gateway`")),
     (
         &[("auth-token", Text), ("auth-token-ttl", Number)],
-        Converted("sets `--token-ttl`; default 300 s. Of `jwt`, only `ttl` counts, from the last use"),
+        Converted(
+            "sets `--token-ttl`; default 300 s. `jwt` sets `--token-ttl-from-login`; its keys are not used",
+        ),
     ),
     (
         &[("log-level", Choice(&["debug", "info", "warn", "error", "dpanic", "panic", "fatal"]))],

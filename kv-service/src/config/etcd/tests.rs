@@ -98,6 +98,7 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
         ("--quota-backend-bytes -1", "quota = 9223372036854775807"),
         ("--experimental-watch-progress-notify-interval=5s", "watch-progress-interval = 5s"),
         ("--auth-token=jwt,priv-key=k,ttl=10m --auth-token-ttl=1", "token-ttl = 10m"),
+        ("--auth-token=jwt,priv-key=k", "token-ttl-from-login = true"),
         ("--auth-token-ttl=7", "token-ttl = 7s"),
         ("--log-level=fatal", "log = error"),
         ("--advertise-client-urls=http://0.0.0.0:1", "advertise-client = 127.0.0.1:1"),
@@ -179,6 +180,9 @@ peer-transport-security:
   allowed-cn:
     - a
     - b
+client-cert-auth: false
+peer-trusted-ca-file: ''
+peer-skip-client-san-verification: true
 ";
 
 #[test]
@@ -199,6 +203,7 @@ fn a_file_replaces_all_flags_and_variables() {
                 "client-cert-users = true",
                 "peer-cert = own",
                 "peer-ca = ca",
+                "peer-any-address = false",
                 "peer-allowed-cn = [a, b]",
                 "shared: etcd has no such setting",
                 "variables: --data-dir, ETCD_MAX_TXN_OPS",

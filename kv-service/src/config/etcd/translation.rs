@@ -259,9 +259,10 @@ impl Translation {
             }
             Some("jwt") if option("priv-key").is_some() => {
                 self.notes.push(format!(
-                    "{}: kvd accepts only its own tokens, which are no JWTs, and counts ttl from the last use",
+                    "{}: kvd accepts only its own tokens, which are no JWTs",
                     given.origin(TOKEN)
                 ));
+                self.enable("token-ttl-from-login", given.origin(TOKEN));
                 (TOKEN, option("ttl").map(str::to_owned))
             }
             _ => {

@@ -23,15 +23,24 @@ pub(super) fn read(path: &Path) -> Result<Given, String> {
         YamlLoader::load_from_str(&text).map_err(|error| format!("{file}: {error} (expected YAML)"))?;
     let mut given = Given::default();
     given.is_file = true;
-    add(&mut given, &file, "", documents.first().unwrap_or(&Yaml::Null))?;
+    // The sections come last. etcd reads TLS settings only there, so no key of the top level may undo them.
+    for (section, keys) in add(&mut given, &file, "", documents.first().unwrap_or(&Yaml::Null))? {
+        add(&mut given, &file, &section, keys)?;
+    }
     Ok(given)
 }
 
-/// Adds the keys of a section. The section with the empty name is the top level.
-fn add(given: &mut Given, file: &str, section: &str, keys: &Yaml) -> Result<(), String> {
+/// Adds the keys of a section, and returns the sections in it. The top level has the empty name.
+fn add<'a>(
+    given: &mut Given,
+    file: &str,
+    section: &str,
+    keys: &'a Yaml,
+) -> Result<Vec<(String, &'a Yaml)>, String> {
+    let mut sections = Vec::new();
     let keys = match keys {
         Yaml::Hash(keys) => keys,
-        Yaml::Null | Yaml::BadValue => return Ok(()),
+        Yaml::Null | Yaml::BadValue => return Ok(sections),
         _ => {
             let part = if section.is_empty() { "the file" } else { section };
             return Err(format!("{file}: {part} has no keys (expected lines of the form NAME: VALUE)"));
@@ -40,14 +49,14 @@ fn add(given: &mut Given, file: &str, section: &str, keys: &Yaml) -> Result<(), 
     // Merged keys have the lowest priority, and an earlier merge has priority over a later one.
     if let Some(merged) = keys.get(&Yaml::String("<<".into())) {
         for keys in merged.as_vec().map_or(std::slice::from_ref(merged), Vec::as_slice).iter().rev() {
-            add(given, file, section, keys)?;
+            sections.extend(add(given, file, section, keys)?);
         }
     }
     for (key, value) in keys.iter().filter(|(key, value)| !value.is_null() && key.as_str() != Some("<<")) {
         let key = text(key, Kind::Text).unwrap_or_default().to_ascii_lowercase();
         let origin = format!("{file}: {section}{}{key}", if section.is_empty() { "" } else { "." });
         if section.is_empty() && SECTIONS.contains(&&*key) {
-            add(given, file, &key, value)?;
+            sections.push((key, value));
         } else if let Some(flag) = flag(section, &key) {
             let text =
                 text(value, flag.kind).ok_or_else(|| format!("{origin} is a section (expected a value)"))?;
@@ -56,7 +65,7 @@ fn add(given: &mut Given, file: &str, section: &str, keys: &Yaml) -> Result<(), 
             given.notes.push(format!("ignoring {origin}: etcd has no such setting"));
         }
     }
-    Ok(())
+    Ok(sections)
 }
 
 fn flag(section: &str, key: &str) -> Option<Flag> {
@@ -67,6 +76,8 @@ fn flag(section: &str, key: &str) -> Option<Flag> {
         (PEERS, _) => format!("peer-{}", key.trim_start_matches("peer-")),
         ("socket-options", _) => format!("socket-{key}"),
         ("discovery-config", _) => format!("discovery-{key}"),
+        // At the top level, this key would remove a check that etcd keeps.
+        ("", "peer-skip-client-san-verification") => return None,
         _ => key.replace("catch-up", "catchup"),
     })
 }
