@@ -22,7 +22,7 @@ pub(super) fn server(
     extra: &ExtraSettings,
 ) -> Server {
     let policy = Policy {
-        tokens: Tokens::new(extra.token_ttl),
+        tokens: Tokens::new(extra.token_ttl, extra.token_ttl_from_login),
         has_certificate_users: extra.listen.client_cert_users,
         has_json_gateway: !extra.listen.no_json_gateway,
         has_open_metrics: extra.listen.metrics_without_login,

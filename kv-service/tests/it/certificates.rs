@@ -63,6 +63,8 @@ async fn with_one_authority_the_peer_port_checks_purpose_address_and_names() {
         ("--peer-any-address", [false, true, true, true]),
         ("--peer-allowed-cn other,node", [false, false, true, false]),
         ("--peer-allowed-host localhost", [false, true, false, false]),
+        (&callers[2].flags("peer-dial"), [false, true, true, false]),
+        (&callers[0].flags("peer-dial"), [true, true, true, false]),
         (&revoked, [false, true, false, false]),
     ] {
         let mut cluster = Cluster::plan(1, &[]);

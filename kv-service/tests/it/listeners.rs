@@ -197,3 +197,13 @@ async fn a_token_expires_only_when_it_is_not_in_use() {
     assert_eq!(put(&grpc.clone().with_header("token", root_token(&grpc).await)).await, 0);
     assert_eq!(put(&watcher).await, 0, "the time counts from the last use");
 }
+
+#[tokio::test]
+async fn a_token_in_constant_use_expires_if_the_time_counts_from_the_login() {
+    let cluster = Cluster::start_with(1, &words("--token-ttl 2s --token-ttl-from-login"));
+    require_logins(&TcpConnector, &cluster.nodes[0].client).await;
+    let grpc = Grpc::connect(&TcpConnector, &cluster.nodes[0].client).await.unwrap();
+    let root = grpc.clone().with_header("token", root_token(&grpc).await);
+    assert_eq!(put(&root).await, 0);
+    eventually("the expiry", async || (put(&root).await == 16).then_some(())).await;
+}

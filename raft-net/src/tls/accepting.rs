@@ -41,7 +41,7 @@ impl Accepting {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             rules::require_allowed(&tls, chain)?;
             if callers == Callers::Nodes {
-                rules::require_node(&tls.options, chain.first())?;
+                rules::require_node(&tls, chain.first())?;
             }
             if let Some(certificate) = chain.first() {
                 if let Some(source) = source.filter(|_| tls.options.checks_caller_address) {

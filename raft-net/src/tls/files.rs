@@ -118,6 +118,10 @@ impl Tls {
         })
     }
 
+    pub(super) fn dials_as_client(&self) -> bool {
+        self.current().loaded.dials_as_client
+    }
+
     pub(super) fn is_revoked(&self, serial: &[u8]) -> bool {
         self.current().loaded.revoked.contains(serial)
     }

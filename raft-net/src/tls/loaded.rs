@@ -43,6 +43,8 @@ pub(super) struct Loaded {
     pub(super) expires_at: Option<SystemTime>,
     /// Whether the local certificate is a valid node certificate, which other nodes accept.
     pub(super) is_node: bool,
+    /// Whether the separate certificate for outgoing connections is one that no server can use.
+    pub(super) dials_as_client: bool,
     pub(super) authorities: Vec<CertificateDer<'static>>,
     /// The revoked serial numbers.
     pub(super) revoked: BTreeSet<Vec<u8>>,
@@ -77,6 +79,10 @@ impl Loaded {
             },
             expires_at: own.iter().chain(&dialling).filter_map(end).min(),
             is_node,
+            dials_as_client: dialling
+                .as_ref()
+                .and_then(|own| Certificate::parse(&own.chain[0]))
+                .is_some_and(|own| !own.is_for_servers()),
             authorities,
             revoked: options.revocations.as_deref().map(revoked).transpose()?.unwrap_or_default(),
         })

@@ -38,9 +38,10 @@ pub(super) fn require_allowed(tls: &Tls, chain: &[CertificateDer<'_>]) -> io::Re
 }
 
 /// Refuses a caller whose certificate cannot be that of a node.
-pub(super) fn require_node(options: &TlsOptions, certificate: Option<&CertificateDer<'_>>) -> io::Result<()> {
-    // A node calls with the certificate of its port, unless the options describe other certificates.
-    let may_be_client_only = options.dial_identity.is_some()
+pub(super) fn require_node(tls: &Tls, certificate: Option<&CertificateDer<'_>>) -> io::Result<()> {
+    let options = &tls.options;
+    // Other nodes call with the same kind of certificate as this one, unless the options name their certificates.
+    let may_be_client_only = tls.dials_as_client()
         || !options.allowed_common_names.is_empty()
         || !options.allowed_hosts.is_empty();
     let expected = match (certificate, options.servers) {

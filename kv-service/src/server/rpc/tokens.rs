@@ -27,6 +27,8 @@ type Key = (u64, u64);
 pub(crate) struct Tokens {
     /// In seconds. `None` if tokens do not expire.
     ttl: Option<u64>,
+    /// Whether a token expires even while it is in use.
+    counts_from_login: bool,
     uses: Mutex<Uses>,
 }
 
@@ -49,9 +51,9 @@ impl Drop for InUse {
 }
 
 impl Tokens {
-    pub(crate) fn new(ttl: Option<Duration>) -> Self {
+    pub(crate) fn new(ttl: Option<Duration>, counts_from_login: bool) -> Self {
         let seconds = |ttl: Duration| ttl.as_secs().saturating_add(u64::from(ttl.subsec_nanos() > 0));
-        Self { ttl: ttl.map(seconds).filter(|ttl| *ttl > 0), ..Self::default() }
+        Self { ttl: ttl.map(seconds).filter(|ttl| *ttl > 0), counts_from_login, ..Self::default() }
     }
 
     pub(crate) fn issue(&self, access: &Access, user: UserId) -> Option<Secret> {
@@ -62,6 +64,9 @@ impl Tokens {
     pub(crate) fn accept(&self, access: &Access, token: &str) -> Option<(UserId, Option<InUse>)> {
         let (user, issued) = verify(access, token)?;
         let Some(ttl) = self.ttl.filter(|_| user != UserId::CLUSTER) else { return Some((user, None)) };
+        if self.counts_from_login {
+            return (issued? >= now().saturating_sub(ttl)).then_some((user, None));
+        }
         // A panic never leaves the table invalid.
         let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
         let last = uses.begin((issued?, user.0), now().saturating_sub(ttl))?;
