@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Field, MAX_RESULT_BYTES, UserId};
+use kv_client::command::{Command, CommandError, Field, MAX_COPIED_BYTES, MAX_RESULT_BYTES, UserId};
 use kv_client::protocol::{BadRequest, Reason, Refusal};
 use raft_core::node::Submitted;
 use tokio::time::timeout_at;
@@ -97,6 +97,9 @@ impl Service {
         // Such a write may also copy as much as it may return.
         if caller.wants_whole_results && (admitted.results.is_some() || request.effect == Effect::Copies) {
             admitted.permits.push(self.permit_long_results(reply).await);
+            if request.effect == Effect::Copies {
+                self.check_copies(&request.command).await?;
+            }
         }
         let scan = match request.costs.reads_ranges {
             true => {
@@ -119,6 +122,19 @@ impl Service {
             if is_reading() {
                 return permit;
             }
+        }
+    }
+
+    /// Refuses a transaction whose copies exceed both the plain limit and the free part of the quota.
+    async fn check_copies(&self, command: &Bytes) -> Result<(), Refusal> {
+        let store = self.copy().await?;
+        let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else { return Ok(()) };
+        let stats = store.stats();
+        let free = self.parts.quota.saturating_sub(stats.bytes + stats.history_bytes);
+        if store.copied_bytes(&transaction) > free.max(MAX_COPIED_BYTES) {
+            Err(Refusal::NoRoom)
+        } else {
+            Ok(())
         }
     }
 

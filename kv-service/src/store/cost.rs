@@ -3,6 +3,8 @@
 //! Each key that a command visits costs 1. The values that it copies or compares cost extra. The
 //! estimate itself is fast, because it stops when it has reached its limit.
 
+use std::collections::BTreeMap;
+
 use kv_client::command::{
     Command, Keys as Selection, Operation, Properties, Query, RangeQuery, RevisionBounds, SortBy, Target,
     Transaction, UserId,
@@ -138,6 +140,28 @@ impl Store {
             stops_after(query).map_or(count, |limit| limit.min(count)) * each
         };
         reads.into_iter().map(visits).sum()
+    }
+
+    /// Returns an upper estimate of the bytes of values that a transaction copies. Both branches count.
+    pub(crate) fn copied_bytes(&self, transaction: &Transaction<'_>) -> u64 {
+        let (mut by_key, mut open) = (BTreeMap::<&[u8], (u64, u64)>::new(), vec![transaction]);
+        while let Some(Transaction { then, or_else, .. }) = open.pop() {
+            for operation in then.iter().chain(or_else) {
+                if let Operation::Transaction(nested) = operation {
+                    open.push(nested);
+                } else if let Some(Properties { keys: Selection::One(key), copies_value, value, .. }) =
+                    operation.properties()
+                {
+                    let (copies, written) = by_key.entry(key).or_default();
+                    *copies += u64::from(copies_value);
+                    *written += value.len() as u64;
+                }
+            }
+        }
+        by_key
+            .into_iter()
+            .map(|(key, (copies, written))| copies * (written + bytes(self.state.keys.get(key))))
+            .sum()
     }
 
     /// Returns the cost of renewing a lease, with the check of the user's permissions.

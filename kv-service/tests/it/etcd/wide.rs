@@ -156,3 +156,14 @@ async fn a_transaction_reads_whole_ranges_within_the_memory_budget() {
     let error = run(&grpc, reads(1000)).await.unwrap_err();
     assert!(error.code == 8 && error.text.contains("--request-memory"), "{error:?}");
 }
+
+#[tokio::test]
+async fn a_short_transaction_cannot_copy_more_than_the_quota_has_free() {
+    let (cluster, grpc) = start_alone(&["--quota", "64MiB"]).await;
+    let (client, revision) = (cluster.client(), put(&grpc, "a", vec![7; 1 << 20]).await);
+    let keep = Operation::Put(Put { key: b"a", ..Put::default() });
+    let copies = |count| Transaction { then: vec![keep.clone(); count], ..Transaction::default() };
+    let error = client.wide_transaction(copies(100)).await.map(drop).unwrap_err().to_string();
+    assert!(error.contains("no room"), "{error}");
+    assert_eq!(client.wide_transaction(copies(6)).await.unwrap().revision.cast_signed(), revision + 1);
+}
