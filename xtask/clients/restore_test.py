@@ -3,9 +3,11 @@
 import argparse
 import contextlib
 import json
+import os
 import random
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import nodes
 from etcd_cluster import answers
@@ -202,6 +204,24 @@ def restored_by_etcd(site):
         assert attempt(Server(new), "kv/range", request) == attempt(etcd, "kv/range", request), request
 
 
+def long_keys_and_values(site):
+    """Native reads can neither name these keys, nor return these values."""
+    with mock.patch.dict(os.environ, ETCD_MAX_REQUEST_BYTES=str(8 << 20)):
+        etcd, prefix = Server(site.etcd()), b"k" * 5000
+        call(etcd, "lease/grant", {"ID": 7, "TTL": 1000})
+        for lease in 0, 7:
+            transact(etcd, *(put(prefix + bytes([key, lease]), lease=lease) for key in range(101)))
+        transact(etcd, put(b"long", b"1" * (5 << 20)))
+        [new] = restored(site, etcd, 1)
+    transact(etcd, put(b"long", b"2" * (5 << 20)))
+    call(etcd, "lease/revoke", {"ID": 7})
+    transact(etcd, delete(b"k", b"l"))
+    moving = Import(site, etcd.address, [new])
+    moving.catch_up()
+    assert "1 keys at revision 7" in moving.finish()
+    assert call(Server(new), "kv/range", ALL_KEYS) == call(etcd, "kv/range", ALL_KEYS)
+
+
 def failures(site):
     """The import continues after its own crash, and after that of the leader."""
     etcd, requests = Server(site.etcd()), Requests(random.Random(0))
@@ -237,6 +257,6 @@ for number in range(options.seed, options.seed + options.rounds):
         random_history(place, number)
 # etcd 3.4 has neither AuthStatus nor etcdutl.
 if "Version: 3.4." not in subprocess.check_output(["etcd", "--version"], text=True):
-    for scenario in failures, restored_by_etcd:
+    for scenario in long_keys_and_values, restored_by_etcd, failures:
         with Site() as place:
             scenario(place)

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use kv_client::command::{Delete, Keys, Operation, Put, Transaction};
+use kv_client::command::{Delete, Keys, Operation, Put, RangeQuery, Transaction};
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{Event, KeyValue};
 use kv_client::{Client, Error, Rejection};
@@ -311,7 +311,8 @@ impl Mirror<'_> {
 
 /// Compares all keys and values of both clusters. Returns the number of keys.
 async fn compare(source: &mut Source, client: &Client, revision: i64, with_revisions: bool) -> Result<u64> {
-    let (mut own, mut after, mut count) = (client.prefix(""), Vec::new(), 0);
+    let query = RangeQuery { keys_only: with_revisions, ..RangeQuery::default() };
+    let (mut own, mut after, mut count) = (client.scan(query), Vec::new(), 0);
     let mut records = Vec::new().into_iter();
     loop {
         let page = source.page(&after, revision).await?;
@@ -324,13 +325,15 @@ async fn compare(source: &mut Source, client: &Client, revision: i64, with_revis
             let is_equal = record.is_some_and(|record| {
                 let (found, lease) = (record.meta.lease.cast_signed(), pair.lease);
                 let ours = [record.meta.create_revision, record.meta.mod_revision, record.meta.version];
-                (&record.key, &record.value, found) == (&pair.key, &pair.value, lease)
-                    && (!with_revisions
-                        || ours.map(u64::cast_signed)
-                            == [pair.create_revision, pair.mod_revision, pair.version])
+                let theirs = [pair.create_revision, pair.mod_revision, pair.version].map(i64::cast_unsigned);
+                (&record.key, found) == (&pair.key, lease)
+                    && if with_revisions { ours == theirs } else { record.value == pair.value }
             });
             ensure!(is_equal, "the clusters differ from the key \"{}\" on", pair.key.escape_ascii());
             count += 1;
+        }
+        if with_revisions {
+            replay::check_values(client, &page.kvs).await?;
         }
         match page.kvs.last() {
             Some(last) if page.more => after = last.key.to_vec(),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use kv_client::Client;
 use kv_client::command::{
-    Comparison, Delete, KeyRange, Keys, Operation, Put, RangeQuery, Target, Transaction,
+    Comparison, Delete, KeyRange, Keys, MAX_KEY_BYTES, Operation, Put, RangeQuery, Target, Transaction,
 };
 use kv_client::etcd::mvccpb::KeyValue;
 
@@ -89,7 +89,14 @@ pub(super) async fn revoked_by(client: &Client, revision: &[Change]) -> Result<O
     if revision.iter().any(|change| change.is_put) {
         return Ok(None);
     }
-    let first = client.get(&revision[0].pair.key).await?.value;
+    // A read cannot name a long key, but can start at its prefix.
+    let key = &revision[0].pair.key;
+    let start = key[..key.len().min(MAX_KEY_BYTES)].to_vec();
+    let mut scan = client.scan(RangeQuery { start, keys_only: true, ..RangeQuery::default() });
+    let mut first = scan.next().await?;
+    while first.as_ref().is_some_and(|found| found.key < key) {
+        first = scan.next().await?;
+    }
     let Some(lease @ 1..) = first.map(|found| found.meta.lease) else { return Ok(None) };
     let (_, keys) = client.show_lease(lease).await?;
     Ok(keys.iter().eq(revision.iter().map(|change| &change.pair.key)).then_some(lease))
@@ -129,11 +136,36 @@ pub(super) async fn large(client: &Client, revision: &[Change]) -> Result<()> {
 
 /// Whether `pair` directly follows the current version of its key, and has the same value.
 async fn keeps_value(client: &Client, pair: &KeyValue) -> Result<bool> {
-    Ok(client.get(&pair.key).await?.value.is_some_and(|old| {
-        [old.meta.create_revision, old.meta.version + 1].map(u64::cast_signed)
-            == [pair.create_revision, pair.version]
-            && old.bytes == pair.value
-    }))
+    let targets = [
+        Target::CreateRevision(pair.create_revision.cast_unsigned()),
+        Target::Version((pair.version - 1).cast_unsigned()),
+        Target::Value(&pair.value),
+    ];
+    holds(client, targets.map(|target| Comparison::equal(&pair.key, target)).into()).await
+}
+
+/// Fails unless the new cluster has these values. The node compares them, because a value can be too long for a reply.
+pub(super) async fn check_values(client: &Client, mut pairs: &[KeyValue]) -> Result<()> {
+    while let Some(first) = pairs.first() {
+        let mut bytes = 0;
+        let fits = |pair: &&KeyValue| {
+            bytes += pair.key.len() + pair.value.len();
+            bytes <= BYTES_AT_ONCE
+        };
+        let (group, rest) = pairs.split_at(pairs.iter().take_while(fits).count().max(1));
+        let compare = group.iter().map(|pair| Comparison::equal(&pair.key, Target::Value(&pair.value)));
+        ensure!(
+            holds(client, compare.collect()).await?,
+            "the clusters differ from the key \"{}\" on, or from a later one",
+            first.key.escape_ascii()
+        );
+        pairs = rest;
+    }
+    Ok(())
+}
+
+async fn holds(client: &Client, compare: Vec<Comparison<'_>>) -> Result<bool> {
+    Ok(client.wide_transaction(Transaction { compare, ..Transaction::default() }).await?.value.succeeded)
 }
 
 /// Finds the key that follows a key in the new cluster.
@@ -153,9 +185,10 @@ impl Successors<'_> {
             return Ok(false);
         }
         if !matches!(&self.page[..], [first, .., last] if first <= left && left < last) {
-            let query = RangeQuery { start: left.to_vec(), keys_only: true, ..RangeQuery::default() };
-            self.page =
-                self.client.range(query).await?.value.records.into_iter().map(|record| record.key).collect();
+            let query = RangeQuery { after: left.to_vec(), keys_only: true, ..RangeQuery::default() };
+            let records = self.client.range(query).await?.value.records;
+            self.page = vec![Bytes::copy_from_slice(left)];
+            self.page.extend(records.into_iter().map(|record| record.key));
         }
         Ok(self.page.get(self.page.partition_point(|key| key <= left)).is_some_and(|key| key == right))
     }
