@@ -62,6 +62,9 @@ class Requests:
             **self.some({f"{end}_{of}_revision": self.past
                          for end in ("min", "max") for of in ("mod", "create")}, 0.1),
         }
+        if "limit" in request and request.get("sort_order", "NONE") == "NONE":
+            # Without a sort order, etcd applies the limit before it sorts, unlike `kvd run` (docs/etcd.md).
+            request.pop("sort_target", None)
         return request
 
     def put(self):

@@ -81,8 +81,11 @@ async fn range_in_transaction(mut call: Call, request: RangeRequest) -> Result<R
 }
 
 async fn transaction(mut call: Call, request: parts::Received) -> Result<TxnResponse, Status> {
-    let (request, _memory): (TxnRequest, _) = request.unpack(&call.api.client.memory).await?;
+    let (mut request, _memory): (TxnRequest, _) = request.unpack(&call.api.client.memory).await?;
     let service = &call.api.service;
+    if !service.parts().profile.like_etcd {
+        operation::sort_before_cutting(&mut request);
+    }
     let transaction = operation::transaction(&request, service.parts().request_limits.txn_ops())?;
     overlap::check(&transaction)?;
     check_length(&call, &request, !transaction.is_read_only())?;

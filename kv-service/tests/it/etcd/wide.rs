@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kv_client::command::{Operation, Put, Transaction};
+use kv_client::etcd::etcdserverpb::range_request::SortTarget;
 use kv_client::etcd::etcdserverpb::request_op::Request::{
     self, RequestDeleteRange, RequestPut, RequestRange, RequestTxn,
 };
@@ -166,4 +167,20 @@ async fn a_short_transaction_cannot_copy_more_than_the_quota_has_free() {
     let error = client.wide_transaction(copies(100)).await.map(drop).unwrap_err().to_string();
     assert!(error.contains("no room"), "{error}");
     assert_eq!(client.wide_transaction(copies(6)).await.unwrap().revision.cast_signed(), revision + 1);
+}
+
+#[tokio::test]
+async fn only_a_node_that_replaces_etcd_cuts_a_range_before_it_sorts() {
+    for (flags, first) in [(&[][..], "c"), (&["--etcd-membership"], "b")] {
+        let (_cluster, grpc) = start_alone(flags).await;
+        for key in ["c", "b", "a"] {
+            put(&grpc, key, "").await;
+        }
+        let request =
+            RangeRequest { limit: 1, sort_target: SortTarget::Mod.into(), ..range_request("a", "z") };
+        let done: TxnResponse = grpc.call(TXN, all_of([RequestRange(request.clone())])).await.unwrap();
+        let Some(ResponseRange(inside)) = &done.responses[0].response else { panic!("{done:?}") };
+        assert_eq!(inside.kvs[0].key, first);
+        assert_eq!(range(&grpc, request).await.unwrap().kvs, inside.kvs);
+    }
 }

@@ -171,6 +171,19 @@ pub(super) fn cuts_before_sorting(request: &RangeRequest) -> bool {
         && !request.count_only
 }
 
+/// Makes each range sort all its keys, as programs that were written for `kvd run` expect.
+pub(super) fn sort_before_cutting(request: &mut TxnRequest) {
+    for operation in request.success.iter_mut().chain(&mut request.failure) {
+        match &mut operation.request {
+            Some(Request::RequestRange(range)) if cuts_before_sorting(range) => {
+                range.sort_order = SortOrder::Ascend.into()
+            }
+            Some(Request::RequestTxn(nested)) => sort_before_cutting(nested),
+            _ => {}
+        }
+    }
+}
+
 /// Like [`query`], for a result that [`found`] converts.
 pub(super) fn query_in_transaction(request: &RangeRequest) -> Result<Query, Status> {
     let mut query = query(request)?;
