@@ -110,8 +110,7 @@ async fn disarm(call: &mut Call, named: Alarm) -> Result<Option<Alarm>, Status> 
 }
 
 /// Does nothing, because the store has no file that could be fragmented.
-pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
-    call.api.check_operator().await?;
+pub(crate) async fn defragment(_: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
     Ok(DefragmentResponse { header: None })
 }
 
