@@ -70,7 +70,7 @@ use std::sync::Arc;
 use crate::block::{Block, Blocks, TermRun};
 use crate::membership::configuration::Configuration;
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
-use crate::types::{EntryId, HardState, LogIndex, WriteId};
+use crate::types::{EntryId, HardState, LogIndex, NodeId, Term, WriteId};
 
 /// Receives the events of a store. The store calls this function from its own threads, so the function must
 /// not block.
@@ -191,6 +191,20 @@ pub struct Recovered {
 }
 
 impl Recovered {
+    /// Whether a crash during `initialize` has left the cluster id on the disk of the node `id`, without the first
+    /// configuration entry. The node then starts as a new node without a cluster. That is safe, because a node tells
+    /// its peers the id only after the first configuration is durable. A node whose log is empty because of disk
+    /// damage keeps its hard state.
+    #[must_use]
+    pub fn is_partly_initialized(&self, id: NodeId, snapshot: &SnapshotMeta) -> bool {
+        let never_written = self.last == EntryId::ZERO && self.floor == VoteFloor::LastEntry;
+        // A lone voter campaigns in the same write. All other nodes get their configuration from a leader, so they
+        // campaign in term 3 at the earliest.
+        let vote = (self.hard_state.current_term, self.hard_state.voted_for);
+        let has_campaigned = vote == (Term(2), Some(id)) && snapshot.configuration.is_none();
+        never_written && (vote == (Term(1), None) || has_campaigned)
+    }
+
     /// Whether entries are missing between the snapshot that ends at `snapshot` and the start of the log. If
     /// so, a newer snapshot covered these entries and has been lost.
     #[must_use]

@@ -260,7 +260,10 @@ fn damaged_files<F: Fs>(looked: raft_snapshot::Findings<F>) -> Vec<raft_snapshot
 
 impl<F: Fs> Opened<F> {
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.recovered.hard_state.cluster_id
+        self.recovered
+            .hard_state
+            .cluster_id
+            .filter(|_| !self.recovered.is_partly_initialized(self.node_id, &self.newest_snapshot))
     }
 
     /// The newest configuration in the log or the snapshot. It can be outdated if a snapshot is lost.

@@ -1,5 +1,12 @@
 //! Tests how nodes create a cluster when they start with the same `--join` list.
 
+use std::sync::Arc;
+
+use raft_core::fs::StdFs;
+use raft_core::storage::{LogStore, Write};
+use raft_core::types::{ClusterId, EntryId, HardState, NodeId, Term, WriteId};
+use raft_log::LogOptions;
+
 use crate::cluster::{Cluster, eventually};
 
 #[tokio::test]
@@ -81,4 +88,23 @@ async fn nodes_with_different_lists_create_no_cluster_and_report_it() {
         assert_eq!(first.nodes[at].serves().await.cluster_id, None);
     }
     second.nodes.clear();
+}
+
+#[tokio::test]
+async fn a_node_that_was_killed_before_its_first_entry_creates_the_cluster_again() {
+    let id = NodeId::new(7).unwrap();
+    for (nodes, current_term, voted_for) in [(3, Term(1), None), (1, Term(2), Some(id))] {
+        let mut cluster = Cluster::plan(nodes, &[]);
+        let dir = cluster.nodes.iter().min_by_key(|node| &node.peer).unwrap().dir.join("log");
+        let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+        raft_log::create(&dir, StdFs, &options, id).unwrap();
+        let (mut log, _) = raft_log::open(&dir, StdFs, &options, EntryId::ZERO, Arc::new(drop)).unwrap();
+        let hard_state = Some(HardState { cluster_id: Some(ClusterId(9)), current_term, voted_for });
+        log.submit(Write { id: WriteId::default().next(), hard_state, ..Write::default() });
+        while log.step() {}
+        drop(log);
+        cluster.nodes.iter_mut().for_each(|node| node.start());
+        cluster.leader().await;
+        assert_eq!(cluster.client().members().await.unwrap().len(), nodes);
+    }
 }

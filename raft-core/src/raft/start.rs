@@ -53,8 +53,9 @@ impl Raft {
         // If entries are missing between the snapshot and the log, they may have changed the configuration.
         // The node then ignores the snapshot's configuration, which may be outdated.
         let known = if first_lost.is_some() { &SnapshotMeta::NONE } else { &snapshot };
+        let (is_partial, hard_state) = (recovered.is_partly_initialized(id, &snapshot), recovered.hard_state);
         let history = configuration_history(known, recovered.configurations);
-        let hard_state = discard_partial_initialization(recovered.hard_state, terms.last(), recovered.floor);
+        let hard_state = if is_partial { HardState::default() } else { hard_state };
         // Enforces invariant `promise-kept`: before restarting, this node may have promised a leader to vote
         // for no other candidate. Promises are not stored, so it refuses votes for one election timeout.
         let may_have_promised = hard_state.current_term > Term(0);
@@ -162,16 +163,6 @@ fn configuration_history(
         }
     }
     all
-}
-
-/// Returns the hard state to start with. A crash during `initialize` can leave the cluster id on the disk
-/// without the first configuration entry. The node then starts as a new node without a cluster. Discarding
-/// the cluster id is safe, because a node tells its peers the id only after the first configuration is
-/// durable. A node whose log is empty because of disk damage keeps its hard state.
-fn discard_partial_initialization(hard_state: HardState, last: EntryId, floor: VoteFloor) -> HardState {
-    let never_written = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
-    let is_partial = never_written && hard_state.current_term == Term(1) && hard_state.voted_for.is_none();
-    if is_partial { HardState::default() } else { hard_state }
 }
 
 /// Invariant (stores-agree): the log contains the snapshot's last entry or starts after it, and no entry has

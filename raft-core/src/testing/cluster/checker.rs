@@ -91,7 +91,10 @@ impl Checker {
         // The node then starts in term 0, so the checker expects term 0. Losing term 1 is a violation only if
         // the node has sent messages in term 1. The check of `promised` below detects that case.
         let is_empty = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
-        if is_empty && hard_state.current_term == Term(1) && hard_state.voted_for.is_none() {
+        // The same holds for term 2 and the own vote, which a lone voter adds to that write.
+        let (raft, vote) = (running.driver.raft(), (hard_state.current_term, hard_state.voted_for));
+        let has_campaigned = vote == (Term(2), Some(raft.id())) && raft.configuration().is_none();
+        if is_empty && (vote == (Term(1), None) || has_campaigned) {
             hard_state = HardState::default();
         }
         let before = self.views.get(place);
