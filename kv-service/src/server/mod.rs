@@ -26,10 +26,12 @@ use std::collections::VecDeque;
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_net::connector::{Accepted, Access, BoxStream, Listener};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -129,17 +131,18 @@ impl Server {
 
     /// Accepts clients until the node begins to stop, and then returns their connections.
     pub(crate) fn start(self) -> impl Future<Output = Option<Clients>> {
-        // A socket reports its events to the runtime that has accepted it.
-        self.context.service.workers().for_connections().run(self.accept())
+        self.context.service.workers().clone().run(self.accept())
     }
 
     async fn accept(mut self) -> Clients {
         let mut stopping = self.context.stopping.clone();
+        let workers = self.context.service.workers().clone();
         loop {
+            let shared = placement::shared_thread(&workers, self.clients.connections.len());
             tokio::select! {
                 _ = stopping.changed() => return self.clients,
-                accepted = self.listener.accept() => match accepted {
-                    Ok(accepted) => self.admit(accepted),
+                accepted = placement::accept_for(shared, self.listener.accept()) => match accepted {
+                    Ok(accepted) => self.admit(accepted, shared),
                     Err(error) => pause_after(error).await,
                 },
                 accepted = Monitoring::accept(self.monitoring.as_mut()) => match accepted {
@@ -152,10 +155,15 @@ impl Server {
         }
     }
 
-    fn admit(&mut self, accepted: Accepted) {
+    fn admit(&mut self, accepted: Accepted, shared: Option<&Handle>) {
         let most = self.max_clients;
         if self.clients.connections.len() < most as usize {
-            self.clients.connections.spawn(self.connection(accepted, Capacity::Free));
+            let connection = self.connection(accepted, Capacity::Free);
+            let (tasks, workers) = (&mut self.clients.connections, self.context.service.workers());
+            match shared {
+                Some(thread) => tasks.spawn_on(placement::share_thread(workers.clone(), connection), thread),
+                None => tasks.spawn(connection),
+            };
         } else if self.clients.turned_away.len() < self.max_turned_away {
             self.clients.turned_away.spawn(self.connection(accepted, Capacity::Full { most }));
         } else {
@@ -171,12 +179,16 @@ impl Server {
     }
 
     /// Returns the task of a connection.
-    fn connection(&self, accepted: Accepted, capacity: Capacity) -> impl Future<Output = ()> + use<> {
+    fn connection(
+        &self,
+        accepted: Accepted,
+        capacity: Capacity,
+    ) -> Pin<Box<impl Future<Output = ()> + use<>>> {
         let Accepted { stream, remote, access } = accepted;
         let (context, policy) = (self.context.clone(), Arc::clone(&self.policy));
         let source = remote.parse().ok().map(|address: SocketAddr| address.ip());
         let client = Client::new(&context.service.parts().budget, source);
-        let connection = Box::pin(async move {
+        Box::pin(async move {
             let ended = tokio::select! {
                 biased;
                 () = client.memory.evicted() => Err(ConnectionError::Evicted),
@@ -189,14 +201,7 @@ impl Server {
                 Err(error) => tracing::debug!(%remote, %error, "client's connection ended"),
                 Ok(()) => {}
             }
-        });
-        let workers = self.context.service.workers().clone();
-        async move {
-            match workers.shares_consensus_thread() {
-                true => placement::share_thread(workers, connection).await,
-                false => connection.await,
-            }
-        }
+        })
     }
 }
 

@@ -9,15 +9,20 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+use tokio::runtime::Handle;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use crate::tasks::workers::Workers;
+
+/// Further connections never run on the consensus thread. Each event and each move of a connection costs that thread
+/// time outside of [`LONGEST_ROUND`], so their number needs a limit too.
+const MOST_SHARING: usize = 512;
 
 /// All further connections of a round move after this time.
 const LONGEST_ROUND: Duration = Duration::from_millis(20);
@@ -37,6 +42,21 @@ thread_local! {
     static USED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// Whether the connection that this thread polls is about to do long work.
     static LEAVES: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The consensus thread, if a new connection beside `open` others starts there.
+pub(super) fn shared_thread(workers: &Workers, open: usize) -> Option<&Handle> {
+    workers.shared_thread().filter(|_| open < MOST_SHARING)
+}
+
+/// Accepts a socket that reports its events to `thread`, or else to the runtime of the caller.
+pub(super) async fn accept_for<T>(thread: Option<&Handle>, accept: impl Future<Output = T>) -> T {
+    let mut accept = pin!(accept);
+    poll_fn(|context| {
+        let _entered = thread.map(Handle::enter);
+        accept.as_mut().poll(context)
+    })
+    .await
 }
 
 /// Runs a connection. The caller is a task of the consensus thread.
@@ -116,6 +136,13 @@ mod tests {
     use tokio::runtime::Builder;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_limited_number_of_connections_shares_the_thread() {
+        let workers = Workers::new(Handle::current(), Some(Handle::current()));
+        assert!(shared_thread(&workers, MOST_SHARING - 1).is_some());
+        assert!(shared_thread(&workers, MOST_SHARING).is_none());
+    }
 
     #[test]
     fn a_busy_connection_moves_to_a_worker_and_returns() {

@@ -17,13 +17,8 @@ impl Workers {
         Self { runtime: Some(runtime), shared_thread }
     }
 
-    pub(crate) const fn shares_consensus_thread(&self) -> bool {
-        self.shared_thread.is_some()
-    }
-
-    /// The threads on which a connection starts.
-    pub(crate) fn for_connections(&self) -> Self {
-        self.shared_thread.clone().map_or_else(|| self.clone(), |thread| Self::new(thread, None))
+    pub(crate) const fn shared_thread(&self) -> Option<&Handle> {
+        self.shared_thread.as_ref()
     }
 
     pub(crate) fn count(&self) -> usize {
