@@ -5,12 +5,14 @@
 //! The judge compares each watcher with the history of the store. The module `calls` compares the answers to
 //! all other clients with the same history. If both checks pass, all clients have seen the same history.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
+use kv_client::command::{Delete, Operation};
 use kv_client::{Change, Update};
 
 use crate::nodes::name;
-use crate::record::{Changes, Received, Record, Watched, describe};
+use crate::record::{Call, Changes, Outcome, Protocol, Received, Record, Watched, describe};
 
 pub(super) fn judge(record: &Record) -> Vec<String> {
     let violation = |watched: &Watched| {
@@ -30,6 +32,8 @@ fn check(watched: &Watched, record: &Record) -> Result<(), (u64, String)> {
         (!own.is_empty()).then_some((revision, own))
     });
     let mut expected = std::iter::from_fn(|| expected.next()).peekable();
+    let writes = record.calls.iter().filter(|call| call.has_changed());
+    let writes: HashMap<_, _> = writes.map(|call| (call.revision(), call)).collect();
     let mut last = 0;
     for (time, received) in &watched.received {
         let update = match received {
@@ -70,7 +74,13 @@ fn check(watched: &Watched, record: &Record) -> Result<(), (u64, String)> {
             }
             Some((revision, changes)) if revision == found => {
                 last = revision;
-                if is_sorted(update) && changes_of(update) == changes {
+                let is_ordered = match watched.protocol {
+                    Protocol::Native => is_sorted(update),
+                    Protocol::Grpc => {
+                        has_operation_order(update, writes.get(&Some(revision)).copied(), record)
+                    }
+                };
+                if is_ordered && update.changes.len() == changes.len() && changes_of(update) == changes {
                     continue;
                 }
                 format!("returned wrong changes at revision {revision}")
@@ -117,6 +127,34 @@ fn changes_of(update: &Update) -> Changes {
         (key.to_vec(), new.as_ref().map(|new| (new.meta, new.bytes.to_vec())))
     };
     update.changes.iter().map(change).collect()
+}
+
+/// Whether the changes have the order of the operations of `write`, as etcd's API requires. A revision without an
+/// answered call comes from a revocation, which has the order of the keys, or from a call with an unknown outcome.
+fn has_operation_order(update: &Update, write: Option<&Call>, record: &Record) -> bool {
+    let follows = |call: &Call, succeeded: bool| {
+        let transaction = call.transaction();
+        let mut operations = transaction.branch(succeeded).iter();
+        update.changes.iter().all(|change| operations.any(|operation| writes_key(operation, &change.key)))
+    };
+    if let Some(call @ Call { outcome: Outcome::Answered { result, .. }, .. }) = write {
+        // One operation changes its keys in ascending order.
+        let is_single = update.changes.len() == 1 || result.results.len() == 1;
+        return if is_single { is_sorted(update) } else { follows(call, result.succeeded) };
+    }
+    let mut unknown = record.calls.iter().filter(|call| matches!(call.outcome, Outcome::Unknown(_)));
+    is_sorted(update) || unknown.any(|call| follows(call, true) || follows(call, false))
+}
+
+fn writes_key(operation: &Operation<'_>, changed: &[u8]) -> bool {
+    match operation {
+        Operation::Put(put) => put.key == changed,
+        Operation::Append { key, .. } | Operation::Increment { key, .. } => *key == changed,
+        Operation::Delete(delete) => {
+            Operation::Delete(Delete { previous: false, ..*delete }) == Operation::delete(changed)
+        }
+        _ => false,
+    }
 }
 
 /// Whether the keys are in ascending order, without duplicates.
