@@ -51,7 +51,7 @@ pub struct ListenSettings {
     /// Create a certificate for the client port at each start, if it has none. Clients cannot verify it
     #[arg(long, env = "KV_CLIENT_SELF_SIGNED")]
     pub client_self_signed: bool,
-    /// A client that does not log in is the user whom the common name of its certificate names
+    /// A client that does not log in gets the common name of its certificate as its user name
     #[arg(long, env = "KV_CLIENT_CERT_USERS")]
     pub client_cert_users: bool,
     /// Certificate of the peer port, as a PEM file, instead of --tls-cert. It must contain the host of the

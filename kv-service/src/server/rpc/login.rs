@@ -50,7 +50,7 @@ pub(crate) fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
 }
 
 impl Api {
-    /// Whether a request names a user whom this node cannot check yet, because the node has just started.
+    /// Whether a request names a user that this node cannot check yet, because the node has just started.
     pub(crate) fn is_early(&self, headers: &HeaderMap) -> bool {
         !self.service.knows_access() && (token(headers).is_some() || self.certificate_user().is_some())
     }
