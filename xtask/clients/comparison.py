@@ -55,6 +55,13 @@ def may_change_twice(request):
     return has_both and ("request_txn" in text or '"range_end": "AA=="' in text)
 
 
+def is_serializable(request: dict) -> bool:
+    """Whether a request is a serializable range, or a transaction that has only such ranges."""
+    operations = request.get("success", []) + request.get("failure", [])
+    ranges = [operation.get("request_range", {}) for operation in operations] or [request]
+    return all(read.get("serializable") for read in ranges)
+
+
 class Comparison:
     """Two servers whose stores have the same content and revision."""
 
@@ -85,7 +92,7 @@ class Comparison:
     def call(self, path, request):
         """Sends a request to both servers, and compares the responses."""
         node = self.random.choice(self.nodes)
-        if request.get("serializable"):
+        if is_serializable(request):
             # A serializable read may return the state before the last write, so wait for this write.
             until("the node has the last revision", lambda: node.revision() >= self.requests.revision)
         found = [comparable(path, message) for message in node.call(path, request)]
