@@ -15,8 +15,10 @@ use crate::nodes::name;
 use crate::record::{Call, Changes, Outcome, Protocol, Received, Record, Watched, describe};
 
 pub(super) fn judge(record: &Record) -> Vec<String> {
+    let writes = record.calls.iter().filter(|call| call.has_changed());
+    let writes = writes.filter_map(|call| Some((call.revision()?, call))).collect();
     let violation = |watched: &Watched| {
-        let (revision, what) = check(watched, record).err()?;
+        let (revision, what) = check(watched, &writes, record).err()?;
         let Watched { protocol, home, prefix, .. } = watched;
         let title = format!("the {protocol} watch of {prefix:?} that began at {} {what}", name(*home));
         Some(format!("{title}\n{}", evidence(revision, record)))
@@ -26,14 +28,12 @@ pub(super) fn judge(record: &Record) -> Vec<String> {
 
 /// Compares the updates of a watcher with the history. An error contains the revision and the
 /// description of the first violation.
-fn check(watched: &Watched, record: &Record) -> Result<(), (u64, String)> {
+fn check(watched: &Watched, writes: &HashMap<u64, &Call>, record: &Record) -> Result<(), (u64, String)> {
     let mut expected = (1..).zip(&record.history).filter_map(|(revision, changes)| {
         let own = with_prefix(changes, watched.prefix);
         (!own.is_empty()).then_some((revision, own))
     });
     let mut expected = std::iter::from_fn(|| expected.next()).peekable();
-    let writes = record.calls.iter().filter(|call| call.has_changed());
-    let writes: HashMap<_, _> = writes.map(|call| (call.revision(), call)).collect();
     let mut last = 0;
     for (time, received) in &watched.received {
         let update = match received {
@@ -77,7 +77,7 @@ fn check(watched: &Watched, record: &Record) -> Result<(), (u64, String)> {
                 let is_ordered = match watched.protocol {
                     Protocol::Native => is_sorted(update),
                     Protocol::Grpc => {
-                        has_operation_order(update, writes.get(&Some(revision)).copied(), record)
+                        has_operation_order(update, writes.get(&revision).copied(), record)
                     }
                 };
                 if is_ordered && update.changes.len() == changes.len() && changes_of(update) == changes {

@@ -7,10 +7,15 @@ use crate::record::{Received, Watched};
 /// Returns a correct run. Revision 2 sets `a1`, 3 sets `b1`, 4 sets `a1` and `a2`, and 5 deletes
 /// `a1`.
 fn correct() -> Run {
+    with_puts_of(b"a1", b"a2")
+}
+
+/// Like [`correct`], with this order of the operations in revision 4.
+fn with_puts_of(first: &[u8], second: &[u8]) -> Run {
     let mut run = Run::new();
     run.put("a1", "1");
     run.put("b1", "2");
-    run.call(&Transaction::of(Operation::put(b"a1", b"3")).then(Operation::put(b"a2", b"3")));
+    run.call(&Transaction::of(Operation::put(first, b"3")).then(Operation::put(second, b"3")));
     run.call(&Transaction::of(Operation::delete(b"a1")));
     for (home, prefix) in ["", "a"].into_iter().enumerate() {
         let history = (1..).zip(&run.record.history);
@@ -97,6 +102,22 @@ fn each_damage_of_a_watch_is_found() {
         ),
     ];
     check(correct, &cases);
+}
+
+#[test]
+fn a_grpc_watch_has_the_order_of_the_operations_and_a_native_one_that_of_the_keys() {
+    let over_grpc = || {
+        let mut run = with_puts_of(b"a2", b"a1");
+        run.record.watched[1].protocol = Protocol::Grpc;
+        second(&mut run).changes.reverse();
+        run
+    };
+    let wrong = "returned wrong changes at revision 4";
+    let cases: [Case; 2] = [
+        ("sorted over gRPC", |run| second(run).changes.reverse(), wrong),
+        ("unsorted in native frames", |run| run.record.watched[1].protocol = Protocol::Native, wrong),
+    ];
+    check(over_grpc, &cases);
 }
 
 /// Adds a progress report after the first update, which has revision 2.
