@@ -56,16 +56,17 @@ async fn with_one_authority_the_peer_port_checks_purpose_address_and_names() {
         authority.issue("app", &["localhost"], BOTH),
         authority.issue("node", &["127.0.0.1"], BOTH),
         authority.issue("node", &["127.255.255.254"], BOTH),
+        authority.issue("node", &["*.nodes.test"], BOTH),
     ];
     let revoked = format!("--peer-crl {}", authority.revoke(&[&callers[2]], false));
     for (rule, expected) in [
-        ("", [false, true, true, false]),
-        ("--peer-any-address", [false, true, true, true]),
-        ("--peer-allowed-cn other,node", [false, false, true, false]),
-        ("--peer-allowed-host localhost", [false, true, false, false]),
-        (&callers[2].flags("peer-dial"), [false, true, true, false]),
-        (&callers[0].flags("peer-dial"), [true, true, true, false]),
-        (&revoked, [false, true, false, false]),
+        ("", [false, true, true, false, false]),
+        ("--peer-any-address", [false, true, true, true, true]),
+        ("--peer-allowed-cn other,node", [false, false, true, false, false]),
+        ("--peer-allowed-host localhost", [false, true, false, false, false]),
+        (&callers[2].flags("peer-dial"), [false, true, true, false, false]),
+        (&callers[0].flags("peer-dial"), [true, true, true, false, false]),
+        (&revoked, [false, true, false, false, false]),
     ] {
         let mut cluster = Cluster::plan(1, &[]);
         let flags = ["client", "peer"].map(|port| authority.flags(port, &cluster)).join(" ");
