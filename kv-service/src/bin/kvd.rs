@@ -36,11 +36,13 @@ const EXIT_DAMAGED: u8 = 8;
 
 fn main() -> ExitCode {
     end_on_panic();
-    let invocation = Invocation::parse(env::args_os()).unwrap_or_else(|error| error.exit());
+    let mut invocation = Invocation::parse(env::args_os()).unwrap_or_else(|error| error.exit());
     if !matches!(invocation.command, Command::Manual { .. }) {
         // The node's files contain all values and the key that signs tokens, so only their owner
-        // may read them.
-        umask(Mode::RWXG | Mode::RWXO);
+        // may read them. As in etcd, the inherited mask decides who may connect to a Unix socket.
+        let inherited = umask(Mode::RWXG | Mode::RWXO);
+        let permitted = (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(inherited);
+        invocation.extra.socket_mode = Some(permitted.bits() as _);
     }
     let done = match &invocation.command {
         Command::Run(args) => return run(&invocation, args.settings.clone()),

@@ -40,6 +40,9 @@ pub struct ExtraSettings {
     /// Count --token-ttl from the login, so that a token also expires while it is in use
     #[arg(long, env = "KV_TOKEN_TTL_FROM_LOGIN")]
     pub token_ttl_from_login: bool,
+    /// The permissions of Unix sockets. Without them, the umask of the process applies.
+    #[arg(skip)]
+    pub socket_mode: Option<u32>,
     /// Only nodes with the same token form a new cluster together. The token is no secret
     #[arg(long, env = "KV_CLUSTER_TOKEN", value_name = "TEXT")]
     pub cluster_token: Option<String>,

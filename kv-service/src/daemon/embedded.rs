@@ -87,7 +87,7 @@ impl Node {
         let serve = async move |workers| {
             let started_daemon = async {
                 let bound = match has_ports {
-                    true => Some(Ports::bind(plan).await?.0),
+                    true => Some(Ports::bind(plan, None).await?.0),
                     false => None,
                 };
                 let (client, peer) =

@@ -77,7 +77,7 @@ pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
     threads::block_on(extra, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
         descriptors::raise_limit();
-        let (ports, metrics) = Ports::bind(extra.listen.plan(&config)?).await?;
+        let (ports, metrics) = Ports::bind(extra.listen.plan(&config)?, extra.socket_mode).await?;
         // A new node can wait for its peers without a time limit.
         let daemon = tokio::select! {
             started = Daemon::start_with(&Os, config, extra, ports, metrics, workers) => started?,

@@ -1,8 +1,10 @@
 //! Loads the certificates of the ports, and binds their sockets.
 
+use std::fs::{Permissions, set_permissions};
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -25,7 +27,10 @@ pub(crate) struct Ports {
 
 impl Ports {
     /// Also returns the listener for metrics and probes, if the node has one.
-    pub(super) async fn bind(plan: Plan) -> Result<(Self, Option<Box<dyn Listener>>), StartError> {
+    pub(super) async fn bind(
+        plan: Plan,
+        socket_mode: Option<u32>,
+    ) -> Result<(Self, Option<Box<dyn Listener>>), StartError> {
         let Plan { client, peer, metrics, dials_with_tls } = plan;
         let (client_tls, peer_tls) = (load(&client)?, load(&peer)?);
         warn_of_plain_urls(&client);
@@ -41,15 +46,15 @@ impl Ports {
             _ => Arc::new(PeerConnector),
         };
         let ports = Self {
-            client: listen(&client, client_tls.as_ref()).await?,
-            peer: listen(&peer, peer_tls.as_ref()).await?,
+            client: listen(&client, client_tls.as_ref(), socket_mode).await?,
+            peer: listen(&peer, peer_tls.as_ref(), socket_mode).await?,
             network: Network::with_certificates(connector, peer_tls, client_tls.clone()),
         };
         if metrics.is_empty() {
             return Ok((ports, None));
         }
         let metrics = Port { name: "metrics", urls: metrics, has_own_urls: true, ..client };
-        Ok((ports, Some(listen(&metrics, client_tls.as_ref()).await?)))
+        Ok((ports, Some(listen(&metrics, client_tls.as_ref(), socket_mode).await?)))
     }
 }
 
@@ -101,7 +106,11 @@ fn warn_of_strangers(peer: &Port, trusts_clients: bool) {
     }
 }
 
-async fn listen(port: &Port, tls: Option<&Arc<Tls>>) -> Result<Box<dyn Listener>, StartError> {
+async fn listen(
+    port: &Port,
+    tls: Option<&Arc<Tls>>,
+    socket_mode: Option<u32>,
+) -> Result<Box<dyn Listener>, StartError> {
     let (mut listeners, mut bound) = (Vec::new(), Vec::new());
     for url in &port.urls {
         // etcd's `localhost` is the address of IPv4, even if the resolver lists that of IPv6 first.
@@ -114,7 +123,7 @@ async fn listen(port: &Port, tls: Option<&Arc<Tls>>) -> Result<Box<dyn Listener>
             continue;
         }
         bound.push(socket);
-        let listener = bind(port, &address).await;
+        let listener = bind(port, &address, socket_mode).await;
         let mut listener =
             listener.map_err(|source| StartError::Listen { port: port.name, address, source })?;
         if url.is_encrypted() {
@@ -126,9 +135,13 @@ async fn listen(port: &Port, tls: Option<&Arc<Tls>>) -> Result<Box<dyn Listener>
     Ok(Box::new(Listeners(listeners)))
 }
 
-async fn bind(port: &Port, address: &Address) -> io::Result<Box<dyn Listener>> {
+async fn bind(port: &Port, address: &Address, socket_mode: Option<u32>) -> io::Result<Box<dyn Listener>> {
     if let Some(path) = address.socket_path() {
-        return Ok(Box::new(UnixListener::bind(path.as_ref()).await?));
+        let listener = UnixListener::bind(path.as_ref()).await?;
+        if let Some(mode) = socket_mode {
+            set_permissions(path, Permissions::from_mode(mode))?;
+        }
+        return Ok(Box::new(listener));
     }
     let listener = match address.as_str().parse::<SocketAddr>() {
         Ok(any) if any.ip().is_unspecified() && port.has_own_urls => {

@@ -228,8 +228,13 @@ impl Node {
 
     /// Starts the node with a hard limit of open files.
     pub(crate) fn start_with_descriptors(&mut self, limit: usize) {
+        self.start_after(&format!("ulimit -n {limit}"));
+    }
+
+    /// Starts the node from a shell that has run `command`.
+    pub(crate) fn start_after(&mut self, command: &str) {
         let (kvd, mut shell) = (self.command(), Command::new("sh"));
-        shell.args(["-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh"]);
+        shell.args(["-c", &format!("{command} && exec \"$@\""), "sh"]);
         shell.arg(kvd.get_program()).args(kvd.get_args());
         for (name, value) in kvd.get_envs() {
             match value {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -114,6 +115,17 @@ async fn nodes_form_a_cluster_over_unix_sockets_with_self_signed_certificates() 
     start(&mut cluster, "--peer-self-signed").await;
     cluster.client().put("key", "value").await.unwrap();
     cluster.nodes[0].says("the peer port has no authority").await;
+}
+
+#[tokio::test]
+async fn the_inherited_umask_applies_to_a_unix_socket_but_not_to_the_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("socket");
+    let mut cluster = Cluster::plan(1, &["--listen-client", &format!("unix://{}", socket.display())]);
+    let node = &mut cluster.nodes[0];
+    node.start_after("umask 007");
+    node.says("node starting").await;
+    assert_eq!([&socket, &node.dir].map(|path| path.metadata().unwrap().mode() & 0o777), [0o770, 0o700]);
 }
 
 #[tokio::test]
