@@ -1,5 +1,7 @@
 //! Calls that list and change the members of the cluster.
 
+use std::time::Duration;
+
 use kv_client::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
@@ -8,16 +10,20 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::protocol::{Body, ChangeRefusal, MemberChange, Refusal};
 use raft_core::configuration;
 use raft_core::types::NodeId;
+use tokio::time::{Instant, sleep};
 
 use crate::replica::address::url::{Url, Urls};
 use crate::replica::roster::{Applicant, Denial, Details, Edit, IdSource, Port, is_learner};
 use crate::server::rpc::call::Call;
-use crate::server::rpc::errors::{failed, invalid, refused};
+use crate::server::rpc::errors::{change_in_progress, failed, invalid, refused};
 use crate::server::rpc::status::{Code, Status};
 use crate::service::Service;
 
 /// The maximum total length of the peer URLs of one member.
 const MOST_URL_BYTES: usize = 8 << 10;
+
+/// The pause before the node repeats a removal.
+const PAUSE: Duration = Duration::from_millis(20);
 
 pub(crate) async fn list(mut call: Call, request: MemberListRequest) -> Result<MemberListResponse, Status> {
     if request.linearizable {
@@ -65,7 +71,13 @@ pub(crate) async fn remove(
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
     let changes = vec![MemberChange::Remove { id: request.id }];
-    call.ask(Body::ChangeMembers { changes, force: false }).await?;
+    // Nodes change the members by themselves, for example to publish their URLs. etcd's clients do not retry.
+    while let Err(status) = call.ask(Body::ChangeMembers { changes: changes.clone(), force: false }).await {
+        if status != change_in_progress() || Instant::now() + PAUSE >= call.deadline {
+            return Err(status);
+        }
+        sleep(PAUSE).await;
+    }
     // A node that has removed itself gets no further entries, so it cannot catch up.
     if request.id != call.api.service.local().node_id.get() {
         call.catch_up().await?;

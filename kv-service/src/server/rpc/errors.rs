@@ -48,6 +48,11 @@ pub(crate) fn is_temporary(status: &Status) -> bool {
     status.code == Code::Unavailable || status.text == too_many_requests().text
 }
 
+/// The error for a change of the members that must wait for an earlier entry.
+pub(crate) fn change_in_progress() -> Status {
+    Status::new(Code::Unavailable, "the leader has not committed an earlier change yet: try again")
+}
+
 /// The error for a request whose key is empty.
 pub(crate) fn no_key() -> Status {
     invalid(NO_KEY)
@@ -94,6 +99,9 @@ pub(crate) fn refused(refusal: &Refusal) -> Status {
         }
         Refusal::MembersUnchanged(ChangeRefusal::QuorumAtRisk { .. }) => {
             Status::new(Code::Unavailable, "etcdserver: unhealthy cluster")
+        }
+        Refusal::MembersUnchanged(ChangeRefusal::TooEarly | ChangeRefusal::InProgress { .. }) => {
+            change_in_progress()
         }
         Refusal::MembersUnchanged(ChangeRefusal::NoVoter) => {
             failed("etcdserver: re-configuration failed due to not enough started members")

@@ -1,5 +1,6 @@
 //! Tests members that join and restart in the way of etcd.
 
+use futures_util::future::try_join_all;
 use kv_client::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberPromoteRequest, MemberPromoteResponse,
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
@@ -76,6 +77,16 @@ async fn a_learner_is_added_before_it_starts_and_promoted_only_in_sync() {
     let promoted = eventually("the promotion", async || promote(&grpc, id).await.ok()).await;
     assert!(promoted.members.contains(&Member { is_learner: false, ..started }));
     assert_eq!(promote(&grpc, id).await, Err(failed(9, "etcdserver: can only promote a learner member")));
+}
+
+#[tokio::test]
+async fn a_removal_at_the_leader_waits_for_an_earlier_change() {
+    let ((cluster, grpc), mut ids) = (first_of(5, &[]).await, Vec::new());
+    for node in &cluster.nodes[1..] {
+        ids.push(add(&grpc, url(&node.peer), true).await.unwrap().id);
+    }
+    try_join_all(ids.into_iter().map(|id| remove(&grpc, id))).await.unwrap();
+    assert_eq!(members(&grpc).await.len(), 1);
 }
 
 #[tokio::test]
