@@ -3,6 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use kv_client::command::{Comparison, Operation, Target, Transaction};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpListener;
@@ -85,6 +86,20 @@ pub(super) async fn fails_with(import: Child, text: &str) {
     let ended = ended.expect("the import ends").expect("kvctl has started");
     let said = String::from_utf8_lossy(&ended.stderr);
     assert!(!ended.status.success() && said.contains(text), "{said}");
+}
+
+#[tokio::test]
+async fn keys_and_values_above_the_native_limits_move_too() {
+    let [old, new] = [(); 2].map(|()| Cluster::start_with(1, &["--max-request-bytes", "8MiB"]));
+    let (key, value) = (vec![b'k'; 5000], vec![1; 5 << 20]);
+    old.client().wide_transaction(Transaction::of(Operation::put(&key, &value))).await.unwrap();
+    let mut moving = import(&new, &old.nodes[0].client);
+    let mut said = BufReader::new(moving.stderr.take().unwrap()).lines();
+    while !said.next_line().await.unwrap().expect("it copies all keys").contains("press Ctrl-C") {}
+    kill_process(Pid::from_raw(moving.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
+    assert!(moving.wait().await.unwrap().success(), "{:?}", said.next_line().await);
+    let is_equal = Transaction::default().when(Comparison::equal(&key, Target::Value(&value)));
+    assert!(new.client().wide_transaction(is_equal).await.unwrap().value.succeeded);
 }
 
 #[tokio::test]

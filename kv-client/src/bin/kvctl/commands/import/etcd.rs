@@ -32,7 +32,7 @@ use crate::signals::Signals;
 use leases::Leases;
 use source::Source;
 
-/// The maximum number of changes in one transaction. The import also starts a new transaction once the size
+/// The maximum number of changes in one transaction. The import also starts a new transaction before the size
 /// of the current one exceeds [`BYTES_AT_ONCE`].
 const CHANGES_AT_ONCE: usize = 100;
 const BYTES_AT_ONCE: usize = 1 << 20;
@@ -120,7 +120,7 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
 
 /// Connects to etcd, and copies all keys. Also returns the revision of the copy.
 async fn start(client: &Client, args: EtcdArgs) -> Result<(Mirror<'_>, i64)> {
-    let first = client.prefix("").next_page().await?;
+    let first = client.scan(RangeQuery { keys_only: true, ..RangeQuery::default() }).next_page().await?;
     let is_empty = first.is_none_or(|page| page.records.is_empty());
     ensure!(
         is_empty,
@@ -253,7 +253,8 @@ impl Mirror<'_> {
             events.iter().filter_map(|event| Some((event.r#type() == EventType::Put, event.kv.as_ref()?)));
         let (mut changes, mut keys, mut bytes) = (Vec::<(bool, &KeyValue)>::new(), BTreeSet::new(), 0);
         for (is_put, pair) in pairs {
-            let is_full = changes.len() == CHANGES_AT_ONCE || bytes > BYTES_AT_ONCE;
+            let length = pair.key.len() + pair.value.len();
+            let is_full = changes.len() == CHANGES_AT_ONCE || bytes + length > BYTES_AT_ONCE;
             if is_full || changes.iter().any(|(_, other)| are_rivals(pair, other)) || !keys.insert(&pair.key)
             {
                 self.commit(std::mem::take(&mut changes)).await?;
@@ -263,7 +264,7 @@ impl Mirror<'_> {
             if is_put && pair.lease != 0 {
                 self.adopt(pair.lease).await?;
             }
-            bytes += pair.key.len() + pair.value.len();
+            bytes += length;
             changes.push((is_put, pair));
         }
         self.commit(changes).await
@@ -276,7 +277,7 @@ impl Mirror<'_> {
         let mut attempts = 0;
         loop {
             let then = changes.iter().map(|(is_put, pair)| operation(*is_put, pair)).collect();
-            let done = self.client.transaction(Transaction { then, ..Transaction::default() }).await;
+            let done = self.client.wide_transaction(Transaction { then, ..Transaction::default() }).await;
             attempts += 1;
             match done {
                 // A put refers to a lease that has already ended in the new cluster. If the lease has also
@@ -311,7 +312,7 @@ impl Mirror<'_> {
 
 /// Compares all keys and values of both clusters. Returns the number of keys.
 async fn compare(source: &mut Source, client: &Client, revision: i64, with_revisions: bool) -> Result<u64> {
-    let query = RangeQuery { keys_only: with_revisions, ..RangeQuery::default() };
+    let query = RangeQuery { keys_only: true, ..RangeQuery::default() };
     let (mut own, mut after, mut count) = (client.scan(query), Vec::new(), 0);
     let mut records = Vec::new().into_iter();
     loop {
@@ -326,15 +327,12 @@ async fn compare(source: &mut Source, client: &Client, revision: i64, with_revis
                 let (found, lease) = (record.meta.lease.cast_signed(), pair.lease);
                 let ours = [record.meta.create_revision, record.meta.mod_revision, record.meta.version];
                 let theirs = [pair.create_revision, pair.mod_revision, pair.version].map(i64::cast_unsigned);
-                (&record.key, found) == (&pair.key, lease)
-                    && if with_revisions { ours == theirs } else { record.value == pair.value }
+                (&record.key, found) == (&pair.key, lease) && (!with_revisions || ours == theirs)
             });
             ensure!(is_equal, "the clusters differ from the key \"{}\" on", pair.key.escape_ascii());
             count += 1;
         }
-        if with_revisions {
-            replay::check_values(client, &page.kvs).await?;
-        }
+        replay::check_values(client, &page.kvs).await?;
         match page.kvs.last() {
             Some(last) if page.more => after = last.key.to_vec(),
             _ => break,
