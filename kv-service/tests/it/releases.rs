@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use crate::cluster::{Cluster, PATIENCE, eventually, kvctl, kvd, touch};
 use crate::operator::Said;
-use crate::{folder, raw};
+use crate::{folder, http, raw};
 
 /// The hello of the clients of cd7c1a0: protocol 1 to 1, and no token.
 const OLD_HELLO: [u8; 3] = [1, 1, 0];
@@ -112,6 +112,12 @@ impl Fixture {
         }
         let members = self.kvctl(1, "member list").await;
         assert!((1..=self.members()).all(|node| members.contains(&self.address(node, 7201))), "{members}");
+        if let Some(expected) = self.text("expected-members") {
+            let list = http::request("POST", "/v3/cluster/member/list", b"", b"{}");
+            let found =
+                http::exchange(&kv_client::TcpConnector, &self.address(1, 7101), &list, PATIENCE).await;
+            assert!(found.contains(expected.trim()), "{}: {found}", self.name);
+        }
         if let Some(expected) = self.text("expected-access.jsonl") {
             let mut found = String::new();
             for list in ["user list -o json", "role list -o json", "lease keys a1 -o json"] {
@@ -163,7 +169,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
     let files =
         fs::read_dir(fixtures()).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
     let names: Vec<_> = files.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 11, "{names:?}");
+    assert!(names.len() >= 13, "{names:?}");
     for name in names {
         let mut fixture = Fixture::unpack(&name);
         if fixture.path("backup").exists() {

@@ -12,9 +12,9 @@ use crate::store::bcrypt;
 
 const PAGE_BYTES: usize = 4096;
 
-fn saved() -> [Vec<u8>; 2] {
+fn saved() -> [Vec<u8>; 3] {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/etcd-snapshots");
-    ["3.4", "3.5"].map(|version| fs::read(format!("{folder}/{version}.db")).unwrap())
+    ["3.4", "3.5", "3.6"].map(|version| fs::read(format!("{folder}/{version}.db")).unwrap())
 }
 
 /// Returns the store, or the description of the damage.
@@ -57,7 +57,7 @@ fn each_version_has_its_keys_history_leases_and_users() {
 
 #[test]
 fn a_cut_or_changed_file_is_refused() {
-    let [_, bytes] = saved();
+    let [_, bytes, _] = saved();
     for at in
         (0..bytes.len()).step_by(512).flat_map(|at| [at, at + 31, at + 32]).filter(|at| *at < bytes.len())
     {
@@ -71,7 +71,7 @@ fn a_cut_or_changed_file_is_refused() {
 
 #[test]
 fn a_branch_that_contains_itself_is_refused() {
-    let [_, mut bytes] = saved();
+    let [_, mut bytes, _] = saved();
     for branch in bytes.chunks_exact_mut(PAGE_BYTES).filter(|page| page[8..10] == [1, 0]) {
         branch.copy_within(..8, 24);
     }
