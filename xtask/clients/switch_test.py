@@ -38,8 +38,8 @@ class Machine:
 
 
 with Site() as site:
-    before, on_each, after = manual("Replace the program")
-    assert len(before + on_each + after) <= 10
+    [check], before, on_each, after = manual("Replace the program")
+    assert len([check, *before, *on_each, *after]) <= 10
     members = site.members(3)
     machines, servers = [Machine(site, member) for member in members], list(map(address, members))
     client = {"ETCDCTL_ENDPOINTS": servers[0]}
@@ -48,6 +48,7 @@ with Site() as site:
         site.run(f"etcdctl put {key} old", client)
     saved = keys(servers[0])
 
+    machines[0].run(check)
     for command in before:
         site.run(command, client)
     for machine in machines:
@@ -69,3 +70,13 @@ with Site() as site:
     until("etcd has the keys", lambda: values(empty) == values(servers[0]))
     site.run("etcdctl del a", client)
     until("etcd has the change", lambda: values(empty) == values(servers[0]))
+
+    for machine in machines:
+        machine.run("systemctl stop etcd")
+    for machine in machines:
+        machine.run('rm -r "$ETCD_DATA_DIR"')
+        machine.run('mv "$ETCD_DATA_DIR.old" "$ETCD_DATA_DIR"')
+        machine.run('mv "$(command -v etcd).old" "$(command -v etcd)"')
+        machine.run("systemctl start --no-block etcd")
+    until("the old etcd answers", lambda: all(map(answers, servers)))
+    assert keys(servers[0]) == saved

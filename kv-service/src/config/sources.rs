@@ -132,8 +132,9 @@ impl Invocation {
     #[doc(hidden)]
     pub fn check(&self, settings: Settings) -> Result<Config, String> {
         let dir = &settings.folder.dir;
-        // A node that already keeps its files beside those of etcd continues to start.
-        if self.etcd.is_some() || !dir.join(LOG).exists() {
+        // A node that already keeps its files beside those of etcd continues to start. Operators run `kvd config`
+        // before they stop etcd.
+        if !matches!(self.command, Command::Config(_)) && (self.etcd.is_some() || !dir.join(LOG).exists()) {
             etcd::folder::refuse_etcd_data(dir)?;
         }
         self.combine(settings).map_err(|error| match (&self.command, &self.etcd) {

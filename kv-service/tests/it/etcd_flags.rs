@@ -71,6 +71,7 @@ fn a_folder_with_the_data_of_etcd_stays_unchanged() {
     fs::create_dir_all(member.join("snap")).unwrap();
     fs::write(member.join("snap/db"), "data").unwrap();
     for folder in [dir.path(), &member] {
+        output(kvd().args(["config", "etcd", "--data-dir"]).arg(folder), 0);
         for line in
             ["etcd --data-dir", "run --dir", "snapshot restore file --data-dir", "recover --yes --dir"]
         {
