@@ -78,7 +78,7 @@ def join(new, member, authority):
     [learner] = [found for found in member.members() if found.get("isLearner")]
     # kubeadm recognises a member that has not started by its empty name.
     assert not learner.get("name") and not learner.get("clientURLs"), learner
-    promote = [*CLIENT, "member", "promote", f"{learner['ID']:x}"]
+    promote = [*CLIENT, "--command-timeout=15s", "member", "promote", f"{learner['ID']:x}"]
     early = member.attempt(*promote)
     assert "can only promote a learner member which is in sync" in early.stderr, early
     new.generate(

@@ -15,7 +15,7 @@ REPLICAS = 3
 class ControlPlane:
     """An API server and a controller manager."""
 
-    def __init__(self, folder, stores=nodes.ADDRESSES, controllers=True):
+    def __init__(self, folder, stores=nodes.ADDRESSES, controllers=True, flags=()):
         self.folder, self.port = folder, nodes.free_port()
         self.processes = []
         key, tokens = f"{folder}/accounts.key", f"{folder}/tokens.csv"
@@ -26,7 +26,7 @@ class ControlPlane:
                  f"--secure-port={self.port}", "--bind-address=127.0.0.1", f"--cert-dir={folder}",
                  f"--token-auth-file={tokens}", "--authorization-mode=RBAC",
                  "--service-cluster-ip-range=10.0.0.0/24", "--service-account-issuer=test",
-                 f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}")
+                 f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}", *flags)
         until("the API server is ready", self.is_ready, START_LIMIT)
         if controllers:
             self.run("kube-controller-manager", f"--kubeconfig={self.settings()}", "--secure-port=0",

@@ -97,7 +97,8 @@ def versions(plane):
 
 
 def api_server(site, stores):
-    plane = ControlPlane(site.folder, stores, controllers=False)
+    # The lease of the reconciler would expire if a slow machine needs more than 5 s for the switch.
+    plane = ControlPlane(site.folder, stores, controllers=False, flags=["--endpoint-reconciler-type=none"])
     site.callback(site.enter_context(plane.processes[0]).kill)
     return plane
 

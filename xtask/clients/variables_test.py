@@ -62,6 +62,8 @@ class Node(Machine):
         self.variables = {f"ETCD_{name}": value for name, value in (variables | extra).items()}
         self.client = ["etcdctl", "--endpoints=https://127.0.0.1:2379", f"--cacert={folder}/clients.crt"]
         self.client += [f"--cert={self.root}/node.crt", f"--key={self.root}/node.key"]
+        # A repetition fails if a change of the members succeeds after its timeout.
+        self.client += ["--command-timeout=15s"]
 
     def boot(self, variables):
         self.process = self.start(["etcd"], self.variables | variables)
@@ -96,7 +98,9 @@ def check(nodes):
     last.boot(assignments(first.retry("member", "add", last.name, f"--peer-urls={last.url}")))
     assert last.retry("get", "--prefix", "m", "--print-value-only").split() == ["written"] * 3
     voter = f"started, {last.name}, {last.url}, {last.variables['ETCD_ADVERTISE_CLIENT_URLS']}, false"
-    until("the new member votes", lambda: voter in first.retry("member", "list"))
+    until("the new member is listed", lambda: voter in first.retry("member", "list"))
+    # The list shows the reserved role, and the status the current one.
+    until("the new member votes", lambda: "isLearner" not in last.retry("endpoint", "status", "-w", "json"))
 
     # A node with data needs none of the initial settings.
     last.process.terminate()
