@@ -29,6 +29,7 @@ const ADMITTED_KEYS: usize = 62_000;
 pub(crate) enum Kind {
     Burst,
     UnreadAnswers,
+    UnreadRenewals,
     IdleStreams,
     SlowReaders,
     IncompleteRequests,
@@ -67,7 +68,14 @@ impl Kind {
 
     /// Whether the kind hoards, and has no step that must succeed.
     const fn only_hoards(self) -> bool {
-        matches!(self, Self::UnreadAnswers | Self::IdleStreams | Self::SlowReaders | Self::IncompleteRequests)
+        matches!(
+            self,
+            Self::UnreadAnswers
+                | Self::UnreadRenewals
+                | Self::IdleStreams
+                | Self::SlowReaders
+                | Self::IncompleteRequests
+        )
     }
 }
 
@@ -125,6 +133,7 @@ impl Stage {
             Kind::UnreadAnswers => {
                 join_all([Grpc, Native, Json].map(|via| noise.unread_answers(via, scale.hoard(1500)))).await;
             }
+            Kind::UnreadRenewals => noise.unread_renewals(scale.hoard(8000)).await,
             Kind::IdleStreams => noise.idle_streams(scale.hoard(128_000)).await,
             Kind::SlowReaders => {
                 let readers = [(Grpc, 300), (Native, 60), (Json, 20)];

@@ -76,9 +76,7 @@ fn check(watched: &Watched, writes: &HashMap<u64, &Call>, record: &Record) -> Re
                 last = revision;
                 let is_ordered = match watched.protocol {
                     Protocol::Native => is_sorted(update),
-                    Protocol::Grpc => {
-                        has_operation_order(update, writes.get(&revision).copied(), record)
-                    }
+                    Protocol::Grpc => has_operation_order(update, writes.get(&revision).copied(), record),
                 };
                 if is_ordered && update.changes.len() == changes.len() && changes_of(update) == changes {
                     continue;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use kv_client::command::{Operation, Query, Transaction};
 use kv_client::etcd::etcdserverpb::range_request::SortTarget;
 use kv_client::etcd::etcdserverpb::request_op::Request as Step;
+use kv_client::etcd::etcdserverpb::{LeaseKeepAliveRequest, RangeResponse};
 use kv_client::protocol::{Body, Consistency, WatchQuery};
 use tokio::time::sleep;
 
@@ -101,6 +102,13 @@ impl Noise {
         .await;
     }
 
+    /// Opens gRPC streams that each send 2,000 renewals, and reads no answer.
+    pub(crate) async fn unread_renewals(&self, streams: usize) {
+        let renewals = grpc(&LeaseKeepAliveRequest { id: 1 }).repeat(2000);
+        self.together(shares(streams, 500).map(|calls| self.leave_open(&[KEEP_ALIVE], &renewals, calls)))
+            .await;
+    }
+
     /// Requests the first `keys` numbered keys `count` times, and reads no answer. The ranges descend by key or
     /// by value. Each has its own connection, and every third uses JSON.
     pub(crate) async fn unread_ranges(&self, prefix: &str, keys: usize, count: usize) {
@@ -129,8 +137,18 @@ impl Noise {
                 }
             }
             Protocol::Native => {
-                let query =
-                    WatchQuery { start: prefix.into(), end: end(prefix).into(), ..WatchQuery::default() };
+                // The node answers a watch without a revision at once.
+                let Ok(RangeResponse { header: Some(header), .. }) = self.call(RANGE, &get(SMALL)).await
+                else {
+                    return;
+                };
+                let revision = header.revision.cast_unsigned() + 1;
+                let query = WatchQuery {
+                    start: prefix.into(),
+                    end: end(prefix).into(),
+                    revision,
+                    ..WatchQuery::default()
+                };
                 let encode = |number| native(number, Body::Watch(query.clone()), Vec::new());
                 let send = |watches| self.send(protocol, WATCH, (0..watches).map(encode).collect());
                 self.together(shares(count, NATIVE_CALLS).map(send)).await;

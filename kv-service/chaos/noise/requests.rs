@@ -72,12 +72,12 @@ pub(super) fn json(path: &str, request: &impl Serialize) -> Vec<u8> {
 }
 
 /// Returns the first bytes of a native connection.
-pub(super) fn hello(credentials: Option<Credentials>) -> Vec<u8> {
+pub(crate) fn hello(credentials: Option<Credentials>) -> Vec<u8> {
     let hello = ClientHello { protocol: ProtocolRange::OURS, credentials, forward: true };
     [&PREAMBLE[..], &frame(&encode_head(&hello), Vec::new())].concat()
 }
 
-pub(super) fn native(number: usize, body: Body, tail: Vec<u8>) -> Vec<u8> {
+pub(crate) fn native(number: usize, body: Body, tail: Vec<u8>) -> Vec<u8> {
     frame(&encode_head(&Request { id: number as u64 + 1, deadline_ms: 0, user: None, body }), tail)
 }
 

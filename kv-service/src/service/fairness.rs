@@ -14,6 +14,8 @@ pub(crate) enum Work {
     Read,
     /// A read of any number of keys, on its own thread.
     LongRead,
+    /// A follower waits for a long read of the leader, where all forwarded requests share one connection's permits.
+    ForwardedRead,
     /// A watch reads changes.
     Watch,
     /// A write that reads ranges. All later writes wait for it, on all nodes. Its size is the number of visited keys.
@@ -28,9 +30,10 @@ pub(crate) enum Work {
 }
 
 impl Work {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Read,
         Self::LongRead,
+        Self::ForwardedRead,
         Self::Watch,
         Self::ScanningWrite,
         Self::LongWrite,
@@ -45,7 +48,7 @@ impl Work {
 
     const fn per_connection(self) -> usize {
         match self {
-            Self::Read => 4,
+            Self::Read | Self::ForwardedRead => 4,
             Self::Watch => 16,
             Self::CopyingWrite => 96,
             Self::ScanningWrite => 10_000,
@@ -58,7 +61,7 @@ impl Work {
         match self {
             Self::Read => 8 * workers,
             Self::LongRead => workers.max(2),
-            Self::Watch => 1024,
+            Self::Watch | Self::ForwardedRead => 1024,
             Self::ScanningWrite => 15_000,
             Self::LongWrite => 16 << 20,
             Self::CopyingWrite => 128,

@@ -20,10 +20,10 @@ use tokio::time::{Instant, timeout_at};
 
 pub(super) use old_leader::OldLeader;
 
-use super::Service;
 use super::peers::{PeerRequest, decode_answer, has_entry};
 use super::reply::{Answered, Demand, Reply};
 use super::request::{Caller, Request};
+use super::{AFTER_ALL_KEYS, Service, Work};
 use crate::replica::calls::Message;
 use crate::replica::calls::forward::{Forwarded, Repeat};
 
@@ -51,6 +51,13 @@ impl Service {
     pub(super) fn forward(self: &Arc<Self>, request: Request, reply: Reply) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
+            let permit = match is_long_read(&request.body) {
+                true => Some(service.permit(reply.client(), Work::ForwardedRead).await),
+                false => None,
+            };
+            if permit.is_some() && reply.demand(0) != Demand::Wanted {
+                return reply.send(service.refused(Refusal::Busy));
+            }
             let (Caller { user, wants_whole_results, .. }, body) =
                 (request.context.caller, request.body.clone());
             let left = request.context.deadline.saturating_duration_since(Instant::now());
@@ -94,6 +101,15 @@ impl Service {
             Forwarded::NotApplied => self.refused(Refusal::NotApplied(reason)),
             Forwarded::Unknown => unknown(),
         })
+    }
+}
+
+/// Whether the leader may need a [`Work::LongRead`] for the request.
+fn is_long_read(body: &Body) -> bool {
+    match body {
+        Body::Leases { .. } => true,
+        Body::Lease { after, .. } => *after != AFTER_ALL_KEYS,
+        _ => false,
     }
 }
 

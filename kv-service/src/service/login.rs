@@ -18,10 +18,11 @@ use kv_client::command::{
 use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_head};
 use raft_core::node::Consistency;
 use ring::hmac;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::reply::Reply;
-use super::{Caller, Service};
+use super::reply::{Demand, Reply};
+use super::{Caller, Service, Work};
 use crate::store::token::{token, user_of};
 use crate::store::{Access, SharedAccess, VERSION_3};
 use password::{Expected, hash, hash_of, verify};
@@ -295,13 +296,20 @@ impl Service {
     /// Answers with the users and roles that the user may see.
     pub(super) fn show_access(self: &Arc<Self>, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
-        tokio::spawn(async move {
-            let answered = match service.catch_up().await.map(|()| service.access().list(user)) {
-                Ok(Ok(list)) => service.answered(Ok(Answer::Access), encode_head(&list).into()),
-                Ok(Err(error)) => service.refused(Refusal::Access(error)),
-                Err(refusal) => service.refused(refusal),
-            };
-            reply.send(answered);
+        self.workers().spawn(async move {
+            if let Err(refusal) = service.catch_up().await {
+                return reply.send(service.refused(refusal));
+            }
+            let _permit = service.permit(reply.client(), Work::Read).await;
+            // Without this, each request would release its permit before the next one asks for it.
+            yield_now().await;
+            if reply.demand(0) != Demand::Wanted {
+                return reply.send(service.refused(Refusal::Busy));
+            }
+            reply.send(match service.access().list(user) {
+                Ok(list) => service.answered(Ok(Answer::Access), encode_head(&list).into()),
+                Err(error) => service.refused(Refusal::Access(error)),
+            });
         });
     }
 

@@ -5,6 +5,7 @@ mod memory;
 #[path = "../../chaos/noise.rs"]
 #[expect(dead_code, reason = "only the chaos program uses the behaviours that take long")]
 mod noise;
+mod waiting;
 mod work;
 
 use kv_client::TcpConnector;
@@ -14,10 +15,12 @@ use prost::Message;
 use tokio::time::timeout;
 
 use crate::cluster::{Cluster, Node, PATIENCE, eventually};
+use crate::http;
 use noise::Noise;
 use noise::requests::{LARGE, LARGE_BYTES, PUT, RANGE, WATCH, get, put, watch};
 
 const RESOURCE_EXHAUSTED: u16 = 8;
+const SMALL_BUDGET: [&str; 2] = ["--request-memory", "16MiB"];
 
 /// Starts one node that has the large value. Returns it with a careless client.
 async fn start(flags: &[&str]) -> (Cluster, Noise) {
@@ -30,6 +33,13 @@ async fn start(flags: &[&str]) -> (Cluster, Noise) {
 
 async fn connect(node: &Node) -> Grpc {
     Grpc::connect(&TcpConnector, &node.client).await.expect("the node accepts a quiet client")
+}
+
+async fn metric(node: &Node, name: &str) -> f64 {
+    let request = http::request("GET", "/metrics", b"", b"");
+    let page = http::exchange(&TcpConnector, &node.client, &request, PATIENCE).await;
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+    value.unwrap_or_else(|| panic!("the node has no metric {name}"))
 }
 
 /// Returns `None` if the node asks a quiet client to retry. Panics on other errors, such as a closed connection.

@@ -31,6 +31,12 @@ const MOST_KEY_BYTES: usize = 32 << 20;
 /// The maximum number of renewals that a stream reads ahead.
 const MOST_WAITING: usize = 8 * RENEWED_AT_ONCE;
 
+/// The approximate memory of a renewal in a batch, with its answer, in bytes.
+const RENEWAL_BYTES: usize = 160;
+
+/// A batch of this many renewals counts as a short request, for which long ones leave memory.
+const SMALL_BATCH: usize = 32;
+
 /// The time to live that a response contains for a lease that does not exist.
 const NO_TIME: i64 = -1;
 
@@ -72,25 +78,29 @@ pub(crate) async fn keep_alive(
     mut requests: Requests<LeaseKeepAliveRequest>,
     answers: Answers,
 ) -> Result<(), Status> {
-    let (mut waiting, mut end, mut has_renewed) = (VecDeque::new(), None, false);
+    let (memory, mut has_renewed) = (&api.client.memory, false);
+    let mut waiting = Waiting { leases: VecDeque::new(), memory: memory.charge(Use::Arriving, 0), end: None };
     loop {
-        if waiting.is_empty() {
-            waiting.shrink_to(16);
-            match end {
+        if waiting.leases.is_empty() {
+            match waiting.end {
                 Some(result) => return result,
-                None => take(requests.next().await, &mut waiting, &mut end),
+                None => waiting.add(requests.next().await),
             }
             continue;
         }
-        let leases: Vec<_> = waiting.drain(..waiting.len().min(RENEWED_AT_ONCE)).collect();
-        let _memory = api.client.memory.charge(Use::Running, size_of::<u64>() * waiting.capacity());
+        answers.ready(0).await;
+        let bytes = |most: usize| RENEWAL_BYTES * most.min(waiting.leases.len());
+        let reserve = |most| Some((most, memory.try_take(Use::Results, bytes(most))?));
+        let (most, _batch) =
+            memory.poll_until(|| reserve(RENEWED_AT_ONCE).or_else(|| reserve(SMALL_BATCH))).await;
+        let leases = waiting.take(most);
         let mut renewing =
             pin!(api.service.renew(&leases, api.user, Instant::now() + api.service.time_limit(0)));
         let renewed = loop {
             tokio::select! {
                 biased;
                 renewed = &mut renewing => break renewed.map_err(|refusal| errors::refused(&refusal))?,
-                next = requests.next(), if end.is_none() && waiting.len() < MOST_WAITING => take(next, &mut waiting, &mut end),
+                next = requests.next(), if waiting.end.is_none() && waiting.leases.len() < MOST_WAITING => waiting.add(next),
             }
         };
         let header = Some(api.header(renewed.revision, renewed.term));
@@ -109,15 +119,32 @@ pub(crate) async fn keep_alive(
     }
 }
 
-/// Adds the lease of the next request to `waiting`, or sets `end` to the result of the stream.
-fn take(
-    next: Result<Option<(LeaseKeepAliveRequest, Share)>, Status>,
-    waiting: &mut VecDeque<u64>,
-    end: &mut Option<Result<(), Status>>,
-) {
-    match next {
-        Ok(Some((request, _share))) => waiting.push_back(request.id.cast_unsigned()),
-        over => *end = Some(over.map(drop)),
+/// The renewals that a stream has read ahead.
+struct Waiting {
+    leases: VecDeque<u64>,
+    memory: Share,
+    /// The result of the stream, after its last request.
+    end: Option<Result<(), Status>>,
+}
+
+impl Waiting {
+    fn add(&mut self, next: Result<Option<(LeaseKeepAliveRequest, Share)>, Status>) {
+        match next {
+            Ok(Some((request, _share))) => self.leases.push_back(request.id.cast_unsigned()),
+            over => self.end = Some(over.map(drop)),
+        }
+        self.count_memory();
+    }
+
+    fn take(&mut self, most: usize) -> Vec<u64> {
+        let batch = self.leases.drain(..most.min(self.leases.len())).collect();
+        self.leases.shrink_to(2 * self.leases.len());
+        self.count_memory();
+        batch
+    }
+
+    fn count_memory(&mut self) {
+        self.memory.resize(size_of::<u64>() * self.leases.capacity());
     }
 }
 

@@ -105,7 +105,7 @@ pub(crate) async fn observe(
 }
 
 /// Sends the current leader of an election and its changes, until a step fails. `sent` is the revision of the last
-/// value that the client has got.
+/// value that the client has got. It waits for the client only between two reads, because their results count as unread.
 async fn follow(
     api: &Arc<Api>,
     name: &[u8],
@@ -130,9 +130,9 @@ async fn follow(
         let mut query = WatchQuery { revision: since, ..WatchQuery::key(&record.key) };
         send(header, kv::pair(record));
         'reign: loop {
+            answers.ready(0).await;
             for event in next_changes(api, &mut query).await? {
                 let (EventType::Put, Some(pair)) = (event.r#type(), event.kv) else { break 'reign };
-                answers.ready(pair.value.len()).await;
                 send(ResponseHeader { revision: pair.mod_revision, ..header }, pair);
             }
         }

@@ -73,15 +73,7 @@ fn failed(error: &io::Error) -> Status {
 }
 
 /// Answers a `Snapshot` call with the parts of a backup.
-pub(crate) fn stream(
-    api: Arc<Api>,
-    requests: Requests<SnapshotRequest>,
-    answers: Answers,
-) -> impl Future<Output = Result<(), Status>> {
-    in_task(&api.service.workers().clone(), send(api, requests, answers))
-}
-
-async fn send(
+pub(crate) async fn stream(
     api: Arc<Api>,
     mut requests: Requests<SnapshotRequest>,
     answers: Answers,

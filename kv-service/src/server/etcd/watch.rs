@@ -27,11 +27,11 @@ use tokio::time::{Instant, sleep};
 pub(crate) use events::events;
 use watcher::{Found, Watcher};
 
-use crate::server::rpc::Api;
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Work};
 use crate::store::Feed;
 use crate::tasks::notifier::Inbox;
@@ -97,7 +97,7 @@ pub(crate) async fn serve(
     let mut stream =
         Stream { api, answers, inbox: Arc::default(), open: Open::default(), revision: 0, needed_bytes: 0 };
     let (mut waiting, mut is_over, mut report) = (Batch::new(), false, pin!(sleep(interval)));
-    let mut confirming: Option<Pin<Box<dyn Future<Output = Batch> + Send>>> = None;
+    let mut confirming: Option<Pin<Box<dyn Future<Output = Option<Batch>> + Send>>> = None;
     loop {
         stream.answer_progress_request();
         let pause = stream
@@ -105,11 +105,9 @@ pub(crate) async fn serve(
             .wants_progress
             .map(|(_, since)| since.elapsed().clamp(*PROGRESS_PAUSE.start(), *PROGRESS_PAUSE.end()));
         if confirming.is_none() && !waiting.is_empty() {
-            confirming = Some(Box::pin(confirm(
-                Arc::clone(&stream.api),
-                stream.answers.clone(),
-                mem::take(&mut waiting),
-            )));
+            // In its own task, the read keeps no place in the queue of the node while a delivery waits for the client.
+            let confirmed = confirm(Arc::clone(&stream.api), stream.answers.clone(), mem::take(&mut waiting));
+            confirming = Some(Box::pin(stream.api.service.workers().run(confirmed)));
         }
         tokio::select! {
             biased;
@@ -120,7 +118,7 @@ pub(crate) async fn serve(
             },
             Some(batch) = async { Some(confirming.as_mut()?.await) } => {
                 confirming = None;
-                stream.handle(batch).await;
+                stream.handle(batch.ok_or_else(errors::stopped)?).await;
             }
             () = &mut report => {
                 report.set(sleep(interval));

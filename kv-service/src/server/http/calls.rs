@@ -10,7 +10,7 @@ use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::Outgoing;
 use crate::server::rpc::status::{Code, Status};
-use crate::service::{GrpcCall, GrpcCalls};
+use crate::service::{GrpcCall, GrpcCalls, Use};
 
 /// The most frequent calls come first, because the search is linear.
 #[rustfmt::skip]
@@ -56,9 +56,9 @@ static CALLS: &[Row] = &[
     row("/etcdserverpb.Auth/RoleDelete", &["auth/role/delete"], |call| boxed(call.unary(auth::remove_role))),
     row("/etcdserverpb.Auth/RoleGrantPermission", &["auth/role/grant"], |call| boxed(call.unary(auth::permit))),
     row("/etcdserverpb.Auth/RoleRevokePermission", &["auth/role/revoke"], |call| boxed(call.unary(auth::forbid))),
-    row("/v3lockpb.Lock/Lock", &["lock/lock"], |call| boxed(call.unary(lock::lock))),
+    row("/v3lockpb.Lock/Lock", &["lock/lock"], |call| boxed(call.unary(lock::lock))).waiting(),
     row("/v3lockpb.Lock/Unlock", &["lock/unlock"], |call| boxed(call.unary(lock::unlock))),
-    row("/v3electionpb.Election/Campaign", &["election/campaign"], |call| boxed(call.unary(lock::campaign))),
+    row("/v3electionpb.Election/Campaign", &["election/campaign"], |call| boxed(call.unary(lock::campaign))).waiting(),
     row("/v3electionpb.Election/Proclaim", &["election/proclaim"], |call| boxed(call.unary(lock::proclaim))),
     row("/v3electionpb.Election/Leader", &["election/leader"], |call| boxed(call.unary(lock::leader))),
     row("/v3electionpb.Election/Observe", &["election/observe"], |call| answered(call.stream(true, lock::observe))).server_stream(),
@@ -78,6 +78,8 @@ pub(super) struct Row {
     /// The label `grpc_type` of the metrics.
     kind: &'static str,
     pub(super) needs_login: bool,
+    /// How the memory of the call counts between its request and its response.
+    running: Use,
     pub(super) handler: fn(Exchange) -> Route,
 }
 
@@ -86,7 +88,7 @@ const fn row(
     json_paths: &'static [&'static str],
     handler: fn(Exchange) -> Route,
 ) -> Row {
-    Row { grpc_path, json_paths, kind: "unary", needs_login: true, handler }
+    Row { grpc_path, json_paths, kind: "unary", needs_login: true, running: Use::Running, handler }
 }
 
 const fn grpc_only(grpc_path: &'static str, handler: fn(Exchange) -> Route) -> Row {
@@ -99,7 +101,22 @@ pub(super) fn count_start(calls: &GrpcCalls, path: &str) -> Option<GrpcCall> {
     Some(calls.start(number, row.grpc_path, row.kind))
 }
 
+/// Returns the part of a path after the version, if the path belongs to the JSON API.
+pub(super) fn json_call(path: &str) -> Option<&str> {
+    ["/v3/", "/v3beta/", "/v3alpha/"].into_iter().find_map(|version| path.strip_prefix(version))
+}
+
+/// How the memory of a request to `path` counts until its response.
+pub(super) fn running_use(path: &str) -> Use {
+    json_call(path).map_or_else(|| Row::of_grpc(path), Row::of_json).map_or(Use::Running, |row| row.running)
+}
+
 impl Row {
+    /// Marks a call that can wait indefinitely, and so must not delay the further requests of its connection.
+    const fn waiting(self) -> Self {
+        Self { running: Use::Open, ..self }
+    }
+
     const fn server_stream(self) -> Self {
         Self { kind: "server_stream", ..self }
     }

@@ -8,7 +8,7 @@ use hyper::header::{
 };
 use hyper::{Method, Request, Response, StatusCode};
 
-use super::calls::{Route, Row, answered, boxed, unknown};
+use super::calls::{Route, Row, answered, boxed, json_call, unknown};
 use super::{Version, health, pages};
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::exchange::Exchange;
@@ -90,11 +90,6 @@ fn select(api: Arc<Api>, request: Request<Incoming>) -> Route {
         }),
         _ => call(api, request),
     }
-}
-
-/// Returns the part of a path after the version, if the path belongs to the JSON API.
-fn json_call(path: &str) -> Option<&str> {
-    ["/v3/", "/v3beta/", "/v3alpha/"].into_iter().find_map(|version| path.strip_prefix(version))
 }
 
 const fn encoding(is_json: bool) -> Encoding {

@@ -82,8 +82,8 @@ impl Exchange {
         Ok((Call { api: self.api, deadline: self.deadline, share, needs_leader: self.needs_leader }, request))
     }
 
-    /// Answers a call with a stream of answers. The handler produces the answers while the
-    /// connection sends the response. See [`Needs`] for `changes`.
+    /// Answers a call with a stream of answers. The handler runs [in a task](in_task), so it must wait for
+    /// [`Answers::ready`]. See [`Needs`] for `changes`.
     pub(crate) fn stream<Q, F>(
         self,
         changes: bool,
@@ -94,16 +94,23 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let (backpressure, needs) =
-            (self.api.backpressure.clone(), Needs { leader: self.needs_leader, changes });
+        // Streams of changes share one limit. Each other stream has its own, so that renewals pass unread ranges.
+        let whole = match changes {
+            true => self.api.watch_backpressure.clone(),
+            false => Backpressure::new(Arc::clone(&self.api.client)),
+        };
+        let (backpressure, needs) = (whole.part(), Needs { leader: self.needs_leader, changes });
         self.encoding.stream(backpressure, |answers| {
-            let handler = handler(Arc::clone(&self.api), requests, answers);
-            async move { self.api.while_serving(needs, handler).await }
+            let handler = Box::pin(handler(Arc::clone(&self.api), requests, answers));
+            let memory = self.api.client.memory.charge(Use::Open, size_of::<F>());
+            in_task(&self.api.service.workers().clone(), async move {
+                let _until_done = memory;
+                self.api.while_serving(needs, handler).await
+            })
         })
     }
 
-    /// Like [`stream`](Self::stream), but tracks the bytes that the client has not read in
-    /// `watch_backpressure`, the separate counter for watches.
+    /// Like [`stream`](Self::stream), for a stream of watches.
     pub(crate) async fn watch<Q, F>(
         self,
         handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
@@ -112,19 +119,12 @@ impl Exchange {
         Q: Message + Default + DeserializeOwned,
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let requests = Requests::new(self.body, self.encoding, &self.api);
-        let (backpressure, needs) =
-            (self.api.watch_backpressure.part(), Needs { leader: self.needs_leader, changes: true });
-        let mut response = self.encoding.stream(backpressure, |answers| {
-            let handler = handler(Arc::clone(&self.api), requests, answers);
-            in_task(&self.api.service.workers().clone(), async move {
-                self.api.while_serving(needs, handler).await
-            })
-        });
+        let (encoding, deadline) = (self.encoding, self.deadline);
+        let mut response = self.stream(true, handler);
         // Delays the headers until the first answer is ready. JSON clients such as etcd3gw assume
         // that the watch exists as soon as the headers arrive.
-        if let (Encoding::Json, Outgoing::Stream(stream)) = (self.encoding, response.body_mut()) {
-            _ = timeout_at(self.deadline, poll_fn(|context| stream.poll_answer(context))).await;
+        if let (Encoding::Json, Outgoing::Stream(stream)) = (encoding, response.body_mut()) {
+            _ = timeout_at(deadline, poll_fn(|context| stream.poll_answer(context))).await;
         }
         response
     }

@@ -77,9 +77,9 @@ pub(crate) fn text(status: StatusCode, text: &'static str) -> Response<Outgoing>
     response
 }
 
-/// Runs a handler as a task of the workers, which ends when the returned future is dropped. A handler that
-/// calls [`Answers::ready_or_stalled`] needs its own task, because the connection stops polling a stream
-/// while the client does not read. Without the task, the timeout in `ready_or_stalled` would never fire.
+/// Runs a handler as a task of the workers, which ends when the returned future is dropped. The connection stops polling
+/// a stream while the client does not read. Without its own task, a handler would then miss its timeouts, and keep its
+/// place in the queue of the node.
 pub(crate) fn in_task<F: Future<Output = Result<(), Status>> + Send + 'static>(
     workers: &Workers,
     handler: F,

@@ -3,18 +3,15 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kv_client::TcpConnector;
 use kv_client::etcd::etcdserverpb::RangeResponse;
 use tokio::time::sleep;
 
 use super::noise::requests::{LARGE, LARGE_BYTES, RANGE, get};
 use super::noise::{Noise, Protocol};
-use super::{assert_serves, call, connect, start};
-use crate::cluster::{Node, PATIENCE, eventually};
-use crate::http;
+use super::{SMALL_BUDGET, assert_serves, call, connect, metric, start};
+use crate::cluster::{Node, eventually};
 
 const MIB: u64 = 1 << 20;
-const SMALL_BUDGET: [&str; 2] = ["--request-memory", "16MiB"];
 /// The budget, its fixed addition, and the slack of the allocator.
 const ALLOWED: u64 = (16 + 64 + 100) * MIB;
 const CONNECTION_BYTES: u64 = 64 << 10;
@@ -22,13 +19,6 @@ const CONNECTION_BYTES: u64 = 64 << 10;
 const SENDING: Duration = Duration::from_secs(5);
 /// A node has handled the noise when its memory has not grown for this time.
 const STEADY: Duration = Duration::from_millis(300);
-
-async fn metric(node: &Node, name: &str) -> f64 {
-    let request = http::request("GET", "/metrics", b"", b"");
-    let page = http::exchange(&TcpConnector, &node.client, &request, PATIENCE).await;
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-    value.unwrap_or_else(|| panic!("the node has no metric {name}"))
-}
 
 /// Runs `work`. Fails as soon as the node has grown by more than its budget, which also protects the machine.
 async fn within_budget(node: &Node, connections: impl Fn() -> usize, work: impl Future<Output = ()>) {
@@ -114,6 +104,11 @@ async fn incomplete_short_requests_stay_within_the_budget() {
         noise.incomplete_requests(Protocol::Grpc, 48_000).await;
     })
     .await;
+}
+
+#[tokio::test]
+async fn unread_renewals_stay_within_the_budget() {
+    assert_new_node_withstands(async |noise| noise.unread_renewals(4000).await).await;
 }
 
 #[tokio::test]

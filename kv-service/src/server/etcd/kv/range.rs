@@ -277,7 +277,8 @@ impl Pages {
             Rest::After(Vec::new())
         } else {
             let sorted = store.sorted(query, *limit);
-            let memory = api.reserve(Use::Answers, sorted.len() * size_of::<usize>())?;
+            // As an answer, the order could take the memory for which its own pages wait.
+            let memory = api.reserve(Use::Open, sorted.len() * size_of::<usize>())?;
             Rest::Sorted(Arc::new((sorted, memory)), 0)
         };
         Ok(Self {

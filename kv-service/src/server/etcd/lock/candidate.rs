@@ -124,6 +124,8 @@ impl Candidate {
                 (Some(before), Some(own)) if own.create_revision == created => {
                     let revision = served.header.revision.cast_unsigned() + 1;
                     let mut query = WatchQuery { revision, skip_puts: true, ..WatchQuery::key(&before.key) };
+                    // The results count as unread, so they would delay the other reads of the connection.
+                    drop(served);
                     return next_changes(&self.api, &mut query).await.map(|_deletion| None);
                 }
                 // Another call has written the key.

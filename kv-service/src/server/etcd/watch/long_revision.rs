@@ -3,9 +3,12 @@
 //! The watch reads the revision in parts from a copy of the store, so a compaction cannot interrupt it. The node
 //! sends each part when the client has read the earlier ones. So a watch needs the memory of one part, even if all
 //! parts form one response. For such a response the watch reads the copy twice, first to determine the length.
+//!
+//! Invariant (no deadlock): a watch holds no part and no reservation while it waits for memory.
 
 use std::mem;
 
+use bytes::Bytes;
 use kv_client::etcd::etcdserverpb::WatchResponse;
 use kv_client::etcd::mvccpb::Event;
 use kv_client::protocol::WatchQuery;
@@ -18,7 +21,7 @@ use crate::server::rpc::call::unexpected;
 use crate::server::rpc::framing::{Encoding, prefix};
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
-use crate::service::{Use, Work};
+use crate::service::{Share, Use, Work};
 use crate::store::{Events, Feed};
 
 /// Clients of gRPC refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
@@ -48,40 +51,68 @@ struct Parts<'a> {
     api: &'a Api,
     /// The number of changes before the next part, or `None` after the last part.
     visited: Option<u64>,
+    /// The memory for all parts together. Without it, each part waits for its own.
+    reserved: Option<Share>,
 }
 
 impl Parts<'_> {
     /// Returns the next events, or `None` after the last ones.
     async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
-        let LongRevision { feed, query, compacted } = self.long;
-        let wanted = query.revision;
+        let account = &self.api.client.memory;
         while let Some(visited) = self.visited {
-            let Api { service, client, .. } = self.api;
-            let permit = service.permit(client, Work::Watch).await;
-            yield_now().await;
-            let Events { records, next, visited } =
-                feed.events(query, visited, *compacted).ok_or_else(unexpected)?;
-            drop(permit);
+            let (records, following) = self.read(visited).await?;
             let bytes = records.len() + (DECODED_FACTOR - 1) * records.len().min(MANY_EVENTS_BYTES);
-            let Some(memory) = client.memory.try_take(Use::Answers, bytes) else {
+            let memory = match self.reserved {
+                Some(_) => Some(Share::none()),
+                None => account.try_take(Use::Answers, bytes),
+            };
+            let Some(memory) = memory else {
                 drop(records);
-                client.memory.poll_until(|| client.memory.admits(Use::Answers, bytes).then_some(())).await;
+                account.poll_until(|| account.admits(Use::Answers, bytes).then_some(())).await;
                 continue;
             };
-            self.visited = (next == wanted).then_some(visited);
-            let mut events = events(&memory.attach(records.into()))?;
-            events.truncate(events.partition_point(|event| revision(event) == wanted));
+            self.visited = following;
+            let events = self.decode(&memory.attach(records))?;
             if !events.is_empty() {
                 return Ok(Some(events));
             }
         }
         Ok(None)
     }
+
+    /// Whether [`next`](Self::next) returns events. It keeps none of them, so it waits for no memory.
+    async fn has_next(&mut self) -> Result<bool, Status> {
+        while let Some(visited) = self.visited {
+            let (records, following) = self.read(visited).await?;
+            if !self.decode(&records)?.is_empty() {
+                return Ok(true);
+            }
+            self.visited = following;
+        }
+        Ok(false)
+    }
+
+    /// Returns the records after `visited` changes, and the position of the following part.
+    async fn read(&self, visited: u64) -> Result<(Bytes, Option<u64>), Status> {
+        let LongRevision { feed, query, compacted } = self.long;
+        let _permit = self.api.service.permit(&self.api.client, Work::Watch).await;
+        yield_now().await;
+        let Events { records, next, visited } =
+            feed.events(query, visited, *compacted).ok_or_else(unexpected)?;
+        Ok((records.into(), (next == query.revision).then_some(visited)))
+    }
+
+    /// Decodes the records, without those of later revisions.
+    fn decode(&self, records: &Bytes) -> Result<Vec<Event>, Status> {
+        let mut events = events(records)?;
+        events.truncate(events.partition_point(|event| revision(event) == self.long.query.revision));
+        Ok(events)
+    }
 }
 
 impl LongRevision {
     fn parts<'a>(&'a self, api: &'a Api) -> Parts<'a> {
-        Parts { long: self, api, visited: Some(0) }
+        Parts { long: self, api, visited: Some(0), reserved: None }
     }
 
     /// Sends the events in responses like `head`. Returns whether the revision has any events for the watch.
@@ -100,7 +131,7 @@ impl LongRevision {
             Encoding::Json => {
                 // Clients such as etcd3gw need each response in one HTTP chunk. They get it while memory is free.
                 let memory = api.client.memory.try_take(Use::Answers, length * JSON_FACTOR);
-                self.send_json(api, answers, &head, memory.is_some()).await?;
+                self.send_json(api, answers, &head, memory).await?;
             }
         }
         Ok(true)
@@ -122,13 +153,14 @@ impl LongRevision {
         head: WatchResponse,
     ) -> Result<bool, Status> {
         let mut parts = self.parts(api);
-        let Some(mut events) = parts.next().await? else { return Ok(false) };
         loop {
             wait_for_client(answers).await?;
-            let following = parts.next().await?;
-            answers.send(&WatchResponse { events, fragment: following.is_some(), ..head.clone() });
-            let Some(following) = following else { return Ok(true) };
-            events = following;
+            let Some(events) = parts.next().await? else { return Ok(false) };
+            let fragment = parts.has_next().await?;
+            answers.send(&WatchResponse { events, fragment, ..head.clone() });
+            if !fragment {
+                return Ok(true);
+            }
         }
     }
 
@@ -155,9 +187,10 @@ impl LongRevision {
         api: &Api,
         answers: &Answers,
         head: &WatchResponse,
-        is_one_piece: bool,
+        reserved: Option<Share>,
     ) -> Result<(), Status> {
-        let (mut text, mut parts, mut is_first) = (br#"{"result":"#.to_vec(), self.parts(api), true);
+        let (mut text, mut parts, mut is_first) =
+            (br#"{"result":"#.to_vec(), Parts { reserved, ..self.parts(api) }, true);
         Encoding::Json.write(head, &mut text);
         text.pop();
         text.extend_from_slice(br#","events":["#);
@@ -168,13 +201,14 @@ impl LongRevision {
                 }
                 Encoding::Json.write(&event, &mut text);
             }
-            if !is_one_piece {
+            if parts.reserved.is_none() {
                 answers.send_part(&mem::take(&mut text));
                 wait_for_client(answers).await?;
             }
         }
         text.extend_from_slice(b"]}}\n");
         answers.send_part(&mem::take(&mut text));
+        drop(parts);
         wait_for_client(answers).await
     }
 }

@@ -10,6 +10,7 @@ use hyper::{HeaderMap, Method, Request, Response};
 
 use super::frames::{Code, DATA, END_STREAM, Output, PAYLOAD_BYTES};
 use super::wakers::{StreamWaker, Woken};
+use crate::server::http::calls::running_use;
 use crate::server::rpc::body::{Incoming, Pipe, WINDOW};
 use crate::server::rpc::responses::Outgoing;
 use crate::server::rpc::status::result_code;
@@ -33,6 +34,8 @@ pub(super) struct Stream<F> {
     /// Whether the stream is in the queue for the connection's window.
     pub(super) is_blocked: bool,
     memory: Share,
+    /// How `memory` counts between the request and the response.
+    running: Use,
     /// The metrics of a gRPC call.
     counted: Option<GrpcCall>,
 }
@@ -73,6 +76,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         let queued = StreamWaker::queued(id, woken);
         let waker = Waker::from(Arc::clone(&queued));
         let (pipe, omits_body) = (Pipe::new(account, waker.clone()), request.method() == Method::HEAD);
+        let running = running_use(request.uri().path());
         let state = State::Running(Box::pin(answer(request.map(|()| Incoming::Http2(Arc::clone(&pipe))))));
         Self {
             id,
@@ -86,6 +90,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
             omits_body,
             is_blocked: false,
             memory,
+            running,
             counted,
         }
     }
@@ -101,7 +106,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         }
         self.has_whole_request = is_last;
         if is_last && matches!(self.state, State::Running(_)) {
-            self.memory.use_for(Use::Running);
+            self.memory.use_for(self.running);
         }
         if let Some(call) = &self.counted {
             call.received(data.len());
