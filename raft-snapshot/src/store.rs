@@ -41,8 +41,14 @@ impl<F: Fs> SnapshotFiles<F> {
     ) -> Self {
         let shared = Arc::new(Shared::new(folder, options, latest));
         let closing = Arc::new(AtomicBool::new(false));
-        let worker = Worker { shared: Arc::clone(&shared), events, closing, published };
+        let worker = Worker { shared: Arc::clone(&shared), events, closing, is_throttled: true, published };
         Self { shared, worker, jobs: VecDeque::new() }
+    }
+
+    /// Writes later snapshots at the full speed of the disk. Use it only while no log syncs to that disk, as in a
+    /// restore. The files and their durability stay the same.
+    pub const fn disable_throttling(&mut self) {
+        self.worker.is_throttled = false;
     }
 
     /// Runs the oldest queued job and reports its result. Returns `false` if the queue is empty.

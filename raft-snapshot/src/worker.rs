@@ -66,6 +66,8 @@ pub(crate) struct Worker<F: Fs> {
     pub(crate) events: Sink<SnapshotEvent>,
     /// Set when the store is closing. The current job then stops soon, and the waiting jobs fail.
     pub(crate) closing: Arc<AtomicBool>,
+    /// Whether the writer leaves the disk to the log for half of the time.
+    pub(crate) is_throttled: bool,
     /// The id of the last entry of each published snapshot, in ascending order. Older snapshots may be
     /// damaged, because the store verifies only the newest one at startup. They may also be removed already.
     pub(crate) published: Vec<EntryId>,
@@ -138,7 +140,8 @@ impl<F: Fs> Worker<F> {
         let Options { page_bytes, state_version, .. } = self.shared.options;
         let file = self.shared.folder.create_new(part)?;
         let header = encode_header(meta, page_bytes, state_version);
-        let mut writer = FileWriter::new(&file, meta.last, page_bytes, header.len(), &self.closing);
+        let mut writer =
+            FileWriter::new(&file, meta.last, page_bytes, header.len(), &self.closing, self.is_throttled);
         let written = writer.write_all(&header);
         let written = written.and_then(|()| view.write_to(&mut writer)).and_then(|()| writer.finish());
         let bytes = writer.offset();

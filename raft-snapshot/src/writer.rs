@@ -6,6 +6,7 @@
 //!
 //! A large file must not delay the log, which syncs to the same disk. So the writer syncs after each piece of
 //! [`PIECE_BYTES`]. Then it pauses for as long as writing the piece took, but at most for [`LONGEST_PAUSE`].
+//! A writer without throttling does neither.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,6 +31,7 @@ pub(crate) struct FileWriter<'a, F> {
     file: &'a F,
     /// Set when the store is closing. The next write then fails.
     closing: &'a AtomicBool,
+    is_throttled: bool,
     last: EntryId,
     page_bytes: usize,
     /// Content of the current page.
@@ -60,11 +62,13 @@ impl<'a, F: File> FileWriter<'a, F> {
         page_bytes: u32,
         header_bytes: usize,
         closing: &'a AtomicBool,
+        is_throttled: bool,
     ) -> Self {
         let page_bytes = page_bytes as usize;
         Self {
             file,
             closing,
+            is_throttled,
             last,
             page_bytes,
             page: Vec::with_capacity(page_bytes),
@@ -129,12 +133,16 @@ impl<'a, F: File> FileWriter<'a, F> {
     /// Syncs the written bytes, removes them from the page cache, and pauses.
     fn end_piece(&mut self) -> io::Result<()> {
         self.failed = true;
-        self.file.sync_data()?;
+        if self.is_throttled {
+            self.file.sync_data()?;
+        }
+        // Linux also starts to write the unsynced pages here, so the disk works while the next piece is encoded.
         self.file.drop_cache()?;
         self.failed = false;
         let end = Instant::now() + self.piece.1.elapsed().min(LONGEST_PAUSE);
         // When the store closes, it unparks this thread, which ends the pause early.
-        while !self.closing.load(Ordering::Relaxed)
+        while self.is_throttled
+            && !self.closing.load(Ordering::Relaxed)
             && let Some(rest) = end.checked_duration_since(Instant::now())
         {
             thread::park_timeout(rest);

@@ -287,6 +287,7 @@ impl<F: Fs> Opened<F> {
     /// Writes a snapshot on this thread, and closes the log and the snapshots. If the write fails, the
     /// callback `Sinks::snapshots` receives the error.
     pub(crate) fn save(mut self, meta: SnapshotMeta, state: Box<dyn SnapshotView>) {
+        self.snapshots.disable_throttling();
         self.snapshots.create(meta, state);
         while self.snapshots.step() {}
     }

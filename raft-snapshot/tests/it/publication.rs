@@ -466,6 +466,25 @@ fn large_snapshots_are_written_and_received_with_a_sync_after_every_4_mib() {
 }
 
 #[test]
+fn without_throttling_the_writer_syncs_the_same_file_once() {
+    let [throttled, unthrottled] = [(true, 3), (false, 1)].map(|(is_throttled, syncs)| {
+        let fs = disk();
+        let mut store = Store::try_open(DIR, fs.clone(), Options::default()).unwrap();
+        if !is_throttled {
+            store.files.disable_throttling();
+        }
+        store.files.create(meta_at(10), Box::new(State(vec![7; 9 << 20])));
+        store.run();
+        assert_eq!(
+            fs.operation_log().iter().filter(|done| done.kind == OperationKind::SyncData).count(),
+            syncs
+        );
+        store.files.latest().unwrap()
+    });
+    assert_eq!(throttled, unthrottled);
+}
+
+#[test]
 fn the_writer_pauses_for_as_long_as_it_has_worked() {
     const WORK: Duration = Duration::from_millis(100);
     /// A view that takes the time `WORK` to write its first 4 MiB.
