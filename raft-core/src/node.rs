@@ -20,6 +20,7 @@ mod handle;
 mod metrics;
 mod reads;
 mod submitted;
+mod turn_timer;
 
 use std::sync::Arc;
 

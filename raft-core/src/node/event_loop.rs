@@ -15,6 +15,7 @@ use super::handle::{
 };
 use super::metrics::{Metrics, Positions, Stopwatch};
 use super::reads::{Reader, Reads};
+use super::turn_timer::TurnTimer;
 use super::{Clock, Events, ExtraParts};
 use crate::driver::{Driver, Event, Outcome, StateJob, StateJobDone};
 use crate::error::{Halt, ProposeError, ReadError, TransferError};
@@ -122,6 +123,7 @@ where
         tokio::pin!(timer);
         let mut flow = ControlFlow::Continue(());
         let mut is_due = false;
+        let mut turns = TurnTimer::default();
         while flow.is_continue() {
             let (mut first, mut has_paused) = (First::Deadline, false);
             if !is_due {
@@ -142,7 +144,7 @@ where
             if !has_paused {
                 yield_now().await;
             }
-            let began = self.clock.thread_time();
+            let turn = turns.begin(self.clock.now(), || self.clock.thread_time());
             flow = self.begin_turn(first);
             let now = self.clock.now();
             let applied = self.driver.applied().index;
@@ -159,7 +161,7 @@ where
             }
             let ended = self.clock.now();
             self.measure(ended);
-            self.metrics.record_turn(self.clock.thread_time().saturating_sub(began));
+            self.metrics.record_turn(turn.end(ended, || self.clock.thread_time()));
             self.warn_of_long_turn(ended.saturating_since(now), applied);
             let until_deadline = self.driver.next_deadline().saturating_since(ended);
             is_due = has_reads || until_deadline.is_zero();

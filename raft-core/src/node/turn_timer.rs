@@ -1,0 +1,99 @@
+//! Measures the processor time of the turns of a node's loop.
+//!
+//! Reading the processor time of a thread is a system call, which costs as much as a short turn. So a short turn
+//! counts with its elapsed time, and successive turns share one reading.
+//!
+//! Invariant (upper bound): a result is at least the processor time of its turn, and at most [`PRECISION`] more.
+
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use crate::time::Time;
+
+const PRECISION: Duration = Duration::from_millis(1);
+
+/// The processor time of a thread at a moment that is less than [`PRECISION`] before the start of a turn.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    at: Time,
+    /// A runtime can move the node's task to another thread between two turns.
+    thread: ThreadId,
+    used: Duration,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TurnTimer {
+    last: Option<Reading>,
+}
+
+/// A running turn. It must end on the thread on which it has begun.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Turn {
+    began: Time,
+    used_before: Duration,
+}
+
+impl TurnTimer {
+    pub(super) fn begin(&mut self, now: Time, thread_time: impl FnOnce() -> Duration) -> Turn {
+        let thread = thread::current().id();
+        self.last.take_if(|last| last.thread != thread || now.saturating_since(last.at) >= PRECISION);
+        let reading = self.last.get_or_insert_with(|| Reading { at: now, thread, used: thread_time() });
+        Turn { began: now, used_before: reading.used }
+    }
+}
+
+impl Turn {
+    /// Returns the processor time of the turn.
+    pub(super) fn end(self, now: Time, thread_time: impl FnOnce() -> Duration) -> Duration {
+        let elapsed = now.saturating_since(self.began);
+        if elapsed <= PRECISION {
+            elapsed
+        } else {
+            elapsed.min(thread_time().saturating_sub(self.used_before))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    const fn micros(count: u64) -> Duration {
+        Duration::from_micros(count)
+    }
+
+    #[test]
+    fn short_turns_need_one_system_call_in_each_millisecond() {
+        let (mut timer, calls) = (TurnTimer::default(), Cell::new(0));
+        let read = || micros(calls.replace(calls.get() + 1));
+        for began in (0..1000).map(|turn| Time::ZERO + micros(50 * turn)) {
+            assert_eq!(timer.begin(began, read).end(began + micros(10), read), micros(10));
+        }
+        assert_eq!(calls.get(), 50);
+    }
+
+    #[test]
+    fn a_result_exceeds_the_processor_time_of_a_turn_by_at_most_the_precision() {
+        let (mut timer, mut now, mut used) = (TurnTimer::default(), Time::ZERO, Duration::ZERO);
+        let lengths = [0, 10, 400, 999, 1001, 50_000].map(micros);
+        for other_work in lengths {
+            for (work, preempted) in lengths.into_iter().flat_map(|work| lengths.map(|pause| (work, pause))) {
+                (now, used) = (now + other_work, used + other_work);
+                let turn = timer.begin(now, || used);
+                (now, used) = (now + work + preempted, used + work);
+                let found = turn.end(now, || used);
+                assert!((work..=work + PRECISION).contains(&found), "{found:?} for {work:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_turn_does_not_use_the_reading_of_another_thread() {
+        let mut timer = TurnTimer::default();
+        timer.begin(Time::ZERO, || Duration::from_secs(9));
+        let turn = thread::spawn(move || timer.begin(Time::ZERO, || Duration::ZERO)).join().unwrap();
+        assert_eq!(turn.end(Time::ZERO + micros(8000), || micros(5000)), micros(5000));
+    }
+}
