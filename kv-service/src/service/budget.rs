@@ -13,13 +13,15 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ops::Index;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
+
+use eviction::Lack;
 
 /// The part of the budget that long requests cannot use, in bytes.
 const BESIDE_REQUESTS: usize = 64 << 20;
@@ -91,8 +93,8 @@ pub(crate) struct Budget {
     last_id: AtomicU64,
     /// Notified when an account does not get the memory that it asks for.
     shortage: Notify,
-    /// Whether a connection has closed after it had lacked memory: for a call, and for [`Use::Open`].
-    left_lacking: [AtomicBool; 2],
+    /// What the connections that have closed were lacking: for a call, and for [`Use::Open`].
+    left_lacking: [Lack; 2],
     evictions: AtomicU64,
 }
 
@@ -104,9 +106,8 @@ pub(crate) struct Account {
     held: Counters,
     /// The total of the bytes that the client has sent and read.
     transferred: AtomicUsize,
-    /// Whether the account has lacked memory for a call, or for [`Use::Open`], since the last search for hoarders.
-    lacks_for_calls: AtomicBool,
-    lacks_for_open: AtomicBool,
+    lacks_for_calls: Lack,
+    lacks_for_open: Lack,
     /// Only one task of a connection polls often for memory, and the others wait here in their order.
     polling: Semaphore,
     evicted: Notify,
@@ -156,8 +157,8 @@ impl Budget {
             id: self.last_id.fetch_add(1, Relaxed),
             held: Counters::default(),
             transferred: AtomicUsize::new(0),
-            lacks_for_calls: AtomicBool::new(false),
-            lacks_for_open: AtomicBool::new(false),
+            lacks_for_calls: Lack::default(),
+            lacks_for_open: Lack::default(),
             polling: Semaphore::new(1),
             evicted: Notify::new(),
         });
@@ -216,7 +217,7 @@ impl Account {
         };
         let fits = fits_purpose && held + held / 4 + reserve <= total.saturating_sub(self.budget.used());
         let lacks = if purpose == Use::Open { &self.lacks_for_open } else { &self.lacks_for_calls };
-        if !fits && !lacks.swap(true, Relaxed) {
+        if !fits && lacks.note(held) {
             shortage.notify_one();
         }
         fits
@@ -296,7 +297,9 @@ impl Drop for Account {
         for (left, lacks) in
             self.budget.left_lacking.iter().zip([&self.lacks_for_calls, &self.lacks_for_open])
         {
-            left.fetch_or(lacks.load(Relaxed) && !was_evicted, Relaxed);
+            if let Some(wanted) = lacks.take().filter(|_| !was_evicted) {
+                left.note(wanted);
+            }
         }
     }
 }

@@ -5,6 +5,7 @@
 //! they fill half of the budget.
 
 use std::cmp::Reverse;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,11 +16,35 @@ use super::{Account, Budget, GUARANTEED, MODEST, Use};
 
 const PERIOD: Duration = Duration::from_secs(1);
 
+/// The least that an account has asked to hold in vain since the last search for hoarders, in bytes.
+#[derive(Debug)]
+pub(super) struct Lack(AtomicUsize);
+
+impl Lack {
+    const NONE: usize = usize::MAX;
+
+    /// Records a refusal. Returns whether it is the first one.
+    pub(super) fn note(&self, wanted: usize) -> bool {
+        self.0.fetch_min(wanted, Relaxed) == Self::NONE
+    }
+
+    pub(super) fn take(&self) -> Option<usize> {
+        Some(self.0.swap(Self::NONE, Relaxed)).filter(|wanted| *wanted != Self::NONE)
+    }
+}
+
+impl Default for Lack {
+    fn default() -> Self {
+        Self(AtomicUsize::new(Self::NONE))
+    }
+}
+
 /// What one connection has done during a period.
 struct Usage {
     account: Arc<Account>,
     hoarded: usize,
-    has_lacked: bool,
+    /// See [`Lack`].
+    wanted: Option<usize>,
 }
 
 impl Budget {
@@ -40,14 +65,13 @@ impl Budget {
                 let held = held.min(account.held(Use::WAITING_FOR_CLIENT));
                 let hoarded =
                     held.saturating_sub(account.transferred.load(Relaxed).wrapping_sub(transferred));
-                let lacks_for_open = account.lacks_for_open.swap(false, Relaxed);
-                let has_lacked = account.lacks_for_calls.swap(false, Relaxed) || lacks_for_open;
-                calls.push(Usage { account: Arc::clone(&account), hoarded, has_lacked });
-                open.push(Usage { hoarded: account.held(&[Use::Open]), account, has_lacked: lacks_for_open });
+                let for_open = account.lacks_for_open.take();
+                let wanted = account.lacks_for_calls.take().into_iter().chain(for_open).min();
+                calls.push(Usage { account: Arc::clone(&account), hoarded, wanted });
+                open.push(Usage { hoarded: account.held(&[Use::Open]), account, wanted: for_open });
             }
-            let [left_for_calls, left_for_open] =
-                self.left_lacking.each_ref().map(|left| left.swap(false, Relaxed));
-            self.evict(calls, GUARANTEED, left_for_calls || left_for_open);
+            let [left_for_calls, left_for_open] = self.left_lacking.each_ref().map(Lack::take);
+            self.evict(calls, GUARANTEED, left_for_calls.into_iter().chain(left_for_open).min());
             if is_mostly_open {
                 self.evict(open, MODEST, left_for_open);
             }
@@ -61,11 +85,16 @@ impl Budget {
     }
 
     /// Closes the largest hoarders, until a quarter of the budget is released. A connection is closed only for another
-    /// one that hoards less than half as much, or that has left after a refusal.
-    fn evict(&self, mut all: Vec<Usage>, tolerated: usize, has_left: bool) {
-        let lacking = all.iter().filter(|usage| usage.has_lacked).map(|usage| usage.hoarded);
-        let Some(least) = lacking.chain(has_left.then_some(0)).min() else { return };
+    /// one that hoards less than half as much, or that has left after it `left_wanting` that many bytes.
+    fn evict(&self, mut all: Vec<Usage>, tolerated: usize, left_wanting: Option<usize>) {
+        let lacking = all.iter().filter(|usage| usage.wanted.is_some()).map(|usage| usage.hoarded);
+        let Some(least) = lacking.chain(left_wanting.map(|_| 0)).min() else { return };
+        let wanted = all.iter().filter_map(|usage| usage.wanted).chain(left_wanting).min();
         all.retain(|usage| usage.hoarded > 2 * least + tolerated);
+        // A connection that wants more than all hoarders hold together is refused because of its own size.
+        if wanted > Some(all.iter().map(|usage| usage.hoarded).sum()) {
+            return;
+        }
         all.sort_by_key(|usage| Reverse(usage.hoarded));
         let (mut connections, mut bytes) = (0, 0);
         for Usage { account, hoarded, .. } in all {

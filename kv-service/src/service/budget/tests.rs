@@ -54,6 +54,35 @@ async fn the_largest_hoarder_is_closed_for_a_client_that_has_left_after_a_refusa
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_connection_at_its_own_limit_gets_no_slow_reader_closed() {
+    for purpose in [Use::Running, Use::Results, Use::Open] {
+        let budget = Budget::new(256 * MIB);
+        tokio::spawn(Arc::clone(&budget).evict_hoarders());
+        let slow = budget.open_account();
+        let _unread = slow.charge(Use::Answers, 4 * MIB);
+        let at_limit = greedy(&budget, purpose, 1 << 10);
+        sleep(Duration::from_secs(5)).await;
+        assert!(!at_limit.0.admits(purpose, MIB));
+        drop(at_limit);
+        assert!(!budget.open_account().admits(purpose, budget.total()));
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(budget.evictions(), 0, "{purpose:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_small_hoarders_are_closed_for_an_answer_to_a_connection_with_many_watches() {
+    let budget = Budget::new(256 * MIB);
+    tokio::spawn(Arc::clone(&budget).evict_hoarders());
+    let watching = budget.open_account();
+    let _watches = watching.charge(Use::Open, 50 * MIB);
+    let _unread: Vec<_> = (0..206).map(|_| budget.open_account().charge(Use::Answers, MIB)).collect();
+    assert!(!watching.admits(Use::Answers, 3 * MIB));
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!((is_evicted(&watching), budget.evictions()), (false, 80));
+}
+
+#[tokio::test(start_paused = true)]
 async fn busy_clients_and_those_that_wait_for_the_node_stay_connected() {
     let budget = Budget::new(64 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
