@@ -22,7 +22,7 @@ use kv_client::command::AccessError;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 pub(crate) use events::events;
 use watcher::{Found, Watcher};
@@ -39,6 +39,9 @@ use crate::tasks::notifier::Inbox;
 /// The pause before the node checks again whether it can send a requested progress report. The pause grows with
 /// the age of the request, because a watch of a future revision can delay the report for any time.
 const PROGRESS_PAUSE: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(1);
+
+/// That check visits all watches of the stream. A stream with at most this many also checks after each of its steps.
+const FEW_WATCHES: usize = 64;
 
 /// The pause before the node repeats a failed read.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -82,8 +85,16 @@ struct Stream {
 struct Open {
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
-    /// If the client waits for a progress report: the revision of the node when the request arrived, and that time.
-    wants_progress: Option<(u64, Instant)>,
+    wants_progress: Option<ProgressRequest>,
+}
+
+/// A request for a progress report, which the stream has not answered yet.
+#[derive(Clone, Copy)]
+struct ProgressRequest {
+    /// The revision of the node when the request arrived.
+    revision: u64,
+    arrived: Instant,
+    check_at: Instant,
 }
 
 /// Serves a stream of watches until the client closes the stream.
@@ -100,10 +111,7 @@ pub(crate) async fn serve(
     let mut confirming: Option<Pin<Box<dyn Future<Output = Option<Batch>> + Send>>> = None;
     loop {
         stream.answer_progress_request();
-        let pause = stream
-            .open
-            .wants_progress
-            .map(|(_, since)| since.elapsed().clamp(*PROGRESS_PAUSE.start(), *PROGRESS_PAUSE.end()));
+        let check_at = stream.open.wants_progress.map(|request| request.check_at);
         if confirming.is_none() && !waiting.is_empty() {
             // In its own task, the read keeps no place in the queue of the node while a delivery waits for the client.
             let confirmed = confirm(Arc::clone(&stream.api), stream.answers.clone(), mem::take(&mut waiting));
@@ -125,7 +133,7 @@ pub(crate) async fn serve(
                 stream.report_idle_watches();
             }
             () = async { stream.inbox.filled().await; stream.answers.ready(stream.needed_bytes).await } => stream.deliver().await?,
-            () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+            Some(()) = async { sleep_until(check_at?).await; Some(()) } => {}
         }
     }
 }
@@ -252,10 +260,16 @@ impl Stream {
     /// Sends the requested progress report if one revision is true for all watches. A stream without watches gets no
     /// report, as in etcd.
     fn answer_progress_request(&mut self) {
-        let Some((wanted, _)) = self.open.wants_progress else { return };
+        let Some(request) = &mut self.open.wants_progress else { return };
+        let now = Instant::now();
+        if self.open.watchers.len() > FEW_WATCHES && now < request.check_at {
+            return;
+        }
+        request.check_at =
+            now + (now - request.arrived).clamp(*PROGRESS_PAUSE.start(), *PROGRESS_PAUSE.end());
         let watchers = || self.open.watchers.values();
         if let Some(revision) = watchers().map(Watcher::sent_through).min() {
-            if revision < wanted || watchers().any(|watcher| !watcher.may_report(revision)) {
+            if revision < request.revision || watchers().any(|watcher| !watcher.may_report(revision)) {
                 return;
             }
             self.answers.send(&WatchResponse {
@@ -306,7 +320,8 @@ impl Open {
                 Some(WatchResponse { watch_id: watcher.id, canceled: true, ..response })
             }
             RequestUnion::ProgressRequest(_) => {
-                self.wants_progress.get_or_insert((revision, Instant::now()));
+                let now = Instant::now();
+                self.wants_progress.get_or_insert(ProgressRequest { revision, arrived: now, check_at: now });
                 None
             }
         }
