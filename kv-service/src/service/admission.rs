@@ -18,7 +18,7 @@ use crate::store::Store;
 
 /// The maximum number of keys that the comparisons and reads of a write may visit. Deletes have no limit, because
 /// they visit each key only once in its life, and because a full store needs them.
-const MOST_VISITS: u64 = 2_000_000;
+pub(super) const MOST_VISITS: u64 = 2_000_000;
 
 /// A longer command is a [`Work::LongWrite`].
 const SHORT_BYTES: usize = 4 << 10;

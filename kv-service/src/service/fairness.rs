@@ -14,6 +14,9 @@ pub(crate) enum Work {
     Read,
     /// A read of any number of keys, on its own thread.
     LongRead,
+    /// A transaction that changes nothing, and visits more keys than a write may visit. It can run until its time
+    /// limit, so it has its own queue.
+    VeryLongRead,
     /// A follower waits for a long read of the leader, where all forwarded requests share one connection's permits.
     ForwardedRead,
     /// A watch reads changes.
@@ -30,9 +33,10 @@ pub(crate) enum Work {
 }
 
 impl Work {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Read,
         Self::LongRead,
+        Self::VeryLongRead,
         Self::ForwardedRead,
         Self::Watch,
         Self::ScanningWrite,
@@ -53,7 +57,7 @@ impl Work {
             Self::CopyingWrite => 96,
             Self::ScanningWrite => 10_000,
             Self::LongWrite => 4 << 20,
-            Self::LongRead | Self::LongResults => 1,
+            Self::LongRead | Self::VeryLongRead | Self::LongResults => 1,
         }
     }
 
@@ -61,6 +65,7 @@ impl Work {
         match self {
             Self::Read => 8 * workers,
             Self::LongRead => workers.max(2),
+            Self::VeryLongRead => workers.div_ceil(2),
             Self::Watch | Self::ForwardedRead => 1024,
             Self::ScanningWrite => 15_000,
             Self::LongWrite => 16 << 20,

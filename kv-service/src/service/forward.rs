@@ -51,13 +51,16 @@ impl Service {
     pub(super) fn forward(self: &Arc<Self>, request: Request, reply: Reply) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let permit = match is_long_read(&request.body) {
-                true => Some(service.permit(reply.client(), Work::ForwardedRead).await),
+            let _permit = match is_long_read(&request.body) {
+                true => {
+                    match service.permit_for_read(&reply, Work::ForwardedRead, request.context.deadline).await
+                    {
+                        Ok(permit) => Some(permit),
+                        Err(refusal) => return reply.send(service.refused(refusal)),
+                    }
+                }
                 false => None,
             };
-            if permit.is_some() && reply.demand(0) != Demand::Wanted {
-                return reply.send(service.refused(Refusal::Busy));
-            }
             let (Caller { user, wants_whole_results, .. }, body) =
                 (request.context.caller, request.body.clone());
             let left = request.context.deadline.saturating_duration_since(Instant::now());

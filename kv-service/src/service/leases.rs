@@ -7,8 +7,9 @@ use kv_client::protocol::{Answer, LeaseStatus, Refusal, encode_head};
 use raft_core::RoleName;
 use raft_core::node::Consistency;
 use raft_core::types::Term;
+use tokio::time::Instant;
 
-use super::reply::{Demand, Reply};
+use super::reply::Reply;
 use super::{Service, Work};
 use crate::store::{Lease, Store};
 use crate::tasks::lease_expiry::LeaseTimes;
@@ -28,10 +29,17 @@ const FEW: u64 = 64;
 
 impl Service {
     /// Returns the status of a lease, and some of its keys.
-    pub(super) fn show_lease(self: &Arc<Self>, lease: u64, after: Vec<u8>, user: UserId, reply: Reply) {
+    pub(super) fn show_lease(
+        self: &Arc<Self>,
+        lease: u64,
+        after: Vec<u8>,
+        user: UserId,
+        deadline: Instant,
+        reply: Reply,
+    ) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let answered = match service.lease(lease, after, user, &reply).await {
+            let answered = match service.lease(lease, after, user, deadline, &reply).await {
                 Ok((answer, keys)) => service.answered(Ok(answer), keys.into()),
                 Err(refusal) => service.refused(refusal),
             };
@@ -44,6 +52,7 @@ impl Service {
         id: u64,
         after: Vec<u8>,
         user: UserId,
+        deadline: Instant,
         reply: &Reply,
     ) -> Result<(Answer, Vec<u8>), Refusal> {
         let has_keys = after != AFTER_ALL_KEYS;
@@ -67,15 +76,15 @@ impl Service {
             }
             Ok((Answer::Lease { status: status(store, &times, now, lease), more }, page))
         };
-        self.read_leases(reply, size, show).await
+        self.read_leases(reply, deadline, size, show).await
     }
 
     /// Lists up to [`MOST_LISTED`] leases whose ids are greater than `after`, in ascending order. As in
     /// etcd, the user must be allowed to read all their keys.
-    pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, reply: Reply) {
+    pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, deadline: Instant, reply: Reply) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let answered = match service.leases(after, user, &reply).await {
+            let answered = match service.leases(after, user, deadline, &reply).await {
                 Ok(leases) => service.answered(Ok(Answer::Leases), encode_head(&leases).into()),
                 Err(refusal) => service.refused(refusal),
             };
@@ -83,7 +92,13 @@ impl Service {
         });
     }
 
-    async fn leases(&self, after: u64, user: UserId, reply: &Reply) -> Result<Vec<LeaseStatus>, Refusal> {
+    async fn leases(
+        &self,
+        after: u64,
+        user: UserId,
+        deadline: Instant,
+        reply: &Reply,
+    ) -> Result<Vec<LeaseStatus>, Refusal> {
         let times = self.parts.shared.leases.clone();
         let list = move |store: &Store, now| {
             store.access().rights(user)?;
@@ -92,7 +107,7 @@ impl Service {
                 |lease: Lease| store.may_list(user, lease.id).map(|()| status(store, &times, now, lease));
             following.take(MOST_LISTED).map(listed).collect::<Result<Vec<_>, _>>()
         };
-        self.read_leases(reply, |store| store.stats().leases, list).await
+        self.read_leases(reply, deadline, |store| store.stats().leases, list).await
     }
 
     /// Calls `look` with the leader's store and the cluster time in microseconds. `size` returns the number of keys
@@ -100,6 +115,7 @@ impl Service {
     async fn read_leases<T: Send + 'static>(
         &self,
         reply: &Reply,
+        deadline: Instant,
         size: impl FnOnce(&Store) -> u64 + Send + 'static,
         look: impl FnOnce(&Store, u64) -> Result<T, AccessError> + Send + 'static,
     ) -> Result<T, Refusal> {
@@ -110,10 +126,7 @@ impl Service {
         let (found, stats) = match looked.map_err(|error| self.read_refusal(error))? {
             Ok(looked) => looked,
             Err(look) => {
-                let permit = self.permit(reply.client(), Work::LongRead).await;
-                if reply.demand(0) != Demand::Wanted {
-                    return Err(Refusal::Busy);
-                }
+                let permit = self.permit_for_read(reply, Work::LongRead, deadline).await?;
                 // The copy follows the wait, so that waiting requests keep no old state in memory.
                 let store = self.copy().await?;
                 let looked = tokio::task::spawn_blocking(move || (look(&store), permit));

@@ -294,13 +294,16 @@ impl Service {
     }
 
     /// Answers with the users and roles that the user may see.
-    pub(super) fn show_access(self: &Arc<Self>, user: UserId, reply: Reply) {
+    pub(super) fn show_access(self: &Arc<Self>, user: UserId, deadline: Instant, reply: Reply) {
         let service = Arc::clone(self);
         self.workers().spawn(async move {
             if let Err(refusal) = service.catch_up().await {
                 return reply.send(service.refused(refusal));
             }
-            let _permit = service.permit(reply.client(), Work::Read).await;
+            let _permit = match service.permit_for_read(&reply, Work::Read, deadline).await {
+                Ok(permit) => permit,
+                Err(refusal) => return reply.send(service.refused(refusal)),
+            };
             // Without this, each request would release its permit before the next one asks for it.
             yield_now().await;
             if reply.demand(0) != Demand::Wanted {

@@ -56,7 +56,7 @@ use raft_net::{Local, Statistics};
 use smallvec::SmallVec;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Receiver;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 pub(crate) use availability::{Condition, Health};
 pub(crate) use backpressure::Backpressure;
@@ -220,6 +220,17 @@ impl Service {
         self.permits.acquire(&client.permits, work, 1).await
     }
 
+    /// Waits for the permit of a read, and refuses the read if its client cannot take the answer then. The wait ends at
+    /// the deadline, because an expired read would delay the later ones of its connection.
+    async fn permit_for_read(&self, reply: &Reply, work: Work, deadline: Instant) -> Result<Permit, Refusal> {
+        let permit = timeout_at(deadline, self.permit(reply.client(), work)).await;
+        match (permit, reply.demand(0)) {
+            (Ok(permit), Demand::Wanted) => Ok(permit),
+            (Ok(_), Demand::Full) => Err(Refusal::Busy),
+            (Err(_), _) | (_, Demand::Over) => Err(Refusal::NotApplied(Reason::DeadlinePassed)),
+        }
+    }
+
     fn try_permit(&self, client: &Client, work: Work) -> Option<Permit> {
         self.permits.try_acquire(&client.permits, work, 1)
     }
@@ -300,23 +311,32 @@ impl Service {
                 return self.read(read.with(consistency, min_revision).waiting(waits));
             }
             Body::Watch(query) => self.watch(query, user, deadline, share, reply),
-            Body::RenewLease { lease } => self.renew_lease(lease, user, deadline, reply),
-            Body::Lease { lease, after } => self.show_lease(lease, after, user, reply),
-            Body::Leases { after } => self.list_leases(after, user, reply),
+            Body::RenewLease { lease } => self.renew_lease(lease, user, deadline, reply.in_task(share)),
+            Body::Lease { lease, after } => {
+                self.show_lease(lease, after, user, deadline, reply.in_task(share))
+            }
+            Body::Leases { after } => self.list_leases(after, user, deadline, reply.in_task(share)),
             Body::Hash { revision } => {
                 let read = Read::new(Subject::Hash(revision), user, deadline, share, reply);
                 return self.read(read.with(Consistency::Serializable, 0));
             }
             Body::Status => {
-                let service = Arc::clone(self);
+                let (service, reply) = (Arc::clone(self), reply.in_task(share));
                 tokio::spawn(async move { reply.send(service.answer_status().await) });
             }
             Body::ChangeMembers { changes, force } => {
-                self.administer(MemberRequest::Members { changes, force }, user, deadline, reply);
+                self.administer(
+                    MemberRequest::Members { changes, force },
+                    user,
+                    deadline,
+                    reply.in_task(share),
+                );
             }
-            Body::ChangeAccess(change) => self.change_access(change, user, reply),
-            Body::Access => self.show_access(user, reply),
-            Body::MoveLeader { to } => self.administer(MemberRequest::Leader { to }, user, deadline, reply),
+            Body::ChangeAccess(change) => self.change_access(change, user, reply.in_task(share)),
+            Body::Access => self.show_access(user, deadline, reply.in_task(share)),
+            Body::MoveLeader { to } => {
+                self.administer(MemberRequest::Leader { to }, user, deadline, reply.in_task(share))
+            }
             Body::Members => {
                 let members = Answer::Members(self.members());
                 reply.send(self.answered(Ok(members), Bytes::new()));

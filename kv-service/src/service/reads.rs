@@ -20,6 +20,7 @@ use raft_core::types::{EntryId, LogIndex};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
+use super::admission::MOST_VISITS;
 use super::budget::{Share, Use};
 use super::fairness::{Permit, Work};
 use super::reply::{Answered, Demand, Reply};
@@ -168,14 +169,17 @@ impl Service {
         let run = move || {
             match service.look_up_copy(&read, &store, work) {
                 Ok(Some(found)) => read.reply.send(answered(found)),
-                Ok(None) => service.read_with_permit(read, Work::LongRead),
+                Ok(None) => {
+                    let work = read.subject.long_work(&store);
+                    service.read_with_permit(read, work);
+                }
                 Err(refusal) => read.reply.send(service.refused(refusal)),
             }
             drop(permit);
         };
         match work {
-            Work::LongRead => drop(self.workers().runtime().spawn_blocking(run)),
-            _ => drop(self.workers().spawn(async move { run() })),
+            Work::Read => drop(self.workers().spawn(async move { run() })),
+            _ => drop(self.workers().runtime().spawn_blocking(run)),
         }
     }
 
@@ -189,7 +193,7 @@ impl Service {
         if read.subject.is_long() {
             read.check(store)?;
         }
-        if let (Subject::Transaction(command), Work::LongRead) = (&read.subject, work)
+        if let (Subject::Transaction(command), Work::LongRead | Work::VeryLongRead) = (&read.subject, work)
             && let Ok(Command::Transaction(transaction)) = Command::parse_wide(command)
         {
             return self.long_transaction(read, store, &transaction).map(applied).map(Some);
@@ -247,9 +251,12 @@ impl Service {
     fn read_with_permit(self: &Arc<Self>, read: Read, work: Work) {
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-            let permit = Some((work, service.permit(read.reply.client(), work).await));
-            if read.reply.demand(0) != Demand::Over {
-                service.read(Read { permit, consistency: Consistency::Serializable, ..read }).await;
+            match service.permit_for_read(&read.reply, work, read.deadline).await {
+                Ok(permit) => {
+                    let permit = Some((work, permit));
+                    service.read(Read { permit, consistency: Consistency::Serializable, ..read }).await;
+                }
+                Err(refusal) => read.reply.send(service.refused(refusal)),
             }
         });
     }
@@ -260,16 +267,16 @@ impl Service {
     /// # Errors
     /// The user does not have all permissions, or the linearizable read has failed.
     pub(crate) async fn freeze(&self, user: UserId) -> Result<Box<dyn SnapshotView>, Refusal> {
-        let freeze = move |store: &Store| {
-            store.access().rights(user)?.everything()?;
-            // The copy gets a new signing secret, so that a reader of the backup cannot create tokens for
-            // this cluster.
-            let mut copy = store.clone();
+        let copy = move |store: &Store| store.access().rights(user)?.everything().map(|()| store.clone());
+        let copied = self.parts.node.read(node::Consistency::Linearizable, copy).await;
+        let mut copy = copied.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)?;
+        // The copy gets a new signing secret, so that a reader of the backup cannot create tokens for
+        // this cluster. That step copies all users and roles.
+        let frozen = self.workers().run(async move {
             copy.replace_secret();
-            Ok(copy.freeze())
-        };
-        let frozen = self.parts.node.read(node::Consistency::Linearizable, freeze).await;
-        frozen.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)
+            copy.freeze()
+        });
+        frozen.await.ok_or(Refusal::NotApplied(Reason::Stopping))
     }
 
     /// Returns a copy of the store, in constant time. The copy does not change.
@@ -320,6 +327,17 @@ impl Subject {
     /// Whether even parsing the subject is too much work for the consensus thread.
     const fn is_long(&self) -> bool {
         matches!(self, Self::Transaction(command) if command.len() > TINY_COMMAND_BYTES)
+    }
+
+    /// The kind of work of a read that is too long for [`Work::Read`].
+    fn long_work(&self, store: &Store) -> Work {
+        if let Self::Transaction(command) = self
+            && let Ok(Command::Transaction(transaction)) = Command::parse_wide(command)
+            && store.visits(&transaction) > MOST_VISITS
+        {
+            return Work::VeryLongRead;
+        }
+        Work::LongRead
     }
 
     /// Checks whether a user with these rights may make the read.

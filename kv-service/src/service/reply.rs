@@ -8,10 +8,13 @@ use kv_client::protocol::{Answer, Refusal};
 use tokio::time::Instant;
 
 use super::admission::Admitted;
-use super::budget::Use;
+use super::budget::{Share, Use};
 use super::client::Client;
 use super::request::Request;
 use crate::service::metrics::{Kind, Requests};
+
+/// The approximate memory of a task that serves one request, in bytes.
+const TASK_BYTES: usize = 2 << 10;
 
 /// The answer to a request.
 #[derive(Clone, Debug)]
@@ -68,11 +71,13 @@ pub(crate) struct Reply {
     /// Whether the request has no effect, so that the client can repeat it.
     is_read: bool,
     admitted: Option<Arc<Admitted>>,
+    /// See [`in_task`](Self::in_task).
+    _memory: Option<Arc<Share>>,
 }
 
 impl Reply {
     pub(crate) fn new(outlet: Arc<dyn Outlet>, call: CallId) -> Self {
-        Self { outlet, call, measured: None, is_read: false, admitted: None }
+        Self { outlet, call, measured: None, is_read: false, admitted: None, _memory: None }
     }
 
     /// Measures the time until the answer to `request`.
@@ -83,6 +88,13 @@ impl Reply {
 
     pub(super) fn holding(self, admitted: Admitted) -> Self {
         Self { admitted: Some(Arc::new(admitted)), ..self }
+    }
+
+    /// Counts the memory of `request` and of the task that serves it, until the reply is dropped. The task can outlive
+    /// the call of the client.
+    pub(super) fn in_task(self, request: Share) -> Self {
+        let memory = self.client().memory.charge(Use::Running, request.bytes() + TASK_BYTES);
+        Self { _memory: Some(Arc::new(memory)), ..self }
     }
 
     /// See [`Outlet::client`].

@@ -2,6 +2,7 @@
 //! while all tasks wait.
 
 mod removed_leader;
+mod waiting_reads;
 
 use std::collections::BTreeMap;
 use std::io::Read;
