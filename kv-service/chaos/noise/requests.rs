@@ -45,12 +45,12 @@ pub(crate) fn get(key: &str) -> RangeRequest {
 }
 
 /// Reads the first `keys` numbered keys in descending order of `target`.
-pub(super) fn sorted(prefix: &str, keys: usize, target: SortTarget) -> RangeRequest {
+pub(crate) fn sorted(prefix: &str, keys: usize, target: SortTarget) -> RangeRequest {
     let (sort_order, sort_target) = (SortOrder::Descend.into(), target.into());
     RangeRequest { range_end: key(prefix, keys).into(), sort_order, sort_target, ..get(prefix) }
 }
 
-pub(super) fn transaction(steps: impl IntoIterator<Item = Step>) -> TxnRequest {
+pub(crate) fn transaction(steps: impl IntoIterator<Item = Step>) -> TxnRequest {
     let success = steps.into_iter().map(|step| RequestOp { request: Some(step) }).collect();
     TxnRequest { success, ..TxnRequest::default() }
 }

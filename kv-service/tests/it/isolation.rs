@@ -10,7 +10,7 @@ mod work;
 
 use kv_client::TcpConnector;
 use kv_client::etcd::etcdserverpb::{RangeResponse, WatchResponse};
-use kv_client::grpc::{Grpc, GrpcError};
+use kv_client::grpc::{Call, Grpc, GrpcError};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -20,6 +20,7 @@ use noise::Noise;
 use noise::requests::{LARGE, LARGE_BYTES, PUT, RANGE, WATCH, get, put, watch};
 
 const RESOURCE_EXHAUSTED: u16 = 8;
+const TIME_TO_LIVE: &str = "etcdserverpb.Lease/LeaseTimeToLive";
 const SMALL_BUDGET: [&str; 2] = ["--request-memory", "16MiB"];
 
 /// Starts one node that has the large value. Returns it with a careless client.
@@ -52,6 +53,10 @@ async fn unless_busy<T>(call: impl Future<Output = Result<T, GrpcError>>) -> Opt
 
 async fn call<A: Message + Default>(grpc: &Grpc, path: &str, request: &impl Message) -> A {
     eventually(path, async || unless_busy(grpc.call(path, request)).await).await
+}
+
+async fn next<Q: Message, A: Message + Default>(stream: &mut Call<Q, A>) -> A {
+    unless_busy(stream.next()).await.flatten().expect("the stream continues")
 }
 
 /// Checks that new clients get a watch, small puts and the large value.

@@ -3,13 +3,14 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kv_client::etcd::etcdserverpb::RangeResponse;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use kv_client::etcd::etcdserverpb::{LeaseTimeToLiveRequest, RangeResponse};
 use tokio::time::sleep;
 
 use super::noise::requests::{LARGE, LARGE_BYTES, RANGE, get};
 use super::noise::{Noise, Protocol};
-use super::{SMALL_BUDGET, assert_serves, call, connect, metric, start};
-use crate::cluster::{Node, eventually};
+use super::{SMALL_BUDGET, TIME_TO_LIVE, assert_serves, call, connect, metric, start};
+use crate::cluster::{Cluster, Node, eventually};
 
 const MIB: u64 = 1 << 20;
 /// The budget, its fixed addition, and the slack of the allocator.
@@ -147,4 +148,17 @@ async fn honest_readers_that_need_more_than_the_budget_all_succeed() {
     });
     within_budget(node, || READERS, async { drop(join_all(reads).await) }).await;
     assert_eq!(metric(node, "kv_client_evictions_total").await, 0.0);
+}
+
+#[tokio::test]
+async fn questions_about_a_lease_that_wait_for_a_leader_stay_within_the_budget() {
+    const CONNECTIONS: usize = 8;
+    let mut cluster = Cluster::start_with(2, &[SMALL_BUDGET[0], SMALL_BUDGET[1], "--request-timeout=3s"]);
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    cluster.nodes[leader].kill();
+    let (node, request) = (&cluster.nodes[follower], LeaseTimeToLiveRequest { id: 1, keys: false });
+    let clients = join_all((0..CONNECTIONS).map(|_| connect(node))).await;
+    let calls: FuturesUnordered<_> =
+        clients.iter().cycle().take(16_000).map(|grpc| grpc.call::<_, ()>(TIME_TO_LIVE, &request)).collect();
+    within_budget(node, || CONNECTIONS, calls.for_each(async |answer| assert!(answer.is_err()))).await;
 }

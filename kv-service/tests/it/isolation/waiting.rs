@@ -4,7 +4,9 @@ use std::iter::repeat_n;
 
 use futures_util::future::join_all;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
-use kv_client::etcd::etcdserverpb::{RangeRequest, RangeResponse, WatchResponse};
+use kv_client::etcd::etcdserverpb::{
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, WatchResponse,
+};
 use kv_client::etcd::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse, ProclaimRequest,
 };
@@ -16,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::noise::requests::{LARGE, LARGE_BYTES, PUT, RANGE, WATCH, get, key, put, watch};
-use super::{SMALL_BUDGET, call, connect, start, unless_busy};
+use super::{SMALL_BUDGET, TIME_TO_LIVE, call, connect, next, start, unless_busy};
 use crate::cluster::{PATIENCE, eventually};
 use crate::http;
 
@@ -27,10 +29,6 @@ fn open<Q: Message, A: Message + Default>(grpc: &Grpc, path: &str, request: &Q) 
     stream.send(request);
     stream.end();
     stream
-}
-
-async fn next<Q: Message, A: Message + Default>(stream: &mut Call<Q, A>) -> A {
-    unless_busy(stream.next()).await.flatten().expect("the stream continues")
 }
 
 fn candidate(bytes: usize) -> CampaignRequest {
@@ -126,5 +124,21 @@ async fn many_observers_of_one_connection_get_long_values() {
         for answer in join_all(observers.iter_mut().map(next)).await {
             assert!(answer.kv.unwrap().value == request.value);
         }
+    }
+}
+
+#[tokio::test]
+async fn many_lists_of_the_keys_of_a_lease_on_one_connection_end_before_their_deadline() {
+    const KEYS: usize = 4000;
+    let (cluster, writer) = start(&SMALL_BUDGET).await;
+    let id = writer.grant().await.unwrap();
+    writer.fill(&"k".repeat(1000), 0..KEYS, 1, id).await.unwrap();
+    let (grpc, request) = (connect(&cluster.nodes[0]).await, LeaseTimeToLiveRequest { id, keys: true });
+    for count in [7, 8, 9, 40] {
+        let calls =
+            (0..count).map(|_| unless_busy(grpc.call::<_, LeaseTimeToLiveResponse>(TIME_TO_LIVE, &request)));
+        let lengths: Vec<_> =
+            join_all(calls).await.into_iter().flatten().map(|lease| lease.keys.len()).collect();
+        assert!(!lengths.is_empty() && lengths.iter().all(|length| *length == KEYS), "{lengths:?}");
     }
 }

@@ -1,16 +1,26 @@
 //! Tests requests that are short, but cause much work.
 
 use std::fs;
+use std::iter::repeat_n;
 
 use futures_util::future::{join_all, try_join_all};
-use kv_client::etcd::etcdserverpb::{AuthRoleAddRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest};
+use kv_client::etcd::etcdserverpb::range_request::SortTarget;
+use kv_client::etcd::etcdserverpb::request_op::Request as Step;
+use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
+use kv_client::etcd::etcdserverpb::{
+    AuthRoleAddRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
+    WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
 use kv_client::protocol::Body;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use super::noise::Noise;
-use super::noise::requests::{KEEP_ALIVE, SMALL, WATCH, hello, native, watch};
-use super::{call, connect, metric, start};
+use super::noise::requests::{
+    KEEP_ALIVE, RANGE, SMALL, TXN, WATCH, hello, native, sorted, transaction, watch,
+};
+use super::{TIME_TO_LIVE, call, connect, metric, next, start};
 use crate::cluster::{Cluster, PATIENCE, eventually};
 
 #[tokio::test]
@@ -51,7 +61,7 @@ async fn a_forwarded_read_of_a_lease_overtakes_those_of_another_connection() {
     noisy.write_all(&[hello(None), reads.collect()].concat()).await.unwrap();
     eventually("the first answer", async || (count().await > before).then_some(())).await;
     let request = LeaseTimeToLiveRequest { id, keys: true };
-    call::<()>(&connect(follower).await, "etcdserverpb.Lease/LeaseTimeToLive", &request).await;
+    call::<()>(&connect(follower).await, TIME_TO_LIVE, &request).await;
     let earlier = count().await - before;
     assert!(earlier < 500.0, "the leader has answered {earlier} reads first");
 }
@@ -75,4 +85,63 @@ async fn the_consensus_thread_lists_no_roles() {
     }
     let ticks = user_time(&main_thread) - before;
     assert!(ticks < 25, "the consensus thread has {ticks} of 50 ticks");
+}
+
+#[tokio::test]
+async fn a_long_read_does_not_wait_for_transactions_that_visit_many_more_keys() {
+    const KEYS: usize = 64_000;
+    let (cluster, noise) = start(&["--client-threads=2", "--request-timeout=60s"]).await;
+    let (node, process) = (&cluster.nodes[0], cluster.nodes[0].pid().to_string());
+    noise.fill("k/", 0..KEYS, 8, 0).await.unwrap();
+    let greatest = RangeRequest { limit: 1, ..sorted("k/", KEYS, SortTarget::Value) };
+    let (mut running, begun) = (JoinSet::new(), user_time(&process) + 30);
+    for _ in 0..3 {
+        let (grpc, reads) = (connect(node).await, repeat_n(Step::RequestRange(greatest.clone()), 1000));
+        running.spawn(async move { grpc.call::<_, ()>(TXN, &transaction(reads)).await });
+    }
+    eventually("the transactions", async || (user_time(&process) > begun).then_some(())).await;
+
+    let found: RangeResponse = call(&connect(node).await, RANGE, &greatest).await;
+    assert_eq!((found.kvs.len(), found.count), (1, KEYS as i64));
+    assert!(running.try_join_next().is_none(), "a transaction has ended before the read");
+    let used = user_time(&process) - begun;
+    assert!(used < 100, "the node has worked for {used} ticks before the read has ended");
+}
+
+#[tokio::test]
+async fn a_waiting_progress_request_does_not_multiply_the_work_of_a_stream() {
+    const WATCHES: usize = 20_000;
+    const FUTURE: i64 = 1 << 40;
+    let (cluster, writer) = start(&[]).await;
+    let (grpc, process) = (connect(&cluster.nodes[0]).await, cluster.nodes[0].pid().to_string());
+    let request = |request| WatchRequest { request_union: Some(request) };
+    let mut stream = grpc.open::<_, WatchResponse>(WATCH).unwrap();
+    // This watch delays each report until it is cancelled.
+    let future = WatchCreateRequest {
+        key: "f".into(),
+        start_revision: FUTURE,
+        watch_id: FUTURE,
+        ..Default::default()
+    };
+    stream.send(&request(RequestUnion::CreateRequest(future)));
+    (0..WATCHES).for_each(|_| stream.send(&watch("k/")));
+    for _ in 0..=WATCHES {
+        assert!(next(&mut stream).await.created);
+    }
+    let (mut ticks, mut revision) = (Vec::new(), 0);
+    for _ in 0..2 {
+        let before = user_time(&process);
+        writer.fill("k/", 0..1, 8, 0).await.unwrap();
+        for _ in 0..WATCHES {
+            revision = next(&mut stream).await.events[0].kv.as_ref().unwrap().mod_revision;
+        }
+        ticks.push(user_time(&process) - before);
+        stream.send(&request(RequestUnion::ProgressRequest(WatchProgressRequest {})));
+    }
+    assert!(ticks[1] < 3 * ticks[0] + 40, "ticks without and with the request: {ticks:?}");
+
+    stream.send(&request(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: FUTURE })));
+    assert!(next(&mut stream).await.canceled);
+    let report = next(&mut stream).await;
+    assert_eq!((report.watch_id, report.header.unwrap().revision), (-1, revision));
 }
