@@ -52,6 +52,8 @@ pub(crate) enum Use {
     Running,
     /// The results that a running write may return.
     Results,
+    /// The pages that a call has collected for its answer. They leave memory for the next page.
+    Pages,
     /// An answer that the client has not read.
     Answers,
     /// A stream, a watch or a waiting lock, which can stay open indefinitely.
@@ -78,7 +80,8 @@ impl Counters {
 
 impl Use {
     const REQUESTS: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Running];
-    const CALLS: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Running, Self::Results, Self::Answers];
+    const CALLS: &[Self] =
+        &[Self::Arriving, Self::Anonymous, Self::Running, Self::Results, Self::Pages, Self::Answers];
     /// The uses that end only when the client sends or reads.
     const WAITING_FOR_CLIENT: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Answers];
 }
@@ -195,7 +198,7 @@ impl Account {
                 Use::Open => &[Use::Open],
                 // Requests end only with their answers, so they must not keep these waiting.
                 Use::Results | Use::Answers => &[Use::Results, Use::Answers],
-                Use::Arriving | Use::Anonymous | Use::Running => Use::CALLS,
+                Use::Arriving | Use::Anonymous | Use::Running | Use::Pages => Use::CALLS,
             });
         if held <= GUARANTEED {
             return true;
@@ -215,9 +218,10 @@ impl Account {
             _ if length > SHORT => total / 16,
             _ => total / 32,
         };
-        let fits = fits_purpose && held + held / 4 + reserve <= total.saturating_sub(self.budget.used());
+        let missing = (held + held / 4 + reserve).saturating_sub(total.saturating_sub(self.budget.used()));
+        let fits = fits_purpose && missing == 0;
         let lacks = if purpose == Use::Open { &self.lacks_for_open } else { &self.lacks_for_calls };
-        if !fits && lacks.note(held) {
+        if !fits && lacks.note((held - bytes).max(missing - missing / 5)) {
             shortage.notify_one();
         }
         fits
@@ -297,8 +301,8 @@ impl Drop for Account {
         for (left, lacks) in
             self.budget.left_lacking.iter().zip([&self.lacks_for_calls, &self.lacks_for_open])
         {
-            if let Some(wanted) = lacks.take().filter(|_| !was_evicted) {
-                left.note(wanted);
+            if let Some(bytes) = lacks.take().filter(|_| !was_evicted) {
+                left.note(bytes);
             }
         }
     }

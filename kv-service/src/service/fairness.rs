@@ -64,8 +64,7 @@ impl Work {
     fn per_node(self, workers: usize) -> usize {
         match self {
             Self::Read => 8 * workers,
-            Self::LongRead => workers.max(2),
-            Self::VeryLongRead => workers.div_ceil(2),
+            Self::LongRead | Self::VeryLongRead => workers.max(2),
             Self::Watch | Self::ForwardedRead => 1024,
             Self::ScanningWrite => 15_000,
             Self::LongWrite => 16 << 20,

@@ -170,9 +170,9 @@ pub(crate) async fn time_to_live(
         if !request.keys {
             return Ok(response);
         }
-        // The copy counts neither as an answer nor as a result, so that it does not delay the next page.
+        // A copy does not count as unread, so that it does not delay the next page.
         let data = Bytes::copy_from_slice(&data);
-        memory.push(call.api.reserve(Use::Open, 3 * data.len())?);
+        memory.push(call.api.reserve(Use::Pages, 3 * data.len())?);
         let mut keys = Reader::new(&data);
         while let Some(key) = keys.bytes_u16() {
             response.keys.push(data.slice_ref(key));
@@ -198,7 +198,7 @@ pub(crate) async fn leases(mut call: Call, _: LeaseLeasesRequest) -> Result<Leas
         if page.is_empty() {
             return Ok(LeaseLeasesResponse { header: Some(header), leases: all });
         }
-        memory.push(call.api.reserve(Use::Open, 2 * page.len() * size_of::<LeaseStatus>())?);
+        memory.push(call.api.reserve(Use::Pages, 2 * page.len() * size_of::<LeaseStatus>())?);
         all.extend(page.iter().map(|status| LeaseStatus { id: status.lease.cast_signed() }));
     }
 }

@@ -16,7 +16,8 @@ use super::{Account, Budget, GUARANTEED, MODEST, Use};
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The least that an account has asked to hold in vain since the last search for hoarders, in bytes.
+/// The refusals of an account since the last search for hoarders. Each one states how many bytes the hoarders must hold
+/// together to be its cause: as many as the account lacks, and as many as it holds itself. The smallest number counts.
 #[derive(Debug)]
 pub(super) struct Lack(AtomicUsize);
 
@@ -24,12 +25,12 @@ impl Lack {
     const NONE: usize = usize::MAX;
 
     /// Records a refusal. Returns whether it is the first one.
-    pub(super) fn note(&self, wanted: usize) -> bool {
-        self.0.fetch_min(wanted, Relaxed) == Self::NONE
+    pub(super) fn note(&self, bytes: usize) -> bool {
+        self.0.fetch_min(bytes, Relaxed) == Self::NONE
     }
 
     pub(super) fn take(&self) -> Option<usize> {
-        Some(self.0.swap(Self::NONE, Relaxed)).filter(|wanted| *wanted != Self::NONE)
+        Some(self.0.swap(Self::NONE, Relaxed)).filter(|bytes| *bytes != Self::NONE)
     }
 }
 
@@ -44,7 +45,7 @@ struct Usage {
     account: Arc<Account>,
     hoarded: usize,
     /// See [`Lack`].
-    wanted: Option<usize>,
+    lack: Option<usize>,
 }
 
 impl Budget {
@@ -66,9 +67,9 @@ impl Budget {
                 let hoarded =
                     held.saturating_sub(account.transferred.load(Relaxed).wrapping_sub(transferred));
                 let for_open = account.lacks_for_open.take();
-                let wanted = account.lacks_for_calls.take().into_iter().chain(for_open).min();
-                calls.push(Usage { account: Arc::clone(&account), hoarded, wanted });
-                open.push(Usage { hoarded: account.held(&[Use::Open]), account, wanted: for_open });
+                let lack = account.lacks_for_calls.take().into_iter().chain(for_open).min();
+                calls.push(Usage { account: Arc::clone(&account), hoarded, lack });
+                open.push(Usage { hoarded: account.held(&[Use::Open]), account, lack: for_open });
             }
             let [left_for_calls, left_for_open] = self.left_lacking.each_ref().map(Lack::take);
             self.evict(calls, GUARANTEED, left_for_calls.into_iter().chain(left_for_open).min());
@@ -85,14 +86,13 @@ impl Budget {
     }
 
     /// Closes the largest hoarders, until a quarter of the budget is released. A connection is closed only for another
-    /// one that hoards less than half as much, or that has left after it `left_wanting` that many bytes.
-    fn evict(&self, mut all: Vec<Usage>, tolerated: usize, left_wanting: Option<usize>) {
-        let lacking = all.iter().filter(|usage| usage.wanted.is_some()).map(|usage| usage.hoarded);
-        let Some(least) = lacking.chain(left_wanting.map(|_| 0)).min() else { return };
-        let wanted = all.iter().filter_map(|usage| usage.wanted).chain(left_wanting).min();
+    /// one that hoards less than half as much, or that has left after a refusal.
+    fn evict(&self, mut all: Vec<Usage>, tolerated: usize, lack_of_closed: Option<usize>) {
+        let lacking = all.iter().filter(|usage| usage.lack.is_some()).map(|usage| usage.hoarded);
+        let Some(least) = lacking.chain(lack_of_closed.map(|_| 0)).min() else { return };
+        let least_lack = all.iter().filter_map(|usage| usage.lack).chain(lack_of_closed).min();
         all.retain(|usage| usage.hoarded > 2 * least + tolerated);
-        // A connection that wants more than all hoarders hold together is refused because of its own size.
-        if wanted > Some(all.iter().map(|usage| usage.hoarded).sum()) {
+        if least_lack > Some(all.iter().map(|usage| usage.hoarded).sum()) {
             return;
         }
         all.sort_by_key(|usage| Reverse(usage.hoarded));

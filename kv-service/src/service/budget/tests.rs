@@ -17,7 +17,7 @@ fn is_evicted(account: &Account) -> bool {
 
 #[test]
 fn one_connection_gets_at_most_half_and_many_stay_within_the_budget() {
-    for purpose in [Use::Arriving, Use::Running, Use::Results, Use::Answers, Use::Open] {
+    for purpose in [Use::Arriving, Use::Running, Use::Results, Use::Pages, Use::Answers, Use::Open] {
         let budget = Budget::new(64 * MIB);
         let first = greedy(&budget, purpose, 64 << 10);
         assert!((budget.total() / 3..=budget.total() / 2).contains(&budget.used()), "{purpose:?}");
@@ -80,6 +80,24 @@ async fn many_small_hoarders_are_closed_for_an_answer_to_a_connection_with_many_
     assert!(!watching.admits(Use::Answers, 3 * MIB));
     sleep(Duration::from_secs(5)).await;
     assert_eq!((is_evicted(&watching), budget.evictions()), (false, 80));
+}
+
+#[tokio::test(start_paused = true)]
+async fn hoarders_are_closed_for_one_answer_that_is_longer_than_all_of_theirs() {
+    let budget = Budget::new(256 * MIB);
+    tokio::spawn(Arc::clone(&budget).evict_hoarders());
+    let _unread: Vec<_> = (0..25).map(|_| budget.open_account().charge(Use::Answers, 4 * MIB)).collect();
+    assert!(!budget.open_account().admits(Use::Results, 160 * MIB));
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(budget.evictions(), 20);
+}
+
+#[test]
+fn collected_pages_leave_memory_for_the_next_page() {
+    for mebibytes in 16..32 {
+        let (account, _pages) = greedy(&Budget::new(mebibytes * MIB), Use::Pages, 3 * MIB);
+        assert!(account.admits(Use::Answers, MIB), "{mebibytes}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
