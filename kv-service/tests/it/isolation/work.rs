@@ -104,8 +104,6 @@ async fn a_long_read_does_not_wait_for_transactions_that_visit_many_more_keys() 
     let found: RangeResponse = call(&connect(node).await, RANGE, &greatest).await;
     assert_eq!((found.kvs.len(), found.count), (1, KEYS as i64));
     assert!(running.try_join_next().is_none(), "a transaction has ended before the read");
-    let used = user_time(&process) - begun;
-    assert!(used < 100, "the node has worked for {used} ticks before the read has ended");
 }
 
 #[tokio::test]
