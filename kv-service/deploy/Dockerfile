@@ -1,10 +1,10 @@
 # Builds an image with kvd and kvctl. Run this command in the top folder of the repository:
 #
-#   docker build -t kvd:0.1.0 -f kv-service/deploy/Dockerfile .
+#   docker build -t kvd:0.1.3 -f kv-service/deploy/Dockerfile .
 FROM rust:1.95-slim-trixie AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --locked --release -p kv-service --bin kvd -p kv-client --bin kvctl --features kv-client/cli
+RUN cargo build --locked --release --bin kvd --bin kvctl
 # The image contains only the programs and the system libraries that they load.
 RUN set -e; \
     mkdir -p /image/usr/bin /image/etc /data; \

@@ -1,5 +1,5 @@
-//! The names of the first release, as wrappers over the current code. docs/upgrading.md lists the names
-//! that are not available.
+//! The names of the first release, as wrappers over the current code. docs/library-upgrading.md lists
+//! the names that are not available.
 //!
 //! Old programs use settings as fields of the arguments, for example `args.name` and `args.dir`. `Deref`
 //! leads them to the structs that contain these fields.
