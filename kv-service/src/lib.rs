@@ -22,6 +22,8 @@
 pub mod config;
 #[cfg(feature = "server")]
 pub mod daemon;
+#[cfg(feature = "server")]
+mod limits;
 pub mod replica;
 #[cfg(feature = "server")]
 mod server;

@@ -83,7 +83,7 @@ impl ExtraSettings {
 
     /// Checks each value by itself, and removes the empty items of lists.
     pub(super) fn checked(mut self) -> Result<Self, String> {
-        let most_bytes = RequestLimits::MOST_REQUEST_BYTES as u64;
+        let most_bytes = RequestLimits::MAX_REQUEST_BYTES as u64;
         for (flag, value, most) in [
             ("client-threads", self.client_threads.map(u64::from), MOST_THREADS),
             ("max-request-bytes", self.max_request_bytes.map(ByteSize::bytes), most_bytes),

@@ -45,7 +45,7 @@ pub use settings::{DataDir, Settings, TlsSettings};
 pub use size::{ByteSize, ByteSizeError};
 pub use sources::Invocation;
 
-use crate::server::LARGEST_FRAME;
+use crate::limits::MAX_REQUEST_FRAME_BYTES;
 use crate::service::RequestLimits;
 use crate::tasks::retention::Limits;
 
@@ -147,7 +147,7 @@ impl Config {
                 heartbeat_interval: settings.heartbeat,
                 lease: settings.lease_drift.map(|max_drift_permille| Lease { max_drift_permille }),
                 retained_entries: settings.log_retain,
-                max_entry_bytes: RequestLimits::ENTRY_BYTES,
+                max_entry_bytes: RequestLimits::MAX_ENTRY_BYTES,
                 ..Options::default()
             },
             snapshots: SnapshotPolicy {
@@ -283,8 +283,8 @@ impl TryFrom<Settings> for Config {
         if let Some(&(flag, _)) = positive.iter().find(|(_, zero)| *zero) {
             return Err(ConfigError::Zero { flag });
         }
-        if settings.request_memory.bytes() < LARGEST_FRAME as u64 {
-            let (found, least) = (settings.request_memory, LARGEST_FRAME);
+        if settings.request_memory.bytes() < MAX_REQUEST_FRAME_BYTES as u64 {
+            let (found, least) = (settings.request_memory, MAX_REQUEST_FRAME_BYTES);
             return Err(ConfigError::RequestMemory { found, least });
         }
         let (joins_existing, encryption) = (settings.join_existing, settings.tls.encryption()?);

@@ -36,7 +36,7 @@ use decision::{Contact, Decision, Introduction, Reason, decide};
 pub(crate) use start::{prepare, refuse_other_member};
 
 /// The timeout for connecting to a node in the `--join` list and receiving its `Introduction`.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before the next attempt to contact a node in the `--join` list.
 const GREETING_PAUSE: Duration = Duration::from_millis(250);
 /// The interval at which a node logs again why it still waits.

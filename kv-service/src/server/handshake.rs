@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use bytes::{Buf, BytesMut};
+use kv_client::FRAME_LIMITS;
 use kv_client::command::UserId;
 use kv_client::protocol::{
     ClientHello, Credentials, HelloRefusal, PREAMBLE, ProtocolRange, Refusal, ServerHello, Welcome,
@@ -16,10 +17,10 @@ use tokio::time::timeout;
 
 use super::close::close_gracefully;
 use super::error::ConnectionError;
-use super::limits::{
-    CLOSE_TIMEOUT, HELLO_LIMITS, HELLO_TIMEOUT, IDLE_READ_BYTES, REPLY_LIMITS, REQUEST_LIMITS,
-};
 use super::rpc::policy::Policy;
+use crate::limits::{
+    CLOSE_TIMEOUT, HELLO_FRAME_LIMITS, HELLO_TIMEOUT, IDLE_READ_BUFFER_BYTES, REQUEST_FRAME_LIMITS,
+};
 use crate::server::http::Version;
 use crate::service::{self, Service};
 
@@ -88,7 +89,7 @@ pub(crate) async fn introduce(
     capacity: Capacity,
     source: Option<IpAddr>,
 ) -> Result<Caller, ConnectionError> {
-    let decoder = FrameDecoder::new(HELLO_LIMITS);
+    let decoder = FrameDecoder::new(HELLO_FRAME_LIMITS);
     let mut caller = Introduced {
         stream,
         inbox: BytesMut::new(),
@@ -142,13 +143,13 @@ impl Introduced {
             Ok((welcome, _)) => ServerHello::Welcome(welcome.clone()),
             Err(refusal) => ServerHello::Refused(refusal.clone()),
         };
-        let mut out = WriteBuffer::new(REPLY_LIMITS);
+        let mut out = WriteBuffer::new(FRAME_LIMITS);
         out.push_raw(&PREAMBLE);
         out.push(&encode_head(&answer), [])?;
         self.stream.write_all_buf(&mut out).await?;
         self.stream.flush().await?;
         (_, self.caller) = judged?;
-        self.decoder.set_limits(REQUEST_LIMITS);
+        self.decoder.set_limits(REQUEST_FRAME_LIMITS);
         Ok(Protocol::Native)
     }
 
@@ -181,7 +182,7 @@ impl Introduced {
     }
 
     async fn read(&mut self) -> Result<(), ConnectionError> {
-        self.inbox.reserve(IDLE_READ_BYTES);
+        self.inbox.reserve(IDLE_READ_BUFFER_BYTES);
         match self.stream.read_buf(&mut self.inbox).await? {
             0 => Err(ConnectionError::Left),
             _ => Ok(()),

@@ -8,15 +8,14 @@
 //! `http` serves connections, pages and routes. `rpc` reads and writes the messages of gRPC and JSON. `etcd` has
 //! the handlers of the calls.
 //!
-//! Invariant (bounded-client): one client never uses more resources than [`limits`] allows, and
-//! does not delay other clients. All clients together stay within the [`Budget`](crate::service::Budget).
+//! Invariant (bounded-client): one client never uses more resources than [`limits`](crate::limits) allows,
+//! and does not delay other clients. All clients together stay within the [`Budget`](crate::service::Budget).
 
 mod close;
 mod error;
 mod etcd;
 mod handshake;
 mod http;
-mod limits;
 mod metered;
 mod native;
 mod placement;
@@ -38,21 +37,13 @@ use tokio::time::{sleep, timeout};
 
 use error::ConnectionError;
 use handshake::{Caller, Capacity, introduce};
-pub(crate) use limits::LARGEST_FRAME;
 use native::Connection;
 pub(crate) use rpc::policy::Policy;
 pub(crate) use rpc::tokens::Tokens;
 use rpc::{Api, Scope};
 
+use crate::limits::{ACCEPT_BACKOFF, RESTRICTED_CONNECTION_TIMEOUT};
 use crate::service::{Client, Service};
-
-/// The pause before the next `accept` after one has failed, for example because of too many open
-/// files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// The maximum lifetime of a connection that is restricted to health checks. The number of
-/// connections is limited, so long-lived restricted connections could lock out other clients.
-const LIMITED_TIME: Duration = Duration::from_secs(5);
 
 /// The data that all connections share.
 #[derive(Clone)]
@@ -207,7 +198,7 @@ impl Server {
 
 async fn pause_after(error: io::Error) {
     tracing::warn!(%error, "cannot accept a client's connection; retrying");
-    sleep(ACCEPT_PAUSE).await;
+    sleep(ACCEPT_BACKOFF).await;
 }
 
 impl Clients {
@@ -250,7 +241,7 @@ async fn serve(
             );
             match scope {
                 Scope::All | Scope::Monitoring => served.await,
-                _ => timeout(LIMITED_TIME, served).await.unwrap_or(Ok(())),
+                _ => timeout(RESTRICTED_CONNECTION_TIMEOUT, served).await.unwrap_or(Ok(())),
             }
         }
     }

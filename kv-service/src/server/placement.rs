@@ -4,8 +4,8 @@
 //! causes little work, and moves to the workers for a while otherwise. With more cores, all connections stay on the
 //! workers.
 //!
-//! Invariant (consensus first): a task of the consensus thread waits behind connections for about [`LONGEST_ROUND`] at
-//! most. A *round* polls each ready task once.
+//! Invariant (consensus first): a task of the consensus thread waits behind connections for about
+//! [`MAX_INLINE_ROUND_TIME`] at most. A *round* polls each ready task once.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -18,24 +18,10 @@ use tokio::runtime::Handle;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
+use crate::limits::{
+    MAX_INLINE_CONNECTIONS, MAX_INLINE_POLL_TIME, MAX_INLINE_ROUND_TIME, MAX_MEASURED_POLLS, WORKER_STAY_TIME,
+};
 use crate::tasks::workers::Workers;
-
-/// Further connections never run on the consensus thread. Each event and each move of a connection costs that thread
-/// time outside of [`LONGEST_ROUND`], so their number needs a limit too.
-const MOST_SHARING: usize = 512;
-
-/// All further connections of a round move after this time.
-const LONGEST_ROUND: Duration = Duration::from_millis(20);
-
-/// Reading the processor time is a system call. So the thread measures only this many polls of a connection, after one
-/// that was slow: either the connection is expensive, or the thread was preempted.
-const MEASURED_POLLS: u8 = 8;
-
-/// A connection moves after a poll that needs this much processor time.
-const LONG_POLL: Duration = Duration::from_micros(500);
-
-/// How long a connection stays on the workers.
-const STAY: Duration = Duration::from_millis(250);
 
 thread_local! {
     /// The time of the connections since the end of an earlier round.
@@ -46,7 +32,7 @@ thread_local! {
 
 /// The consensus thread, if a new connection beside `open` others starts there.
 pub(super) fn shared_thread(workers: &Workers, open: usize) -> Option<&Handle> {
-    workers.shared_thread().filter(|_| open < MOST_SHARING)
+    workers.shared_thread().filter(|_| open < MAX_INLINE_CONNECTIONS)
 }
 
 /// Accepts a socket that reports its events to `thread`, or else to the runtime of the caller.
@@ -64,16 +50,16 @@ pub(super) async fn share_thread(
     workers: Workers,
     mut connection: Pin<Box<impl Future<Output = ()> + Send + 'static>>,
 ) {
-    let mut measured = MEASURED_POLLS;
+    let mut measured = MAX_MEASURED_POLLS;
     while poll_fn(|context| poll_here(connection.as_mut(), &mut measured, context)).await == End::Moves {
         let away = workers.run(async move {
-            let mut stay = Box::pin(sleep(STAY));
+            let mut stay = Box::pin(sleep(WORKER_STAY_TIME));
             let end = poll_fn(|context| {
                 LEAVES.set(false);
                 match connection.as_mut().poll(context) {
                     Poll::Ready(()) => Poll::Ready(End::Closed),
                     Poll::Pending if LEAVES.get() => {
-                        stay.set(sleep(STAY));
+                        stay.set(sleep(WORKER_STAY_TIME));
                         Poll::Pending
                     }
                     Poll::Pending => stay.as_mut().poll(context).map(|()| End::Moves),
@@ -104,7 +90,7 @@ fn poll_here(
     context: &mut Context<'_>,
 ) -> Poll<End> {
     let used = USED.get();
-    if used >= LONGEST_ROUND {
+    if used >= MAX_INLINE_ROUND_TIME {
         return Poll::Ready(End::Moves);
     }
     LEAVES.set(false);
@@ -112,13 +98,13 @@ fn poll_here(
     let polled = connection.poll(context);
     let took = began.elapsed();
     USED.set(used + took);
-    if used < LONG_POLL && used + took >= LONG_POLL {
+    if used < MAX_INLINE_POLL_TIME && used + took >= MAX_INLINE_POLL_TIME {
         // This task runs after all tasks that are ready now.
         tokio::spawn(async { USED.set(Duration::ZERO) });
     }
-    *measured = if took >= LONG_POLL { MEASURED_POLLS } else { measured.saturating_sub(1) };
-    let is_expensive =
-        took >= LONG_POLL && worked.is_some_and(|before| processor_time() >= before + LONG_POLL);
+    *measured = if took >= MAX_INLINE_POLL_TIME { MAX_MEASURED_POLLS } else { measured.saturating_sub(1) };
+    let is_expensive = took >= MAX_INLINE_POLL_TIME
+        && worked.is_some_and(|before| processor_time() >= before + MAX_INLINE_POLL_TIME);
     match polled {
         Poll::Pending if is_expensive || LEAVES.get() => Poll::Ready(End::Moves),
         polled => polled.map(|()| End::Closed),
@@ -140,8 +126,8 @@ mod tests {
     #[tokio::test]
     async fn a_limited_number_of_connections_shares_the_thread() {
         let workers = Workers::new(Handle::current(), Some(Handle::current()));
-        assert!(shared_thread(&workers, MOST_SHARING - 1).is_some());
-        assert!(shared_thread(&workers, MOST_SHARING).is_none());
+        assert!(shared_thread(&workers, MAX_INLINE_CONNECTIONS - 1).is_some());
+        assert!(shared_thread(&workers, MAX_INLINE_CONNECTIONS).is_none());
     }
 
     #[test]
@@ -154,11 +140,11 @@ mod tests {
             Workers::new(runtime.handle().clone(), None),
             Box::pin(async move {
                 let (at_first, began) = (is_home(), processor_time());
-                while processor_time() - began < 2 * LONG_POLL {}
+                while processor_time() - began < 2 * MAX_INLINE_POLL_TIME {}
                 yield_now().await;
                 let after_work = is_home();
                 while !is_home() {
-                    sleep(STAY / 10).await;
+                    sleep(WORKER_STAY_TIME / 10).await;
                 }
                 leave_consensus_thread().await;
                 done.send([at_first, after_work, is_home()]).unwrap();

@@ -30,13 +30,11 @@ use tokio::sync::{Semaphore, watch};
 use kv_client::command::UserId;
 use raft_net::connector::Access;
 
+use crate::limits::MAX_READ_RETRIES_PER_CONNECTION;
 use crate::service::{Backpressure, Client, Service, Share, Use};
 use policy::Policy;
 use status::{Code, Status};
 use tokens::InUse;
-
-/// The maximum number of reads that a connection repeats at the same time.
-const RETRIES_AT_ONCE: usize = 8;
 
 /// Which requests a connection may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +114,7 @@ impl Api {
             _token: None,
             client,
             arriving: Use::Arriving,
-            retries: Arc::new(Semaphore::new(RETRIES_AT_ONCE)),
+            retries: Arc::new(Semaphore::new(MAX_READ_RETRIES_PER_CONNECTION)),
             backpressure,
             watch_backpressure,
             stopping,

@@ -14,14 +14,8 @@ use super::budget::Share;
 use super::fairness::{Permit, Work};
 use super::reply::{Demand, Reply};
 use super::request::{Effect, Request};
+use crate::limits::{MAX_SHORT_WRITE_BYTES, MAX_VISITS_PER_WRITE};
 use crate::store::Store;
-
-/// The maximum number of keys that the comparisons and reads of a write may visit. Deletes have no limit, because
-/// they visit each key only once in its life, and because a full store needs them.
-pub(super) const MOST_VISITS: u64 = 2_000_000;
-
-/// A longer command is a [`Work::LongWrite`].
-const SHORT_BYTES: usize = 4 << 10;
 
 /// What a write holds until it is answered.
 #[derive(Default)]
@@ -40,7 +34,8 @@ pub(super) fn is_needed(request: &Request) -> bool {
 
 /// The work that the command itself shows, with its size.
 fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> {
-    let long = Some((Work::LongWrite, request.command.len())).filter(|(_, bytes)| *bytes > SHORT_BYTES);
+    let long =
+        Some((Work::LongWrite, request.command.len())).filter(|(_, bytes)| *bytes > MAX_SHORT_WRITE_BYTES);
     (request.effect == Effect::Copies).then_some((Work::CopyingWrite, 1)).into_iter().chain(long)
 }
 
@@ -145,12 +140,12 @@ impl Service {
         let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else { return Ok(0) };
         let own = if Command::is_wide(command) { Store::visits_of_own_keys(&transaction) } else { 0 };
         let found = store.visits(&transaction) + own;
-        if found <= MOST_VISITS {
+        if found <= MAX_VISITS_PER_WRITE {
             return Ok(found);
         }
         // The refusal contains a number of keys, so only a user who may read them gets it.
         store.access().rights(user).and_then(|rights| rights.reads(&transaction)).map_err(Refusal::Access)?;
-        let limit = CommandError::Limit { field: Field::Query, found, least: 0, most: MOST_VISITS };
+        let limit = CommandError::Limit { field: Field::Query, found, least: 0, most: MAX_VISITS_PER_WRITE };
         Err(Refusal::BadRequest(BadRequest::Command(limit)))
     }
 }

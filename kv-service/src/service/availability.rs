@@ -9,22 +9,16 @@ use raft_core::types::LogIndex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::limits::{APPLY_CHECK_INTERVAL, NO_LEADER_TIMEOUT};
 use crate::store::Store;
 use crate::tasks::notifier::Notifier;
-
-/// The node reports the loss of its leader to etcd clients after this time, or after three election timeouts if
-/// these are longer. etcd waits as long, and its clients do not resume a watch after this error.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The time between two checks whether the node applies entries.
-const CHECK: Duration = Duration::from_millis(500);
 
 /// What is wrong with the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     /// The node has had no leader for two election timeouts.
     pub(crate) misses_leader: bool,
-    /// The node has had no leader for [`LEADER_TIMEOUT`].
+    /// The node has had no leader for [`NO_LEADER_TIMEOUT`].
     pub(crate) has_lost_leader: bool,
     /// The node has watches, and has not caught up with a leader for a long time. Its disk may hang.
     pub(crate) is_stuck: bool,
@@ -56,7 +50,7 @@ impl Health {
 
     /// Keeps the condition current. Returns when the node has stopped.
     pub(crate) async fn run(self, node: NodeHandle<Store>, watches: Notifier, election_timeout: Duration) {
-        let timeout = LEADER_TIMEOUT.max(3 * election_timeout);
+        let timeout = NO_LEADER_TIMEOUT.max(3 * election_timeout);
         let leader = self.follow_leader(&node, 2 * election_timeout, timeout);
         tokio::join!(leader, self.follow_progress(&node, &watches, timeout.max(6 * election_timeout)));
     }
@@ -91,13 +85,13 @@ impl Health {
             let is_leaderless = status.raft.leader.is_none();
             // If no entry was applied, either the cluster is idle or this node is stuck. A linearizable read
             // distinguishes the two, because it does not succeed on a stuck node.
-            let limit = (current_at + timeout).max(Instant::now() + CHECK);
+            let limit = (current_at + timeout).max(Instant::now() + APPLY_CHECK_INTERVAL);
             let read = async { timeout_at(limit, node.read(Consistency::Linearizable, |_| ())).await };
             if has_applied || is_leaderless || !is_needed || matches!(read.await, Ok(Ok(()))) {
                 current_at = Instant::now();
             }
             self.update(|condition| condition.is_stuck = current_at.elapsed() >= timeout);
-            sleep(CHECK).await;
+            sleep(APPLY_CHECK_INTERVAL).await;
         }
     }
 }

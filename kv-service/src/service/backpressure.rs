@@ -8,15 +8,7 @@ use tokio::sync::Notify;
 
 use super::budget::Use;
 use super::client::Client;
-
-/// While a client has more unread bytes than this limit, the node does not read the store for that client.
-const MOST: usize = 4 << 20;
-
-/// Like `MOST`, but for one of several streams, see [`Backpressure::part`].
-const MOST_IN_PART: usize = MOST / 8;
-
-/// Answers with fewer bytes than this number are not counted, because the memory of their call includes them.
-const COUNTED: usize = 1 << 10;
+use crate::limits::{MAX_STREAM_UNREAD_BYTES, MAX_UNREAD_BYTES, MIN_CHARGED_ANSWER_BYTES};
 
 /// The number of bytes of answers that a client has not read yet. All clones share the same counter. The bytes also
 /// count towards the memory budget of the node.
@@ -46,7 +38,7 @@ struct Counted<T: AsRef<[u8]>> {
 
 impl Backpressure {
     pub(crate) fn new(client: Arc<Client>) -> Self {
-        Self::with_limit(client, MOST, None)
+        Self::with_limit(client, MAX_UNREAD_BYTES, None)
     }
 
     fn with_limit(client: Arc<Client>, most: usize, whole: Option<Self>) -> Self {
@@ -65,7 +57,7 @@ impl Backpressure {
     /// Returns a counter for one stream. This counter has a lower limit, so that one unread stream cannot
     /// block the client's other streams.
     pub(crate) fn part(&self) -> Self {
-        Self::with_limit(Arc::clone(&self.0.client), MOST_IN_PART, Some(self.clone()))
+        Self::with_limit(Arc::clone(&self.0.client), MAX_STREAM_UNREAD_BYTES, Some(self.clone()))
     }
 
     /// Whether the unsent bytes are within the limit, so that the node may serve more reads for this client.
@@ -99,7 +91,7 @@ impl Backpressure {
 
     /// Adds the length of `data` to the counter until the returned `Bytes` is dropped. Ignores short answers.
     pub(crate) fn count<T: AsRef<[u8]> + Into<Bytes> + Send + 'static>(&self, data: T) -> Bytes {
-        if data.as_ref().len() < COUNTED {
+        if data.as_ref().len() < MIN_CHARGED_ANSWER_BYTES {
             return data.into();
         }
         self.add(data.as_ref().len());
@@ -169,9 +161,9 @@ mod tests {
     fn an_unread_stream_leaves_room_for_others_until_all_together_reach_the_limit() {
         let whole = Backpressure::default();
         let (unread, other) = (whole.part(), whole.part());
-        let _unread = unread.count(vec![0; MOST_IN_PART + 1]);
+        let _unread = unread.count(vec![0; MAX_STREAM_UNREAD_BYTES + 1]);
         assert!(!unread.is_ready() && other.is_ready());
-        let rest = whole.part().count(vec![0; MOST - MOST_IN_PART]);
+        let rest = whole.part().count(vec![0; MAX_UNREAD_BYTES - MAX_STREAM_UNREAD_BYTES]);
         assert!(!other.is_ready());
         drop(rest);
         assert!(other.is_ready());
@@ -180,9 +172,9 @@ mod tests {
     #[tokio::test]
     async fn a_read_waits_until_the_client_has_read_enough() {
         let backpressure = Backpressure::default();
-        let first = backpressure.count(vec![0; MOST]);
+        let first = backpressure.count(vec![0; MAX_UNREAD_BYTES]);
         backpressure.ready(0).await;
-        let second = backpressure.count(vec![0; COUNTED]);
+        let second = backpressure.count(vec![0; MIN_CHARGED_ANSWER_BYTES]);
         assert!(timeout(Duration::from_millis(1), backpressure.ready(0)).await.is_err());
         let waiting = backpressure.clone();
         let waiting = tokio::spawn(async move { waiting.ready(0).await });

@@ -23,23 +23,10 @@ use tokio::time::{sleep, timeout};
 
 use eviction::Lack;
 
-/// The part of the budget that long requests cannot use, in bytes.
-const BESIDE_REQUESTS: usize = 64 << 20;
-
-/// Each connection gets this many bytes for its calls, and again for [`Use::Open`], even if the budget is used up.
-const GUARANTEED: usize = 16 << 10;
-
-/// Only connections that hold at most this many bytes can use the last part of the budget.
-const MODEST: usize = 256 << 10;
-
-/// The maximum length of a short request, in bytes.
-const SHORT: usize = 8 << 10;
-
-/// The memory for the long requests of all clients that have not logged in, in bytes.
-const ANONYMOUS: usize = 32 << 20;
-
-/// The longest pause of a connection that waits for memory.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+use crate::limits::{
+    BUDGET_RESERVE_BYTES, GUARANTEED_CONNECTION_BYTES, MAX_ANONYMOUS_REQUEST_BYTES, MAX_MEMORY_BACKOFF,
+    MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES,
+};
 
 /// What memory is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +127,7 @@ impl Budget {
 
     /// The size of the budget in bytes.
     pub(crate) const fn total(&self) -> usize {
-        self.request_bytes.saturating_add(BESIDE_REQUESTS)
+        self.request_bytes.saturating_add(BUDGET_RESERVE_BYTES)
     }
 
     /// The used part of the budget. The allocator rounds sizes up and leaves gaps, which adds a quarter.
@@ -200,7 +187,7 @@ impl Account {
                 Use::Results | Use::Answers => &[Use::Results, Use::Answers],
                 Use::Arriving | Use::Anonymous | Use::Running | Use::Pages => Use::CALLS,
             });
-        if held <= GUARANTEED {
+        if held <= GUARANTEED_CONNECTION_BYTES {
             return true;
         }
         // Neither requests nor streams can leave the answers without memory.
@@ -208,14 +195,16 @@ impl Account {
         let fits_requests = || used.sum(Use::REQUESTS) + bytes <= most.min(*request_bytes);
         let fits_purpose = match purpose {
             Use::Open => used.sum(&[purpose]) + bytes <= most,
-            Use::Anonymous if length > SHORT => used.sum(&[purpose]) + bytes <= ANONYMOUS && fits_requests(),
-            Use::Arriving | Use::Running if length > SHORT => fits_requests(),
+            Use::Anonymous if length > MAX_SHORT_RESERVATION_BYTES => {
+                used.sum(&[purpose]) + bytes <= MAX_ANONYMOUS_REQUEST_BYTES && fits_requests()
+            }
+            Use::Arriving | Use::Running if length > MAX_SHORT_RESERVATION_BYTES => fits_requests(),
             _ => true,
         };
         let reserve = match held {
-            ..=MODEST => 0,
+            ..=MAX_SMALL_CONNECTION_BYTES => 0,
             // The long requests of a connection leave memory for its short ones.
-            _ if length > SHORT => total / 16,
+            _ if length > MAX_SHORT_RESERVATION_BYTES => total / 16,
             _ => total / 32,
         };
         let missing = (held + held / 4 + reserve).saturating_sub(total.saturating_sub(self.budget.used()));
@@ -253,13 +242,13 @@ impl Account {
             loop {
                 if polling.is_none() {
                     // The holder of the permit can be a suspended future, or wait for another kind of memory.
-                    polling = timeout(5 * LONGEST_PAUSE, self.polling.acquire()).await.ok();
+                    polling = timeout(5 * MAX_MEMORY_BACKOFF, self.polling.acquire()).await.ok();
                 }
                 if let Some(done) = attempt() {
                     return done;
                 }
                 sleep(pause).await;
-                pause = LONGEST_PAUSE.min(2 * pause);
+                pause = MAX_MEMORY_BACKOFF.min(2 * pause);
             }
         })
         .await

@@ -6,16 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::budget::{Account, Budget, Share, Use};
 use super::fairness::Permits;
-
-/// The memory that the first write of a connection reserves for its results, in bytes.
-const FIRST_RESULTS: usize = 1 << 20;
-
-/// The least and the most that a later write reserves.
-const LEAST_RESULTS: usize = 128 << 10;
-const MOST_RESULTS: usize = kv_client::command::MAX_RESULT_BYTES;
-
-/// No write that returns values starts while the unread answers and the expected results have this many bytes.
-const MOST_UNREAD: usize = 24 << 20;
+use crate::limits::{
+    INITIAL_RESULT_RESERVATION_BYTES, MAX_RESULT_RESERVATION_BYTES, MAX_UNREAD_AND_RESERVED_BYTES,
+    MIN_RESULT_RESERVATION_BYTES,
+};
 
 /// The resources of one connection.
 #[derive(Debug)]
@@ -32,19 +26,27 @@ pub(crate) struct Client {
 impl Client {
     pub(crate) fn new(budget: &Arc<Budget>, source: Option<IpAddr>) -> Arc<Self> {
         let (memory, permits) = (budget.open_account(), Permits::of_connection());
-        Arc::new(Self { source, memory, permits, expected_results: AtomicUsize::new(FIRST_RESULTS) })
+        Arc::new(Self {
+            source,
+            memory,
+            permits,
+            expected_results: AtomicUsize::new(INITIAL_RESULT_RESERVATION_BYTES),
+        })
     }
 
     /// Reserves memory for the results of a write that returns values.
     pub(super) fn try_reserve_results(&self) -> Option<Share> {
         let bytes = self.expected_results.load(Ordering::Relaxed);
-        let is_reading = self.memory.held(&[Use::Answers, Use::Results]) < MOST_UNREAD;
+        let is_reading = self.memory.held(&[Use::Answers, Use::Results]) < MAX_UNREAD_AND_RESERVED_BYTES;
         is_reading.then(|| self.memory.try_take(Use::Results, bytes))?
     }
 
     /// Adapts the next reservation to results of this length.
     pub(super) fn note_results(&self, bytes: usize) {
         let expected = bytes.max(self.expected_results.load(Ordering::Relaxed) / 4 * 3);
-        self.expected_results.store(expected.clamp(LEAST_RESULTS, MOST_RESULTS), Ordering::Relaxed);
+        self.expected_results.store(
+            expected.clamp(MIN_RESULT_RESERVATION_BYTES, MAX_RESULT_RESERVATION_BYTES),
+            Ordering::Relaxed,
+        );
     }
 }

@@ -4,22 +4,19 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use kv_client::protocol::NodeStatus;
 use raft_core::RoleName;
 use tokio::time::sleep;
 
 use super::Service;
-
-/// The time between two comparisons.
-const PAUSE: Duration = Duration::from_secs(60);
+use crate::limits::HASH_CHECK_INTERVAL;
 
 impl Service {
     /// Compares the state hashes of all members at intervals, while this node leads.
     pub(crate) async fn detect_divergence(self: &Arc<Self>) -> Infallible {
         loop {
-            sleep(PAUSE).await;
+            sleep(HASH_CHECK_INTERVAL).await;
             let leads = self.observed.borrow().role == RoleName::Leader;
             let differs_at = match leads {
                 true => self.statuses().await.and_then(|statuses| difference(statuses.iter().flatten())),

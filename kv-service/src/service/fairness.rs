@@ -7,6 +7,11 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::limits::{
+    COPYING_WRITE_PERMITS, FORWARDED_READ_PERMITS, LONG_READ_PERMITS, LONG_RESULT_PERMITS,
+    LONG_WRITE_PERMITS, PermitLimits, READ_PERMITS, SCANNING_WRITE_PERMITS, WATCH_PERMITS,
+};
+
 /// A kind of expensive work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Work {
@@ -47,29 +52,19 @@ impl Work {
 
     /// Work above the limit of a connection runs alone on that connection.
     fn permits(self, size: usize) -> u32 {
-        size.min(self.per_connection()) as u32
+        size.min(self.limits().per_connection) as u32
     }
 
-    const fn per_connection(self) -> usize {
+    const fn limits(self) -> PermitLimits {
         match self {
-            Self::Read | Self::ForwardedRead => 4,
-            Self::Watch => 16,
-            Self::CopyingWrite => 96,
-            Self::ScanningWrite => 10_000,
-            Self::LongWrite => 4 << 20,
-            Self::LongRead | Self::VeryLongRead | Self::LongResults => 1,
-        }
-    }
-
-    fn per_node(self, workers: usize) -> usize {
-        match self {
-            Self::Read => 8 * workers,
-            Self::LongRead | Self::VeryLongRead => workers.max(2),
-            Self::Watch | Self::ForwardedRead => 1024,
-            Self::ScanningWrite => 15_000,
-            Self::LongWrite => 16 << 20,
-            Self::CopyingWrite => 128,
-            Self::LongResults => 2,
+            Self::Read => READ_PERMITS,
+            Self::LongRead | Self::VeryLongRead => LONG_READ_PERMITS,
+            Self::ForwardedRead => FORWARDED_READ_PERMITS,
+            Self::Watch => WATCH_PERMITS,
+            Self::ScanningWrite => SCANNING_WRITE_PERMITS,
+            Self::LongWrite => LONG_WRITE_PERMITS,
+            Self::CopyingWrite => COPYING_WRITE_PERMITS,
+            Self::LongResults => LONG_RESULT_PERMITS,
         }
     }
 }
@@ -86,11 +81,11 @@ pub(crate) struct Permit {
 
 impl Permits {
     pub(super) fn of_node(workers: usize) -> Self {
-        Self(Work::ALL.map(|work| Arc::new(Semaphore::new(work.per_node(workers)))))
+        Self(Work::ALL.map(|work| Arc::new(Semaphore::new(work.limits().per_node(workers)))))
     }
 
     pub(super) fn of_connection() -> Self {
-        Self(Work::ALL.map(|work| Arc::new(Semaphore::new(work.per_connection()))))
+        Self(Work::ALL.map(|work| Arc::new(Semaphore::new(work.limits().per_connection))))
     }
 
     fn of(&self, work: Work) -> Arc<Semaphore> {
@@ -124,10 +119,10 @@ mod tests {
         for work in Work::ALL {
             let (node, noisy, quiet) =
                 (Permits::of_node(1), Permits::of_connection(), Permits::of_connection());
-            let size = work.per_connection().div_ceil(100);
+            let size = work.limits().per_connection.div_ceil(100);
             let mut queue: Vec<_> = (0..2000).map(|_| Box::pin(node.acquire(&noisy, work, size))).collect();
             let running: Vec<_> = queue.iter_mut().filter_map(FutureExt::now_or_never).collect();
-            assert_eq!(running.len(), work.per_connection() / size);
+            assert_eq!(running.len(), work.limits().per_connection / size);
             let waiting = Box::pin(node.acquire(&quiet, work, size));
 
             assert!(waiting.now_or_never().is_some(), "{work:?}");

@@ -11,7 +11,6 @@
 mod old_leader;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kv_client::protocol::{Body, Reason, Refusal};
 use raft_core::RoleName;
@@ -24,12 +23,9 @@ use super::peers::{PeerRequest, decode_answer, has_entry};
 use super::reply::{Answered, Demand, Reply};
 use super::request::{Caller, Request};
 use super::{AFTER_ALL_KEYS, Service, Work};
+use crate::limits::MAX_FORWARD_MARGIN_TIME;
 use crate::replica::calls::Message;
 use crate::replica::calls::forward::{Forwarded, Repeat};
-
-/// The follower stops waiting at most this long before the time limit of a request, so that its own answer
-/// comes first. That answer says more than a timeout.
-const MARGIN: Duration = Duration::from_millis(100);
 
 /// Who can answer a request.
 pub(super) enum Route {
@@ -64,7 +60,7 @@ impl Service {
             let (Caller { user, wants_whole_results, .. }, body) =
                 (request.context.caller, request.body.clone());
             let left = request.context.deadline.saturating_duration_since(Instant::now());
-            let deadline = request.context.deadline - MARGIN.min(left / 10);
+            let deadline = request.context.deadline - MAX_FORWARD_MARGIN_TIME.min(left / 10);
             let is_change = body.is_write() && !matches!(body, Body::RenewLease { .. });
             let repeat = if is_change { Repeat::Never } else { Repeat::IsHarmless };
             let head =

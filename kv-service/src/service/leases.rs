@@ -11,21 +11,13 @@ use tokio::time::Instant;
 
 use super::reply::Reply;
 use super::{Service, Work};
+use crate::limits::{MAX_INLINE_LEASE_ITEMS, MAX_LEASE_PAGE_BYTES, MAX_LEASES_PER_PAGE};
 use crate::store::{Lease, Store};
 use crate::tasks::lease_expiry::LeaseTimes;
 
 /// A request for the keys after this one gets only the status of a lease, for which the user
 /// needs no permission.
 pub(crate) const AFTER_ALL_KEYS: [u8; MAX_KEY_BYTES] = [u8::MAX; MAX_KEY_BYTES];
-
-/// The node adds no more keys to an answer once its keys have this total length, in bytes.
-const PAGE_BYTES: usize = 1 << 20;
-
-/// The maximum number of leases in an answer.
-const MOST_LISTED: usize = 30_000;
-
-/// An answer about at most this many keys or leases needs no other thread.
-const FEW: u64 = 64;
 
 impl Service {
     /// Returns the status of a lease, and some of its keys.
@@ -65,7 +57,7 @@ impl Service {
             };
             let (mut page, mut more) = (Vec::new(), false);
             for key in store.keys_of_lease_after(id, &after).take_while(|_| has_keys) {
-                if page.len() >= PAGE_BYTES {
+                if page.len() >= MAX_LEASE_PAGE_BYTES {
                     more = true;
                     break;
                 }
@@ -79,7 +71,7 @@ impl Service {
         self.read_leases(reply, deadline, size, show).await
     }
 
-    /// Lists up to [`MOST_LISTED`] leases whose ids are greater than `after`, in ascending order. As in
+    /// Lists up to [`MAX_LEASES_PER_PAGE`] leases whose ids are greater than `after`, in ascending order. As in
     /// etcd, the user must be allowed to read all their keys.
     pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, deadline: Instant, reply: Reply) {
         let service = Arc::clone(self);
@@ -105,13 +97,14 @@ impl Service {
             let following = store.leases_from(after).skip_while(|lease| after != 0 && lease.id <= after);
             let listed =
                 |lease: Lease| store.may_list(user, lease.id).map(|()| status(store, &times, now, lease));
-            following.take(MOST_LISTED).map(listed).collect::<Result<Vec<_>, _>>()
+            following.take(MAX_LEASES_PER_PAGE).map(listed).collect::<Result<Vec<_>, _>>()
         };
         self.read_leases(reply, deadline, |store| store.stats().leases, list).await
     }
 
-    /// Calls `look` with the leader's store and the cluster time in microseconds. `size` returns the number of keys
-    /// or leases that `look` can visit. With more than [`FEW`], the call is a long read on another thread.
+    /// Calls `look` with the leader's store and the cluster time in microseconds. `size` returns the number
+    /// of keys or leases that `look` can visit. With more than [`MAX_INLINE_LEASE_ITEMS`], the call is a long
+    /// read on another thread.
     async fn read_leases<T: Send + 'static>(
         &self,
         reply: &Reply,
@@ -121,7 +114,9 @@ impl Service {
     ) -> Result<T, Refusal> {
         let (term, clock) = (self.own_term()?, self.parts.shared.clock.clone());
         let look = move |store: &Store| (look(store, clock.micros(term)), store.stats());
-        let look_if_short = move |store: &Store| if size(store) <= FEW { Ok(look(store)) } else { Err(look) };
+        let look_if_short = move |store: &Store| {
+            if size(store) <= MAX_INLINE_LEASE_ITEMS { Ok(look(store)) } else { Err(look) }
+        };
         let looked = self.parts.node.read(Consistency::Linearizable, look_if_short).await;
         let (found, stats) = match looked.map_err(|error| self.read_refusal(error))? {
             Ok(looked) => looked,

@@ -10,7 +10,6 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use kv_client::command::{
     AccessChange, AccessError, Command, MAX_PASSWORD_BYTES, Outcome, PasswordHash, Secret, UserId,
@@ -23,25 +22,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::reply::{Demand, Reply};
 use super::{Caller, Service, Work};
+use crate::limits::{
+    ACCESS_CATCH_UP_TIMEOUT, ACCESS_CHECK_INTERVAL, ACCESS_SAVE_INTERVAL, LOGIN_WARNING_INTERVAL,
+    MAX_REMEMBERED_LOGINS,
+};
 use crate::store::token::{token, user_of};
 use crate::store::{Access, SharedAccess, VERSION_3};
 use password::{Expected, hash, hash_of, verify};
 use queue::{Client, Queue};
-
-/// The minimum time between two warnings about failed logins.
-const QUIET: Duration = Duration::from_secs(5);
-
-/// The maximum number of remembered logins.
-const MOST_LOGINS: usize = 10_000;
-
-/// How long a request waits for a newly started node to catch up with the current users and roles.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The time between two checks whether the users and roles have changed.
-const CHECK: Duration = Duration::from_millis(100);
-
-/// The minimum time between two snapshots that save the users and roles.
-const SAVE_PAUSE: Duration = Duration::from_secs(5);
 
 /// A cache of checked passwords, so that a client that reconnects does not cause another slow PBKDF2 run.
 #[derive(Debug, Default)]
@@ -72,7 +60,7 @@ impl Failures {
     /// Counts a failure. If a warning is due, returns the number of failures since the last one.
     fn add(&mut self, now: Instant) -> Option<u64> {
         self.unreported += 1;
-        self.reported_at.is_none_or(|at| now >= at + QUIET).then(|| {
+        self.reported_at.is_none_or(|at| now >= at + LOGIN_WARNING_INTERVAL).then(|| {
             self.reported_at = Some(now);
             std::mem::take(&mut self.unreported)
         })
@@ -103,11 +91,11 @@ impl Service {
     /// before it started.
     ///
     /// # Errors
-    /// No node leads, or this node does not apply these entries within [`CATCH_UP_TIMEOUT`].
+    /// No node leads, or this node does not apply these entries within [`ACCESS_CATCH_UP_TIMEOUT`].
     pub(crate) async fn sure_access(&self) -> Result<Arc<Access>, Refusal> {
         if !self.knows_access() {
             let late = |_elapsed| Refusal::NotApplied(Reason::DeadlinePassed);
-            timeout(CATCH_UP_TIMEOUT, self.catch_up()).await.map_err(late)??;
+            timeout(ACCESS_CATCH_UP_TIMEOUT, self.catch_up()).await.map_err(late)??;
         }
         Ok(self.access())
     }
@@ -118,7 +106,7 @@ impl Service {
     pub(crate) async fn run_access_saving(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         loop {
-            sleep(CHECK).await;
+            sleep(ACCESS_CHECK_INTERVAL).await;
             let access = self.access();
             if access.awaits_secret() {
                 self.propose_secret().await;
@@ -128,7 +116,7 @@ impl Service {
                 let Some(status) = node.status().await else { return };
                 if status.raft.snapshot.index.0 < access.changed_at() {
                     node.trigger_snapshot().await;
-                    sleep(SAVE_PAUSE).await;
+                    sleep(ACCESS_SAVE_INTERVAL).await;
                 }
             }
         }
@@ -153,10 +141,10 @@ impl Service {
     async fn wait_for_secret(&self) -> Result<(), Refusal> {
         let began = Instant::now();
         while self.access().awaits_secret() {
-            if began.elapsed() >= CATCH_UP_TIMEOUT {
+            if began.elapsed() >= ACCESS_CATCH_UP_TIMEOUT {
                 return Err(Refusal::NotApplied(Reason::DeadlinePassed));
             }
-            sleep(CHECK).await;
+            sleep(ACCESS_CHECK_INTERVAL).await;
         }
         Ok(())
     }
@@ -420,7 +408,7 @@ impl Checked {
 
     fn insert(&self, login: Login) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= MOST_LOGINS {
+        if known.len() >= MAX_REMEMBERED_LOGINS {
             known.clear();
         }
         known.insert(login);
@@ -436,6 +424,7 @@ pub(super) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
 #[cfg(test)]
 mod tests {
     use std::num::NonZeroU32;
+    use std::time::Duration;
 
     use futures_util::FutureExt;
     use ring::pbkdf2;
@@ -477,7 +466,10 @@ mod tests {
     #[test]
     fn one_warning_counts_all_failures_since_the_last_one() {
         let (mut failures, now) = (Failures::default(), Instant::now());
-        assert_eq!([now, now, now, now + QUIET].map(|at| failures.add(at)), [Some(1), None, None, Some(3)]);
+        assert_eq!(
+            [now, now, now, now + LOGIN_WARNING_INTERVAL].map(|at| failures.add(at)),
+            [Some(1), None, None, Some(3)]
+        );
     }
 
     #[test]

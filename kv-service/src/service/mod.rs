@@ -71,13 +71,14 @@ use login::own_credentials;
 use members::MemberRequest;
 pub(crate) use metrics::{GrpcCall, GrpcCalls};
 use reads::{Read, Subject};
-pub(crate) use renewals::{RENEWED_AT_ONCE, Renewed};
+pub(crate) use renewals::Renewed;
 pub(crate) use reply::{Answered, CallId, Demand, Outlet, Reply};
 use request::Effect;
 pub(crate) use request::{Caller, Request, RequestContext, RequestLimits};
 pub(crate) use settings::Settings;
 pub(crate) use status::member_status;
 
+use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::replica::Profile;
 use crate::replica::address::url::Advertised;
 use crate::replica::calls::forward::Forwarder;
@@ -88,13 +89,6 @@ use crate::tasks::notifier::Notifier;
 use crate::tasks::retention::Quota;
 use crate::tasks::workers::Workers;
 use metrics::Requests;
-
-/// The longest time limit that a client can set for a request. If the node's default time limit is
-/// longer, the default is the maximum instead.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
-
-/// The maximum number of backups that the node sends at the same time. Each one uses its own thread.
-const DOWNLOADS_AT_ONCE: usize = 2;
 
 /// Executes the requests of all clients of a node.
 pub(crate) struct Service {
@@ -194,7 +188,7 @@ impl Service {
             logins: Logins::default(),
             has_diverged: AtomicBool::new(false),
             was_full: AtomicBool::new(false),
-            downloads: Arc::new(Semaphore::new(DOWNLOADS_AT_ONCE)),
+            downloads: Arc::new(Semaphore::new(MAX_BACKUPS_PER_NODE)),
         }
     }
 
@@ -270,7 +264,7 @@ impl Service {
     pub(crate) fn time_limit(&self, millis: u32) -> Duration {
         let usual = self.parts.request_timeout;
         let wait = if millis == 0 { usual } else { Duration::from_millis(millis.into()) };
-        wait.min(usual.max(LONGEST_WAIT))
+        wait.min(usual.max(MAX_REQUEST_TIMEOUT))
     }
 
     /// Executes one request. The returned future completes when the node has accepted the request.

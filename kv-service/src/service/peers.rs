@@ -4,7 +4,6 @@
 //! a member names, as it trusts the member's entries.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
@@ -20,15 +19,13 @@ use tokio::time::{Instant, sleep};
 
 use super::reply::{Answered, CallId, Demand, Outlet, Reply};
 use super::{Caller, Request, RequestContext, Service, Use, own_credentials};
+use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
+use crate::replica::bootstrap::GREETING_TIMEOUT;
 use crate::replica::calls::{CallError, Handler, Message, Origin, Responder, Verdict};
 use crate::replica::roster::{Applicant, Edit};
 
-/// The time limit for the status of another node.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time limit for the leader's answer to a claim. The claiming node waits longer.
-const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The pause between two measurements of the round-trip times, and the time limit of each.
-const PING_PAUSE: Duration = Duration::from_secs(3);
+// The claiming node must still wait when the answer arrives.
+const _: () = assert!(CLAIM_TIMEOUT.as_nanos() < GREETING_TIMEOUT.as_nanos());
 
 /// The head of a request. The order of the variants is part of the protocol. The head of each answer is a
 /// [`protocol::Reply`].
@@ -128,7 +125,7 @@ impl Handler for Service {
         };
         match decode_head(&request.head) {
             Ok(PeerRequest::Status) => {
-                let reply = reply(began + STATUS_TIMEOUT, false);
+                let reply = reply(began + PEER_STATUS_TIMEOUT, false);
                 tokio::spawn(async move { reply.send(service.answer_status().await) });
             }
             Ok(PeerRequest::Forward { deadline_ms, user, wants_whole_results, body }) if is_member => {
@@ -181,7 +178,7 @@ impl Service {
     /// Measures the round-trip time to each peer at intervals, until the future is dropped.
     pub(crate) async fn measure_round_trips(&self) {
         loop {
-            sleep(PING_PAUSE).await;
+            sleep(PEER_PING_INTERVAL).await;
             let Some(members) = self.observed.borrow().configuration.clone() else { continue };
             let mut pings = JoinSet::new();
             for (id, statistics) in self.parts.forwarder.peers.all() {
@@ -189,7 +186,12 @@ impl Service {
                 let (calls, address) = (self.parts.forwarder.calls.clone(), member.peer_address.clone());
                 pings.spawn(async move {
                     let ping = || {
-                        calls.call(&address, None, PeerRequest::Ping.encode(Bytes::new()), sleep(PING_PAUSE))
+                        calls.call(
+                            &address,
+                            None,
+                            PeerRequest::Ping.encode(Bytes::new()),
+                            sleep(PEER_PING_INTERVAL),
+                        )
                     };
                     // The first call may have to open the stream.
                     ping().await?;
@@ -216,7 +218,7 @@ impl Service {
         match self.ask_peer(peer_address).await {
             Err(CallError::OldPeer) => {
                 let greeting =
-                    raft_net::greet(&*self.parts.connector, peer_address, self.local(), STATUS_TIMEOUT);
+                    raft_net::greet(&*self.parts.connector, peer_address, self.local(), PEER_STATUS_TIMEOUT);
                 // The request has no credentials, because a non-member must not learn this node's token.
                 self.ask_old_peer(&greeting.await.ok()?.hello.body.client_address, None).await
             }
@@ -226,7 +228,8 @@ impl Service {
 
     async fn ask_peer(&self, address: &str) -> Result<Option<NodeStatus>, CallError> {
         let request = PeerRequest::Status.encode(Bytes::new());
-        let answer = self.parts.forwarder.calls.call(address, None, request, sleep(STATUS_TIMEOUT)).await?;
+        let answer =
+            self.parts.forwarder.calls.call(address, None, request, sleep(PEER_STATUS_TIMEOUT)).await?;
         Ok(decode_answer(answer.message).and_then(|answered| NodeStatus::decode(&answered.data).ok()))
     }
 
@@ -239,6 +242,6 @@ impl Service {
         let (options, connector) =
             (Options { credentials, ..Options::default() }, Arc::clone(&self.parts.connector));
         let client = Client::with_connector([address], options, connector).ok()?;
-        client.with_deadline(STATUS_TIMEOUT).status(address).await.ok()
+        client.with_deadline(PEER_STATUS_TIMEOUT).status(address).await.ok()
     }
 }

@@ -20,21 +20,14 @@ use raft_core::types::{EntryId, LogIndex};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
-use super::admission::MOST_VISITS;
 use super::budget::{Share, Use};
 use super::fairness::{Permit, Work};
 use super::reply::{Answered, Demand, Reply};
 use super::request::Caller;
+use crate::limits::{
+    INITIAL_WHOLE_RESULT_BYTES, MAX_INLINE_COMMAND_BYTES, MAX_VISITS_PER_WRITE, MAX_WHOLE_RESULT_BYTES,
+};
 use crate::store::{self, Rights, Store};
-
-/// The consensus thread executes no transaction that is longer than this.
-const TINY_COMMAND_BYTES: usize = 4 << 10;
-
-/// The first limit for whole results. A read whose results are longer repeats with a higher limit.
-const FIRST_WHOLE_BYTES: usize = 4 << 20;
-
-/// The highest limit for whole results, whatever the budget.
-const MOST_WHOLE_BYTES: usize = 1 << 30;
 
 /// A read of the store.
 pub(super) struct Read {
@@ -217,7 +210,8 @@ impl Service {
             return run(None);
         }
         // The results exist twice while they are copied or converted, and a connection gets half of the budget.
-        let (mut limit, most) = (FIRST_WHOLE_BYTES, MOST_WHOLE_BYTES.min(self.parts.budget.total() / 4));
+        let (mut limit, most) =
+            (INITIAL_WHOLE_RESULT_BYTES, MAX_WHOLE_RESULT_BYTES.min(self.parts.budget.total() / 4));
         loop {
             let _memory =
                 read.reply.client().memory.try_take(Use::Results, 2 * limit).ok_or(Refusal::Busy)?;
@@ -326,14 +320,14 @@ impl Service {
 impl Subject {
     /// Whether even parsing the subject is too much work for the consensus thread.
     const fn is_long(&self) -> bool {
-        matches!(self, Self::Transaction(command) if command.len() > TINY_COMMAND_BYTES)
+        matches!(self, Self::Transaction(command) if command.len() > MAX_INLINE_COMMAND_BYTES)
     }
 
     /// The kind of work of a read that is too long for [`Work::Read`].
     fn long_work(&self, store: &Store) -> Work {
         if let Self::Transaction(command) = self
             && let Ok(Command::Transaction(transaction)) = Command::parse_wide(command)
-            && store.visits(&transaction) > MOST_VISITS
+            && store.visits(&transaction) > MAX_VISITS_PER_WRITE
         {
             return Work::VeryLongRead;
         }

@@ -27,15 +27,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Service;
+use crate::limits::{MAX_SILENT_ELECTION_TIMEOUTS, REMOVAL_CHECK_INTERVAL};
 use crate::replica::bootstrap::Note;
 use crate::replica::remedies::LEFT_BEHIND;
 use crate::store::Store;
-
-/// The number of election timeouts without a leader after which the node requests the status of the
-/// other members.
-const SILENT_TIMEOUTS: u32 = 3;
-/// The minimum time between two requests for the status of the other members.
-const INQUIRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// Why this node is not a member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -134,7 +129,7 @@ impl Detector {
         {
             self.called_at = Instant::now();
         }
-        self.called_at.elapsed() < self.election_timeout * SILENT_TIMEOUTS
+        self.called_at.elapsed() < self.election_timeout * MAX_SILENT_ELECTION_TIMEOUTS
     }
 
     /// Returns the reason why this node is not a member, or `None` if it is a member. `so_far` is
@@ -165,9 +160,9 @@ impl Detector {
     }
 
     /// Requests the status of the other members, unless the last request was less than
-    /// [`INQUIRY_PAUSE`] ago.
+    /// [`REMOVAL_CHECK_INTERVAL`] ago.
     async fn inquire(&mut self, configuration: &Configuration, observation: &Observation) -> Option<Verdict> {
-        if self.asked_at.is_some_and(|at| at.elapsed() < INQUIRY_PAUSE) {
+        if self.asked_at.is_some_and(|at| at.elapsed() < REMOVAL_CHECK_INTERVAL) {
             return None;
         }
         self.asked_at = Some(Instant::now());

@@ -7,7 +7,6 @@
 //! a long command. If one of these entries concerns a lease, the next attempt waits for them.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::{AccessError, Command, Outcome, UserId};
@@ -22,16 +21,11 @@ use super::forward::{Route, millis_until};
 use super::peers::{PeerRequest, is_temporary};
 use super::reply::{Answered, Reply};
 use super::{Service, Shared};
+use crate::limits::RENEWAL_BACKOFF;
 use crate::replica::calls::forward::Repeat;
 use crate::service::metrics::Kind;
 use crate::store::Store;
 use crate::tasks::lease_expiry::Renewal;
-
-/// The maximum number of leases in a batch. The leader renews them in one iteration of its loop.
-pub(crate) const RENEWED_AT_ONCE: usize = 2048;
-
-/// The pause before the next attempt to renew a lease.
-const PAUSE: Duration = Duration::from_millis(5);
 
 /// The result of renewing one lease. The order of the variants is part of the peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +46,7 @@ pub(crate) struct Renewals {
 }
 
 impl Service {
-    /// Renews at most [`RENEWED_AT_ONCE`] leases, on any node. Continues after a change of the leader.
+    /// Renews at most `MAX_RENEWALS_PER_BATCH` leases, on any node. Continues after a change of the leader.
     ///
     /// # Errors
     /// No leader has answered before `deadline`.
@@ -84,7 +78,7 @@ impl Service {
                 Err(refusal)
                     if (is_temporary(&refusal) || refusal.may_be_applied()) && Instant::now() < deadline =>
                 {
-                    sleep(PAUSE).await;
+                    sleep(RENEWAL_BACKOFF).await;
                 }
                 result => {
                     leases
@@ -196,7 +190,7 @@ impl Service {
             let removed = self.parts.shared.clock.propose(&self.parts.node, term, &removal).await;
             removed.map_err(|error| self.write_refusal(error))?;
         } else if !left.is_empty() {
-            sleep(PAUSE).await;
+            sleep(RENEWAL_BACKOFF).await;
         }
         Ok(left)
     }

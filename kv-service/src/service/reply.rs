@@ -11,10 +11,8 @@ use super::admission::Admitted;
 use super::budget::{Share, Use};
 use super::client::Client;
 use super::request::Request;
+use crate::limits::TASK_COST_BYTES;
 use crate::service::metrics::{Kind, Requests};
-
-/// The approximate memory of a task that serves one request, in bytes.
-const TASK_BYTES: usize = 2 << 10;
 
 /// The answer to a request.
 #[derive(Clone, Debug)]
@@ -93,7 +91,7 @@ impl Reply {
     /// Counts the memory of `request` and of the task that serves it, until the reply is dropped. The task can outlive
     /// the call of the client.
     pub(super) fn in_task(self, request: Share) -> Self {
-        let memory = self.client().memory.charge(Use::Running, request.bytes() + TASK_BYTES);
+        let memory = self.client().memory.charge(Use::Running, request.bytes() + TASK_COST_BYTES);
         Self { _memory: Some(Arc::new(memory)), ..self }
     }
 

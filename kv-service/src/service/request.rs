@@ -21,11 +21,11 @@ pub(crate) struct RequestLimits {
 }
 
 impl RequestLimits {
-    pub(crate) const MOST_REQUEST_BYTES: usize = Limits::WIDE.value_bytes;
-    pub(crate) const MOST_TXN_OPS: usize = u16::MAX as usize;
+    pub(crate) const MAX_REQUEST_BYTES: usize = Limits::WIDE.value_bytes;
+    pub(crate) const MAX_TXN_OPS: usize = u16::MAX as usize;
 
     /// The longest log entry. It does not depend on the settings, so every leader accepts what a follower forwards.
-    pub(crate) const ENTRY_BYTES: usize = Limits::WIDE.command_bytes + kv_client::command::ENVELOPE_BYTES;
+    pub(crate) const MAX_ENTRY_BYTES: usize = Limits::WIDE.command_bytes + kv_client::command::ENVELOPE_BYTES;
 
     /// etcd reads a message that exceeds its limit by this many bytes.
     pub(crate) const SLACK_BYTES: usize = 512 << 10;
@@ -37,14 +37,14 @@ impl RequestLimits {
     }
 
     pub(crate) fn txn_ops(self) -> usize {
-        self.max_txn_ops.unwrap_or(MAX_OPERATIONS).min(Self::MOST_TXN_OPS)
+        self.max_txn_ops.unwrap_or(MAX_OPERATIONS).min(Self::MAX_TXN_OPS)
     }
 
     /// The limits of a client's wide transaction.
     pub(crate) fn wide(self) -> Limits {
         let mut limits = Limits::WIDE;
         match self.max_request_bytes {
-            Some(bytes) => limits.value_bytes = bytes.clamp(MAX_VALUE_BYTES, Self::MOST_REQUEST_BYTES),
+            Some(bytes) => limits.value_bytes = bytes.clamp(MAX_VALUE_BYTES, Self::MAX_REQUEST_BYTES),
             None => (limits.value_bytes, limits.command_bytes) = (MAX_VALUE_BYTES, MAX_COMMAND_BYTES),
         }
         limits

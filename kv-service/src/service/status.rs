@@ -22,15 +22,11 @@ use tokio::time::timeout;
 use super::Service;
 use super::reply::Answered;
 use crate::CLUSTER_VERSION;
+use crate::limits::STORE_STATUS_TIMEOUT;
 use crate::replica::remedies::{AWAIT_SNAPSHOT, REPLACE};
 use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
 use crate::tasks::retention::{live_bytes, used_bytes};
-
-/// The time limit for reading the store. The store is not available while another thread loads a
-/// snapshot, or applies an entry that takes long. After this time limit, the service sends the
-/// status without the data of the store.
-const STATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Service {
     /// Returns the answer to a request for the node's status.
@@ -62,7 +58,9 @@ impl Service {
 
     /// The size of the store as the quota counts it, or 0 while the store is not available.
     pub(crate) async fn used_bytes(&self) -> u64 {
-        match timeout(STATE_TIMEOUT, self.parts.node.read(Consistency::Serializable, Store::stats)).await {
+        match timeout(STORE_STATUS_TIMEOUT, self.parts.node.read(Consistency::Serializable, Store::stats))
+            .await
+        {
             Ok(Ok(stats)) => used_bytes(&stats),
             _ => 0,
         }
@@ -114,7 +112,7 @@ impl Service {
     async fn status(&self) -> Option<NodeStatus> {
         let status = self.parts.node.status().await?;
         let look = self.parts.node.read(Consistency::Serializable, store_status);
-        let (store, loading) = match timeout(STATE_TIMEOUT, look).await {
+        let (store, loading) = match timeout(STORE_STATUS_TIMEOUT, look).await {
             Ok(Ok(store)) => (store, None),
             Ok(Err(ReadError::Stopped)) => return None,
             Ok(Err(_)) | Err(_) => (StoreStatus::default(), Some("a snapshot is being loaded".to_owned())),

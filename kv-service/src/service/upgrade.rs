@@ -9,7 +9,6 @@
 //! the last restart, the cluster accepts the commands of the new version.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
@@ -19,10 +18,7 @@ use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::{Backpressure, Caller, Request, RequestContext, Service, Share};
-
-/// The pause before the next attempt to report the version, for example while another change of the
-/// members is in progress.
-const PAUSE: Duration = Duration::from_secs(1);
+use crate::limits::VERSION_REPORT_BACKOFF;
 
 /// Records `newest_version` for this node in the configuration. Returns when the configuration
 /// contains this version, or when the node has stopped.
@@ -52,6 +48,6 @@ pub(crate) async fn report(service: Arc<Service>, id: NodeId, newest_version: u3
                 tracing::debug!(%refusal, "cannot report the version of this program yet; retrying")
             }
         }
-        sleep(PAUSE).await;
+        sleep(VERSION_REPORT_BACKOFF).await;
     }
 }

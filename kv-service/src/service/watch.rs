@@ -1,7 +1,6 @@
 //! Answers the requests of watches.
 
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
@@ -15,19 +14,9 @@ use super::availability::Condition;
 use super::budget::{Share, Use};
 use super::fairness::Work;
 use super::reply::{Answered, Demand, Reply};
+use crate::limits::{MAX_WATCH_BACKOFF, MAX_WATCH_POLL_TIMEOUT, MIN_WATCH_BACKOFF, WATCH_POLL_COST_BYTES};
 use crate::store::{Changed, Feed, Position, Store};
 use crate::tasks::notifier::{Inbox, Notifier, Registration};
-
-/// The initial and the maximum backoff while a watch waits for its client to read earlier answers.
-const LEAST_PAUSE: Duration = Duration::from_millis(20);
-const MOST_PAUSE: Duration = Duration::from_secs(1);
-
-/// The longest time for which a watch request waits for a change. This limit also ensures that the
-/// request of a disconnected client does not wait indefinitely.
-const LONGEST_POLL: Duration = Duration::from_secs(10);
-
-/// The approximate memory of a waiting watch request, besides the request itself, in bytes.
-const WAITING_BYTES: usize = 2 << 10;
 
 /// The result of reading the next changes.
 enum Look {
@@ -51,7 +40,7 @@ impl Service {
         share: Share,
         reply: Reply,
     ) {
-        let bytes = WAITING_BYTES + share.bytes() + 2 * (query.start.len() + query.end.len());
+        let bytes = WATCH_POLL_COST_BYTES + share.bytes() + 2 * (query.start.len() + query.end.len());
         let Some(share) = reply.client().memory.try_take(Use::Open, bytes) else {
             return reply.send(self.refused(Refusal::Busy));
         };
@@ -59,7 +48,7 @@ impl Service {
         self.workers().spawn(async move {
 let _until_answered = share;
             let now = Instant::now();
-            let longest = deadline.saturating_duration_since(now).min(LONGEST_POLL);
+            let longest = deadline.saturating_duration_since(now).min(MAX_WATCH_POLL_TIMEOUT);
             // The waiting time is random. Otherwise, watches that start together would keep timing
             // out together, and each burst of answers would delay all other requests.
             let percent = 50 + service.rng.lock().unwrap_or_else(PoisonError::into_inner).below(41);
@@ -111,14 +100,14 @@ let _until_answered = share;
         // library buffers that revision's changes until it learns that the revision is complete. So
         // the node must answer at the end of the revision, even if no more changes match.
         let continues = !query.after.is_empty();
-        let (mut pause, inbox) = (LEAST_PAUSE, Arc::<Inbox>::default());
+        let (mut pause, inbox) = (MIN_WATCH_BACKOFF, Arc::<Inbox>::default());
         loop {
             let starts = query.revision == 0;
             let registration = match self.look_for_changes(&query, user, &inbox, reply).await {
                 Ok(Look::Over) => return None,
                 Ok(Look::Full) => {
                     sleep(pause).await;
-                    pause = MOST_PAUSE.min(2 * pause);
+                    pause = MAX_WATCH_BACKOFF.min(2 * pause);
                     continue;
                 }
                 Ok(Look::Nothing(Position { revision, after }, registration)) => {

@@ -1,7 +1,5 @@
 //! Calls that list and change the members of the cluster.
 
-use std::time::Duration;
-
 use kv_client::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
@@ -12,18 +10,13 @@ use raft_core::configuration;
 use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep};
 
+use crate::limits::{MAX_PEER_URLS_BYTES, MEMBER_REMOVAL_BACKOFF};
 use crate::replica::address::url::{Url, Urls};
 use crate::replica::roster::{Applicant, Denial, Details, Edit, IdSource, Port, is_learner};
 use crate::server::rpc::call::Call;
 use crate::server::rpc::errors::{change_in_progress, failed, invalid, refused};
 use crate::server::rpc::status::{Code, Status};
 use crate::service::Service;
-
-/// The maximum total length of the peer URLs of one member.
-const MOST_URL_BYTES: usize = 8 << 10;
-
-/// The pause before the node repeats a removal.
-const PAUSE: Duration = Duration::from_millis(20);
 
 pub(crate) async fn list(mut call: Call, request: MemberListRequest) -> Result<MemberListResponse, Status> {
     if request.linearizable {
@@ -73,10 +66,10 @@ pub(crate) async fn remove(
     let changes = vec![MemberChange::Remove { id: request.id }];
     // Nodes change the members by themselves, for example to publish their URLs. etcd's clients do not retry.
     while let Err(status) = call.ask(Body::ChangeMembers { changes: changes.clone(), force: false }).await {
-        if status != change_in_progress() || Instant::now() + PAUSE >= call.deadline {
+        if status != change_in_progress() || Instant::now() + MEMBER_REMOVAL_BACKOFF >= call.deadline {
             return Err(status);
         }
-        sleep(PAUSE).await;
+        sleep(MEMBER_REMOVAL_BACKOFF).await;
     }
     // A node that has removed itself gets no further entries, so it cannot catch up.
     if request.id != call.api.service.local().node_id.get() {
@@ -114,7 +107,7 @@ fn member_id(id: u64) -> Result<NodeId, Status> {
 /// Checks the peer URLs of a member. The other members dial the first one.
 fn peer_port(service: &Service, texts: &[String]) -> Result<Port, Status> {
     let bad = || invalid("etcdserver: given member URLs are invalid");
-    if texts.iter().map(String::len).sum::<usize>() > MOST_URL_BYTES {
+    if texts.iter().map(String::len).sum::<usize>() > MAX_PEER_URLS_BYTES {
         return Err(bad());
     }
     let urls = texts.iter().map(|text| text.parse()).collect::<Result<Vec<Url>, _>>().map_err(|_| bad())?;

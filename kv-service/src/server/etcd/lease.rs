@@ -15,27 +15,16 @@ use kv_client::layout::Reader;
 use kv_client::protocol::{self, Answer, Body, decode_head};
 use tokio::time::Instant;
 
+use crate::limits::{
+    MAX_LEASE_KEYS_BYTES, MAX_RENEWALS_PER_BATCH, MAX_RENEWALS_PER_SMALL_BATCH,
+    MAX_WAITING_RENEWALS_PER_STREAM, MIN_LEASE_TTL_SECONDS, RENEWAL_COST_BYTES,
+};
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::service::{AFTER_ALL_KEYS, RENEWED_AT_ONCE, Renewed, Share, Use};
-
-/// The minimum time to live of a lease, in seconds. The node replaces a shorter time by this value.
-const SHORTEST: i64 = 1;
-
-/// The approximate maximum length of all keys in a response together, in bytes.
-const MOST_KEY_BYTES: usize = 32 << 20;
-
-/// The maximum number of renewals that a stream reads ahead.
-const MOST_WAITING: usize = 8 * RENEWED_AT_ONCE;
-
-/// The approximate memory of a renewal in a batch, with its answer, in bytes.
-const RENEWAL_BYTES: usize = 160;
-
-/// A batch of this many renewals counts as a short request, for which long ones leave memory.
-const SMALL_BATCH: usize = 32;
+use crate::service::{AFTER_ALL_KEYS, Renewed, Share, Use};
 
 /// The time to live that a response contains for a lease that does not exist.
 const NO_TIME: i64 = -1;
@@ -43,7 +32,7 @@ const NO_TIME: i64 = -1;
 pub(crate) async fn grant(mut call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
     // As in etcd, a lease lasts for at least one and a half election timeouts.
     let election = (1.5 * call.api.service.parts().election_timeout.as_secs_f64()).ceil() as i64;
-    let ttl = request.ttl.max(SHORTEST).max(election);
+    let ttl = request.ttl.max(MIN_LEASE_TTL_SECONDS).max(election);
     let command = Command::GrantLease {
         lease: request.id.cast_unsigned(),
         ttl_ms: ttl.cast_unsigned().saturating_mul(1000),
@@ -89,25 +78,27 @@ pub(crate) async fn keep_alive(
             continue;
         }
         answers.ready(0).await;
-        let bytes = |most: usize| RENEWAL_BYTES * most.min(waiting.leases.len());
+        let bytes = |most: usize| RENEWAL_COST_BYTES * most.min(waiting.leases.len());
         let reserve = |most| Some((most, memory.try_take(Use::Results, bytes(most))?));
-        let (most, _batch) =
-            memory.poll_until(|| reserve(RENEWED_AT_ONCE).or_else(|| reserve(SMALL_BATCH))).await;
+        let (most, _batch) = memory
+            .poll_until(|| reserve(MAX_RENEWALS_PER_BATCH).or_else(|| reserve(MAX_RENEWALS_PER_SMALL_BATCH)))
+            .await;
         let leases = waiting.take(most);
         let mut renewing =
             pin!(api.service.renew(&leases, api.user, Instant::now() + api.service.time_limit(0)));
         let renewed = loop {
+            let reads_ahead = waiting.end.is_none() && waiting.leases.len() < MAX_WAITING_RENEWALS_PER_STREAM;
             tokio::select! {
                 biased;
                 renewed = &mut renewing => break renewed.map_err(|refusal| errors::refused(&refusal))?,
-                next = requests.next(), if waiting.end.is_none() && waiting.leases.len() < MOST_WAITING => waiting.add(next),
+                next = requests.next(), if reads_ahead => waiting.add(next),
             }
         };
         let header = Some(api.header(renewed.revision, renewed.term));
         has_renewed |= renewed.results.iter().any(|result| matches!(result, Renewed::Done { .. }));
         for (lease, result) in leases.iter().zip(renewed.results) {
             let ttl = match result {
-                Renewed::Done { ttl_ms } => seconds(ttl_ms).max(SHORTEST),
+                Renewed::Done { ttl_ms } => seconds(ttl_ms).max(MIN_LEASE_TTL_SECONDS),
                 // An error would end the stream, and the other leases on it could expire. With the time 0, the client
                 // stops renewing only this lease.
                 Renewed::Denied(AccessError::Denied) if has_renewed => 0,
@@ -178,7 +169,7 @@ pub(crate) async fn time_to_live(
             response.keys.push(data.slice_ref(key));
         }
         bytes += data.len();
-        if bytes > MOST_KEY_BYTES {
+        if bytes > MAX_LEASE_KEYS_BYTES {
             let text = "the lease has too many keys for one response: use kvctl lease keys";
             return Err(Status::new(Code::ResourceExhausted, text));
         }

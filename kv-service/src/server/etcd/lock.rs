@@ -9,7 +9,6 @@ mod candidate;
 use std::convert::Infallible;
 use std::mem;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::Record;
@@ -31,14 +30,12 @@ use candidate::win;
 
 use super::kv;
 use super::watch::events;
+use crate::limits::FAILED_STEP_BACKOFF;
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-
-/// The pause before the node repeats a step that has failed, for example during an election.
-const PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
     let (header, LeaderKey { key, .. }) = win(call, request.name, request.lease, Bytes::new()).await?;
@@ -100,7 +97,7 @@ pub(crate) async fn observe(
         if !is_repeatable(&status) {
             return Err(status);
         }
-        sleep(PAUSE).await;
+        sleep(FAILED_STEP_BACKOFF).await;
     }
 }
 

@@ -11,15 +11,13 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::ETCD_VERSION;
+use crate::limits::MIN_BACKUP_PART_BYTES;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::{Answers, Outgoing, in_task};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::store::backup::{self, Contents};
-
-/// The minimum length of one part of a backup, except for the last one.
-const PART_BYTES: usize = 64 << 10;
 
 /// A backup that another thread writes in parts.
 struct Download {
@@ -122,7 +120,7 @@ impl Sending {
 impl Write for Sending {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.part.extend_from_slice(bytes);
-        if self.part.len() >= PART_BYTES {
+        if self.part.len() >= MIN_BACKUP_PART_BYTES {
             self.send()?;
         }
         Ok(bytes.len())

@@ -13,10 +13,8 @@ mod watcher;
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::ops::RangeInclusive;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::Duration;
 
 use kv_client::command::AccessError;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -27,6 +25,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 pub(crate) use events::events;
 use watcher::{Found, Watcher};
 
+use crate::limits::{
+    DEFAULT_PROGRESS_INTERVAL, FAILED_STEP_BACKOFF, MAX_EAGER_PROGRESS_WATCHES, MAX_PROGRESS_BACKOFF,
+    MAX_WATCH_READS_PER_TURN, MAX_WATCH_REQUESTS_PER_BATCH, MIN_PROGRESS_BACKOFF, MIN_PROGRESS_INTERVAL,
+};
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::Answers;
@@ -35,28 +37,6 @@ use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Work};
 use crate::store::Feed;
 use crate::tasks::notifier::Inbox;
-
-/// The pause before the node checks again whether it can send a requested progress report. The pause grows with
-/// the age of the request, because a watch of a future revision can delay the report for any time.
-const PROGRESS_PAUSE: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(1);
-
-/// That check visits all watches of the stream. A stream with at most this many also checks after each of its steps.
-const FEW_WATCHES: usize = 64;
-
-/// The pause before the node repeats a failed read.
-const PAUSE: Duration = Duration::from_millis(50);
-
-/// The default interval at which a watch without changes reports its progress, if the client has asked for that.
-const REPORT_EVERY: Duration = Duration::from_secs(60);
-
-/// The node raises a shorter interval to this one, as etcd does.
-const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The maximum number of watches that read their changes before the stream lets other tasks run.
-const READ_AT_ONCE: usize = 64;
-
-/// The maximum number of requests that the node handles together.
-const HANDLED_AT_ONCE: usize = 1024;
 
 /// The cancel reason for a watch whose user may not read the keys. Clients of etcd recognise the
 /// error by this exact text.
@@ -103,8 +83,8 @@ pub(crate) async fn serve(
     mut requests: Requests<WatchRequest>,
     answers: Answers,
 ) -> Result<(), Status> {
-    let interval = api.service.parts().settings.watch_progress_interval.unwrap_or(REPORT_EVERY);
-    let interval = interval.max(SHORTEST_INTERVAL);
+    let interval = api.service.parts().settings.watch_progress_interval.unwrap_or(DEFAULT_PROGRESS_INTERVAL);
+    let interval = interval.max(MIN_PROGRESS_INTERVAL);
     let mut stream =
         Stream { api, answers, inbox: Arc::default(), open: Open::default(), revision: 0, needed_bytes: 0 };
     let (mut waiting, mut is_over, mut report) = (Batch::new(), false, pin!(sleep(interval)));
@@ -119,7 +99,7 @@ pub(crate) async fn serve(
         }
         tokio::select! {
             biased;
-            next = requests.next(), if !is_over && waiting.len() < HANDLED_AT_ONCE => match next? {
+            next = requests.next(), if !is_over && waiting.len() < MAX_WATCH_REQUESTS_PER_BATCH => match next? {
                 Some((request, share)) => waiting.extend(request.request_union.map(|request| (request, share))),
                 // After the last request, the watches continue until the client closes the stream.
                 None => is_over = true,
@@ -148,7 +128,7 @@ async fn confirm(api: Arc<Api>, answers: Answers, batch: Batch) -> Batch {
             && Instant::now() < call.deadline
             && !api.service.health().now().misses_leader
         {
-            sleep(PAUSE).await;
+            sleep(FAILED_STEP_BACKOFF).await;
         }
     }
     batch
@@ -169,7 +149,7 @@ impl Stream {
             responses.for_each(|response| answers.send(&response));
         };
         while api.service.with_feed(&mut handle).await.is_err() {
-            sleep(PAUSE).await;
+            sleep(FAILED_STEP_BACKOFF).await;
         }
     }
 
@@ -177,7 +157,7 @@ impl Stream {
     async fn read(&mut self, batch: &mut [Watcher]) -> Option<Vec<Found>> {
         let (Api { service, client, user, .. }, backpressure) = (&*self.api, self.answers.backpressure());
         let _permit = service.permit(client, Work::Watch).await;
-        if batch.len() == READ_AT_ONCE {
+        if batch.len() == MAX_WATCH_READS_PER_TURN {
             yield_now().await;
         }
         let mut read = |batch: &mut [Watcher], feed: &Feed| {
@@ -194,7 +174,7 @@ impl Stream {
 
     /// Reads and sends the next changes of the watches in the inbox.
     async fn deliver(&mut self) -> Result<(), Status> {
-        let labels = self.inbox.take(READ_AT_ONCE);
+        let labels = self.inbox.take(MAX_WATCH_READS_PER_TURN);
         let mut batch: Vec<_> = labels.iter().filter_map(|id| self.open.watchers.remove(id)).collect();
         self.needed_bytes = 0;
         let Some(found) = self.read(&mut batch).await else {
@@ -202,7 +182,7 @@ impl Stream {
                 watcher.wait();
                 self.open.watchers.insert(watcher.id, watcher);
             }
-            sleep(PAUSE).await;
+            sleep(FAILED_STEP_BACKOFF).await;
             return Ok(());
         };
         // A long revision waits for the client. It comes last, so that the stream holds no other changes meanwhile.
@@ -262,11 +242,10 @@ impl Stream {
     fn answer_progress_request(&mut self) {
         let Some(request) = &mut self.open.wants_progress else { return };
         let now = Instant::now();
-        if self.open.watchers.len() > FEW_WATCHES && now < request.check_at {
+        if self.open.watchers.len() > MAX_EAGER_PROGRESS_WATCHES && now < request.check_at {
             return;
         }
-        request.check_at =
-            now + (now - request.arrived).clamp(*PROGRESS_PAUSE.start(), *PROGRESS_PAUSE.end());
+        request.check_at = now + (now - request.arrived).clamp(MIN_PROGRESS_BACKOFF, MAX_PROGRESS_BACKOFF);
         let watchers = || self.open.watchers.values();
         if let Some(revision) = watchers().map(Watcher::sent_through).min() {
             if revision < request.revision || watchers().any(|watcher| !watcher.may_report(revision)) {

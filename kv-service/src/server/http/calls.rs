@@ -68,7 +68,7 @@ static CALLS: &[Row] = &[
     grpc_only("/grpc.health.v1.Health/Watch", |call| answered(call.stream(false, health::watch))).server_stream().without_login(),
 ];
 
-const _: () = assert!(CALLS.len() <= GrpcCalls::MOST_METHODS);
+const _: () = assert!(CALLS.len() <= GrpcCalls::MAX_METHODS);
 
 /// One call of the etcd API.
 pub(super) struct Row {

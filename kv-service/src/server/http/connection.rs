@@ -17,8 +17,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::{http2, routes};
+use crate::limits::{MAX_HTTP_HEADER_BYTES, STALL_TIMEOUT};
 use crate::server::error::ConnectionError;
-use crate::server::limits::{HTTP_HEADER_BYTES, STALL_TIMEOUT};
 use crate::server::rpc::Api;
 use crate::server::rpc::body::Incoming;
 
@@ -53,7 +53,7 @@ pub(crate) async fn serve(
         async { Ok::<_, Infallible>(response.await) }
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).max_buf_size(HTTP_HEADER_BYTES);
+    http.timer(TokioTimer::new()).max_buf_size(MAX_HTTP_HEADER_BYTES);
     let mut connection = Box::pin(http.serve_connection(TokioIo::new(stream), answer));
     tokio::select! {
         ended = connection.as_mut() => return Ok(ended?),

@@ -17,7 +17,6 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use hyper::{Request, Response};
@@ -28,23 +27,16 @@ use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep, timeout};
 
+use crate::limits::{
+    HTTP2_LINGER_TIMEOUT, HTTP2_PING_INTERVAL, MAX_HTTP2_OUTPUT_BYTES, READ_BUFFER_BYTES,
+    WINDOW_CHECK_INTERVAL,
+};
 use crate::server::close::close_gracefully;
-use crate::server::limits::READ_BYTES;
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::responses::Outgoing;
 use crate::service::{Account, GrpcCalls, Share, Use};
 use frames::Violation;
 use session::Session;
-use stream::OUTPUT_BYTES;
-
-/// After a whole interval without bytes from the client, the node sends a ping. After a second one, it closes the
-/// connection.
-const PING_EVERY: Duration = Duration::from_secs(20);
-
-const WINDOW_CHECK: Duration = Duration::from_millis(10);
-
-/// How long a closing connection waits until the client has got the last frames.
-const LINGER: Duration = Duration::from_millis(200);
 
 /// Serves a client until it closes the connection. If the node stops, returns after all open calls were answered.
 ///
@@ -67,7 +59,8 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
         silent_intervals: 0,
         window_check: None,
     };
-    let (mut interval, mut stop, mut stops) = (pin!(sleep(PING_EVERY)), pin!(stopping.changed()), false);
+    let (mut interval, mut stop, mut stops) =
+        (pin!(sleep(HTTP2_PING_INTERVAL)), pin!(stopping.changed()), false);
     let ended = loop {
         tokio::select! {
             biased;
@@ -76,7 +69,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
                 connection.session.announce_close();
             }
             () = &mut interval => {
-                interval.set(sleep(PING_EVERY));
+                interval.set(sleep(HTTP2_PING_INTERVAL));
                 connection.check_silence()?;
             }
             // A step limits its own work. tokio's limit would make the later calls of each step wait without progress.
@@ -96,7 +89,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
             close_gracefully(connection.socket).await;
         }
     };
-    _ = timeout(LINGER, close).await;
+    _ = timeout(HTTP2_LINGER_TIMEOUT, close).await;
     ended
 }
 
@@ -150,7 +143,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
         if has_input && self.may_read() || !self.session.wait(context.waker()) {
             return Poll::Ready(Ok(Step::Busy));
         }
-        self.window_check = self.session.owes_window().then(|| Box::pin(sleep(WINDOW_CHECK)));
+        self.window_check = self.session.owes_window().then(|| Box::pin(sleep(WINDOW_CHECK_INTERVAL)));
         if self.window_check.as_mut().is_some_and(|check| check.as_mut().poll(context).is_ready()) {
             return Poll::Ready(Ok(Step::Busy));
         }
@@ -166,13 +159,13 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
 
     /// Frames such as pings cause output without a window, so the node stops reading from a client that does not read.
     fn may_read(&self) -> bool {
-        self.session.out.bytes.len() < 4 * OUTPUT_BYTES
+        self.session.out.bytes.len() < 4 * MAX_HTTP2_OUTPUT_BYTES
     }
 
     /// Reads until the socket has no more bytes, or the buffer is full. Returns `false` at the end of the socket.
     fn read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        self.input.reserve(READ_BYTES.saturating_sub(self.input.len()));
-        while self.input.len() < READ_BYTES {
+        self.input.reserve(READ_BUFFER_BYTES.saturating_sub(self.input.len()));
+        while self.input.len() < READ_BUFFER_BYTES {
             if std::task::ready!(pin!(self.socket.read_buf(&mut self.input)).poll(context))? == 0 {
                 return Poll::Ready(Ok(false));
             }

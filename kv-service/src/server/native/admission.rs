@@ -14,7 +14,7 @@ use std::sync::Arc;
 use raft_net::frame::HEADER_BYTES;
 use tokio::time::Instant;
 
-use crate::server::limits::REQUEST_BYTES;
+use crate::limits::REQUEST_COST_BYTES;
 use crate::service::{Account, Share, Use};
 
 /// Reserves memory for the frames of one connection, one frame after the other.
@@ -51,7 +51,7 @@ impl Admission {
                 return true;
             };
             let purpose = if inbox.len() < bytes { self.arriving } else { Use::Running };
-            let bytes = (bytes + REQUEST_BYTES).min(self.largest_frame);
+            let bytes = (bytes + REQUEST_COST_BYTES).min(self.largest_frame);
             self.state = match self.account.try_take(purpose, bytes) {
                 Some(share) => State::Admitted(share, Instant::now()),
                 None => {
@@ -119,11 +119,11 @@ mod tests {
     use raft_net::frame::WriteBuffer;
 
     use super::*;
-    use crate::server::limits::REQUEST_LIMITS;
+    use crate::limits::REQUEST_FRAME_LIMITS;
 
     #[test]
     fn the_header_contains_the_length_of_the_frame() {
-        let mut out = WriteBuffer::new(REQUEST_LIMITS);
+        let mut out = WriteBuffer::new(REQUEST_FRAME_LIMITS);
         out.push(b"head", [&Bytes::from_static(b"a tail")]).unwrap();
         let frame = out.copy_to_bytes(out.remaining());
         assert_eq!(announced(&frame), Some(frame.len()));

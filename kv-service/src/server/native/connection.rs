@@ -10,10 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use kv_client::FRAME_LIMITS;
 use kv_client::command::UserId;
 use kv_client::protocol::SIGN_OF_LIFE;
 use raft_net::connector::{BoxStream, write_some};
-use raft_net::frame::{FrameDecoder, WriteBuffer};
+use raft_net::frame::{FrameDecoder, FrameLimits, WriteBuffer};
 use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -21,16 +22,16 @@ use tokio::time::{Instant, sleep_until};
 use super::admission::Admission;
 use super::outbox::{Outbox, View};
 use super::requests;
+use crate::limits::{
+    IDLE_READ_BUFFER_BYTES, MAX_IDLE_WRITE_BUFFER_BYTES, MAX_REQUEST_FRAME_BYTES,
+    MAX_REQUESTS_PER_CONNECTION, READ_BUFFER_BYTES, REQUEST_ARRIVAL_TIMEOUT, REQUEST_FRAME_LIMITS,
+    STALL_TIMEOUT,
+};
 use crate::server::ServerContext;
 use crate::server::error::ConnectionError;
 use crate::server::handshake::Introduced;
-use crate::server::limits::{
-    FRAME_TIMEOUT, IDLE_READ_BYTES, MAX_IN_FLIGHT, READ_BYTES, REPLY_LIMITS, STALL_TIMEOUT, request_frames,
-};
-use crate::service::{Caller, Client, Service, Share, Use};
+use crate::service::{Caller, Client, RequestLimits, Service, Share, Use};
 
-/// The maximum size of a write buffer that a connection keeps after use, in bytes.
-const KEPT_BYTES: usize = 16 << 10;
 /// The duration of the timer if no timeout is scheduled.
 const LONG: Duration = Duration::from_secs(3600);
 
@@ -95,7 +96,7 @@ impl Connection {
             admission,
             outgoing_memory: client.memory.charge(Use::Answers, 0),
             outbox: Arc::new(Outbox::new(client)),
-            outgoing: WriteBuffer::new(REPLY_LIMITS),
+            outgoing: WriteBuffer::new(FRAME_LIMITS),
             outgoing_bytes: 0,
             is_writing: false,
             read_at: now,
@@ -158,7 +159,7 @@ impl Connection {
             Event::Read(bytes) => {
                 self.read_at = Instant::now();
                 // A client that sends without a pause must not keep the thread.
-                if bytes > IDLE_READ_BYTES {
+                if bytes > IDLE_READ_BUFFER_BYTES {
                     tokio::task::yield_now().await;
                 }
             }
@@ -201,7 +202,7 @@ impl Connection {
     }
 
     fn prepare_to_read(&mut self) {
-        self.inbox.reserve(if self.inbox.is_empty() { IDLE_READ_BYTES } else { READ_BYTES });
+        self.inbox.reserve(if self.inbox.is_empty() { IDLE_READ_BUFFER_BYTES } else { READ_BUFFER_BYTES });
         if !self.reading {
             // The node resumes reading. The client did not cause the pause, so the read timeouts restart.
             self.read_at = Instant::now();
@@ -212,8 +213,8 @@ impl Connection {
     fn on_written(&mut self) {
         self.written_at = Instant::now();
         self.outgoing_memory.resize(self.outgoing.remaining());
-        if !self.outgoing.has_remaining() && self.outgoing_bytes > KEPT_BYTES {
-            self.outgoing = WriteBuffer::new(REPLY_LIMITS);
+        if !self.outgoing.has_remaining() && self.outgoing_bytes > MAX_IDLE_WRITE_BUFFER_BYTES {
+            self.outgoing = WriteBuffer::new(FRAME_LIMITS);
         }
     }
 
@@ -246,7 +247,7 @@ impl Connection {
 
     /// The time at which the current frame must be complete.
     fn frame_ends_at(&self, reads: bool) -> Option<Instant> {
-        self.admission.since().filter(|_| reads).map(|since| since + FRAME_TIMEOUT)
+        self.admission.since().filter(|_| reads).map(|since| since + REQUEST_ARRIVAL_TIMEOUT)
     }
 
     fn on_due(&mut self, now: Instant) -> Result<(), ConnectionError> {
@@ -260,7 +261,7 @@ impl Connection {
             return Err(ConnectionError::Stalled(STALL_TIMEOUT));
         }
         if self.frame_ends_at(reads).is_some_and(|at| at <= now) {
-            return Err(ConnectionError::TooSlow(FRAME_TIMEOUT));
+            return Err(ConnectionError::TooSlow(REQUEST_ARRIVAL_TIMEOUT));
         }
         Ok(())
     }
@@ -275,6 +276,15 @@ impl Drop for Connection {
 impl View {
     /// Whether more requests can be read.
     const fn is_ready(&self) -> bool {
-        self.waiting < MAX_IN_FLIGHT && !self.full
+        self.waiting < MAX_REQUESTS_PER_CONNECTION && !self.full
     }
+}
+
+/// Returns the limits for request frames and the length of the longest one, with room for `--max-request-bytes`.
+fn request_frames(limits: RequestLimits) -> (FrameLimits, usize) {
+    let more = limits.message_bytes().saturating_sub(MAX_REQUEST_FRAME_BYTES);
+    (
+        FrameLimits { tail_bytes: REQUEST_FRAME_LIMITS.tail_bytes + more as u32, ..REQUEST_FRAME_LIMITS },
+        MAX_REQUEST_FRAME_BYTES + more,
+    )
 }

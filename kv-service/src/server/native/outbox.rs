@@ -5,13 +5,15 @@
 //! the connection's task runs only once for each iteration, and writes all answers with one system
 //! call.
 //!
-//! Invariant (bounded-outbox): if more than [`FULL`] bytes wait for a client that does not read, the node
-//! refuses that client's read requests with `Busy`. Writes are still applied and return their results, until
-//! [`FULL_FOR_WRITES`] bytes wait. All other answers are small, and the number of waiting requests is limited.
+//! Invariant (bounded-outbox): if more than [`MAX_UNREAD_BYTES`] wait for a client that does not read, the
+//! node refuses that client's read requests with `Busy`. Writes are still applied and return their results,
+//! until [`MAX_OUTBOX_BYTES`] wait. All other answers are small, and the number of waiting requests is
+//! limited.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
+use kv_client::FRAME_LIMITS;
 use kv_client::command::{CommandError, Field, KEPT_RESULT_BYTES, Outcome};
 use kv_client::protocol::{Answer, BadRequest, Refusal, Reply};
 use raft_net::frame::WriteBuffer;
@@ -19,14 +21,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::waiting::{Waiter, Waiting};
-use crate::server::limits::REPLY_LIMITS;
+use crate::limits::{MAX_OUTBOX_BYTES, MAX_UNREAD_BYTES};
 use crate::service::{Answered, CallId, Client, Demand, Outlet, Share, Use};
-
-/// The number of unsent bytes of one connection above which the node refuses reads.
-const FULL: usize = 4 << 20;
-
-/// The number of unsent bytes of one connection above which the answers of transactions omit long results.
-const FULL_FOR_WRITES: usize = 32 << 20;
 
 /// The waiting requests and the unsent answers of one connection.
 #[derive(Debug)]
@@ -53,7 +49,7 @@ struct State {
 pub(crate) struct View {
     /// The number of requests that wait for an answer.
     pub(crate) waiting: usize,
-    /// Whether the unsent answers exceed `FULL` bytes, because the client is not reading them.
+    /// Whether the unsent answers exceed `MAX_UNREAD_BYTES`, because the client is not reading them.
     pub(crate) full: bool,
     /// The time for the next call of [`Outbox::expire`]. If this time is `None`, no request waits.
     pub(crate) wake_at: Option<Instant>,
@@ -62,7 +58,7 @@ pub(crate) struct View {
 impl Outbox {
     pub(crate) fn new(client: Arc<Client>) -> Self {
         let memory = client.memory.charge(Use::Answers, 0);
-        let frames = WriteBuffer::new(REPLY_LIMITS);
+        let frames = WriteBuffer::new(FRAME_LIMITS);
         let state = State { waiting: Waiting::default(), frames, memory, head: Vec::new(), broken: false };
         Self { client, state: Mutex::new(state), filled: Notify::new() }
     }
@@ -116,7 +112,7 @@ impl Outbox {
     pub(crate) fn close(&self) {
         let mut state = self.state();
         state.waiting.clear();
-        state.frames = WriteBuffer::new(REPLY_LIMITS);
+        state.frames = WriteBuffer::new(FRAME_LIMITS);
         state.memory.resize(0);
     }
 }
@@ -153,7 +149,7 @@ impl Outlet for Outbox {
 
 impl State {
     fn is_full(&self) -> bool {
-        self.frames.remaining() > FULL
+        self.frames.remaining() > MAX_UNREAD_BYTES
     }
 
     fn push(&mut self, id: u64, answered: Answered) {
@@ -163,8 +159,11 @@ impl State {
         }
         // A full outbox drops only long data. Short answers use bounded memory, because the number
         // of requests in flight is limited.
-        let most =
-            if matches!(result, Ok(Answer::Applied(Outcome::Ran { .. }))) { FULL_FOR_WRITES } else { FULL };
+        let most = if matches!(result, Ok(Answer::Applied(Outcome::Ran { .. }))) {
+            MAX_OUTBOX_BYTES
+        } else {
+            MAX_UNREAD_BYTES
+        };
         if data.len() > KEPT_RESULT_BYTES && self.frames.remaining() > most {
             data = Bytes::new();
             match &mut result {
@@ -194,11 +193,11 @@ fn excess(answer: &Answer, data: &[u8]) -> Option<CommandError> {
         let (found, most) = (bytes.len() as u64, u64::from(most));
         (found > most).then_some(CommandError::Limit { field, found, least: 0, most })
     };
-    let value = || check(Field::Value, data, REPLY_LIMITS.tail_bytes);
+    let value = || check(Field::Value, data, FRAME_LIMITS.tail_bytes);
     match answer {
         Answer::Value(_) | Answer::Page { .. } => value(),
         Answer::Changes { after, .. } => {
-            value().or_else(|| check(Field::After, after, REPLY_LIMITS.head_bytes - NUMBERS_BYTES))
+            value().or_else(|| check(Field::After, after, FRAME_LIMITS.head_bytes - NUMBERS_BYTES))
         }
         _ => None,
     }
@@ -227,7 +226,7 @@ mod tests {
     }
 
     fn taken(outbox: &Outbox) -> usize {
-        let mut out = WriteBuffer::new(REPLY_LIMITS);
+        let mut out = WriteBuffer::new(FRAME_LIMITS);
         assert!(outbox.take_frames(&mut out, &mut Share::none()));
         out.remaining()
     }
@@ -253,30 +252,30 @@ mod tests {
         let calls = [1, 2, 3].map(|id| outbox.add(request(id, 60_000)));
         for call in &calls[..2] {
             assert_eq!(outbox.demand(*call), Demand::Wanted);
-            outbox.answer(*call, answered(FULL / 2 + 1));
+            outbox.answer(*call, answered(MAX_UNREAD_BYTES / 2 + 1));
         }
         assert_eq!(outbox.demand(calls[2]), Demand::Full);
-        assert!(taken(&outbox) > FULL);
+        assert!(taken(&outbox) > MAX_UNREAD_BYTES);
         assert_eq!(outbox.demand(calls[2]), Demand::Wanted);
     }
 
     #[test]
     fn short_results_are_sent_after_long_values() {
         let outbox = outbox();
-        for length in [FULL / 2, FULL / 2, KEPT_RESULT_BYTES] {
+        for length in [MAX_UNREAD_BYTES / 2, MAX_UNREAD_BYTES / 2, KEPT_RESULT_BYTES] {
             outbox.answer_now(1, answered(length));
         }
-        assert!(taken(&outbox) > FULL + KEPT_RESULT_BYTES);
+        assert!(taken(&outbox) > MAX_UNREAD_BYTES + KEPT_RESULT_BYTES);
     }
 
     #[test]
     fn an_answer_that_is_too_long_closes_only_the_connection() {
         let outbox = outbox();
-        let long = answered(REPLY_LIMITS.tail_bytes as usize + 1);
+        let long = answered(FRAME_LIMITS.tail_bytes as usize + 1);
         outbox.answer_now(1, long.clone());
         assert!((1..100).contains(&taken(&outbox)), "a value gets an error instead");
         outbox.answer_now(1, Answered { result: Ok(Answer::Access), ..long });
-        assert!(!outbox.take_frames(&mut WriteBuffer::new(REPLY_LIMITS), &mut Share::none()));
+        assert!(!outbox.take_frames(&mut WriteBuffer::new(FRAME_LIMITS), &mut Share::none()));
     }
 
     #[test]

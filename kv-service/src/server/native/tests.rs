@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use kv_client::FRAME_LIMITS;
 use kv_client::command::{Command, MAX_KEY_BYTES, Query, RangeQuery};
 use kv_client::protocol::{
     Body, ClientHello, Consistency, PREAMBLE, ProtocolRange, Refusal, Reply, Request, SIGN_OF_LIFE,
@@ -34,11 +35,12 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
+use crate::limits::{
+    HELLO_TIMEOUT, MAX_REQUEST_FRAME_BYTES, MAX_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEOUT,
+    REQUEST_FRAME_LIMITS, STALL_TIMEOUT,
+};
 use crate::replica::calls::Calls;
 use crate::replica::calls::forward::Forwarder;
-use crate::server::limits::{
-    FRAME_TIMEOUT, HELLO_TIMEOUT, MAX_IN_FLIGHT, REPLY_LIMITS, REQUEST_LIMITS, STALL_TIMEOUT,
-};
 use crate::server::*;
 use crate::service::upgrade::report;
 use crate::service::{Budget, Parts, Shared};
@@ -172,7 +174,7 @@ impl Node {
             ancestors: Vec::new(),
             note,
             shared: Shared::default(),
-            budget: Budget::new(LARGEST_FRAME),
+            budget: Budget::new(MAX_REQUEST_FRAME_BYTES),
             settings: Default::default(),
             request_limits: Default::default(),
             profile: Default::default(),
@@ -235,14 +237,14 @@ async fn found(node: &NodeHandle<Store>, id: NodeId, cluster_version: u32) {
 }
 
 fn frame(head: &[u8]) -> Vec<u8> {
-    let mut out = WriteBuffer::new(REPLY_LIMITS);
+    let mut out = WriteBuffer::new(FRAME_LIMITS);
     let none: [&Bytes; 0] = [];
     out.push(head, none).expect("within the limits");
     out.copy_to_bytes(out.remaining()).to_vec()
 }
 
 async fn next_frame(client: &mut (impl AsyncRead + Unpin)) -> Bytes {
-    let mut decoder = FrameDecoder::new(REPLY_LIMITS);
+    let mut decoder = FrameDecoder::new(FRAME_LIMITS);
     let mut frame = BytesMut::zeroed(HEADER_BYTES);
     client.read_exact(&mut frame).await.expect("the node writes");
     // This function must not read any byte of the next frame.
@@ -294,11 +296,11 @@ async fn a_client_without_a_hello_message_is_disconnected() {
     about(began.elapsed(), HELLO_TIMEOUT);
 }
 
-/// In the second iteration, the requests exceed `MAX_IN_FLIGHT`. The node stops reading, but must
+/// In the second iteration, the requests exceed `MAX_REQUESTS_PER_CONNECTION`. The node stops reading, but must
 /// still send keep-alives.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_waits_receives_signs_of_life() {
-    for requests in [1, MAX_IN_FLIGHT as u64 + 1] {
+    for requests in [1, MAX_REQUESTS_PER_CONNECTION as u64 + 1] {
         let node = Node::start().await;
         let (client, _served) = node.connect().await;
         let (mut reader, mut writer) = split(client);
@@ -361,12 +363,12 @@ async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
     let ended = served.await.unwrap();
     assert!(matches!(ended, Err(ConnectionError::TooSlow(_))), "{ended:?}");
     let header = u32::try_from(HEADER_BYTES).expect("it is short") * STALL_TIMEOUT / 4;
-    assert!(began.elapsed() >= FRAME_TIMEOUT + header - STALL_TIMEOUT / 4);
+    assert!(began.elapsed() >= REQUEST_ARRIVAL_TIMEOUT + header - STALL_TIMEOUT / 4);
 }
 
 /// Creates a write of `bytes` zero bytes, which is not a valid command.
 fn long_write(id: u64, bytes: usize) -> Vec<u8> {
-    let mut out = WriteBuffer::new(REQUEST_LIMITS);
+    let mut out = WriteBuffer::new(REQUEST_FRAME_LIMITS);
     let head = encode_head(&Request { id, deadline_ms: 0, user: None, body: Body::Write { tag: None } });
     out.push(&head, [&Bytes::from(vec![0; bytes])]).expect("within the limits");
     out.copy_to_bytes(out.remaining()).to_vec()
@@ -392,14 +394,14 @@ async fn a_request_waits_for_memory_without_delaying_smaller_ones() {
     let (patient, _served) = node.connect().await;
     let (mut small, _served) = node.connect().await;
     let began = Instant::now();
-    let held = LARGEST_FRAME / 2 / long_read(0, 3_000).len();
+    let held = MAX_REQUEST_FRAME_BYTES / 2 / long_read(0, 3_000).len();
     for id in 0..held as u64 {
         greedy.write_all(&long_read(id, 3_000)).await.unwrap();
     }
     small.write_all(&read(1, 0, 0)).await.unwrap();
     assert!(reply(&mut small).await.result.is_ok(), "there is enough memory for a small request");
 
-    let write = long_write(1, LARGEST_FRAME * 3 / 4);
+    let write = long_write(1, MAX_REQUEST_FRAME_BYTES * 3 / 4);
     let (mut patient, mut out) = split(patient);
     let writing = tokio::spawn(async move { out.write_all(&write).await });
     sleep(Duration::from_secs(2)).await;
@@ -463,7 +465,7 @@ async fn commands_of_a_newer_version_are_refused_until_all_members_support_it() 
     let mut write = async || {
         let head =
             encode_head(&Request { id: 1, deadline_ms: 0, user: None, body: Body::Write { tag: None } });
-        let mut out = WriteBuffer::new(REQUEST_LIMITS);
+        let mut out = WriteBuffer::new(REQUEST_FRAME_LIMITS);
         out.push(&head, [&Bytes::from(command.clone())]).expect("within the limits");
         client.write_all_buf(&mut out).await.unwrap();
         reply(&mut client).await.result

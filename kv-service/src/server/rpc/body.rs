@@ -10,16 +10,8 @@ use hyper::body::Body;
 
 use super::errors::too_many_requests;
 use super::status::{Code, Status};
+use crate::limits::{MAX_UNCHARGED_REQUEST_BYTES, MIN_WINDOW_UPDATE_BYTES};
 use crate::service::{Account, Share, Use};
-
-/// The HTTP/2 flow-control window of one request, in bytes.
-pub(crate) const WINDOW: usize = 256 << 10;
-
-/// The client gets a window update when the handler has read this many bytes.
-const UPDATE_BYTES: usize = WINDOW / 4;
-
-/// The memory of a call includes this many bytes of its request.
-pub(super) const INCLUDED_BYTES: usize = 1 << 10;
 
 pub(crate) enum Incoming {
     Http1(hyper::body::Incoming),
@@ -90,7 +82,7 @@ impl Pipe {
     pub(crate) fn push(&self, data: &[u8], padding: usize, is_last: bool) {
         let mut state = self.state();
         state.data.extend_from_slice(data);
-        let bytes = state.data.capacity().saturating_sub(INCLUDED_BYTES);
+        let bytes = state.data.capacity().saturating_sub(MAX_UNCHARGED_REQUEST_BYTES);
         if state.lacks_memory || !state.memory.try_resize(bytes) {
             (state.lacks_memory, state.data) = (true, Vec::new());
             state.memory.resize(0);
@@ -105,12 +97,12 @@ impl Pipe {
     /// Returns the bytes for a window update, if one is due.
     pub(crate) fn window_update(&self) -> Option<usize> {
         let mut state = self.state();
-        (state.read >= UPDATE_BYTES).then(|| mem::take(&mut state.read))
+        (state.read >= MIN_WINDOW_UPDATE_BYTES).then(|| mem::take(&mut state.read))
     }
 
     fn count_read(&self, state: &mut State, bytes: usize) {
         state.read += bytes;
-        if state.read >= UPDATE_BYTES {
+        if state.read >= MIN_WINDOW_UPDATE_BYTES {
             self.stream.wake_by_ref();
         }
     }

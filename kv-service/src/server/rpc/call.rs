@@ -14,15 +14,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::status::{Code, Status};
 use super::{Api, errors};
+use crate::limits::{MAX_INLINE_ANSWER_BYTES, MAX_READ_BACKOFF};
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Use};
 use crate::store::{AlarmKind, ExtraCommand};
-
-/// The longest pause before the node repeats a read for whose answer the client has no memory.
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
-
-/// The consensus thread converts no answer that is longer than this.
-const LONG_ANSWER_BYTES: usize = 256 << 10;
 
 /// A call of an etcd client, with its time limit and the memory reserved for its request.
 pub(crate) struct Call {
@@ -97,7 +92,7 @@ impl Call {
             answered = repeated
                 .map_err(|_elapsed| errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed)))??;
         }
-        if answered.data.len() > LONG_ANSWER_BYTES {
+        if answered.data.len() > MAX_INLINE_ANSWER_BYTES {
             leave_consensus_thread().await;
         }
         self.served(answered)
@@ -239,7 +234,7 @@ impl Api {
                 return Ok(answered);
             }
             sleep(pause).await;
-            pause = LONGEST_PAUSE.min(2 * pause);
+            pause = MAX_READ_BACKOFF.min(2 * pause);
         }
     }
 

@@ -19,10 +19,8 @@ use super::requests::Requests;
 use super::responses::{Answers, Outgoing, Stream, in_task};
 use super::status::{Status, add_result};
 use super::{Api, errors, json};
+use crate::limits::STREAM_COST_BYTES;
 use crate::service::{Backpressure, Use};
-
-/// The approximate memory of an open stream, besides the future of its handler, in bytes.
-const STREAM_BYTES: usize = 6 << 10;
 
 /// A call that the node has not answered yet.
 pub(crate) struct Exchange {
@@ -164,7 +162,8 @@ impl Encoding {
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let Some(memory) = backpressure.client().memory.try_take(Use::Open, STREAM_BYTES + size_of::<F>())
+        let Some(memory) =
+            backpressure.client().memory.try_take(Use::Open, STREAM_COST_BYTES + size_of::<F>())
         else {
             return self.failed(&errors::too_many_requests());
         };

@@ -7,14 +7,11 @@ use flate2::write::MultiGzDecoder;
 
 use super::errors::too_many_requests;
 use super::status::{Code, Status};
+use crate::limits::{GZIP_STEP_INPUT_BYTES, GZIP_STEP_OUTPUT_BYTES};
 use crate::service::Share;
 
 /// The first bytes of gzip. `[RFC 1952 §2.3.1]`
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
-
-/// A step ends after this many bytes of input or of output. Empty blocks take time without any output.
-const STEP_INPUT: usize = 1 << 10;
-const STEP_OUTPUT: usize = 32 << 10;
 
 /// The approximate memory of a decoder, in bytes.
 const DECODER_BYTES: usize = 80 << 10;
@@ -45,8 +42,10 @@ impl Gunzip {
             return Err(Status::new(Code::Unimplemented, text));
         }
         let mut decoder = self.decoder.take().unwrap_or_else(|| Box::new(MultiGzDecoder::new(Vec::new())));
-        let (end, enough) =
-            (input.len().min(self.position + STEP_INPUT), decoder.get_ref().len() + STEP_OUTPUT);
+        let (end, enough) = (
+            input.len().min(self.position + GZIP_STEP_INPUT_BYTES),
+            decoder.get_ref().len() + GZIP_STEP_OUTPUT_BYTES,
+        );
         while self.position < end && decoder.get_ref().len() < enough {
             match decoder.write(&input[self.position..end]).map_err(damaged)? {
                 0 => return Err(damaged(io::ErrorKind::InvalidData.into())),
@@ -125,7 +124,7 @@ mod tests {
         let (budget, input) = (Budget::new(1 << 20), gzip(&vec![0; 2 << 20]));
         let mut gunzip = Gunzip::new(usize::MAX, budget.open_account().charge(Use::Arriving, 0));
         assert_eq!(gunzip.step(&input), Ok(None));
-        assert!((DECODER_BYTES..DECODER_BYTES + 3 * STEP_OUTPUT).contains(&budget.used()));
+        assert!((DECODER_BYTES..DECODER_BYTES + 3 * GZIP_STEP_OUTPUT_BYTES).contains(&budget.used()));
         assert_eq!((0..100).find_map(|_| gunzip.step(&input).err()), Some(too_many_requests()));
         drop(gunzip);
         assert_eq!(budget.used(), 0);

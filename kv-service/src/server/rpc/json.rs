@@ -7,10 +7,7 @@ use serde_json::{Value, json};
 
 use super::errors::invalid;
 use super::status::Status;
-
-/// The maximum number of fields, items, objects and arrays in a message. Each of these parts needs much more
-/// memory after parsing than as text. The largest valid transaction is within this limit.
-const MOST_PARTS: usize = 50_000;
+use crate::limits::MAX_JSON_PARTS;
 
 /// Parses a text that contains exactly one message. An empty text is a message without fields.
 pub(crate) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
@@ -21,8 +18,8 @@ pub(crate) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Stat
     }
     // Keys and values are in Base64, so they do not contain the commas and brackets counted here.
     let parts = text.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count();
-    if parts > MOST_PARTS {
-        return Err(invalid(format!("the request has {parts} parts (expected at most {MOST_PARTS})")));
+    if parts > MAX_JSON_PARTS {
+        return Err(invalid(format!("the request has {parts} parts (expected at most {MAX_JSON_PARTS})")));
     }
     if !text.windows(4).any(|part| part == b"null") {
         return serde_json::from_slice(text).map_err(wrong);
@@ -126,7 +123,7 @@ mod tests {
     fn a_wrong_request_needs_little_memory() {
         let quoted = read::<PutRequest>(format!("{:?}", "é".repeat(100_000)).as_bytes()).unwrap_err();
         assert!(error(&quoted).len() < 2000);
-        let parts = format!(r#"{{"x": [{} null]}}"#, r#"{"": 0},"#.repeat(MOST_PARTS));
+        let parts = format!(r#"{{"x": [{} null]}}"#, r#"{"": 0},"#.repeat(MAX_JSON_PARTS));
         assert!(read::<PutRequest>(parts.as_bytes()).unwrap_err().text.contains("parts"));
     }
 

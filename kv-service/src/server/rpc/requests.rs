@@ -2,7 +2,7 @@
 //!
 //! The node reserves memory for a request as its bytes arrive, and refuses the request if the connection gets no more.
 //! The node does not wait for that memory, because partly received requests could then wait for each other.
-//! A complete short request (at most `SHORT_BYTES`) waits for the memory that its execution needs.
+//! A complete short request (at most `MAX_SHORT_MESSAGE_BYTES`) waits for the memory that its execution needs.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -15,27 +15,18 @@ use prost::Message;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::body::{INCLUDED_BYTES, Incoming};
+use super::body::Incoming;
 use super::errors::{invalid, too_many_requests};
 use super::framing::{Encoding, PREFIX_BYTES, announced, is_compressed, is_one_plain, too_long};
 use super::gzip::Gunzip;
 use super::status::{Code, Status};
 use super::{Api, json};
-use crate::server::limits::REQUEST_BYTES;
+use crate::limits::{
+    MAX_JSON_STREAM_MESSAGE_BYTES, MAX_SHORT_MESSAGE_BYTES, MAX_UNCHARGED_REQUEST_BYTES,
+    PARTIAL_MESSAGE_TIMEOUT, REQUEST_ARRIVAL_TIMEOUT, REQUEST_COST_BYTES,
+};
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Account, Share, Use};
-
-/// The maximum length of a request in a JSON stream, in bytes.
-const MOST_STREAM_BYTES: usize = 64 << 10;
-
-/// The maximum length of a short request.
-const SHORT_BYTES: usize = 4096;
-
-/// The time in which the rest of a request must arrive, once its length is known.
-const REST_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The time limit for the arrival of the request, if a call has only one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads and decodes the requests of one call.
 pub(crate) struct Requests<M> {
@@ -96,7 +87,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
                 Encoding::Json => self.text().await,
             }
         };
-        within(REQUEST_TIMEOUT, read).await
+        within(REQUEST_ARRIVAL_TIMEOUT, read).await
     }
 
     /// Reads the next request of a stream. Returns `None` after the last request. If the caller
@@ -120,7 +111,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         }
     }
 
-    /// Reads the next gRPC message. After its length prefix, the rest must arrive within [`REST_TIMEOUT`].
+    /// Reads the next gRPC message. After its length prefix, the rest must arrive within [`PARTIAL_MESSAGE_TIMEOUT`].
     async fn next_message(&mut self) -> Result<Option<(M, Share)>, Status> {
         let Some(length) = announced(&self.rest, self.most_bytes)? else { return Ok(None) };
         let rest = async {
@@ -129,7 +120,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             }
             Ok::<_, Status>(())
         };
-        within(REST_TIMEOUT, rest).await?;
+        within(PARTIAL_MESSAGE_TIMEOUT, rest).await?;
         let (share, message) = if is_compressed(&self.rest) {
             let message = self.decompress(length).await?;
             (self.share(message.len()).await, message)
@@ -158,8 +149,8 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         }
     }
 
-    /// Reads the next request of a JSON stream. Once a request exceeds `SHORT_BYTES`, the rest of
-    /// it must arrive within [`REST_TIMEOUT`].
+    /// Reads the next request of a JSON stream. Once a request exceeds `MAX_SHORT_MESSAGE_BYTES`, the rest of
+    /// it must arrive within [`PARTIAL_MESSAGE_TIMEOUT`].
     async fn next_text(&mut self) -> Result<Option<(M, Share)>, Status> {
         if self.rest.is_empty() {
             return Ok(None);
@@ -169,10 +160,10 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             loop {
                 let before = self.rest.len();
                 match json::read_next(&mut self.rest)? {
-                    None if self.rest.len() > MOST_STREAM_BYTES => {
-                        return Err(too_long(self.rest.len(), MOST_STREAM_BYTES));
+                    None if self.rest.len() > MAX_JSON_STREAM_MESSAGE_BYTES => {
+                        return Err(too_long(self.rest.len(), MAX_JSON_STREAM_MESSAGE_BYTES));
                     }
-                    None if self.rest.len() > SHORT_BYTES => self.continue_request().await?,
+                    None if self.rest.len() > MAX_SHORT_MESSAGE_BYTES => self.continue_request().await?,
                     message => {
                         share.resize(running_bytes(before - self.rest.len()));
                         return Ok(message);
@@ -180,7 +171,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
                 }
             }
         };
-        let message = within(REST_TIMEOUT, read).await?;
+        let message = within(PARTIAL_MESSAGE_TIMEOUT, read).await?;
         self.shrink();
         Ok(message.map(|message| (message, share)))
     }
@@ -223,7 +214,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     /// Adds bytes that have arrived, if the connection has memory for them.
     fn append(&mut self, data: &[u8]) -> Result<(), Status> {
         let length = self.rest.len() + data.len();
-        if !self.reserved.try_resize(length.saturating_sub(INCLUDED_BYTES)) {
+        if !self.reserved.try_resize(length.saturating_sub(MAX_UNCHARGED_REQUEST_BYTES)) {
             return Err(too_many_requests());
         }
         if length > self.rest.capacity() {
@@ -240,14 +231,14 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     fn shrink(&mut self) {
         if self.rest.len() <= self.reserved.bytes() / 2 {
             self.rest = BytesMut::from(&self.rest[..]);
-            self.reserved.resize(self.rest.len().saturating_sub(INCLUDED_BYTES));
+            self.reserved.resize(self.rest.len().saturating_sub(MAX_UNCHARGED_REQUEST_BYTES));
         }
     }
 
     /// Returns the memory for executing a complete request.
     async fn share(&self, length: usize) -> Share {
         match length {
-            ..=SHORT_BYTES => self.account.take(Use::Running, running_bytes(length)).await,
+            ..=MAX_SHORT_MESSAGE_BYTES => self.account.take(Use::Running, running_bytes(length)).await,
             _ => self.account.charge(Use::Running, running_bytes(length)),
         }
     }
@@ -261,5 +252,5 @@ async fn within<T>(limit: Duration, read: impl Future<Output = Result<T, Status>
 
 /// The memory of a running request of this length. The node holds the request, and the command that it creates from it.
 const fn running_bytes(length: usize) -> usize {
-    REQUEST_BYTES + 2 * length
+    REQUEST_COST_BYTES + 2 * length
 }

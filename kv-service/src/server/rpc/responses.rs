@@ -5,7 +5,6 @@ use std::mem;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
@@ -17,11 +16,9 @@ use tokio::time::timeout;
 
 use super::framing::Encoding;
 use super::status::{Code, Status, add_result};
+use crate::limits::UNREAD_ANSWER_TIMEOUT;
 use crate::service::{Backpressure, Share};
 use crate::tasks::workers::Workers;
-
-/// How long a handler waits for a client that has stopped reading. See [`Answers::ready_or_stalled`].
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The body of a response.
 pub(crate) enum Outgoing {
@@ -129,7 +126,7 @@ impl Answers {
     /// and releases the copy of the store from which it was answering.
     pub(crate) async fn ready_or_stalled(&self, bytes: usize) -> Result<(), Status> {
         let late = |_elapsed| Status::new(Code::DeadlineExceeded, "the client does not read the answer");
-        timeout(STALL_TIMEOUT, self.ready(bytes)).await.map_err(late)
+        timeout(UNREAD_ANSWER_TIMEOUT, self.ready(bytes)).await.map_err(late)
     }
 
     fn add(&self, write: impl FnOnce(&mut State)) {
@@ -279,7 +276,7 @@ mod tests {
                 answers.send_part(&*data);
             }
         });
-        tokio::time::sleep(2 * STALL_TIMEOUT).await;
+        tokio::time::sleep(2 * UNREAD_ANSWER_TIMEOUT).await;
         assert_eq!(kept.strong_count(), 0);
         assert_eq!(stream.await.unwrap_err().code, Code::DeadlineExceeded);
     }

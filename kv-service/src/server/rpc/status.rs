@@ -6,9 +6,7 @@ use std::fmt::Write;
 use hyper::StatusCode;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
-/// The maximum length of the text of an error, in bytes. The limit is needed because a text can quote a
-/// request of any length.
-const TEXT_BYTES: usize = 512;
+use crate::limits::MAX_ERROR_TEXT_BYTES;
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
@@ -41,8 +39,8 @@ pub(crate) struct Status {
 impl Status {
     pub(crate) fn new(code: Code, text: impl Into<Cow<'static, str>>) -> Self {
         let mut text = text.into();
-        if text.len() > TEXT_BYTES {
-            text = format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES)]).into();
+        if text.len() > MAX_ERROR_TEXT_BYTES {
+            text = format!("{}…", &text[..text.floor_char_boundary(MAX_ERROR_TEXT_BYTES)]).into();
         }
         Self { code, text }
     }

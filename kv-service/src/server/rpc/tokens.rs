@@ -10,15 +10,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use kv_client::command::{Secret, UserId};
 
+use crate::limits::{MAX_REMEMBERED_TOKENS, MAX_TOKENS_PER_SWEEP};
 use crate::store::Access;
 use crate::store::token::{dated_token, verify};
-
-/// The maximum number of tokens whose use a node remembers, about 5 MiB. Further tokens expire by the time of their
-/// login. All logins of a user within one second get the same token.
-const MOST_TOKENS: usize = 65_536;
-
-/// The number of remembered tokens that each new one examines for expiry.
-const SWEEP: usize = 4;
 
 /// The time of the login in seconds since 1970, and the id of the user.
 type Key = (u64, u64);
@@ -84,7 +78,7 @@ impl Uses {
             _ if key.0 < oldest => return None,
             _ => {}
         }
-        for _ in 0..SWEEP {
+        for _ in 0..MAX_TOKENS_PER_SWEEP {
             match self.last.range(self.cursor..).next() {
                 None => self.cursor = Key::default(),
                 Some((&(issued, user), last)) if is_live(last) => self.cursor = (issued, user + 1),
@@ -92,7 +86,7 @@ impl Uses {
             }
         }
         let last = Arc::new(AtomicU64::new(key.0));
-        if self.last.len() < MOST_TOKENS {
+        if self.last.len() < MAX_REMEMBERED_TOKENS {
             self.last.insert(key, Arc::clone(&last));
         }
         Some(last)

@@ -1,20 +1,18 @@
 //! Closes the connections that hoard memory while other connections lack it.
 //!
-//! A connection *hoards* the bytes that wait for its client during a whole [`PERIOD`]: unread answers and incomplete
-//! requests. The bytes that the client sends and reads meanwhile are subtracted. Open streams and watches count only if
-//! they fill half of the budget.
+//! A connection *hoards* the bytes that wait for its client during a whole [`EVICTION_INTERVAL`]: unread
+//! answers and incomplete requests. The bytes that the client sends and reads meanwhile are subtracted. Open
+//! streams and watches count only if they fill half of the budget.
 
 use std::cmp::Reverse;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::{Account, Budget, GUARANTEED, MODEST, Use};
-
-const PERIOD: Duration = Duration::from_secs(1);
+use super::{Account, Budget, Use};
+use crate::limits::{EVICTION_INTERVAL, GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES};
 
 /// The refusals of an account since the last search for hoarders. Each one states how many bytes the hoarders must hold
 /// together to be its cause: as many as the account lacks, and as many as it holds itself. The smallest number counts.
@@ -58,7 +56,7 @@ impl Budget {
                 (account.id, (account.held(Use::WAITING_FOR_CLIENT), transferred))
             };
             let before: foldhash::HashMap<_, _> = self.open_accounts().map(sample).collect();
-            sleep(PERIOD).await;
+            sleep(EVICTION_INTERVAL).await;
             let (mut calls, mut open) = (Vec::new(), Vec::new());
             let is_mostly_open = self.used.sum(&[Use::Open]) > self.total() / 5 * 2;
             for account in self.open_accounts() {
@@ -72,9 +70,13 @@ impl Budget {
                 open.push(Usage { hoarded: account.held(&[Use::Open]), account, lack: for_open });
             }
             let [left_for_calls, left_for_open] = self.left_lacking.each_ref().map(Lack::take);
-            self.evict(calls, GUARANTEED, left_for_calls.into_iter().chain(left_for_open).min());
+            self.evict(
+                calls,
+                GUARANTEED_CONNECTION_BYTES,
+                left_for_calls.into_iter().chain(left_for_open).min(),
+            );
             if is_mostly_open {
-                self.evict(open, MODEST, left_for_open);
+                self.evict(open, MAX_SMALL_CONNECTION_BYTES, left_for_open);
             }
         }
     }

@@ -33,7 +33,7 @@ fn one_connection_gets_at_most_half_and_many_stay_within_the_budget() {
 fn clients_without_a_login_leave_memory_for_the_others() {
     let budget = Budget::new(64 * MIB);
     let _strangers: Vec<_> = (0..10).map(|_| greedy(&budget, Use::Anonymous, MIB)).collect();
-    assert_eq!(budget.used.sum(&[Use::Anonymous]), ANONYMOUS);
+    assert_eq!(budget.used.sum(&[Use::Anonymous]), MAX_ANONYMOUS_REQUEST_BYTES);
     assert!(budget.open_account().admits(Use::Arriving, 4 * MIB));
 }
 

@@ -8,14 +8,12 @@ use base64::prelude::BASE64_STANDARD;
 use kv_client::command::{PasswordHash, Secret, UserId};
 use ring::pbkdf2;
 
+use crate::limits::PASSWORD_HASH_ITERATIONS;
 use crate::store::{Access, bcrypt};
-
-/// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
-const ITERATIONS: u32 = 600_000;
 
 /// A hash that belongs to no password.
 pub(super) const NO_PASSWORD: PasswordHash =
-    PasswordHash { iterations: ITERATIONS, salt: [0; 16], hash: [0; 32] };
+    PasswordHash { iterations: PASSWORD_HASH_ITERATIONS, salt: [0; 16], hash: [0; 32] };
 
 /// Starts a new password that is a bcrypt hash already. A request to the leader has no other field for it (ADR 0020).
 const HASHED: &str = "\0bcrypt\0";
@@ -66,8 +64,8 @@ pub(super) fn hash(Secret(password): &Secret) -> PasswordHash {
     if let Some(hash) = password.strip_prefix(HASHED).and_then(|text| bcrypt::parse(text.as_bytes())) {
         return hash;
     }
-    let mut made = PasswordHash { iterations: ITERATIONS, salt: rand::random(), hash: [0; 32] };
-    let iterations = NonZeroU32::new(ITERATIONS).expect("it is not 0");
+    let mut made = PasswordHash { iterations: PASSWORD_HASH_ITERATIONS, salt: rand::random(), hash: [0; 32] };
+    let iterations = NonZeroU32::new(PASSWORD_HASH_ITERATIONS).expect("it is not 0");
     let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
     pbkdf2::derive(algorithm, iterations, &made.salt, password.as_bytes(), &mut made.hash);
     made

@@ -10,11 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The maximum number of waiting clients.
-const MOST_WAITING: usize = 64;
-
-/// The number of past turns that the queue remembers.
-const REMEMBERED: usize = 256;
+use crate::limits::{MAX_REMEMBERED_LOGIN_TURNS, MAX_WAITING_LOGINS};
 
 /// The address and the name in a login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +70,7 @@ impl Queue {
         let ((sender, turn), mut state) = (oneshot::channel(), self.state());
         state.waiting.retain(|(_, sender)| !sender.is_closed());
         state.waiting.push((client, sender));
-        if state.waiting.len() > MOST_WAITING {
+        if state.waiting.len() > MAX_WAITING_LOGINS {
             state.evict();
         }
         if !std::mem::replace(&mut state.is_taken, true) {
@@ -111,7 +107,7 @@ impl State {
         let next = (0..self.waiting.len()).min_by_key(last_turns);
         self.is_taken = next.is_some();
         let (client, sender) = self.waiting.remove(next?);
-        if self.served.len() == REMEMBERED {
+        if self.served.len() == MAX_REMEMBERED_LOGIN_TURNS {
             self.served.pop_front();
         }
         self.served.push_back(client);
@@ -154,7 +150,7 @@ mod tests {
             let mut guesses: Vec<_> = (1..100).map(|number| queue.join(guesser(number))).collect();
             let mut turn = queue.join(other);
             guesses.extend((100..200).map(|number| queue.join(guesser(number))));
-            assert!(turn.try_recv().is_err() && queue.state().waiting.len() == MOST_WAITING);
+            assert!(turn.try_recv().is_err() && queue.state().waiting.len() == MAX_WAITING_LOGINS);
             drop(running);
             assert!(turn.try_recv().is_ok(), "{other:?}");
             drop(guesses);

@@ -1,7 +1,6 @@
 //! Carries out the changes of [`roster`](crate::replica::roster) on the leader.
 
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
@@ -14,16 +13,12 @@ use raft_core::types::NodeId;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::limits::{MEMBER_CHANGE_BACKOFF, PROFILE_PUBLISH_BACKOFF};
 use crate::replica::calls::forward::Repeat;
 use crate::replica::roster::{Applicant, ClaimAnswer, Denial, Details, Edit, Edited, HAS_NOTES};
 use crate::service::forward::{Route, millis_until};
 use crate::service::peers::{PeerRequest, is_temporary};
 use crate::service::{Answered, Service};
-
-/// The pause before a change is tried again, and between two looks at a learner.
-const PAUSE: Duration = Duration::from_millis(10);
-/// The pause before a node tries again to publish its profile.
-const PUBLISH_PAUSE: Duration = Duration::from_secs(1);
 
 impl Service {
     /// Changes a member, through the leader.
@@ -42,7 +37,7 @@ impl Service {
                 Route::OldLeader => return Ok(Err(Denial::OldCluster)),
                 Route::Here => match self.answer_edit(&edit, user, deadline).await {
                     Answered { result: Err(refusal), .. } if is_temporary(&refusal) => {
-                        sleep(PAUSE).await;
+                        sleep(MEMBER_CHANGE_BACKOFF).await;
                         continue;
                     }
                     answered => answered,
@@ -126,7 +121,7 @@ impl Service {
             if peer.was_heard && peer.silent_for < waited && peer.match_index >= target && !peer.has_hole {
                 return Some(());
             }
-            sleep(PAUSE).await;
+            sleep(MEMBER_CHANGE_BACKOFF).await;
         }
         None
     }
@@ -187,7 +182,7 @@ impl Service {
                 }
                 Err(refusal) => tracing::debug!(%refusal, "cannot publish this node's URLs yet; retrying"),
             }
-            sleep(PUBLISH_PAUSE).await;
+            sleep(PROFILE_PUBLISH_BACKOFF).await;
         }
     }
 }

@@ -34,7 +34,7 @@ const CANCELED: usize = 1;
 
 /// The calls since the node started. A method appears with its first call.
 #[derive(Debug)]
-pub(crate) struct GrpcCalls([OnceLock<Arc<Method>>; Self::MOST_METHODS]);
+pub(crate) struct GrpcCalls([OnceLock<Arc<Method>>; Self::MAX_METHODS]);
 
 #[derive(Debug, Default)]
 struct Method {
@@ -60,9 +60,9 @@ impl Default for GrpcCalls {
 }
 
 impl GrpcCalls {
-    pub(crate) const MOST_METHODS: usize = 64;
+    pub(crate) const MAX_METHODS: usize = 64;
 
-    /// Counts the start of a call. Each `path` has its own `number`, below [`Self::MOST_METHODS`].
+    /// Counts the start of a call. Each `path` has its own `number`, below [`Self::MAX_METHODS`].
     pub(crate) fn start(&self, number: usize, path: &'static str, kind: &'static str) -> GrpcCall {
         let method = self.0[number].get_or_init(|| {
             let (service, name) = path.trim_start_matches('/').split_once('/').unwrap_or_default();

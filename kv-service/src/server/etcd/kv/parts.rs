@@ -12,19 +12,11 @@ use prost::encoding::{self, DecodeContext, WireType, decode_key, decode_varint, 
 use prost::{DecodeError, Message};
 use serde::Deserialize;
 
+use crate::limits::{MAX_INLINE_TXN_PARTS, MAX_UNCHARGED_TXN_PARTS, TXN_PART_COST_BYTES};
 use crate::server::placement::leave_consensus_thread;
 use crate::server::rpc::errors::{invalid, too_many_operations, too_many_requests};
 use crate::server::rpc::status::Status;
 use crate::service::{Account, Share, Use};
-
-/// The memory of a request covers this many parts.
-const FEW: usize = 8;
-
-/// The consensus thread decodes no more parts than this.
-const MANY: usize = 256;
-
-/// The approximate memory of a decoded part with its result, in bytes.
-const PART_BYTES: usize = 512;
 
 /// The numbers of the Protobuf fields with the operations of a transaction, and with the transaction of an operation.
 const SUCCESS: u32 = 2;
@@ -44,13 +36,13 @@ impl Received {
     /// Returns the transaction, and the memory of its parts.
     pub(super) async fn unpack(mut self, account: &Arc<Account>) -> Result<(TxnRequest, Share), Status> {
         let parts = count(&self.encoded, 1).ok_or_else(too_many_operations)? + count_decoded(&self.decoded);
-        if parts > MANY {
+        if parts > MAX_INLINE_TXN_PARTS {
             leave_consensus_thread().await;
         }
         let memory = match parts {
-            ..=FEW => Share::none(),
-            _ if parts <= MANY => account.charge(Use::Running, parts * PART_BYTES),
-            _ => account.try_take(Use::Running, parts * PART_BYTES).ok_or_else(too_many_requests)?,
+            ..=MAX_UNCHARGED_TXN_PARTS => Share::none(),
+            _ if parts <= MAX_INLINE_TXN_PARTS => account.charge(Use::Running, parts * TXN_PART_COST_BYTES),
+            _ => account.try_take(Use::Running, parts * TXN_PART_COST_BYTES).ok_or_else(too_many_requests)?,
         };
         decode(self.encoded, &mut self.decoded)
             .map_err(|error| invalid(format!("the request is not valid: {error}")))?;
@@ -170,7 +162,7 @@ mod tests {
 
     #[test]
     fn parts_are_counted_at_all_levels_but_not_in_values() {
-        const MOST: usize = Limits::WIDE.operations + 1;
+        const MAX_PARTS: usize = Limits::WIDE.operations + 1;
         let of = |request: &TxnRequest| count(&request.encode_to_vec(), 1).is_none();
         let empty =
             |count| TxnRequest { success: vec![RequestOp::default(); count], ..TxnRequest::default() };
@@ -178,9 +170,9 @@ mod tests {
             let operation = RequestOp { request: Some(Request::RequestTxn(inner)) };
             TxnRequest { failure: vec![operation], ..TxnRequest::default() }
         };
-        assert!(!of(&empty(MOST - 1)) && of(&empty(MOST)));
-        assert!(!of(&nested(empty(MOST - 2))) && of(&nested(empty(MOST - 1))));
-        let put = PutRequest { value: [0x12, 0].repeat(MOST).into(), ..PutRequest::default() };
+        assert!(!of(&empty(MAX_PARTS - 1)) && of(&empty(MAX_PARTS)));
+        assert!(!of(&nested(empty(MAX_PARTS - 2))) && of(&nested(empty(MAX_PARTS - 1))));
+        let put = PutRequest { value: [0x12, 0].repeat(MAX_PARTS).into(), ..PutRequest::default() };
         let operation = RequestOp { request: Some(Request::RequestPut(put)) };
         assert!(!of(&TxnRequest { success: vec![operation], ..TxnRequest::default() }));
         let deepest = (1..Limits::WIDE.depth).fold(empty(1), |inner, _| nested(inner));

@@ -21,6 +21,7 @@ use prost::Message;
 use tokio::task::spawn_blocking;
 
 use super::{key_value, operation};
+use crate::limits::MAX_RANGE_KEYS_PER_TURN;
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, prefix};
@@ -31,10 +32,7 @@ use crate::service::{Share, Use, Work};
 use crate::store::{Sorted, Store};
 
 /// The maximum length of a gRPC message, in bytes.
-const MOST_BYTES: usize = u32::MAX as usize;
-
-/// The maximum number of keys that the node reads at once while it sends a long range.
-const KEYS_AT_ONCE: u32 = 500;
+const MAX_GRPC_MESSAGE_BYTES: usize = u32::MAX as usize;
 
 /// A range that does not fit into one page.
 struct Long {
@@ -212,9 +210,9 @@ impl Long {
             return send_json(&head, pages, &answers).await;
         }
         let length = head.encoded_len() + length;
-        if length > MOST_BYTES {
+        if length > MAX_GRPC_MESSAGE_BYTES {
             let text = format!(
-                "the range has {length} bytes (expected at most {MOST_BYTES}): read parts of it with a limit"
+                "the range has {length} bytes (expected at most {MAX_GRPC_MESSAGE_BYTES}): read parts of it with a limit"
             );
             return Err(Status::new(Code::ResourceExhausted, text));
         }
@@ -318,7 +316,7 @@ impl Pages {
 
     /// Reads the next page. Returns its keys, and whether more keys follow.
     fn next(&mut self) -> Result<Option<(Vec<KeyValue>, bool)>, Status> {
-        let limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(KEYS_AT_ONCE);
+        let limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(MAX_RANGE_KEYS_PER_TURN);
         let (kvs, rest) = match self.rest.take() {
             None => return Ok(None),
             Some(Rest::After(after)) => {

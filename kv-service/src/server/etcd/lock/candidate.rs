@@ -19,18 +19,12 @@ use kv_client::etcd::v3electionpb::LeaderKey;
 use kv_client::protocol::WatchQuery;
 use tokio::time::{Instant, sleep};
 
-use super::{PAUSE, is_repeatable, next_changes, oldest, prefix};
+use super::{is_repeatable, next_changes, oldest, prefix};
+use crate::limits::{CANDIDATE_COST_BYTES, DEFAULT_CANDIDATE_TTL_MS, FAILED_STEP_BACKOFF};
 use crate::server::rpc::call::{Call, Needs, unexpected};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Use};
-
-/// The approximate memory of a waiting candidate, besides its request, in bytes.
-const WAITING_BYTES: usize = 4 << 10;
-
-/// The time to live of a lease that the node creates for a candidate without a lease, in
-/// milliseconds.
-const TTL_MS: u64 = 60_000;
 
 /// The request of a client.
 #[derive(Clone)]
@@ -60,7 +54,7 @@ pub(super) async fn win(
     value: Bytes,
 ) -> Result<(ResponseHeader, LeaderKey), Status> {
     // The call can wait indefinitely, so it counts like a stream.
-    let _memory = call.api.reserve(Use::Open, WAITING_BYTES + call.share.bytes())?;
+    let _memory = call.api.reserve(Use::Open, CANDIDATE_COST_BYTES + call.share.bytes())?;
     call.share = Share::none();
     let own_lease = lease.cast_unsigned();
     let lease = if own_lease == 0 { grant(&mut call).await? } else { own_lease };
@@ -75,7 +69,7 @@ pub(super) async fn win(
                 Err(status)
                     if is_repeatable(&status) && (claim.is_some() || Instant::now() < call.deadline) =>
                 {
-                    sleep(PAUSE).await
+                    sleep(FAILED_STEP_BACKOFF).await
                 }
                 Err(status) => return Err(status),
             }
@@ -94,7 +88,7 @@ pub(super) async fn win(
 }
 
 async fn grant(call: &mut Call) -> Result<u64, Status> {
-    match call.apply(&Command::GrantLease { lease: 0, ttl_ms: TTL_MS }).await?.answer {
+    match call.apply(&Command::GrantLease { lease: 0, ttl_ms: DEFAULT_CANDIDATE_TTL_MS }).await?.answer {
         Outcome::LeaseGranted { lease } => Ok(lease),
         other => Err(errors::outcome(other)),
     }
@@ -188,7 +182,7 @@ impl Candidate {
                 .await
                 .is_err_and(|status| errors::is_temporary(&status))
             {
-                sleep(PAUSE).await;
+                sleep(FAILED_STEP_BACKOFF).await;
             }
             Ok(())
         };

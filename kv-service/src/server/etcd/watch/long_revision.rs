@@ -25,7 +25,7 @@ use crate::service::{Share, Use, Work};
 use crate::store::{Events, Feed};
 
 /// Clients of gRPC refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
-const MOST_BYTES: usize = i32::MAX as usize - 1024;
+const MAX_UNFRAGMENTED_BYTES: usize = i32::MAX as usize - 1024;
 
 /// The JSON text of events needs at most about this many times the memory of their Protobuf encoding.
 const JSON_FACTOR: usize = 8;
@@ -126,7 +126,7 @@ impl LongRevision {
         let length = if accepts_fragments { usize::MAX } else { self.measure(api).await? };
         match answers.encoding() {
             _ if length == 0 => return Ok(false),
-            _ if length > MOST_BYTES => return self.send_fragments(api, answers, head).await,
+            _ if length > MAX_UNFRAGMENTED_BYTES => return self.send_fragments(api, answers, head).await,
             Encoding::Grpc => self.send_grpc(api, answers, &head, length).await?,
             Encoding::Json => {
                 // Clients such as etcd3gw need each response in one HTTP chunk. They get it while memory is free.

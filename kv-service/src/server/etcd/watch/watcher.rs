@@ -11,15 +11,12 @@ use kv_client::protocol::WatchQuery;
 
 use super::DENIED;
 use super::long_revision::LongRevision;
+use crate::limits::WATCH_COST_BYTES;
 use crate::server::etcd::kv;
 use crate::server::rpc::{Api, errors};
 use crate::service::{Backpressure, Share, Use};
 use crate::store::{Events, Feed};
 use crate::tasks::notifier::{Inbox, Registration};
-
-/// The approximate memory that one watch uses, in bytes. The watched keys are
-/// counted separately.
-const WATCH_BYTES: usize = 1 << 10;
 
 /// The cancel reason for a watch whose user must log in again. Clients of etcd log in again when
 /// they receive this text.
@@ -84,7 +81,7 @@ impl Watcher {
         if !query.end.is_empty() && query.end <= query.start {
             return Err("mvcc: watcher range is empty".to_owned());
         }
-        let bytes = WATCH_BYTES + 4 * (query.start.len() + query.end.len());
+        let bytes = WATCH_COST_BYTES + 4 * (query.start.len() + query.end.len());
         Ok(Self {
             id,
             accepts_fragments: request.fragment,

@@ -4,6 +4,7 @@ use bytes::{BufMut, BytesMut};
 use hyper::{HeaderMap, StatusCode};
 
 use super::hpack;
+use crate::limits::{CONNECTION_WINDOW_BYTES, READ_BUFFER_BYTES, STREAM_WINDOW_BYTES};
 
 /// The bytes with which a client starts.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -18,6 +19,15 @@ pub(super) const FIRST_WINDOW: u32 = 65_535;
 
 /// The mask of a number with 31 bits, and the maximum size of a window.
 pub(super) const MAX_31: u32 = u32::MAX >> 1;
+
+// A connection stops reading when its buffer is full, so the buffer must hold a whole frame.
+const _: () = assert!(HEAD_BYTES + PAYLOAD_BYTES <= READ_BUFFER_BYTES);
+
+// The first window update announces the difference, which must be positive. `[RFC 9113 §6.9]`
+const _: () = assert!(FIRST_WINDOW < CONNECTION_WINDOW_BYTES && CONNECTION_WINDOW_BYTES <= MAX_31);
+
+// A client can use the first window of a stream before it receives the node's settings.
+const _: () = assert!(FIRST_WINDOW as usize <= STREAM_WINDOW_BYTES && STREAM_WINDOW_BYTES <= MAX_31 as usize);
 
 // The kinds of frames.
 pub(super) const DATA: u8 = 0;

@@ -12,7 +12,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request, StatusCode, Uri};
 
 use super::huffman;
-use crate::server::limits::HTTP_HEADER_BYTES;
+use crate::limits::MAX_HTTP_HEADER_BYTES;
 
 /// The maximum size of the dynamic table. `[RFC 9113 §6.5.2]`
 const TABLE_BYTES: usize = 4096;
@@ -97,7 +97,7 @@ impl Head {
     fn add(&mut self, entry: &Entry) {
         self.bytes += entry.bytes;
         match &entry.field {
-            _ if self.bytes > HTTP_HEADER_BYTES => {}
+            _ if self.bytes > MAX_HTTP_HEADER_BYTES => {}
             Field::Method(Some(method)) if self.method.is_none() => self.method = Some(method.clone()),
             Field::Path(Some(path)) if self.path.is_none() => self.path = Some(path.clone()),
             Field::Header(name, Some(value)) => _ = self.headers.append(name, value.clone()),
@@ -108,7 +108,7 @@ impl Head {
 
     /// Returns the request, or the status with which the node refuses it.
     pub(super) fn into_request(self) -> Result<Request<()>, StatusCode> {
-        if self.bytes > HTTP_HEADER_BYTES {
+        if self.bytes > MAX_HTTP_HEADER_BYTES {
             return Err(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
         }
         let (method, path) =

@@ -19,12 +19,12 @@ const LENGTHS: [u8; 256] = [
     27, 27, 26,
 ];
 
-const LONGEST: u8 = 30;
+const MAX_CODE_BITS: u8 = 30;
 
 /// For each length, the bytes that have a code of this length.
 static BY_LENGTH: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let with_length = |length| (0..=u8::MAX).filter(|byte| LENGTHS[usize::from(*byte)] == length).collect();
-    (0..=LONGEST).map(with_length).collect()
+    (0..=MAX_CODE_BITS).map(with_length).collect()
 });
 
 /// Returns `None` if the text has an invalid code or invalid padding.
@@ -54,7 +54,10 @@ mod tests {
 
     #[test]
     fn the_lengths_form_a_complete_code_together_with_the_end_mark() {
-        assert_eq!(LENGTHS.iter().map(|length| 1_u64 << (LONGEST - length)).sum::<u64>() + 1, 1 << LONGEST);
+        assert_eq!(
+            LENGTHS.iter().map(|length| 1_u64 << (MAX_CODE_BITS - length)).sum::<u64>() + 1,
+            1 << MAX_CODE_BITS
+        );
     }
 
     #[test]

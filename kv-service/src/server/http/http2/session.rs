@@ -11,27 +11,18 @@ use super::frames::{
     self, ACK, Code, END_HEADERS, END_STREAM, FIRST_WINDOW, Frame, MAX_31, Output, Violation,
 };
 use super::hpack::{Decoder, Head};
-use super::stream::{OUTPUT_BYTES, Progress, Stream, Windows};
+use super::stream::{Progress, Stream, Windows};
 use super::wakers::Woken;
+use crate::limits::{
+    CONNECTION_WINDOW_BYTES, MAX_CALLS_PER_CONNECTION, MAX_CALLS_PER_TURN, MAX_HTTP_HEADER_BYTES,
+    MAX_HTTP2_OUTPUT_BYTES, STREAM_WINDOW_BYTES,
+};
 use crate::server::http::calls::count_start;
-use crate::server::limits::HTTP_HEADER_BYTES;
-use crate::server::rpc::body::{Incoming, WINDOW};
+use crate::server::rpc::body::Incoming;
 use crate::server::rpc::errors;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::Outgoing;
 use crate::service::{Account, GrpcCalls, Use};
-
-/// The maximum number of concurrent calls on one connection. The client delays further calls. The limit is
-/// high because some clients use one connection for everything, and open a call for each watch and each
-/// waiting lock.
-const MOST_CALLS: usize = 1 << 14;
-
-/// The window for all requests of a connection, in bytes. The node renews it when bytes arrive, so a call that does not
-/// read cannot block the others. The memory budget limits the bytes that wait.
-const CONNECTION_WINDOW: u32 = 1 << 20;
-
-/// The maximum number of calls that run before the connection lets other tasks run.
-const CALLS_AT_ONCE: usize = 256;
 
 const LAST_PING: &[u8] = b"stopping";
 
@@ -61,15 +52,15 @@ pub(super) struct Session<A, F> {
 impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Session<A, F> {
     pub(super) fn new(account: Arc<Account>, calls: Arc<GrpcCalls>, answer: A) -> Self {
         let settings = [
-            (frames::MAX_CONCURRENT_STREAMS, MOST_CALLS),
-            (frames::INITIAL_WINDOW_SIZE, WINDOW),
-            (frames::MAX_HEADER_LIST_SIZE, HTTP_HEADER_BYTES),
+            (frames::MAX_CONCURRENT_STREAMS, MAX_CALLS_PER_CONNECTION),
+            (frames::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
+            (frames::MAX_HEADER_LIST_SIZE, MAX_HTTP_HEADER_BYTES),
         ];
         let settings =
             settings.map(|(id, value)| [&id.to_be_bytes()[..], &(value as u32).to_be_bytes()].concat());
         let mut out = Output::default();
         out.frame(frames::SETTINGS, 0, 0, &settings.concat());
-        out.window_update(0, CONNECTION_WINDOW - FIRST_WINDOW);
+        out.window_update(0, CONNECTION_WINDOW_BYTES - FIRST_WINDOW);
         Self {
             answer,
             account,
@@ -102,7 +93,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         }
         self.woken.take(&mut self.ready);
         // The limit counts only new calls, so that busy streams cannot keep the frames of the client waiting.
-        let most = self.ready.len() + if self.ready.len() < CALLS_AT_ONCE { CALLS_AT_ONCE } else { 16 };
+        let most =
+            self.ready.len() + if self.ready.len() < MAX_CALLS_PER_TURN { MAX_CALLS_PER_TURN } else { 16 };
         while self.ready.len() < most {
             let Some(frame) = Frame::split(input)? else { return Ok(true) };
             self.on_frame(frame)?;
@@ -167,7 +159,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     fn remove(&mut self, id: u32) {
         self.streams.remove(&id);
         // A client that cancels blocked calls must not make their queue grow without a limit.
-        if self.blocked.len() > 2 * self.streams.len() + CALLS_AT_ONCE {
+        if self.blocked.len() > 2 * self.streams.len() + MAX_CALLS_PER_TURN {
             self.blocked.retain(|id| self.streams.contains_key(id));
         }
     }
@@ -178,7 +170,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         is_last: bool,
         block: impl AsRef<[u8]> + Into<Vec<u8>>,
     ) -> Result<(), Violation> {
-        if block.as_ref().len() > 2 * HTTP_HEADER_BYTES {
+        if block.as_ref().len() > 2 * MAX_HTTP_HEADER_BYTES {
             return Err(Violation(Code::Protocol, "the headers of a call are longer than 16 KiB"));
         }
         if !frame.has(END_HEADERS) {
@@ -205,7 +197,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
 
     /// Starts a call. The error is [`Code::NoError`] if the call is refused with a response.
     fn open(&mut self, id: u32, head: Head) -> Result<(), Code> {
-        if self.is_closing || self.streams.len() >= MOST_CALLS {
+        if self.is_closing || self.streams.len() >= MAX_CALLS_PER_CONNECTION {
             return Err(Code::RefusedStream);
         }
         let bytes = Stream::<F>::BYTES + head.bytes;
@@ -274,7 +266,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             self.advance(id, true);
         }
         self.woken.take(&mut self.ready);
-        for _ in 0..CALLS_AT_ONCE {
+        for _ in 0..MAX_CALLS_PER_TURN {
             let Some(id) = self.ready.pop_front() else { break };
             self.advance(id, false);
         }
@@ -285,7 +277,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
 
     /// Whether the client waits for a window update, which it gets when enough of its requests have ended.
     pub(super) const fn owes_window(&self) -> bool {
-        self.received >= CONNECTION_WINDOW / 4
+        self.received >= CONNECTION_WINDOW_BYTES / 4
     }
 
     /// Tells the client to start no more calls. The calls that are on their way arrive before the answer to the ping, so
@@ -298,7 +290,9 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     }
 
     fn can_unblock(&self) -> bool {
-        !self.blocked.is_empty() && self.windows.connection > 0 && self.out.bytes.len() < OUTPUT_BYTES
+        !self.blocked.is_empty()
+            && self.windows.connection > 0
+            && self.out.bytes.len() < MAX_HTTP2_OUTPUT_BYTES
     }
 
     fn advance(&mut self, id: u32, is_unblocked: bool) {

@@ -10,14 +10,12 @@ use hyper::{HeaderMap, Method, Request, Response};
 
 use super::frames::{Code, DATA, END_STREAM, Output, PAYLOAD_BYTES};
 use super::wakers::{StreamWaker, Woken};
+use crate::limits::{MAX_HTTP2_OUTPUT_BYTES, STREAM_WINDOW_BYTES};
 use crate::server::http::calls::running_use;
-use crate::server::rpc::body::{Incoming, Pipe, WINDOW};
+use crate::server::rpc::body::{Incoming, Pipe};
 use crate::server::rpc::responses::Outgoing;
 use crate::server::rpc::status::result_code;
 use crate::service::{Account, GrpcCall, Share, Use};
-
-/// No stream adds data while this many bytes wait for the socket.
-pub(super) const OUTPUT_BYTES: usize = 64 << 10;
 
 pub(super) struct Stream<F> {
     id: u32,
@@ -101,7 +99,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         if self.has_whole_request {
             return Err(Code::StreamClosed);
         }
-        if self.received > WINDOW {
+        if self.received > STREAM_WINDOW_BYTES {
             return Err(Code::FlowControl);
         }
         self.has_whole_request = is_last;
@@ -167,7 +165,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                     let Ok(own @ 1..) = usize::try_from(windows.initial + self.credit) else {
                         return Progress::Waits;
                     };
-                    if windows.connection == 0 || out.bytes.len() >= OUTPUT_BYTES {
+                    if windows.connection == 0 || out.bytes.len() >= MAX_HTTP2_OUTPUT_BYTES {
                         return Progress::Blocked;
                     }
                     let length = data.len().min(PAYLOAD_BYTES).min(own).min(windows.connection as usize);

@@ -5,7 +5,7 @@ use tokio::io::duplex;
 
 use super::frames::*;
 use super::*;
-use crate::server::rpc::body::WINDOW;
+use crate::limits::STREAM_WINDOW_BYTES;
 use crate::service::Budget;
 
 type Answer = Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
@@ -109,7 +109,7 @@ fn a_response_stays_within_both_windows() {
 fn a_mistake_in_one_call_ends_only_that_call() {
     let mut peer = Peer::new();
     peer.send(HEADERS, END_HEADERS, 1, POST);
-    (0..=WINDOW / 1000).for_each(|_| peer.send(DATA, 0, 1, &[0; 1000]));
+    (0..=STREAM_WINDOW_BYTES / 1000).for_each(|_| peer.send(DATA, 0, 1, &[0; 1000]));
     assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::FlowControl as u8]);
     peer.send(HEADERS, END_HEADERS, 3, &POST[1..]);
     assert_eq!(peer.take(HEADERS), b"\x08\x03400");
@@ -138,8 +138,8 @@ async fn a_client_that_sends_pings_without_reading_needs_little_memory_and_is_di
     let served = tokio::spawn(serve(Box::new(socket), budget.open_account(), Arc::default(), stopping, echo));
     let mut pings = Output::default();
     (0..100_000).for_each(|_| pings.frame(PING, 0, 0, &[0; 8]));
-    assert!(timeout(PING_EVERY, client.write_all(&[PREFACE, &pings.bytes].concat())).await.is_err());
-    assert!((OUTPUT_BYTES..1 << 20).contains(&budget.used()));
+    assert!(timeout(HTTP2_PING_INTERVAL, client.write_all(&[PREFACE, &pings.bytes].concat())).await.is_err());
+    assert!((MAX_HTTP2_OUTPUT_BYTES..1 << 20).contains(&budget.used()));
     assert_eq!((served.await.unwrap().unwrap_err().kind(), budget.used()), (io::ErrorKind::TimedOut, 0));
 }
 

@@ -3,7 +3,7 @@
 use kv_client::protocol::Reason;
 
 use super::*;
-use crate::server::limits::REQUEST_BYTES;
+use crate::limits::REQUEST_COST_BYTES;
 use crate::service::Work;
 
 const READS: u64 = 100;
@@ -11,7 +11,7 @@ const DEADLINE: Duration = Duration::from_secs(1);
 
 fn request(id: u64, body: Body, command: Vec<u8>) -> WriteBuffer {
     let head = encode_head(&Request { id, deadline_ms: DEADLINE.as_millis() as u32, user: None, body });
-    let mut out = WriteBuffer::new(REQUEST_LIMITS);
+    let mut out = WriteBuffer::new(REQUEST_FRAME_LIMITS);
     out.push(&head, [&Bytes::from(command)]).expect("within the limits");
     out
 }
@@ -39,7 +39,7 @@ async fn a_read_counts_in_the_budget_while_it_waits_and_leaves_its_queue_at_its_
             client.write_all_buf(&mut request(id, body.clone(), Vec::new())).await.unwrap();
         }
         sleep(DEADLINE / 2).await;
-        assert!(budget.used() >= READS as usize * REQUEST_BYTES, "{body:?}");
+        assert!(budget.used() >= READS as usize * REQUEST_COST_BYTES, "{body:?}");
         for _ in 0..READS {
             assert_eq!(reply(&mut client).await.result, Err(Refusal::NotApplied(Reason::DeadlinePassed)));
         }

@@ -1,0 +1,71 @@
+//! Compares the figures in the manual with the limits.
+
+use std::fs;
+
+use super::*;
+
+fn size(bytes: usize) -> String {
+    match bytes.trailing_zeros() {
+        20.. => format!("{} MiB", bytes >> 20),
+        10.. => format!("{} KiB", bytes >> 10),
+        _ => format!("{bytes} bytes"),
+    }
+}
+
+fn time(duration: Duration) -> String {
+    format!("{} s", duration.as_secs_f64())
+}
+
+fn count(number: u64) -> String {
+    match number {
+        ..1000 => number.to_string(),
+        _ => format!("{},{:03}", count(number / 1000), number % 1000),
+    }
+}
+
+fn sizing_page() -> String {
+    fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sizing.md")).unwrap()
+}
+
+#[test]
+fn each_row_of_the_table_in_the_manual_has_the_value_of_its_limit() {
+    let expected = [
+        ("unread answers of a stream of events or renewals", size(MAX_STREAM_UNREAD_BYTES)),
+        ("unread answers of a connection", size(MAX_UNREAD_BYTES)),
+        ("unread answers and expected results of a connection", size(MAX_UNREAD_AND_RESERVED_BYTES)),
+        ("unread answers of a native connection", size(MAX_OUTBOX_BYTES)),
+        ("unanswered requests of a native connection", count(MAX_REQUESTS_PER_CONNECTION as u64)),
+        ("open calls of an HTTP/2 connection", count(MAX_CALLS_PER_CONNECTION as u64)),
+        ("headers of an HTTP request", size(MAX_HTTP_HEADER_BYTES)),
+        ("long requests of all clients that must still log in", size(MAX_ANONYMOUS_REQUEST_BYTES)),
+        ("backups that a node sends at once", count(MAX_BACKUPS_PER_NODE as u64)),
+        ("arrival of a request", time(REQUEST_ARRIVAL_TIMEOUT)),
+        ("arrival of a gRPC message after its length", time(PARTIAL_MESSAGE_TIMEOUT)),
+        ("no progress of a native frame or an HTTP/1 answer", time(STALL_TIMEOUT)),
+        ("unread long range or backup of the etcd API", time(UNREAD_ANSWER_TIMEOUT)),
+        ("silence of an HTTP/2 client", time(HTTP2_PING_INTERVAL)),
+    ];
+    let page = sizing_page();
+    let rows = page.lines().skip_while(|line| !line.starts_with("| limit | value |")).skip(2);
+    let found: Vec<_> = rows
+        .map_while(|row| {
+            let mut cells = row.strip_prefix("| ")?.split(" | ");
+            Some((cells.next()?, cells.next()?.to_owned()))
+        })
+        .collect();
+    assert_eq!(found, expected, "update the table of fixed limits in docs/sizing.md");
+}
+
+#[test]
+fn the_text_of_the_manual_has_the_values_of_the_limits() {
+    let page = sizing_page().replace('\n', " ");
+    for phrase in [
+        format!("--request-memory + {}", size(BUDGET_RESERVE_BYTES)),
+        format!("{0} for calls and {0} for streams", size(GUARANTEED_CONNECTION_BYTES)),
+        format!("watches (about {})", size(WATCH_COST_BYTES)),
+        format!("held much more for {}", time(EVICTION_INTERVAL)),
+        format!("visit more than {} keys", count(MAX_VISITS_PER_WRITE)),
+    ] {
+        assert!(page.contains(&phrase), "docs/sizing.md does not say {phrase:?}; update it");
+    }
+}
