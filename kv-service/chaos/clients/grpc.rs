@@ -6,7 +6,6 @@
 
 mod callers;
 mod contenders;
-mod endpoints;
 mod messages;
 mod owners;
 mod watchers;
@@ -15,19 +14,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use kv_client::TcpConnector;
 use kv_client::command::{Transaction, TransactionResult};
-use kv_client::etcd::etcdserverpb::request_op::Request;
-use kv_client::etcd::etcdserverpb::response_op::Response;
-use kv_client::etcd::etcdserverpb::{
-    DeleteRangeResponse, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp,
-    TxnRequest, TxnResponse,
-};
+use kv_client::etcd::etcdserverpb::ResponseHeader;
 use raft_core::rng::Rng;
 use tokio::runtime::Handle;
 
 use super::{Clients, ONE_NODE_PATIENCE, PATIENCE, SHORT_PATIENCE, Shared, encode};
 use crate::record::{Call, Outcome, Protocol, Source};
-use endpoints::{Endpoints, Failure};
+use crate::testkit::etcd_client::{Endpoint, calls::Attempt, choose};
 
 const CALLERS: usize = 6;
 const OWNERS: usize = 2;
@@ -42,7 +37,7 @@ impl Clients {
             let client = Client {
                 number: self.active.len(),
                 patience: if at < CALLERS && at % 3 == 2 { SHORT_PATIENCE } else { PATIENCE },
-                endpoints: Endpoints::new(&self.shared, seeds.next_u64()),
+                endpoints: endpoints(&self.shared),
                 rng: Rng::new(seeds.next_u64()),
                 shared: Arc::clone(&self.shared),
                 calls: Vec::new(),
@@ -60,11 +55,15 @@ impl Clients {
     }
 }
 
+fn endpoints(shared: &Shared) -> Vec<Endpoint> {
+    shared.addresses.iter().map(|address| Endpoint::new(Arc::new(TcpConnector), address.clone())).collect()
+}
+
 /// A client that makes one call at a time, and records each transaction with its outcome.
 struct Client {
     number: usize,
     patience: Duration,
-    endpoints: Endpoints,
+    endpoints: Vec<Endpoint>,
     rng: Rng,
     shared: Arc<Shared>,
     calls: Vec<Call>,
@@ -82,13 +81,15 @@ impl Client {
         transaction: Transaction<'_>,
         is_serializable: bool,
     ) -> Option<&TransactionResult> {
-        let node = self.endpoints.choose().await?;
+        let node = choose(&self.endpoints, &mut self.rng).await?;
         let source_now = |shared: &Shared| match is_serializable {
             true => Source::Process { node, start: shared.starts[node].load(SeqCst) },
             false => Source::Cluster,
         };
         let (source, began) = (source_now(&self.shared), self.shared.now());
-        let answer = self.send(node, &messages::request(&transaction), is_serializable).await;
+        let patience = if is_serializable { ONE_NODE_PATIENCE } else { self.patience };
+        let answer =
+            self.at(node, patience).transact(&messages::request(&transaction, is_serializable)).await;
         let ended = self.shared.now();
         if source != source_now(&self.shared) {
             // The node restarted during the read, so the process that has answered is not known.
@@ -112,33 +113,12 @@ impl Client {
         Some(result)
     }
 
-    /// Sends a transaction. A single operation without a condition uses its own call instead of `Txn`.
-    async fn send(
-        &mut self,
-        node: usize,
-        request: &TxnRequest,
-        serializable: bool,
-    ) -> Result<TxnResponse, Failure> {
-        let patience = if serializable { ONE_NODE_PATIENCE } else { self.patience };
-        let endpoints = &mut self.endpoints;
-        let (header, response) = match (&request.compare[..], &request.success[..]) {
-            ([], [RequestOp { request: Some(Request::RequestPut(put)) }]) => {
-                let put: PutResponse = endpoints.call_at(node, "etcdserverpb.KV/Put", put, patience).await?;
-                (put.header, Response::ResponsePut(put))
-            }
-            ([], [RequestOp { request: Some(Request::RequestDeleteRange(delete)) }]) => {
-                let delete: DeleteRangeResponse =
-                    endpoints.call_at(node, "etcdserverpb.KV/DeleteRange", delete, patience).await?;
-                (delete.header, Response::ResponseDeleteRange(delete))
-            }
-            ([], [RequestOp { request: Some(Request::RequestRange(range)) }]) => {
-                let range = RangeRequest { serializable, ..range.clone() };
-                let range: RangeResponse =
-                    endpoints.call_at(node, "etcdserverpb.KV/Range", &range, patience).await?;
-                (range.header, Response::ResponseRange(range))
-            }
-            _ => return endpoints.call_at(node, "etcdserverpb.KV/Txn", request, patience).await,
-        };
-        Ok(TxnResponse { header, succeeded: true, responses: vec![ResponseOp { response: Some(response) }] })
+    fn at(&mut self, node: usize, patience: Duration) -> Attempt<'_> {
+        Attempt { endpoint: &self.endpoints[node], needs_leader: self.rng.below(3) == 0, patience }
+    }
+
+    async fn at_any(&mut self, patience: Duration) -> Option<Attempt<'_>> {
+        let node = choose(&self.endpoints, &mut self.rng).await?;
+        Some(self.at(node, patience))
     }
 }

@@ -4,19 +4,16 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use kv_client::command::{Comparison, Keys, Operation, Relation, Target, Transaction};
 use kv_client::etcd::etcdserverpb::ResponseHeader;
-use kv_client::etcd::v3electionpb::{CampaignRequest, CampaignResponse};
-use kv_client::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tokio::time::sleep;
 
-use super::Client;
-use super::endpoints::{Endpoints, Failure};
 use super::owners::keep_alive;
+use super::{Client, endpoints};
 use crate::clients::contenders::{MAX_PAUSE, MAX_WRITES};
 use crate::clients::{GUARDED, LOCK, SHORT_PATIENCE};
 use crate::record::{Hold, Record};
+use crate::testkit::etcd_client::choose;
 
 /// The time limits of the calls that wait for the lock. The short ones leave abandoned calls at the nodes.
 const WAITS: [Duration; 3] = [SHORT_PATIENCE, Duration::from_secs(2), Duration::from_secs(10)];
@@ -24,12 +21,12 @@ const WAITS: [Duration; 3] = [SHORT_PATIENCE, Duration::from_secs(2), Duration::
 /// Takes the lock repeatedly until the run is stopped.
 pub(super) async fn run(mut client: Client) -> Record {
     let (mut leases, mut holds, shared) = (Vec::new(), Vec::new(), Arc::clone(&client.shared));
-    let mut streams = Endpoints::new(&shared, client.rng.next_u64());
+    let streams = endpoints(&shared);
     while !shared.is_stopped() {
         let Some(mut lease) = client.grant(&mut leases).await else { continue };
-        let id = lease.id;
+        let (id, seed) = (lease.id, client.rng.next_u64());
         let renewing = async {
-            keep_alive(&mut streams, slice::from_mut(&mut lease), &shared).await;
+            keep_alive(&streams, seed, slice::from_mut(&mut lease), &shared).await;
             // The contender continues without its lease, so that it records the outcome of each call.
             std::future::pending().await
         };
@@ -56,12 +53,11 @@ async fn contend(client: &mut Client, lease: u64, holds: &mut Vec<Hold>) -> bool
             return false;
         }
         hold.unlocking = Some(client.shared.now());
-        let request = UnlockRequest { key: hold.key.clone() };
-        let unlocked = client.endpoints.call("v3lockpb.Lock/Unlock", &request, client.patience).await;
+        let Some(attempt) = client.at_any(client.patience).await else { break };
         // An `Unlock` with an unknown outcome can still delete the key later. So the next turn needs another
         // key, and therefore another lease.
-        let Some(UnlockResponse { header }) = unlocked else { break };
-        hold.unlocked = Some(revision(header));
+        let Ok(unlocked) = attempt.unlock(hold.key.clone()).await else { break };
+        hold.unlocked = Some(revision(unlocked.header));
         write(client, lease, hold).await;
     }
     true
@@ -72,11 +68,12 @@ async fn contend(client: &mut Client, lease: u64, holds: &mut Vec<Hold>) -> bool
 async fn acquire(client: &mut Client, lease: u64) -> Option<Hold> {
     let is_campaign = client.rng.below(2) == 0;
     while !client.shared.is_stopped() {
-        let Some(node) = client.endpoints.choose().await else { continue };
-        let began = client.shared.now();
-        match ask(client, node, lease.cast_signed(), is_campaign).await {
-            Ok((key, won)) => {
-                let holder = client.number;
+        let Some(node) = choose(&client.endpoints, &mut client.rng).await else { continue };
+        let (began, wait) = (client.shared.now(), WAITS[client.rng.below(WAITS.len() as u64) as usize]);
+        let value = is_campaign.then(|| client.shared.next_id().to_string().into());
+        match client.at(node, wait).lock(LOCK.into(), lease.cast_signed(), value).await {
+            Ok(locked) => {
+                let (holder, key, won) = (client.number, locked.key, revision(locked.header));
                 return Some(Hold { holder, is_campaign, key, began, won, unlocking: None, unlocked: None });
             }
             Err(failure) if failure.is_unavailable() => {}
@@ -84,25 +81,6 @@ async fn acquire(client: &mut Client, lease: u64) -> Option<Hold> {
         }
     }
     None
-}
-
-/// Makes one call. Returns the key of the holder, and the revision of the answer.
-async fn ask(
-    client: &mut Client,
-    node: usize,
-    lease: i64,
-    is_campaign: bool,
-) -> Result<(Bytes, u64), Failure> {
-    let (name, wait) = (LOCK.into(), WAITS[client.rng.below(WAITS.len() as u64) as usize]);
-    if is_campaign {
-        let request = CampaignRequest { name, lease, value: client.shared.next_id().to_string().into() };
-        let CampaignResponse { header, leader } =
-            client.endpoints.call_at(node, "v3electionpb.Election/Campaign", &request, wait).await?;
-        return Ok((leader.unwrap_or_default().key, revision(header)));
-    }
-    let LockResponse { header, key } =
-        client.endpoints.call_at(node, "v3lockpb.Lock/Lock", &LockRequest { name, lease }, wait).await?;
-    Ok((key, revision(header)))
 }
 
 /// Writes on the condition that the key which has won the lock still exists. An abandoned call can create the

@@ -9,24 +9,17 @@ use kv_client::command::{
 use kv_client::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_client::etcd::etcdserverpb::request_op::Request;
 use kv_client::etcd::etcdserverpb::response_op::Response;
-use kv_client::etcd::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
-};
+use kv_client::etcd::etcdserverpb::{Compare, TxnRequest, TxnResponse};
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{Event, KeyValue};
 use kv_client::{Change, Page, Record, Update, Versioned};
 
-pub(super) fn request(transaction: &Transaction<'_>) -> TxnRequest {
-    TxnRequest {
-        compare: transaction.compare.iter().map(compare).collect(),
-        success: transaction.then.iter().map(operation).collect(),
-        failure: transaction.or_else.iter().map(operation).collect(),
-    }
-}
+use crate::testkit::etcd_client::requests::{self, bound};
 
-/// Converts a bound of a range. "No bound" is an empty slice in the store, and `\0` in etcd.
-pub(super) fn bound(key: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(if key.is_empty() { &[0] } else { key })
+pub(super) fn request(transaction: &Transaction<'_>, serializable: bool) -> TxnRequest {
+    let [success, failure] = [&transaction.then, &transaction.or_else]
+        .map(|branch| requests::transaction(branch.iter().map(|one| operation(one, serializable))).success);
+    TxnRequest { compare: transaction.compare.iter().map(compare).collect(), success, failure }
 }
 
 fn compare(comparison: &Comparison<'_>) -> Compare {
@@ -44,41 +37,27 @@ fn compare(comparison: &Comparison<'_>) -> Compare {
         Target::Lease(lease) => (CompareTarget::Lease, TargetUnion::Lease(lease.cast_signed())),
         Target::Value(value) => (CompareTarget::Value, TargetUnion::Value(Bytes::copy_from_slice(value))),
     };
-    Compare {
-        key: Bytes::copy_from_slice(key),
-        result: result.into(),
-        target: target.into(),
-        target_union: Some(constant),
-        ..Compare::default()
-    }
+    requests::compare(Bytes::copy_from_slice(key), result, target, constant)
 }
 
-fn operation(operation: &Operation<'_>) -> RequestOp {
-    let request = match operation {
+fn operation(operation: &Operation<'_>, serializable: bool) -> Request {
+    let copy = Bytes::copy_from_slice;
+    match operation {
         Operation::Put(Put { key, value: Some(value), lease: Some(lease), previous }) => {
-            Request::RequestPut(PutRequest {
-                key: Bytes::copy_from_slice(key),
-                value: Bytes::copy_from_slice(value),
-                lease: lease.cast_signed(),
-                prev_kv: *previous,
-                ..PutRequest::default()
-            })
+            requests::put(copy(key), copy(value), lease.cast_signed(), *previous)
         }
         Operation::Delete(Delete { keys: Keys::One(key), previous }) => {
-            let key = Bytes::copy_from_slice(key);
-            Request::RequestDeleteRange(DeleteRangeRequest { key, prev_kv: *previous, ..Default::default() })
+            requests::delete(copy(key), Bytes::new(), *previous)
         }
         Operation::Read(query) => {
             let (key, range_end) = match query {
-                Query::Get { key, .. } => (Bytes::copy_from_slice(key), Bytes::new()),
+                Query::Get { key, .. } => (copy(key), Bytes::new()),
                 Query::Range(range) => (bound(&range.start), bound(&range.end)),
             };
-            let revision = query.revision().cast_signed();
-            Request::RequestRange(RangeRequest { key, range_end, revision, ..RangeRequest::default() })
+            requests::range(key, range_end, query.revision().cast_signed(), serializable)
         }
         other => unreachable!("the gRPC clients do not use {other:?}"),
-    };
-    RequestOp { request: Some(request) }
+    }
 }
 
 /// Converts the response to `transaction`. A malformed response becomes a result that the judge rejects.

@@ -4,22 +4,17 @@
 use std::time::Duration;
 
 use kv_client::command::{Operation, Put, Transaction};
-use kv_client::etcd::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
-    LeaseRevokeResponse,
-};
-use tokio::time::{sleep, timeout};
+use raft_core::rng::Rng;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::Client;
-use super::endpoints::{Endpoints, Failure};
+use super::{Client, endpoints};
 use crate::clients::Shared;
 use crate::record::{Lease, Protocol, Record};
+use crate::testkit::etcd_client::{Endpoint, Failure, Stream, calls::RENEW_EVERY, choose};
 
 /// A paused node can still perform an abandoned renewal, which extends the lease by this time. So this time
 /// is less than the judge's slack for late leases.
 const TTL: Duration = Duration::from_secs(2);
-/// The pause between two renewals, and the time limit for each answer.
-const RENEW_EVERY: Duration = Duration::from_millis(500);
 const MAX_LEASES: u64 = 3;
 /// The longest time for which an owner renews its leases, in milliseconds.
 const MAX_USE: u64 = 6000;
@@ -28,14 +23,14 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Creates and renews leases until the run is stopped.
 pub(super) async fn run(mut client: Client) -> Record {
-    let (mut all, mut streams) = (Vec::new(), Endpoints::new(&client.shared, client.rng.next_u64()));
+    let (mut all, streams) = (Vec::new(), endpoints(&client.shared));
     while !client.shared.is_stopped() {
         let mut leases = Vec::new();
         for _ in 0..=client.rng.below(MAX_LEASES) {
             leases.extend(client.grant(&mut all).await);
         }
         let time = Duration::from_millis(client.rng.below(MAX_USE));
-        _ = timeout(time, keep_alive(&mut streams, &mut leases, &client.shared)).await;
+        _ = timeout(time, keep_alive(&streams, client.rng.next_u64(), &mut leases, &client.shared)).await;
         for lease in leases {
             let revokes = client.rng.below(3) == 0;
             all.push(client.leave(lease, revokes).await);
@@ -48,10 +43,9 @@ impl Client {
     /// Creates a lease with a key, whose deletion shows the judge when the lease has ended. If the lease may
     /// lack this key, adds the lease to `abandoned` and returns `None`.
     pub(super) async fn grant(&mut self, abandoned: &mut Vec<Lease>) -> Option<Lease> {
-        let (request, renewed) =
-            (LeaseGrantRequest { ttl: TTL.as_secs().cast_signed(), id: 0 }, self.shared.now());
-        let granted = self.endpoints.call("etcdserverpb.Lease/LeaseGrant", &request, TTL).await;
-        let Some(LeaseGrantResponse { id, .. }) = granted else {
+        let renewed = self.shared.now();
+        let granting = async { self.at_any(TTL).await?.grant(TTL.as_secs().cast_signed()).await.ok() };
+        let Some(id) = granting.await.map(|granted| granted.id) else {
             sleep(PAUSE).await;
             return None;
         };
@@ -84,20 +78,21 @@ impl Client {
     pub(super) async fn leave(&mut self, mut lease: Lease, revokes: bool) -> Lease {
         if revokes {
             lease.revoked = Some(self.shared.now());
-            let request = LeaseRevokeRequest { id: lease.id.cast_signed() };
-            // Errors are ignored, because a lease that is not revoked expires by itself.
-            let _: Option<LeaseRevokeResponse> =
-                self.endpoints.call("etcdserverpb.Lease/LeaseRevoke", &request, TTL).await;
+            if let Some(attempt) = self.at_any(TTL).await {
+                // Errors are ignored, because a lease that is not revoked expires by itself.
+                _ = attempt.revoke(lease.id.cast_signed()).await;
+            }
         }
         Lease { left: self.shared.now(), ..lease }
     }
 }
 
 /// Renews `leases` until all have ended. If a stream fails, continues at another node.
-pub(super) async fn keep_alive(endpoints: &mut Endpoints, leases: &mut [Lease], shared: &Shared) {
+pub(super) async fn keep_alive(endpoints: &[Endpoint], seed: u64, leases: &mut [Lease], shared: &Shared) {
+    let mut rng = Rng::new(seed);
     loop {
-        let Some(node) = endpoints.choose().await else { continue };
-        match renew_at(node, endpoints, leases, shared).await {
+        let Some(node) = choose(endpoints, &mut rng).await else { continue };
+        match renew_at(&endpoints[node], leases, shared).await {
             Ok(()) => return,
             // The Go client opens a new stream after any error.
             Err(_) => sleep(PAUSE).await,
@@ -105,22 +100,17 @@ pub(super) async fn keep_alive(endpoints: &mut Endpoints, leases: &mut [Lease], 
     }
 }
 
-async fn renew_at(
-    node: usize,
-    endpoints: &mut Endpoints,
-    leases: &mut [Lease],
-    shared: &Shared,
-) -> Result<(), Failure> {
-    let mut stream = endpoints.open(node, "etcdserverpb.Lease/LeaseKeepAlive", true);
+async fn renew_at(endpoint: &Endpoint, leases: &mut [Lease], shared: &Shared) -> Result<(), Failure> {
+    let mut stream = Stream::keep_alive(endpoint).await?;
     loop {
         let alive: Vec<_> = leases.iter_mut().filter(|lease| lease.missing.is_none()).collect();
         if alive.is_empty() {
             return Ok(());
         }
         let began = shared.now();
-        alive.iter().for_each(|lease| stream.send(&LeaseKeepAliveRequest { id: lease.id.cast_signed() }));
+        alive.iter().for_each(|lease| stream.renew(lease.id.cast_signed()));
         for lease in alive {
-            let answer: LeaseKeepAliveResponse = endpoints.next(node, &mut stream, RENEW_EVERY).await?;
+            let answer = stream.next(Instant::now() + RENEW_EVERY).await?.ok_or(Failure::Timeout)?;
             match (answer.id.cast_unsigned() == lease.id, answer.ttl.cast_unsigned()) {
                 (true, 0) => lease.missing = Some(shared.now()),
                 (true, ttl) if ttl == TTL.as_secs() => {

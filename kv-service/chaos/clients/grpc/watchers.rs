@@ -1,20 +1,21 @@
-//! The gRPC clients that watch keys. They merge fragments and resume as `client/v3/watch.go` of etcd does.
+//! The gRPC clients that watch keys.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use kv_client::command::prefix_end;
-use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
-use kv_client::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
+use kv_client::etcd::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use raft_core::rng::Rng;
+use tokio::time::Instant;
 
-use super::endpoints::{Endpoints, Failure};
-use super::messages::{bound, updates};
+use super::{endpoints, messages::updates};
 use crate::clients::Shared;
 use crate::clients::watchers::{CHECK, LIMIT};
 use crate::nodes::{NODES, name};
 use crate::record::{Protocol, Received, Watched};
+use crate::testkit::etcd_client::requests::{bound, end_of};
+use crate::testkit::etcd_client::watch::{Notice, WatchStream};
+use crate::testkit::etcd_client::{Endpoint, Failure, choose};
 
 /// The prefix that each watcher watches. The keys of the lock rarely change, so their watcher mostly resumes
 /// after a progress report.
@@ -25,7 +26,6 @@ const MAX_STAY: u64 = 10_000;
 struct Watcher {
     number: usize,
     shared: Arc<Shared>,
-    endpoints: Endpoints,
     rng: Rng,
     received: Vec<(Duration, Received)>,
     /// The revision at which the watch resumes.
@@ -36,14 +36,13 @@ struct Watcher {
 
 /// Receives all changes of a prefix, from the first revision to the last revision of the run.
 pub(super) async fn run(number: usize, seed: u64, shared: Arc<Shared>) -> Watched {
-    let (endpoints, rng) = (Endpoints::new(&shared, seed), Rng::new(!seed));
-    let mut watcher =
-        Watcher { number, shared, endpoints, rng, received: Vec::new(), next: 2, ends_at: None };
+    let (endpoints, rng) = (endpoints(&shared), Rng::new(seed));
+    let mut watcher = Watcher { number, shared, rng, received: Vec::new(), next: 2, ends_at: None };
     let mut home = None;
     while !watcher.is_done() {
-        let Some(node) = watcher.endpoints.choose().await else { continue };
+        let Some(node) = choose(&endpoints, &mut watcher.rng).await else { continue };
         home.get_or_insert(node);
-        if let Err(error) = watcher.follow(node).await {
+        if let Err(error) = watcher.follow(&endpoints[node]).await {
             watcher.record(Received::Error(format!("{}: {error}", name(node))));
             break;
         }
@@ -66,58 +65,46 @@ impl Watcher {
     /// Resumes the watch on a new stream. Returns an error if the Go client would end the watch.
     ///
     /// The watcher never leaves a silent stream, because a node that cannot serve again must end its streams.
-    async fn follow(&mut self, node: usize) -> Result<(), String> {
-        let prefix = PREFIXES[self.number].as_bytes();
+    async fn follow(&mut self, endpoint: &Endpoint) -> Result<(), String> {
+        let prefix = PREFIXES[self.number];
         let create = WatchCreateRequest {
-            key: bound(prefix),
-            range_end: bound(&prefix_end(prefix)),
+            key: bound(prefix.as_bytes()),
+            range_end: end_of(prefix),
             start_revision: self.next.cast_signed(),
             fragment: self.rng.below(2) == 0,
             ..WatchCreateRequest::default()
         };
-        let request = |request| WatchRequest { request_union: Some(request) };
-        let mut stream = self.endpoints.open(node, "etcdserverpb.Watch/Watch", self.rng.below(2) == 0);
-        stream.send(&request(RequestUnion::CreateRequest(create)));
+        let Ok(mut stream) = WatchStream::open(endpoint, self.rng.below(2) == 0).await else { return Ok(()) };
+        stream.create(create, 0);
         let leaves_at = self.shared.now() + Duration::from_millis(self.rng.below(MAX_STAY));
-        let (mut fragments, mut asks_at) = (Vec::new(), Duration::ZERO);
+        let mut asks_at = Duration::ZERO;
         while !self.is_done() {
             if self.shared.now() >= asks_at {
                 asks_at = self.shared.now() + CHECK;
-                stream.send(&request(RequestUnion::ProgressRequest(WatchProgressRequest {})));
+                stream.request_progress();
             }
-            let mut response: WatchResponse = match self.endpoints.next(node, &mut stream, CHECK).await {
-                Ok(response) => response,
-                Err(Failure::Timeout(_)) => continue,
-                Err(failure) if failure.is_unavailable() => break,
+            match stream.next(Instant::now() + CHECK).await {
+                Ok(None | Some(Notice::Created | Notice::Fragment)) => continue,
+                Ok(Some(Notice::Events(_, events))) => {
+                    updates(events).into_iter().for_each(|update| self.record(Received::Update(update)));
+                }
+                Ok(Some(Notice::Progress(_, revision))) => {
+                    self.record(Received::Progress { revision: revision.cast_unsigned() });
+                }
+                Ok(Some(Notice::Cancelled(_, response) | Notice::Refused(response))) => {
+                    return self.cancelled(&response);
+                }
+                Ok(Some(Notice::Lost(response))) => return Err(format!("between fragments: {response:?}")),
+                Err(failure @ Failure::Grpc(_)) if failure.is_unavailable() => break,
                 Err(failure) => return Err(failure.to_string()),
-            };
-            if response.canceled {
-                return self.cancelled(&response);
-            }
-            fragments.append(&mut response.events);
-            if response.created || response.fragment {
-                continue;
             }
             let next = self.next;
-            self.deliver(WatchResponse { events: std::mem::take(&mut fragments), ..response });
+            self.next = stream.resumptions()[0].start_revision.cast_unsigned();
             if self.next > next && self.shared.now() >= leaves_at {
                 break;
             }
         }
         Ok(())
-    }
-
-    /// Records a complete response. A response without events is a progress report.
-    fn deliver(&mut self, response: WatchResponse) {
-        if response.events.is_empty() {
-            let revision = response.header.unwrap_or_default().revision.cast_unsigned();
-            self.next = revision + 1;
-            self.record(Received::Progress { revision });
-        }
-        for update in updates(response.events) {
-            self.next = update.revision + 1;
-            self.record(Received::Update(update));
-        }
     }
 
     /// Handles a cancellation. The watcher never asks for one, so only a compaction after `next` is a valid

@@ -8,26 +8,18 @@ mod operator;
 mod watches;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::grpc::{Call, Grpc, GrpcError};
-use prost::Message;
 use raft_core::testing::dice::Dice;
 use raft_net::connector::Connector;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::ledger::{Ledger, Phase};
-use super::network::client_address;
-
-/// The codes of gRPC.
-const INVALID_ARGUMENT: u16 = 3;
-const NOT_FOUND: u16 = 5;
-const OUT_OF_RANGE: u16 = 11;
-const UNAVAILABLE: u16 = 14;
+use super::network::{NODES, client_address};
+use crate::simulation::testkit::etcd_client::{Endpoint, calls::Attempt};
 
 /// What a client does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,14 +54,11 @@ pub(super) enum Role {
 struct Client {
     host: usize,
     connector: Arc<dyn Connector>,
-    connections: BTreeMap<usize, Grpc>,
+    endpoints: Vec<Endpoint>,
     ledger: Rc<RefCell<Ledger>>,
     dice: Dice,
     values: u64,
 }
-
-/// The gRPC code of a failed call. A timeout and a broken connection count as [`UNAVAILABLE`].
-type Code = u16;
 
 pub(super) async fn run(
     role: Role,
@@ -78,7 +67,9 @@ pub(super) async fn run(
     ledger: Rc<RefCell<Ledger>>,
     dice: Dice,
 ) {
-    let mut client = Client { host, connector, connections: BTreeMap::new(), ledger, dice, values: 0 };
+    let endpoint = |node| Endpoint::new(Arc::clone(&connector), client_address(node));
+    let endpoints = (0..NODES).map(endpoint).collect();
+    let mut client = Client { host, connector, endpoints, ledger, dice, values: 0 };
     match role {
         Role::Watch => return client.watch().await,
         Role::Native => return client.use_native_protocol().await,
@@ -100,11 +91,6 @@ pub(super) async fn run(
         }
         client.pause(100).await;
     }
-}
-
-/// The end of the range of the keys that begin with `prefix`.
-fn end_of(prefix: &[u8]) -> Bytes {
-    kv_client::command::prefix_end(prefix).into()
 }
 
 impl Client {
@@ -134,45 +120,13 @@ impl Client {
         format!("{}.{};", self.host, self.values).into()
     }
 
-    /// Starts a call. `needs_leader` is the Go client's `WithRequireLeader`.
-    async fn open<Q, A>(&mut self, node: usize, path: &str, needs_leader: bool) -> Result<Call<Q, A>, Code> {
-        if !self.connections.contains_key(&node) {
-            let address = client_address(node);
-            let connected =
-                timeout(Duration::from_millis(300), Grpc::connect(&*self.connector, &address)).await;
-            self.connections.insert(node, connected.ok().and_then(Result::ok).ok_or(UNAVAILABLE)?);
-        }
-        let grpc = self.connections[&node].clone();
-        let grpc = if needs_leader { grpc.with_header("hasleader", "true".to_owned()) } else { grpc };
-        Ok(grpc.open(path).unwrap())
-    }
-
-    /// Returns the code of an error, and forgets a broken connection.
-    fn failed(&mut self, node: usize, error: &GrpcError) -> Code {
-        tracing::debug!(host = self.host, node, now = ?self.now(), %error, "a call failed");
-        if let GrpcError::Status { code, .. } = error {
-            return *code;
-        }
-        self.connections.remove(&node);
-        UNAVAILABLE
-    }
-
-    async fn call_at<Q: Message, A: Message + Default>(
-        &mut self,
-        node: usize,
-        path: &str,
-        request: &Q,
-    ) -> Result<A, Code> {
+    fn at(&mut self, node: usize) -> Attempt<'_> {
         let (needs_leader, limit) = (self.dice.chance(300), self.dice.pick(&[150, 300, 300, 600, 2500]));
-        let mut call = self.open::<Q, A>(node, path, needs_leader).await?;
-        call.send(request);
-        call.end();
-        let answer = timeout(Duration::from_millis(limit), call.next()).await.map_err(|_| UNAVAILABLE)?;
-        Ok(answer.map_err(|error| self.failed(node, &error))?.expect("a call without an error has an answer"))
+        Attempt { endpoint: &self.endpoints[node], needs_leader, patience: Duration::from_millis(limit) }
     }
 
-    async fn call<Q: Message, A: Message + Default>(&mut self, path: &str, request: &Q) -> Result<A, Code> {
+    fn at_any(&mut self) -> Attempt<'_> {
         let node = self.any_node();
-        self.call_at(node, path, request).await
+        self.at(node)
     }
 }

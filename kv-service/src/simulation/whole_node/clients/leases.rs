@@ -4,28 +4,20 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::etcd::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
-    LeaseRevokeResponse, RangeRequest, RangeResponse,
-};
-use kv_client::etcd::v3electionpb::{CampaignRequest, CampaignResponse};
-use kv_client::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use tokio::time::{Instant, timeout_at};
+use kv_client::etcd::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use tokio::time::Instant;
 
-use super::keys::{range, transaction};
-use super::{Client, Code, UNAVAILABLE};
+use super::{Client, keys::read_all};
+use crate::simulation::testkit::etcd_client::calls::{KEEP_ALIVE, RENEW_EVERY};
+use crate::simulation::testkit::etcd_client::{Failure, Stream, UNAVAILABLE, requests::transaction};
 use crate::simulation::whole_node::ledger::require;
-
-/// The Go client checks at this interval which leases it must renew.
-const RENEW_EVERY: Duration = Duration::from_millis(500);
 
 const LOCK: &[u8] = b"lock";
 
 impl Client {
-    async fn grant(&mut self, ttl: i64) -> Result<i64, Code> {
+    async fn grant(&mut self, ttl: i64) -> Result<i64, Failure> {
         let began = self.now();
-        let granted: LeaseGrantResponse =
-            self.call("etcdserverpb.Lease/LeaseGrant", &LeaseGrantRequest { ttl, id: 0 }).await?;
+        let granted = self.at_any().grant(ttl).await?;
         self.ledger
             .borrow_mut()
             .promise(granted.id, began + Duration::from_secs(granted.ttl.cast_unsigned()));
@@ -53,12 +45,12 @@ impl Client {
         let until = self.now() + self.dice.between(Duration::from_secs(2), Duration::from_secs(10));
         while self.now() < until && self.has_time() && !leases.is_empty() {
             let node = self.any_node();
-            if let Err(code) = self.keep_alive(node, &mut leases, until).await {
+            if let Err(failure) = self.keep_alive(node, &mut leases, until).await {
                 require!(
                     self.ledger.borrow(),
-                    code == UNAVAILABLE,
+                    failure.is_unavailable(),
                     "LeaseLives",
-                    "a stream of renewals ends with the code {code}"
+                    "renewals end: {failure}"
                 );
                 self.pause(200).await;
             }
@@ -70,8 +62,8 @@ impl Client {
         self.pause(1500).await;
         let (node, before) = (self.any_node(), self.revision());
         let is_slow = self.write_long(node).await.is_err() && self.revision() > before;
-        let (committed, read) = (self.revision(), RangeRequest { serializable: true, ..range("k/", 0) });
-        let read = self.call_at::<_, RangeResponse>(node, "etcdserverpb.KV/Range", &read).await;
+        let committed = self.revision();
+        let read = self.at(node).transact(&transaction([read_all(0, true)])).await;
         let renewal = self.renew_once(id).await;
         for (name, header) in [
             ("reads beside a long command", read.ok().and_then(|read| read.header)),
@@ -82,9 +74,7 @@ impl Client {
             }
         }
         self.ledger.borrow_mut().revoking(id);
-        _ = self
-            .call::<_, LeaseRevokeResponse>("etcdserverpb.Lease/LeaseRevoke", &LeaseRevokeRequest { id })
-            .await;
+        _ = self.at_any().revoke(id).await;
         self.renew_once(id).await;
     }
 
@@ -92,7 +82,7 @@ impl Client {
     async fn renew_once(&mut self, id: i64) -> Option<LeaseKeepAliveResponse> {
         let (was_alive, sent_at) = (self.ledger.borrow().is_alive(id), self.now());
         self.ledger.borrow_mut().renewing(id);
-        let answer = self.call("etcdserverpb.Lease/LeaseKeepAlive", &LeaseKeepAliveRequest { id }).await;
+        let answer = self.at_any().call(KEEP_ALIVE, &LeaseKeepAliveRequest { id }).await;
         let answer = answer.ok().filter(|answer: &LeaseKeepAliveResponse| answer.ttl > 0)?;
         require!(self.ledger.borrow(), was_alive, "LeaseEnds", "lease {id} was renewed after its end");
         self.ledger.borrow_mut().promise(id, sent_at + Duration::from_secs(answer.ttl.cast_unsigned()));
@@ -100,20 +90,17 @@ impl Client {
     }
 
     /// Renews leases on one stream, and removes those that have ended.
-    async fn keep_alive(&mut self, node: usize, leases: &mut Vec<i64>, until: Duration) -> Result<(), Code> {
-        let mut call =
-            self.open::<_, LeaseKeepAliveResponse>(node, "etcdserverpb.Lease/LeaseKeepAlive", true).await?;
+    async fn keep_alive(&self, node: usize, leases: &mut Vec<i64>, until: Duration) -> Result<(), Failure> {
+        let mut stream = Stream::keep_alive(&self.endpoints[node]).await?;
         let mut waiting = VecDeque::new();
         while self.now() < until && self.has_time() {
             for &id in &*leases {
                 self.ledger.borrow_mut().renewing(id);
                 waiting.push_back((id, self.now()));
-                call.send(&LeaseKeepAliveRequest { id });
+                stream.renew(id);
             }
             let next_round = Instant::now() + RENEW_EVERY;
-            while let Ok(answer) = timeout_at(next_round, call.next()).await {
-                let LeaseKeepAliveResponse { id, ttl, .. } =
-                    answer.map_err(|error| self.failed(node, &error))?.ok_or(UNAVAILABLE)?;
+            while let Some(LeaseKeepAliveResponse { id, ttl, .. }) = stream.next(next_round).await? {
                 let (mut ledger, (expected, sent_at)) =
                     (self.ledger.borrow_mut(), waiting.pop_front().unwrap_or_default());
                 require!(
@@ -145,7 +132,9 @@ impl Client {
         let Ok(lease) = self.grant(ttl).await else { return };
         let mut result = Err(UNAVAILABLE);
         while result == Err(UNAVAILABLE) && self.has_time() {
-            result = self.lock(lease).await;
+            let value = if self.dice.chance(500) { None } else { Some(Bytes::new()) };
+            let locked = self.at_any().lock(LOCK.into(), lease, value).await;
+            result = locked.map(|locked| locked.key).map_err(|failure| failure.code());
             if result.is_err() {
                 self.pause(20).await;
             }
@@ -154,26 +143,12 @@ impl Client {
             self.ledger.borrow_mut().locked(LOCK, key.clone(), lease);
             self.pause(1200).await;
             self.ledger.borrow_mut().releasing(lease);
-            _ = self.call::<_, UnlockResponse>("v3lockpb.Lock/Unlock", &UnlockRequest { key }).await;
+            _ = self.at_any().unlock(key).await;
         }
         self.ledger.borrow_mut().revoking(lease);
-        let revoke = LeaseRevokeRequest { id: lease };
-        while self.has_time()
-            && self.call::<_, LeaseRevokeResponse>("etcdserverpb.Lease/LeaseRevoke", &revoke).await
-                == Err(UNAVAILABLE)
+        while self.has_time() && self.at_any().revoke(lease).await.is_err_and(|error| error.is_unavailable())
         {
             self.pause(200).await;
         }
-    }
-
-    async fn lock(&mut self, lease: i64) -> Result<Bytes, Code> {
-        if self.dice.chance(500) {
-            let locked: LockResponse =
-                self.call("v3lockpb.Lock/Lock", &LockRequest { name: LOCK.into(), lease }).await?;
-            return Ok(locked.key);
-        }
-        let request = CampaignRequest { name: LOCK.into(), lease, value: Bytes::new() };
-        let elected: CampaignResponse = self.call("v3electionpb.Election/Campaign", &request).await?;
-        Ok(elected.leader.unwrap_or_default().key)
     }
 }

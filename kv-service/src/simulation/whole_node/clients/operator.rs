@@ -1,19 +1,21 @@
 //! The clients that change the cluster, and the client that checks all members at the end.
 
-use kv_client::etcd::etcdserverpb::request_op::Request::RequestRange;
 use kv_client::etcd::etcdserverpb::*;
 use prost::Message;
 
-use super::keys::{range, transaction};
-use super::{Client, INVALID_ARGUMENT, NOT_FOUND, UNAVAILABLE};
+use super::{Client, keys::read_all};
+use crate::simulation::testkit::etcd_client::requests::transaction;
+use crate::simulation::testkit::etcd_client::{INVALID_ARGUMENT, NOT_FOUND, UNAVAILABLE};
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::network::peer_address;
 use crate::simulation::whole_node::replacement::REPLACED;
 
+const MEMBER_REMOVE: &str = "etcdserverpb.Cluster/MemberRemove";
+
 impl Client {
     /// Repeats a call until the cluster answers it or refuses it.
     async fn insist<A: Message + Default>(&mut self, path: &str, request: &impl Message) {
-        while self.call::<_, A>(path, request).await.is_err_and(|code| code == UNAVAILABLE) {
+        while self.at_any().call::<A>(path, request).await.is_err_and(|failure| failure.is_unavailable()) {
             self.pause(200).await;
         }
     }
@@ -24,9 +26,8 @@ impl Client {
         self.ledger.borrow_mut().removed = Some(node);
         let request = MemberRemoveRequest { id: node as u64 + 1 };
         while self.has_time() {
-            let result =
-                self.call::<_, MemberRemoveResponse>("etcdserverpb.Cluster/MemberRemove", &request).await;
-            if matches!(result, Ok(_) | Err(NOT_FOUND)) {
+            let result = self.at_any().call::<MemberRemoveResponse>(MEMBER_REMOVE, &request).await;
+            if matches!(result.map_err(|failure| failure.code()), Ok(_) | Err(NOT_FOUND)) {
                 return self.ledger.borrow_mut().count("removed members");
             }
             self.pause(500).await;
@@ -43,33 +44,25 @@ impl Client {
             self.pause(200).await;
             let request = MemberListRequest { linearizable: true };
             let Ok(MemberListResponse { members, .. }) =
-                self.call("etcdserverpb.Cluster/MemberList", &request).await
+                self.at_any().call("etcdserverpb.Cluster/MemberList", &request).await
             else {
                 continue;
             };
             let Some(member) = members.iter().find(|member| member.peer_ur_ls == peer_ur_ls) else {
                 let add =
                     MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: self.dice.chance(500) };
-                _ = self.call::<_, MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", &add).await;
+                _ = self.at_any().call::<MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", &add).await;
                 continue;
             };
             let (id, runs_as) = (member.id, self.ledger.borrow().replacement.id.map(|id| id.get()));
             if self.ledger.borrow().replacement.is_refused || runs_as.is_some_and(|other| other != id) {
                 self.wipe();
                 if !member.name.is_empty() {
-                    self.insist::<MemberRemoveResponse>(
-                        "etcdserverpb.Cluster/MemberRemove",
-                        &MemberRemoveRequest { id },
-                    )
-                    .await;
+                    self.insist::<MemberRemoveResponse>(MEMBER_REMOVE, &MemberRemoveRequest { id }).await;
                 }
             } else if member.is_learner {
-                _ = self
-                    .call::<_, MemberPromoteResponse>(
-                        "etcdserverpb.Cluster/MemberPromote",
-                        &MemberPromoteRequest { id },
-                    )
-                    .await;
+                let path = "etcdserverpb.Cluster/MemberPromote";
+                _ = self.at_any().call::<MemberPromoteResponse>(path, &MemberPromoteRequest { id }).await;
             } else if runs_as == Some(id) && !self.has_time() {
                 return;
             }
@@ -101,7 +94,7 @@ impl Client {
             let mut result = Err(UNAVAILABLE);
             while result == Err(UNAVAILABLE) {
                 self.pause(100).await;
-                result = self.transact(node, &transaction([RequestRange(range("k/", 0))])).await;
+                result = self.transact(node, &transaction([read_all(0, false)])).await;
             }
             let mut ledger = self.ledger.borrow_mut();
             let expected = if ledger.is_protected { Err(INVALID_ARGUMENT) } else { Ok(()) };

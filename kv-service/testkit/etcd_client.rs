@@ -1,0 +1,147 @@
+//! An imitation of etcd's Go client (`clientv3`). This file has its connections, and its rules for retries.
+//!
+//! A call can go to any node, and is sent once. The module uses only tokio's clock and the caller's random
+//! numbers, so a simulation stays deterministic.
+
+pub(crate) mod calls;
+pub(crate) mod requests;
+pub(crate) mod watch;
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use kv_client::Connector;
+use kv_client::grpc::{Call, Grpc, GrpcError};
+use prost::Message;
+use raft_core::rng::Rng;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+const CONNECT_LIMIT: Duration = Duration::from_millis(300);
+/// The time for which [`choose`] prefers other nodes after a failure.
+const AVOID: Duration = Duration::from_secs(1);
+/// The pause after all nodes have failed.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A status code of gRPC.
+pub(crate) type Code = u16;
+pub(crate) const INVALID_ARGUMENT: Code = 3;
+pub(crate) const NOT_FOUND: Code = 5;
+const RESOURCE_EXHAUSTED: Code = 8;
+const FAILED_PRECONDITION: Code = 9;
+pub(crate) const OUT_OF_RANGE: Code = 11;
+pub(crate) const UNAVAILABLE: Code = 14;
+
+/// Why a call has no answer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("gRPC: {0}")]
+    Grpc(#[from] GrpcError),
+    #[error("gRPC: no answer within the time limit")]
+    Timeout,
+    #[error("gRPC: the node has ended the stream without an error")]
+    Ended,
+}
+
+impl Failure {
+    pub(crate) const fn code(&self) -> Code {
+        if let Self::Grpc(GrpcError::Status { code, .. }) = self { *code } else { UNAVAILABLE }
+    }
+
+    /// Whether the call can succeed at another node. The Go client resumes its watches only then.
+    pub(crate) const fn is_unavailable(&self) -> bool {
+        self.code() == UNAVAILABLE
+    }
+
+    /// Whether the store has not applied the call, and never will.
+    pub(crate) fn is_refusal(&self) -> bool {
+        let refusals = [INVALID_ARGUMENT, NOT_FOUND, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, OUT_OF_RANGE];
+        refusals.contains(&self.code())
+    }
+}
+
+/// A node. Clones share one connection, which the next call replaces if it breaks.
+#[derive(Clone)]
+pub(crate) struct Endpoint {
+    connector: Arc<dyn Connector>,
+    address: String,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    connection: Option<Grpc>,
+    avoided_until: Option<Instant>,
+}
+
+/// Connects to a random node, and returns its index. Returns `None` after a pause if all have failed recently.
+pub(crate) async fn choose(endpoints: &[Endpoint], rng: &mut Rng) -> Option<usize> {
+    let is_usable = |node: &usize| endpoints[*node].state().avoided_until <= Some(Instant::now());
+    let mut nodes: Vec<_> = (0..endpoints.len()).filter(is_usable).collect();
+    while !nodes.is_empty() {
+        let node = nodes.swap_remove(rng.below(nodes.len() as u64) as usize);
+        if endpoints[node].connect().await.is_ok() {
+            return Some(node);
+        }
+    }
+    sleep(PAUSE).await;
+    endpoints.iter().for_each(|endpoint| endpoint.state().avoided_until = None);
+    None
+}
+
+impl Endpoint {
+    pub(crate) fn new(connector: Arc<dyn Connector>, address: String) -> Self {
+        Self { connector, address, state: Arc::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no client panics with this lock")
+    }
+
+    async fn connect(&self) -> Result<Grpc, Failure> {
+        if let Some(grpc) = &self.state().connection {
+            return Ok(grpc.clone());
+        }
+        // The box keeps the handshake out of the future of each call.
+        match timeout(CONNECT_LIMIT, Box::pin(Grpc::connect(&*self.connector, &self.address))).await {
+            Ok(Ok(grpc)) => Ok(self.state().connection.insert(grpc).clone()),
+            Ok(Err(error)) => Err(self.failed(error.into())),
+            Err(_elapsed) => Err(self.failed(Failure::Timeout)),
+        }
+    }
+
+    /// Starts a call. `needs_leader` is the Go client's `WithRequireLeader`.
+    async fn open<Q, A>(&self, path: &str, needs_leader: bool) -> Result<Stream<Q, A>, Failure> {
+        let grpc = self.connect().await?;
+        let grpc = if needs_leader { grpc.with_header("hasleader", "true".to_owned()) } else { grpc };
+        Ok(Stream { call: grpc.open(path).expect("the path and the header are valid"), from: self.clone() })
+    }
+
+    fn failed(&self, failure: Failure) -> Failure {
+        if let Failure::Grpc(error) = &failure {
+            tracing::debug!(address = self.address, %error, "a call failed");
+            self.state().connection.take_if(|_| matches!(error, GrpcError::Connection(_)));
+        }
+        if !failure.is_refusal() {
+            self.state().avoided_until = Some(Instant::now() + AVOID);
+        }
+        failure
+    }
+}
+
+/// A call in progress.
+pub(crate) struct Stream<Q, A> {
+    call: Call<Q, A>,
+    from: Endpoint,
+}
+
+impl<Q: Message, A: Message + Default> Stream<Q, A> {
+    /// Waits for the next answer. Returns `None` at the deadline, after which the stream is still usable.
+    pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<A>, Failure> {
+        let Ok(answer) = timeout_at(deadline, self.call.next()).await else {
+            self.from.failed(Failure::Timeout);
+            return Ok(None);
+        };
+        let answer = answer.map_err(|error| self.from.failed(error.into()))?;
+        answer.map(Some).ok_or_else(|| self.from.failed(Failure::Ended))
+    }
+}

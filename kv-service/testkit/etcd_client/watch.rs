@@ -1,0 +1,123 @@
+//! A stream of watches. It merges fragments and resumes watches as `client/v3/watch.go` of etcd does.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use kv_client::etcd::etcdserverpb::{watch_request::RequestUnion, *};
+use kv_client::etcd::mvccpb::Event;
+use tokio::time::Instant;
+
+use super::{Endpoint, Failure, Stream};
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Watch {
+    /// The request with which the watch resumes.
+    pub(crate) request: WatchCreateRequest,
+    /// The first revision whose events the client has not got.
+    pub(crate) position: i64,
+    /// A number for the caller's own use.
+    pub(crate) tag: u64,
+    /// Whether the watch has started after the revision of its node.
+    pub(crate) is_current: bool,
+    pub(crate) is_cancelled: bool,
+}
+
+/// What a response means. Each watch has its state from before the response.
+#[derive(Debug)]
+pub(crate) enum Notice {
+    Created,
+    Fragment,
+    /// A response between the fragments of another watch. The Go client loses it.
+    Lost(WatchResponse),
+    Events(Watch, Vec<Event>),
+    Progress(Vec<Watch>, i64),
+    Cancelled(Watch, WatchResponse),
+    Refused(WatchResponse),
+}
+
+pub(crate) struct WatchStream {
+    stream: Stream<WatchRequest, WatchResponse>,
+    pub(crate) creating: VecDeque<Watch>,
+    pub(crate) open: BTreeMap<i64, Watch>,
+    /// The merged fragments of an incomplete response.
+    partial: Option<WatchResponse>,
+}
+
+impl WatchStream {
+    pub(crate) async fn open(endpoint: &Endpoint, needs_leader: bool) -> Result<Self, Failure> {
+        let stream = endpoint.open("etcdserverpb.Watch/Watch", needs_leader).await?;
+        Ok(Self { stream, creating: VecDeque::new(), open: BTreeMap::new(), partial: None })
+    }
+
+    /// The requests that resume the watches on another stream.
+    pub(crate) fn resumptions(&self) -> Vec<WatchCreateRequest> {
+        let watches = self.open.values().chain(&self.creating).filter(|watch| !watch.is_cancelled);
+        watches.map(|watch| watch.request.clone()).collect()
+    }
+
+    pub(crate) fn create(&mut self, request: WatchCreateRequest, tag: u64) {
+        self.send(RequestUnion::CreateRequest(request.clone()));
+        self.creating.push_back(Watch { position: request.start_revision, request, tag, ..Watch::default() });
+    }
+
+    pub(crate) fn cancel(&mut self, watch_id: i64) {
+        self.open.entry(watch_id).and_modify(|watch| watch.is_cancelled = true);
+        self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+    }
+
+    pub(crate) fn request_progress(&self) {
+        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    }
+
+    fn send(&self, request: RequestUnion) {
+        self.stream.call.send(&WatchRequest { request_union: Some(request) });
+    }
+
+    /// Returns `None` at the deadline.
+    pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<Notice>, Failure> {
+        Ok(self.stream.next(deadline).await?.map(|response| self.receive(response)))
+    }
+
+    fn receive(&mut self, mut response: WatchResponse) -> Notice {
+        if let Some(mut partial) = self.partial.take().filter(|_| !response.created && !response.canceled) {
+            if partial.watch_id != response.watch_id {
+                self.partial = Some(partial);
+                return Notice::Lost(response);
+            }
+            partial.events.extend(response.events);
+            response = WatchResponse { fragment: response.fragment, ..partial };
+        }
+        let (id, revision) = (response.watch_id, response.header.unwrap_or_default().revision);
+        if response.fragment {
+            self.partial = Some(response);
+            Notice::Fragment
+        } else if response.created && response.canceled {
+            self.creating.pop_front();
+            Notice::Refused(response)
+        } else if response.created {
+            let mut watch = self.creating.pop_front().expect("a node creates only requested watches");
+            if watch.position == 0 {
+                (watch.position, watch.request.start_revision) = (revision + 1, revision);
+            }
+            self.open.insert(id, Watch { is_current: watch.position > revision, ..watch });
+            Notice::Created
+        } else if response.canceled {
+            Notice::Cancelled(self.open.remove(&id).expect("a node cancels only open watches"), response)
+        } else if let Some(last) = response.events.last() {
+            let last = last.kv.as_ref().expect("an event has a key").mod_revision;
+            let watch = self.open.get_mut(&id).expect("a node sends events only to open watches");
+            Notice::Events(watch.resume_after(last), response.events)
+        } else {
+            let watches = self.open.iter_mut().filter(|(own, _)| [-1, **own].contains(&id));
+            Notice::Progress(watches.map(|(_, watch)| watch.resume_after(revision)).collect(), revision)
+        }
+    }
+}
+
+impl Watch {
+    /// Returns the previous state.
+    fn resume_after(&mut self, revision: i64) -> Self {
+        let before = self.clone();
+        (self.position, self.request.start_revision) = (revision + 1, revision + 1);
+        before
+    }
+}
