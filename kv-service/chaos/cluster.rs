@@ -1,7 +1,7 @@
-//! Runs the nodes as `kvd` processes. If a process exits by itself, this module restarts it.
+//! Supervises the nodes in their sandbox. It restarts a node that exits by itself, and records violations.
 
-use std::fs::{self, File, OpenOptions};
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -10,13 +10,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kv_client::Client;
-use kv_client::protocol::{NodeStatus, Role};
-use rustix::process::{Pid, Signal, kill_process};
+use kv_client::protocol::NodeStatus;
+use rustix::process::{Pid, Signal};
 use tokio::runtime::Handle;
 
 use crate::clients::Shared;
 use crate::nodes::{NODES, name};
 use crate::sandbox;
+use crate::testkit::cluster::{Cluster as Processes, compare_states, latest_leader};
+use crate::testkit::node::wrap;
+use crate::testkit::waiting::POLL;
 
 /// The initial members are the nodes 0 to 2. All other nodes are spare nodes, which the test can add to the
 /// cluster later.
@@ -26,7 +29,6 @@ pub(crate) const SMALL_FILES: &str =
     "--snapshot-bytes 256KiB --snapshot-every 64 --log-retain 256 --log-segment 1MiB --lease-drift 10";
 const CLIENT_PORT: u16 = 7101;
 const PEER_PORT: u16 = 7201;
-const POLL: Duration = Duration::from_millis(20);
 /// The time limit for a node to end after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(15);
 /// The time limit for the election of a leader, and for all members to reach the same state.
@@ -36,49 +38,32 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 const LEASE_LIMIT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Cluster {
-    /// The folder with the data and the logs of the nodes.
-    dir: PathBuf,
+    processes: Processes,
     /// The folder with `kvd` and `kvctl`.
     programs: PathBuf,
-    /// The additional flags of `kvd`, separated by spaces.
-    flags: String,
-    /// Whether each node has its own network namespace.
-    has_network: bool,
-    /// The address of each node, without a port.
-    addresses: Vec<String>,
     runtime: Handle,
     client: Client,
     pub(crate) shared: Arc<Shared>,
-    nodes: [Node; NODES],
+    /// Whether each node joins an existing cluster, because it is a spare node or has lost its data.
+    is_new: [bool; NODES],
     pub(crate) members: Vec<usize>,
     pub(crate) events: Vec<(Duration, String)>,
     pub(crate) violations: Vec<String>,
 }
 
-#[derive(Default)]
-struct Node {
-    /// The process of the node, or `None` if a fault has stopped the node.
-    process: Option<Child>,
-    /// Whether the data of the node was deleted, so that the node must join the cluster again.
-    is_new: bool,
-}
-
 impl Cluster {
     /// Starts the initial members, and waits for a leader.
     pub(crate) fn start_all(dir: PathBuf, network: &str, flags: &str, runtime: Handle) -> Result<Self> {
-        let addresses = (0..NODES).map(|node| format!("{network}.{}", node + 1)).collect::<Vec<_>>();
-        let shared =
-            Arc::new(Shared::new(addresses.iter().map(|host| format!("{host}:{CLIENT_PORT}")).collect()));
+        let programs = programs()?;
+        let processes = plan(&programs.join("kvd"), &dir, network, flags);
+        let shared = Arc::new(Shared::new(processes.nodes.iter().map(|node| node.client.clone()).collect()));
         let mut cluster = Self {
-            dir,
-            programs: programs()?,
-            flags: flags.to_owned(),
+            processes,
+            programs,
             client: shared.client(0, Duration::from_millis(500)),
-            has_network: network == sandbox::NETWORK,
-            addresses,
             runtime,
             shared,
-            nodes: Default::default(),
+            is_new: std::array::from_fn(|node| node >= FIRST_MEMBERS),
             members: (0..FIRST_MEMBERS).collect(),
             events: Vec::new(),
             violations: Vec::new(),
@@ -104,88 +89,46 @@ impl Cluster {
     }
 
     pub(crate) fn folder(&self, node: usize) -> PathBuf {
-        self.dir.join(name(node))
+        self.processes.scratch().join(name(node))
     }
 
     pub(crate) fn peer_address(&self, node: usize) -> String {
-        format!("{}:{PEER_PORT}", self.addresses[node])
+        self.processes.nodes[node].peer.clone()
     }
 
     pub(crate) fn client_address(&self, node: usize) -> String {
-        format!("{}:{CLIENT_PORT}", self.addresses[node])
+        self.processes.nodes[node].client.clone()
     }
 
     pub(crate) fn start(&mut self, node: usize) -> Result<()> {
-        // With `--pdeathsig`, the kernel kills the node when this program ends for any reason.
-        let mut command = Command::new("setpriv");
-        if self.has_network {
-            command = Command::new("nsenter");
-            command.args([&sandbox::network_of(node), "--", "setpriv"]);
-        }
-        let join: Vec<_> = (0..FIRST_MEMBERS).map(|first| self.peer_address(first)).collect();
-        command.args(["--pdeathsig", "KILL"]).arg(self.programs.join("kvd")).args([
-            "run",
-            "--name",
-            &name(node),
-        ]);
-        command.args(["--client", &self.client_address(node), "--peer", &self.peer_address(node)]);
-        command.arg("--dir").arg(self.folder(node).join("data")).args(["--join", &join.join(",")]);
-        if self.nodes[node].is_new || node >= FIRST_MEMBERS {
-            command.arg("--join-existing");
-        }
-        // A simulated power cut discards only the page cache, so it cannot lose a direct write.
-        if node.is_multiple_of(2) {
-            command.arg("--log-page-cache");
-        }
-        // The nodes n1, n3 and n5 serve all connections on worker threads, even on a small machine.
-        if node.is_multiple_of(2) {
-            command.env("KV_CLIENT_THREADS", "3");
-        }
         fs::create_dir_all(self.folder(node)).context("cannot create the folder of a node")?;
-        let log = self.log(node)?;
-        command.args(self.flags.split(' ')).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.shared.starts[node].fetch_add(1, SeqCst);
-        self.nodes[node].process = Some(command.spawn().context("cannot start kvd")?);
-        Ok(())
-    }
-
-    fn log(&self, node: usize) -> Result<File> {
-        let path = self.dir.join(format!("{}.log", name(node)));
-        OpenOptions::new().create(true).append(true).open(&path).with_context(|| path.display().to_string())
+        let mut command = self.processes.nodes[node].command();
+        self.processes.nodes[node].spawn(command.args(self.is_new[node].then_some("--join-existing")))
     }
 
     pub(crate) fn process(&self, node: usize) -> Option<Pid> {
-        self.nodes[node].process.as_ref().map(Pid::from_child)
+        self.processes.nodes[node].process()
     }
 
     pub(crate) fn signal(&self, node: usize, signal: Signal) {
-        if let Some(process) = self.process(node) {
-            // Sending the signal can fail, because the process may have ended a moment ago.
-            _ = kill_process(process, signal);
-        }
+        self.processes.nodes[node].try_signal(signal);
     }
 
     /// Kills all `nodes`, and then waits until they have ended.
-    pub(crate) fn kill(&mut self, nodes: &[usize]) -> Result<()> {
+    pub(crate) fn kill(&mut self, nodes: &[usize]) {
         nodes.iter().for_each(|node| self.signal(*node, Signal::KILL));
-        for node in nodes {
-            if let Some(mut process) = self.nodes[*node].process.take() {
-                process.wait()?;
-            }
-        }
-        Ok(())
+        nodes.iter().for_each(|node| self.processes.nodes[*node].kill_if_running());
     }
 
     /// Stops a node with SIGTERM.
     pub(crate) fn stop(&mut self, node: usize) -> Result<()> {
         let began = Instant::now();
         self.signal(node, Signal::TERM);
-        while let Some(process) = &mut self.nodes[node].process {
-            if process.try_wait()?.is_some() {
-                self.nodes[node].process = None;
-            } else if began.elapsed() > STOP_LIMIT {
+        while self.processes.nodes[node].is_running() {
+            if self.processes.nodes[node].reap().is_none() && began.elapsed() > STOP_LIMIT {
                 self.violation(&format!("{} did not end within {STOP_LIMIT:?} of SIGTERM", name(node)))?;
-                self.kill(&[node])?;
+                self.kill(&[node]);
             }
             sleep(POLL);
         }
@@ -194,10 +137,10 @@ impl Cluster {
 
     /// Deletes the data of a stopped node.
     pub(crate) fn wipe(&mut self, node: usize) -> Result<()> {
-        let data = self.folder(node).join("data");
-        self.nodes[node].is_new = true;
+        let data = &self.processes.nodes[node].dir;
+        self.is_new[node] = true;
         if data.exists() {
-            fs::remove_dir_all(&data).with_context(|| data.display().to_string())
+            fs::remove_dir_all(data).with_context(|| data.display().to_string())
         } else {
             Ok(())
         }
@@ -209,10 +152,8 @@ impl Cluster {
         let end = Instant::now() + time;
         loop {
             for node in 0..NODES {
-                let Some(process) = &mut self.nodes[node].process else { continue };
-                if let Some(status) = process.try_wait()? {
-                    let log = fs::read(self.dir.join(format!("{}.log", name(node))))?;
-                    let log = String::from_utf8_lossy(&log);
+                if let Some(status) = self.processes.nodes[node].reap() {
+                    let log = self.processes.nodes[node].log();
                     let last = log.lines().next_back().unwrap_or_default();
                     self.say(format!("{} ended by itself, {status}: {last}", name(node)));
                     self.start(node)?;
@@ -248,10 +189,7 @@ impl Cluster {
     pub(crate) fn leader(&mut self) -> Result<usize> {
         let began = Instant::now();
         while began.elapsed() < SETTLE_LIMIT {
-            let statuses = self.statuses().into_iter().enumerate();
-            let leaders = statuses.filter_map(|(node, status)| Some((status?, node)));
-            let leaders = leaders.filter(|(status, _)| status.role == Role::Leader);
-            if let Some((_, leader)) = leaders.max_by_key(|(status, _)| status.term) {
+            if let Some(leader) = latest_leader(&self.statuses()) {
                 return Ok(leader);
             }
             self.wait(POLL)?;
@@ -267,11 +205,9 @@ impl Cluster {
         while began.elapsed() < SETTLE_LIMIT {
             self.wait(POLL)?;
             let statuses = self.statuses();
-            let hash = |node: &usize| Some(&statuses[*node].as_ref()?.store.state_hash);
+            let hash = |node: &usize| Some(statuses[*node].as_ref()?.store.state_hash.clone());
             let hashes: Option<Vec<_>> = self.members.iter().map(hash).collect();
-            let Some([first, others @ ..]) = hashes.as_deref() else { continue };
-            if others.iter().all(|hash| hash.index == first.index) {
-                let is_equal = others.iter().all(|hash| hash == first);
+            if let Some(is_equal) = hashes.as_deref().and_then(compare_states) {
                 return if is_equal { Ok(()) } else { self.violation("the members have different states") };
             }
         }
@@ -320,13 +256,38 @@ impl Cluster {
     pub(crate) fn finish(&mut self) -> Result<()> {
         for node in 0..NODES {
             self.stop(node)?;
-            let log = fs::read(self.dir.join(format!("{}.log", name(node)))).unwrap_or_default();
-            let log = String::from_utf8_lossy(&log).into_owned();
+            let log = self.processes.nodes[node].log();
             let panics = log.lines().filter(|line| line.contains("panicked at"));
             self.violations.extend(panics.map(|line| format!("{}: {line}", name(node))));
         }
         Ok(())
     }
+}
+
+/// Prepares all nodes, each on its own host of `network`.
+fn plan(kvd: &Path, dir: &Path, network: &str, flags: &str) -> Processes {
+    // With `--pdeathsig`, the kernel kills the node when this program ends for any reason.
+    let mut program = Command::new("setpriv");
+    program.args(["--pdeathsig", "KILL"]).arg(kvd);
+    let hosts = |port| (1..=NODES).map(move |host| format!("{network}.{host}:{port}"));
+    let addresses: Vec<_> = hosts(CLIENT_PORT).chain(hosts(PEER_PORT)).collect();
+    let mut processes = Processes::new(&program, dir, &addresses, &Vec::from_iter(flags.split(' ')));
+    for (at, node) in processes.nodes.iter_mut().enumerate() {
+        node.dir.push("data");
+        node.join = addresses[NODES..][..FIRST_MEMBERS].join(",");
+        if network == sandbox::NETWORK {
+            let mut nsenter = Command::new("nsenter");
+            nsenter.args([&sandbox::network_of(at), "--"]);
+            node.program = wrap(nsenter, &program);
+        }
+        if at.is_multiple_of(2) {
+            // A simulated power cut discards only the page cache, so it cannot lose a direct write.
+            node.add_flags(&["--log-page-cache"]);
+            // The nodes n1, n3 and n5 serve all connections on worker threads, even on a small machine.
+            node.program.env("KV_CLIENT_THREADS", "3");
+        }
+    }
+    processes
 }
 
 /// Returns the folder with `kvd` and `kvctl`. Cargo builds this program in a subfolder of that

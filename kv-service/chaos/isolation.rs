@@ -20,8 +20,8 @@ pub(crate) use kinds::Kind;
 use crate::cluster::Cluster;
 use crate::judge::judge_noise;
 use crate::nodes::name;
-use crate::noise::{Noise, raise_descriptor_limit};
 use crate::phase::{MIB, Memory, Phase};
+use crate::testkit::noise::{Noise, raise_descriptor_limit};
 use kinds::{Scale, Stage};
 use memory::Sampler;
 use quiet::Quiet;
@@ -173,7 +173,7 @@ impl<'a> Round<'a> {
             self.cluster.settle()?;
         }
         let members = self.cluster.members.clone();
-        self.cluster.kill(&members)?;
+        self.cluster.kill(&members);
         self.cluster.finish()?;
         if self.cluster.violations.is_empty() {
             members.iter().try_for_each(|node| self.cluster.wipe(*node))?;

@@ -5,7 +5,7 @@
 //! `clients` record all answers, and `history` reads every revision of the store. Then `judge` checks the
 //! answers and the history, and `report` shows the result.
 //!
-//! Before the faults, `isolation` runs the careless client of `noise` against a cluster of its own. It records
+//! Before the faults, `isolation` runs the test kit's careless client against a cluster of its own. It records
 //! a `phase` for each kind of noise.
 
 mod clients;
@@ -16,11 +16,12 @@ mod isolation;
 mod judge;
 mod nemesis;
 mod nodes;
-mod noise;
 mod phase;
 mod record;
 mod report;
 mod sandbox;
+#[path = "../testkit/mod.rs"]
+mod testkit;
 
 use std::fs;
 use std::path::PathBuf;
@@ -123,10 +124,7 @@ fn run(mut args: Args) -> Result<bool> {
         sandbox::connect()?;
         sandbox::NETWORK.to_owned()
     } else {
-        // The addresses contain the process id, so that several runs on this machine do not use the
-        // same addresses.
-        let [.., high, low] = std::process::id().to_be_bytes();
-        format!("127.{}.{low}", high | 128)
+        testkit::addresses::own_network()
     };
     let runtime = Runtime::new()?;
     let (noise, violations) = plan.run(&nodes, &network, runtime.handle())?;
@@ -158,7 +156,7 @@ fn torment(args: &Args, runtime: &Runtime, cluster: Cluster, mut report: Report)
     let mut cluster = nemesis.cluster;
     cluster.settle()?;
     let members = cluster.members.clone();
-    cluster.kill(&members)?;
+    cluster.kill(&members);
     members.iter().try_for_each(|node| cluster.start(*node))?;
     cluster.end_leases()?;
     runtime.block_on(clients.finish(&mut record))?;

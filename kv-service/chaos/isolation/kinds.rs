@@ -10,10 +10,11 @@ use kv_client::command::ROOT;
 use kv_client::etcd::etcdserverpb::LeaseKeepAliveRequest;
 use tokio::time::{sleep, timeout};
 
-use crate::noise::Noise;
-use crate::noise::Protocol::{Grpc, Json, Native};
-use crate::noise::http2::Http2;
-use crate::noise::requests::{KEEP_ALIVE, WATCH, watch};
+use crate::testkit::http2::Connection;
+use crate::testkit::noise::Noise;
+use crate::testkit::noise::Protocol::{Grpc, Json, Native};
+use crate::testkit::noise::requests::watch;
+use crate::testkit::requests::{KEEP_ALIVE, WATCH};
 
 /// The prefix of the keys that the sorted ranges read, and that the large delete removes.
 const KEYS: &str = "noise/keys/";
@@ -193,7 +194,7 @@ async fn connect(noise: &Noise, count: usize) -> Result<()> {
     let mut watchers = noise.many_connections(WATCHED, count).await;
     ensure!(watchers.len() == count, "the node serves {} connections, expected {count}", watchers.len());
     noise.fill(WATCHED, 0..1, 8, 0).await?;
-    let events = try_join_all(watchers.iter_mut().map(Http2::answer));
+    let events = try_join_all(watchers.iter_mut().map(Connection::answer));
     timeout(WORK_LIMIT, events).await.context("a watch gets no event")??;
     Ok(())
 }

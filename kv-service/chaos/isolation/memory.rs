@@ -1,11 +1,12 @@
 //! Samples the memory of the nodes from outside, because a stalled node does not report its status.
 
-use std::fs;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::testkit::node::memory;
 
 const INTERVAL: Duration = Duration::from_millis(20);
 /// The sampler kills a node with more memory, to protect the machine.
@@ -62,7 +63,5 @@ impl Sample {
 /// Returns the resident memory of a running process. It excludes mapped files, such as the log, because the
 /// kernel can reclaim their pages.
 pub(super) fn resident(process: Pid) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero())).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+    memory(process, "RssAnon")
 }

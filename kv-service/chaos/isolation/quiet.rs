@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::nodes::name;
-use crate::noise::requests::KEEP_ALIVE;
 use crate::phase::Phase;
+use crate::testkit::requests::KEEP_ALIVE;
 
 pub(super) const KEY: &str = "quiet";
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);

@@ -92,7 +92,7 @@ impl Nemesis {
         let all = self.is_heads();
         let nodes = if all { self.cluster.members.clone() } else { vec![self.choose(Target::Any)?.0] };
         self.cluster.say(format!("power cut of {}", names(&nodes)));
-        self.cluster.kill(&nodes)?;
+        self.cluster.kill(&nodes);
         nodes.iter().try_for_each(|node| self.cluster.lose_cache(*node))?;
         nodes.iter().try_for_each(|node| self.cluster.start(*node))?;
         self.wait_until_caught_up(&nodes)
@@ -101,7 +101,7 @@ impl Nemesis {
     /// Flips one bit in a file of a stopped member. The other members still have the data.
     pub(crate) fn flip_bit(&mut self) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
-        self.cluster.kill(&[node])?;
+        self.cluster.kill(&[node]);
         let folder = self.cluster.folder(node).join("data");
         let mut files: Vec<PathBuf> = Vec::new();
         for part in ["log", "snap"] {

@@ -39,7 +39,7 @@ impl Nemesis {
         let members = &self.cluster.members;
         let spares: Vec<_> = (0..NODES).filter(|node| !members.contains(node)).collect();
         let spare = self.pick(&spares);
-        self.cluster.kill(&[spare])?;
+        self.cluster.kill(&[spare]);
         // In half of the cases, the spare node keeps its old data, like a removed member that
         // returns.
         if self.is_heads() {
@@ -55,7 +55,7 @@ impl Nemesis {
         if self.change(&["member", "remove", &name(node)], kills)? {
             self.cluster.members.retain(|member| *member != node);
             if self.is_heads() {
-                self.cluster.kill(&[node])?;
+                self.cluster.kill(&[node]);
             }
         }
         Ok(())
@@ -69,7 +69,7 @@ impl Nemesis {
 
     /// Replaces a member with a new node of the same name.
     pub(crate) fn replace(&mut self, node: usize) -> Result<()> {
-        self.cluster.kill(&[node])?;
+        self.cluster.kill(&[node]);
         self.cluster.wipe(node)?;
         self.cluster.start(node)?;
         self.change(&["member", "replace", &name(node), "--wait", "15s"], false).map(drop)
@@ -99,7 +99,7 @@ impl Nemesis {
         let command = self.cluster.begin_kvctl(arguments)?;
         sleep(Duration::from_micros(self.rng.below(60_000)));
         self.cluster.say(format!("kill {name} during kvctl {}", arguments[..3].join(" ")));
-        self.cluster.kill(&[victim])?;
+        self.cluster.kill(&[victim]);
         self.wait_between(0, 1500)?;
         self.cluster.start(victim)?;
         self.cluster.report(arguments, &command.wait_with_output()?);

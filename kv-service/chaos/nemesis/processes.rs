@@ -12,7 +12,7 @@ impl Nemesis {
     pub(crate) fn kill(&mut self, target: Target) -> Result<()> {
         let (node, name) = self.choose(target)?;
         self.cluster.say(format!("kill {name}"));
-        self.cluster.kill(&[node])?;
+        self.cluster.kill(&[node]);
         self.wait_between(0, 2500)?;
         self.cluster.start(node)
     }
@@ -28,7 +28,7 @@ impl Nemesis {
     pub(crate) fn kill_all(&mut self) -> Result<()> {
         self.cluster.say("kill all members");
         let mut members = self.cluster.members.clone();
-        self.cluster.kill(&members)?;
+        self.cluster.kill(&members);
         let first = self.below(members.len());
         members.rotate_left(first);
         for node in members {
@@ -70,7 +70,7 @@ impl Nemesis {
                 self.cluster.separate(leader)?;
                 self.wait_between(800, 2500)?;
                 let next = self.other_member(leader);
-                self.cluster.kill(&[next])?;
+                self.cluster.kill(&[next]);
                 self.cluster.heal()?;
                 self.wait_between(300, 2000)?;
                 self.cluster.start(next)
@@ -80,7 +80,7 @@ impl Nemesis {
                 self.cluster.say(format!("kill {name}, and the three leaders after it"));
                 for _ in 0..4 {
                     let leader = self.cluster.leader()?;
-                    self.cluster.kill(&[leader])?;
+                    self.cluster.kill(&[leader]);
                     self.cluster.start(leader)?;
                     self.wait_between(50, 900)?;
                 }
@@ -90,7 +90,7 @@ impl Nemesis {
                 self.cluster.say(format!("freeze {name}, then kill it"));
                 self.cluster.signal(leader, Signal::STOP);
                 self.wait_between(300, 3000)?;
-                self.cluster.kill(&[leader])?;
+                self.cluster.kill(&[leader]);
                 self.cluster.start(leader)
             }
         }

@@ -1,25 +1,26 @@
-//! Starts three processes of kvd or etcd, and finds their leader.
+//! Runs the kit's cluster with kvd or etcd, and observes it through etcd's API, which both serve.
 
 use std::fmt;
-use std::fs::File;
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use kv_client::etcd::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_client::grpc::Grpc;
 use raft_net::connector::TcpConnector;
+use rustix::process::Signal;
 use tokio::net::TcpListener;
-use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::requests::{RANGE, get};
+use crate::testkit::addresses::{free_addresses, own_host};
+use crate::testkit::cluster::{Cluster as Processes, name};
+use crate::testkit::node::Node;
+use crate::testkit::requests::{RANGE, get};
 use crate::{cpu, delay};
 
 const NODES: usize = 3;
-
-/// Outgoing connections use 127.0.0.1, so they cannot take a port of this host before its node starts.
-const ANY_PORT: &str = "127.0.0.2:0";
 
 /// The time limit for starting a cluster, electing a leader or catching up with it.
 const ELECTION_LIMIT: Duration = Duration::from_secs(30);
@@ -39,8 +40,9 @@ pub(crate) enum Program {
 
 /// The running nodes. Dropping the cluster kills them.
 pub(crate) struct Cluster {
-    /// The client address and the process of each node.
-    nodes: Vec<(String, Child)>,
+    processes: Processes,
+    /// Waiting for the end of these nodes would stall the clients, so they stay until the cluster ends.
+    killed: Vec<Node>,
 }
 
 /// The client addresses of the leader and of one follower.
@@ -48,13 +50,6 @@ pub(crate) struct Roles {
     pub(crate) leader: String,
     pub(crate) follower: String,
     pub(crate) term: u64,
-}
-
-/// A port of a node.
-struct Port {
-    listening: String,
-    /// The address that the other nodes call.
-    advertised: String,
 }
 
 impl Cluster {
@@ -66,22 +61,24 @@ impl Cluster {
         delay: Duration,
         flags: &[&str],
     ) -> Result<Self> {
-        let (mut reserved, mut clients, mut peers) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..NODES {
-            clients.push(Port::reserve(delay, &mut reserved).await?);
-            peers.push(Port::reserve(delay, &mut reserved).await?);
+        let (Program::Kvd(path) | Program::Etcd(path)) = program;
+        let (folder, listening) = (folder.join(program.to_string()), free_addresses(2 * NODES));
+        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        let mut processes = Processes::new(&Command::new(path), &folder, &listening, flags);
+        let advertised = if delay.is_zero() { listening } else { relays(listening, delay).await? };
+        let (clients, peers) = advertised.split_at(NODES);
+        for (at, node) in processes.nodes.iter_mut().enumerate() {
+            let mut command = match program {
+                Program::Kvd(_) => {
+                    node.join = peers.join(",");
+                    node.add_flags(&["--advertise-client", &clients[at], "--advertise-peer", &peers[at]]);
+                    node.command()
+                }
+                Program::Etcd(_) => etcd_command(node, &clients[at], &peers[at], peers),
+            };
+            node.spawn(&mut command)?;
         }
-        drop(reserved);
-        let mut nodes = Vec::new();
-        for (index, client) in clients.into_iter().enumerate() {
-            let data = folder.join(program.node_name(index));
-            let log = File::create(data.with_extension("log")).context("cannot create the log of a node")?;
-            let mut command = program.command(index, &data, &client, &peers);
-            command.args(flags).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
-            let process = command.spawn().with_context(|| format!("cannot start {:?}", command.as_std()))?;
-            nodes.push((client.listening, process));
-        }
-        Ok(Self { nodes })
+        Ok(Self { processes, killed: Vec::new() })
     }
 
     /// Waits until all running nodes follow the same running leader.
@@ -100,24 +97,24 @@ impl Cluster {
 
     async fn agreed_roles(&self) -> Option<Roles> {
         let (mut leader, mut follower, mut view) = (None, None, None);
-        for (address, _) in &self.nodes {
+        for address in self.addresses() {
             let status = status(address).await.ok()?;
             let own_view = (status.leader, status.raft_term);
             if *view.get_or_insert(own_view) != own_view {
                 return None;
             }
             let role = if status.header?.member_id == status.leader { &mut leader } else { &mut follower };
-            *role = Some(address.clone());
+            *role = Some(address.to_owned());
         }
         Some(Roles { leader: leader?, follower: follower?, term: view?.1 })
     }
 
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &str> {
-        self.nodes.iter().map(|(address, _)| address.as_str())
+        self.processes.nodes.iter().map(|node| node.client.as_str())
     }
 
     pub(crate) fn pid(&self, address: &str) -> Result<u32> {
-        let pid = self.nodes.iter().find(|(own, _)| own == address).and_then(|(_, process)| process.id());
+        let pid = self.processes.nodes.iter().find(|node| node.client == address).map(Node::pid);
         pid.with_context(|| format!("no node runs at {address}"))
     }
 
@@ -150,17 +147,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Kills the nodes, and waits until they have ended.
-    pub(crate) async fn stop(self) -> Result<()> {
-        for (address, mut process) in self.nodes {
-            process.kill().await.with_context(|| format!("cannot kill the node at {address}"))?;
-        }
-        Ok(())
-    }
-
     /// Kills the node with the client address `address`, as in a crash.
     pub(crate) fn kill(&mut self, address: &str) {
-        self.nodes.retain(|(own, _)| own != address);
+        for node in self.processes.nodes.extract_if(.., |node| node.client == address) {
+            node.try_signal(Signal::KILL);
+            self.killed.push(node);
+        }
     }
 }
 
@@ -175,20 +167,15 @@ pub(crate) async fn status(address: &str) -> Result<StatusResponse> {
     status.with_context(|| format!("cannot read the status of {address}"))
 }
 
-impl Port {
-    /// Gets a port from the operating system. Its listener in `reserved` keeps it from being chosen twice.
-    async fn reserve(delay: Duration, reserved: &mut Vec<TcpListener>) -> Result<Self> {
-        let listener = TcpListener::bind(ANY_PORT).await?;
-        let listening = listener.local_addr()?.to_string();
-        reserved.push(listener);
-        if delay.is_zero() {
-            return Ok(Self { advertised: listening.clone(), listening });
-        }
-        let relay = TcpListener::bind(ANY_PORT).await?;
-        let advertised = relay.local_addr()?.to_string();
-        tokio::spawn(delay::relay(relay, listening.clone(), delay));
-        Ok(Self { listening, advertised })
+/// Starts a delaying relay for each target, and returns the addresses of the relays.
+async fn relays(targets: Vec<String>, delay: Duration) -> Result<Vec<String>> {
+    let mut addresses = Vec::new();
+    for target in targets {
+        let relay = TcpListener::bind((own_host(), 0)).await?;
+        addresses.push(relay.local_addr()?.to_string());
+        tokio::spawn(delay::relay(relay, target, delay));
     }
+    Ok(addresses)
 }
 
 impl fmt::Display for Program {
@@ -200,33 +187,16 @@ impl fmt::Display for Program {
     }
 }
 
-impl Program {
-    fn node_name(&self, index: usize) -> String {
-        format!("{self}{}", index + 1)
-    }
-
-    fn command(&self, index: usize, data: &Path, client: &Port, peers: &[Port]) -> Command {
-        let (Self::Kvd(path) | Self::Etcd(path)) = self;
-        let (mut command, name, peer) = (Command::new(path), self.node_name(index), &peers[index]);
-        match self {
-            Self::Kvd(_) => {
-                let members: Vec<_> = peers.iter().map(|peer| peer.advertised.as_str()).collect();
-                command.args(["run", "--name", &name, "--join", &members.join(",")]).arg("--dir").arg(data);
-                command.args(["--client", &client.listening, "--advertise-client", &client.advertised]);
-                command.args(["--peer", &peer.listening, "--advertise-peer", &peer.advertised]);
-            }
-            Self::Etcd(_) => {
-                let member = |at: usize| format!("{}=http://{}", self.node_name(at), peers[at].advertised);
-                let members: Vec<_> = (0..peers.len()).map(member).collect();
-                command.args(["--name", &name, "--initial-cluster", &members.join(",")]);
-                command.arg("--data-dir").arg(data).args([
-                    format!("--listen-client-urls=http://{}", client.listening),
-                    format!("--advertise-client-urls=http://{}", client.advertised),
-                    format!("--listen-peer-urls=http://{}", peer.listening),
-                    format!("--initial-advertise-peer-urls=http://{}", peer.advertised),
-                ]);
-            }
-        }
-        command
-    }
+/// `client`, `peer` and `peers` are the advertised addresses.
+fn etcd_command(node: &Node, client: &str, peer: &str, peers: &[String]) -> Command {
+    let members: Vec<_> = (0..NODES).map(|at| format!("{}=http://{}", name(at), peers[at])).collect();
+    let mut command = Command::new(node.program.get_program());
+    command.args(["--name", &node.name, "--initial-cluster", &members.join(",")]);
+    command.arg("--data-dir").arg(&node.dir).args(&node.flags).args([
+        format!("--listen-client-urls=http://{}", node.client),
+        format!("--advertise-client-urls=http://{client}"),
+        format!("--listen-peer-urls=http://{}", node.peer),
+        format!("--initial-advertise-peer-urls=http://{peer}"),
+    ]);
+    command
 }

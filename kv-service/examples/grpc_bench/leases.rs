@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::cluster::{Cluster, Program, connect};
-use crate::requests::{GRANT, KEEP_ALIVE};
+use crate::testkit::requests::{GRANT, KEEP_ALIVE};
 
 const TTL: Duration = Duration::from_secs(10);
 

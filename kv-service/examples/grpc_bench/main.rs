@@ -7,10 +7,10 @@ mod cluster;
 mod compare;
 mod cpu;
 mod delay;
-mod http2;
 mod leases;
 mod markdown;
-mod requests;
+#[path = "../../testkit/mod.rs"]
+mod testkit;
 mod turns;
 mod watches;
 

@@ -107,7 +107,7 @@ async fn measure(
         (cluster.roles().await?.term - roles.term).to_string(),
     ];
     figures.extend(waits.iter().map(|wait| time(wait.as_secs_f64())));
-    cluster.stop().await?;
+    drop(cluster);
     fs::remove_dir_all(folder).with_context(|| format!("cannot remove {}", folder.display()))?;
     Ok(figures)
 }

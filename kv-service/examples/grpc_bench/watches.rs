@@ -6,8 +6,8 @@ use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use prost::Message;
 
-use crate::http2::{Connection, encode};
-use crate::requests::prefix_end;
+use crate::testkit::http2::{Connection, encode};
+use crate::testkit::requests::{WATCH, prefix_end};
 
 /// The maximum number of watches on one stream.
 const STREAM_WATCHES: usize = 1000;
@@ -31,7 +31,7 @@ impl Watches {
                 let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) };
                 batch.extend_from_slice(&encode(&request));
             }
-            new.0.stream((), "etcdserverpb.Watch/Watch", [batch.freeze()]);
+            new.0.stream((), WATCH, [batch.freeze()]);
             let mut created = 0;
             while created < count {
                 created += usize::from(new.next().await.context("cannot create a watch")?.created);

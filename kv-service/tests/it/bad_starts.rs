@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, Node, PATIENCE, kvd, touch};
 use crate::folder::contents;
+use crate::testkit::node::wrap;
 
 /// Runs a command until it ends. Returns its exit code and its output.
 fn run(mut command: Command) -> (Option<i32>, String) {
@@ -106,14 +107,9 @@ async fn a_folder_on_a_read_only_mount_prevents_the_start() {
     let dir = &cluster.nodes[0].dir;
     let script = "mount --bind \"$1\" \"$1\" && mount -o remount,ro,bind \"$1\" && shift && exec \"$@\"";
     let in_namespace = |node: &Node| {
-        let inner = node.command();
         let mut command = Command::new("unshare");
-        command
-            .args(["--mount", "sh", "-c", script, "sh"])
-            .arg(&node.dir)
-            .arg(inner.get_program())
-            .args(inner.get_args());
-        command
+        command.args(["--mount", "sh", "-c", script, "sh"]).arg(&node.dir);
+        wrap(command, &node.command())
     };
     let mut probe = Command::new("unshare");
     probe.args(["--mount", "sh", "-c", script, "sh"]).arg(dir).arg("true");

@@ -1,43 +1,21 @@
-//! Runs a cluster of real processes for one test. The processes end when the test ends.
-//!
-//! If a test fails, it prints the last lines of each node's log.
+//! Adds to the kit's cluster what only tests need: the programs under test, and steps that panic on failure.
 
-use std::fs::{self, File, OpenOptions};
-use std::net::{Ipv4Addr, TcpListener};
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-use kv_client::protocol::{Consistency, NodeStatus, Role};
+use kv_client::protocol::{Consistency, NodeStatus};
 use kv_client::{Client, Options, ReadOptions};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
-use tempfile::TempDir;
+use rustix::process::{Signal, WaitId, WaitIdOptions, waitid};
 
-/// The maximum time that a test waits for an event. This time is long enough even for a machine
-/// under high load.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-
-const POLL: Duration = Duration::from_millis(20);
-const LOG_LINES_SHOWN: usize = 60;
-
-/// The nodes of a cluster. The `--join` list of each node contains the initial members.
-pub(crate) struct Cluster {
-    pub(crate) nodes: Vec<Node>,
-    dir: TempDir,
-}
-
-/// A node, which may be running or stopped.
-pub(crate) struct Node {
-    pub(crate) name: String,
-    pub(crate) client: String,
-    pub(crate) peer: String,
-    pub(crate) dir: PathBuf,
-    pub(crate) log_file: PathBuf,
-    join: String,
-    flags: Vec<String>,
-    child: Option<Child>,
-}
+pub(crate) use crate::testkit::addresses::free_addresses;
+pub(crate) use crate::testkit::cluster::Cluster;
+use crate::testkit::cluster::name;
+pub(crate) use crate::testkit::node::{Node, client};
+use crate::testkit::node::{memory, wrap};
+use crate::testkit::waiting::POLL;
+pub(crate) use crate::testkit::waiting::{PATIENCE, eventually};
 
 impl Cluster {
     pub(crate) fn start(count: usize) -> Self {
@@ -51,53 +29,25 @@ impl Cluster {
         cluster
     }
 
-    /// Prepares `count` nodes without starting them.
+    /// Prepares `count` nodes in a temporary folder, without starting them.
     pub(crate) fn plan(count: usize, flags: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("a folder for the test");
-        let addresses = free_addresses(2 * count);
-        let (clients, peers) = addresses.split_at(count);
-        let join = peers.join(",");
-        let nodes = (0..count).map(|at| {
-            let name = format!("n{}", at + 1);
-            Node {
-                client: clients[at].clone(),
-                peer: peers[at].clone(),
-                dir: dir.path().join(&name),
-                log_file: dir.path().join(format!("{name}.log")),
-                join: join.clone(),
-                flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
-                child: None,
-                name,
-            }
-        });
-        Self { nodes: nodes.collect(), dir }
+        let mut cluster =
+            Self::new(kvd().env("KV_LOG_SEGMENT", "1MiB"), dir.path(), &free_addresses(2 * count), flags);
+        cluster.temporary = Some(dir);
+        cluster
     }
 
     /// Starts another node, whose `--join` list contains the initial members and the new node. The
     /// new node is not a member yet. Returns its position in `nodes`.
     pub(crate) fn add(&mut self) -> usize {
-        let [client, peer] = <[String; 2]>::try_from(free_addresses(2)).expect("as many as asked for");
-        let name = format!("n{}", self.nodes.len() + 1);
-        let first = &self.nodes[0];
-        let mut node = Node {
-            dir: self.dir.path().join(&name),
-            log_file: self.dir.path().join(format!("{name}.log")),
-            join: format!("{},{peer}", first.join),
-            flags: first.flags.clone(),
-            child: None,
-            name,
-            client,
-            peer,
-        };
+        let (first, addresses) = (&self.nodes[0], free_addresses(2));
+        let mut node =
+            Node::new(&first.program, self.scratch(), name(self.nodes.len()), &addresses[0], &addresses[1]);
+        (node.join, node.flags) = (format!("{},{}", first.join, node.peer), first.flags.clone());
         node.start();
         self.nodes.push(node);
         self.nodes.len() - 1
-    }
-
-    /// Returns the folder that contains the nodes' folders. The folder is removed at the end of the
-    /// test.
-    pub(crate) fn scratch(&self) -> &Path {
-        self.dir.path()
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -111,71 +61,9 @@ impl Cluster {
         let options = Options { deadline: PATIENCE, endpoints_only: true, ..Options::default() };
         Client::new(endpoints, options).expect("at least one address")
     }
-
-    /// Waits for a leader that has applied an entry of its term. Returns its position in `nodes`.
-    pub(crate) async fn leader(&self) -> usize {
-        eventually("a leader", async || {
-            let mut leaders = Vec::new();
-            for (at, node) in self.nodes.iter().enumerate() {
-                match node.status().await {
-                    Some(status) if status.role == Role::Leader => leaders.push((status.term, at)),
-                    _ => {}
-                }
-            }
-            let (_, at) = leaders.into_iter().max()?;
-            let client = self.nodes[at].own_client();
-            client.get(b"?").await.is_ok().then_some(at)
-        })
-        .await
-    }
-
-    /// Returns the position of a node that is not the leader.
-    pub(crate) async fn follower(&self) -> usize {
-        (self.leader().await + 1) % self.nodes.len()
-    }
-
-    /// Waits until all running nodes have applied the same entries. Fails if the hashes of their
-    /// states differ. Returns the common hash.
-    pub(crate) async fn settle(&self) -> String {
-        let running: Vec<_> = self.nodes.iter().filter(|node| node.child.is_some()).collect();
-        eventually("equal states", async || {
-            let mut hashes = Vec::new();
-            for node in &running {
-                hashes.push(node.status().await?.store.state_hash);
-            }
-            let index = hashes[0].index;
-            let settled = index > 0 && hashes.iter().all(|hash| hash.index == index);
-            settled.then(|| {
-                assert!(hashes.iter().all(|hash| hash.hash == hashes[0].hash), "states differ: {hashes:?}");
-                hashes[0].hash.clone()
-            })
-        })
-        .await
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for node in &mut self.nodes {
-            if node.child.is_some() {
-                node.kill();
-            }
-        }
-        if std::thread::panicking() {
-            self.nodes.iter().for_each(Node::show_log);
-        }
-    }
 }
 
 impl Node {
-    pub(crate) fn command(&self) -> Command {
-        let mut command = kvd();
-        command.args(["run", "--name", &self.name, "--client", &self.client, "--peer", &self.peer]);
-        command.args(["--join", &self.join, "--dir"]).arg(&self.dir).env("KV_LOG_SEGMENT", "1MiB");
-        command.args(&self.flags);
-        command
-    }
-
     /// Makes the next start of the node use the flags in `command_line`. The node keeps its own data folder.
     pub(crate) fn run_instead(&mut self, command_line: &str) {
         let words: Vec<_> = command_line.split(' ').collect();
@@ -204,16 +92,12 @@ impl Node {
 
     /// Starts the node with additional flags.
     pub(crate) fn start_with(&mut self, flags: &[&str]) {
-        self.flags.extend(flags.iter().map(|&flag| flag.to_owned()));
+        self.add_flags(flags);
         self.start();
     }
 
     pub(crate) fn join_instead(&mut self, join: &str) {
         self.join = join.to_owned();
-    }
-
-    pub(crate) fn is_running(&self) -> bool {
-        self.child.is_some()
     }
 
     /// Kills the node and removes its data folder.
@@ -223,7 +107,7 @@ impl Node {
     }
 
     pub(crate) fn start(&mut self) {
-        self.spawn(self.command());
+        self.spawn(&mut self.command()).expect("kvd starts");
     }
 
     /// Starts the node with a hard limit of open files.
@@ -233,30 +117,9 @@ impl Node {
 
     /// Starts the node from a shell that has run `command`.
     pub(crate) fn start_after(&mut self, command: &str) {
-        let (kvd, mut shell) = (self.command(), Command::new("sh"));
+        let mut shell = Command::new("sh");
         shell.args(["-c", &format!("{command} && exec \"$@\""), "sh"]);
-        shell.arg(kvd.get_program()).args(kvd.get_args());
-        for (name, value) in kvd.get_envs() {
-            match value {
-                Some(value) => shell.env(name, value),
-                None => shell.env_remove(name),
-            };
-        }
-        self.spawn(shell);
-    }
-
-    fn spawn(&mut self, mut command: Command) {
-        assert!(self.child.is_none(), "{} runs already", self.name);
-        let log = OpenOptions::new().create(true).append(true).open(&self.log_file).expect("a log file");
-        let output = log.try_clone().expect("a log file");
-        command.stdin(Stdio::null()).stdout(output).stderr(log);
-        self.child = Some(command.spawn().expect("kvd starts"));
-    }
-
-    pub(crate) fn kill(&mut self) {
-        let mut child = self.child.take().unwrap_or_else(|| panic!("{} does not run", self.name));
-        child.kill().expect("a child can be killed");
-        child.wait().expect("a killed child ends");
+        self.spawn(&mut wrap(shell, &self.command())).expect("kvd starts");
     }
 
     /// Stops the node with SIGTERM and returns its exit status.
@@ -267,43 +130,22 @@ impl Node {
 
     /// Waits until the node ends, and returns its exit status.
     pub(crate) async fn ended(&mut self) -> ExitStatus {
-        let child = self.child.as_mut().unwrap_or_else(|| panic!("{} does not run", self.name));
-        let status = eventually("its end", async || child.try_wait().expect("a child of this test")).await;
-        self.child = None;
-        status
-    }
-
-    /// Returns the id of the node's process.
-    pub(crate) fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name)).id()
+        assert!(self.is_running(), "{} does not run", self.name);
+        eventually("its end", async || self.reap()).await
     }
 
     /// Returns the field `name` of `/proc/PID/status` in bytes: `VmRSS` is resident memory, `VmHWM` its peak.
     pub(crate) fn memory(&self, name: &str) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the process runs");
-        let line = status.lines().find(|line| line.starts_with(name)).expect("the name exists");
-        line.split_whitespace().find_map(|word| word.parse::<u64>().ok()).expect("it has a number") * 1024
+        memory(self.running(), name).expect("the process runs, and the name exists")
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        let child = self.child.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name));
-        let pid = Pid::from_raw(i32::try_from(child.id()).expect("pids are small")).expect("pids are not 0");
-        kill_process(pid, signal).expect("a child can be signalled");
+        assert!(self.try_signal(signal), "{} does not run", self.name);
         if signal == Signal::STOP {
             // Waits until the process has really stopped, because signals are delivered asynchronously.
             let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-            waitid(WaitId::Pid(pid), stopped).expect("a child of this test");
+            waitid(WaitId::Pid(self.running()), stopped).expect("a child of this test");
         }
-    }
-
-    /// Creates a client whose only endpoint is this node.
-    pub(crate) fn own_client(&self) -> Client {
-        client([self.client.as_str()])
-    }
-
-    /// Returns the status of the node, or `None` if it does not answer.
-    pub(crate) async fn status(&self) -> Option<NodeStatus> {
-        self.own_client().status(&self.client).await.ok()
     }
 
     /// Waits until the node answers, and returns its status.
@@ -324,10 +166,6 @@ impl Node {
         eventually(&what, async || (self.applied(key).await? == value).then_some(())).await;
     }
 
-    pub(crate) fn log(&self) -> String {
-        fs::read_to_string(&self.log_file).unwrap_or_default()
-    }
-
     /// Waits until the node's log contains `text`.
     pub(crate) async fn says(&self, text: &str) {
         eventually(&format!("{text:?} in the log of {}", self.name), async || {
@@ -344,13 +182,6 @@ impl Node {
             assert_eq!(status.leader_id, None, "{} found a leader in term {}", self.name, status.term);
             tokio::time::sleep(POLL).await;
         }
-    }
-
-    fn show_log(&self) {
-        let log = self.log();
-        let lines: Vec<_> = log.lines().collect();
-        let shown = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
-        eprintln!("--- last lines of {}:\n{}", self.log_file.display(), shown.join("\n"));
     }
 }
 
@@ -374,36 +205,6 @@ pub(crate) fn kvctl() -> Command {
     let mut command = Command::new(kvctl);
     command.env_remove("KV_ENDPOINTS");
     command
-}
-
-/// Creates a client of these nodes. The time limit of its calls is 10 seconds.
-pub(crate) fn client<'a>(endpoints: impl IntoIterator<Item = &'a str>) -> Client {
-    let client = Client::new(endpoints, Options::default()).expect("there are endpoints");
-    client.with_deadline(Duration::from_secs(10))
-}
-
-/// Calls `attempt` repeatedly until it returns a value. Panics after [`PATIENCE`]. `what` describes
-/// the expected event in the message.
-pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        if let Some(found) = attempt().await {
-            return found;
-        }
-        assert!(Instant::now() < end, "waited for {what} in vain");
-        tokio::time::sleep(POLL).await;
-    }
-}
-
-/// Returns free ports on a loopback address that only this process uses. Other tests use other addresses, so
-/// their connections cannot take the ports of a node while it is stopped.
-pub(crate) fn free_addresses(count: usize) -> Vec<String> {
-    static TAKEN: AtomicU8 = AtomicU8::new(1);
-    let [.., high, low] = std::process::id().to_be_bytes();
-    let host = Ipv4Addr::new(127, high, low, TAKEN.fetch_add(1, Ordering::Relaxed));
-    let bind = |_| TcpListener::bind((host, 0)).or_else(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
-    let ports: Vec<_> = (0..count).map(|at| bind(at).expect("a free port")).collect();
-    ports.iter().map(|port| port.local_addr().expect("it is bound").to_string()).collect()
 }
 
 /// Returns the number in the environment variable, or `usual` if it is unset. Developers set such variables

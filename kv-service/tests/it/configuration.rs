@@ -1,9 +1,9 @@
 //! Tests the sources of the settings of `kvd`: flags, environment variables, a settings file and
 //! defaults.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 
 use crate::cluster::{Cluster, client, eventually, kvd};
 
@@ -94,33 +94,22 @@ fn invalid_settings_are_refused_with_their_place() {
     assert!(text.contains("missing.toml: cannot read the settings"), "{text}");
 }
 
-/// A process that is killed when the test ends.
-pub(crate) struct Running(pub(crate) Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.kill().expect("a child can be killed");
-        self.0.wait().expect("a killed child ends");
-    }
-}
-
 #[tokio::test]
 async fn without_flags_a_node_serves_alone_and_says_where_its_data_is() {
     let home = tempfile::tempdir().unwrap();
     // Other programs may use the default ports, so the test sets free ports with environment
     // variables.
-    let node = &Cluster::plan(1, &[]).nodes[0];
-    let log = home.path().join("log");
+    let node = &mut Cluster::plan(1, &[]).nodes[0];
     let mut command = kvd();
     command.arg("run").env("HOME", home.path()).env_remove("XDG_DATA_HOME");
-    command.env("KV_CLIENT", &node.client).env("KV_PEER", &node.peer).stderr(File::create(&log).unwrap());
-    let _running = Running(command.spawn().expect("kvd starts"));
+    command.env("KV_CLIENT", &node.client).env("KV_PEER", &node.peer);
+    node.spawn(&mut command).unwrap();
     let client = client([node.client.as_str()]);
     eventually("an acknowledged write", async || client.put(b"hello", b"world").await.ok()).await;
     assert_eq!(client.get(b"hello").await.unwrap().value.unwrap().bytes, "world");
     let data = home.path().join(".local/share/kvd");
     assert!(data.join("log/meta").is_file());
-    let log = fs::read_to_string(&log).unwrap();
+    let log = node.log();
     assert!(log.contains(&format!("with its data in {}", data.display())), "{log}");
 }
 

@@ -1,13 +1,12 @@
 //! Tests `kvd etcd`, and `kvd` under the name `etcd`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use raft_net::connector::TcpConnector;
 
-use crate::cluster::{Cluster, PATIENCE, eventually, kvd};
-use crate::configuration::Running;
+use crate::cluster::{Cluster, Node, PATIENCE, eventually, kvd};
 use crate::http::{exchange, request};
 
 fn etcd() -> Command {
@@ -25,9 +24,9 @@ fn output(command: &mut Command, code: i32) -> String {
 
 #[tokio::test]
 async fn a_node_starts_from_flags_then_from_a_file_and_then_from_the_translation() {
-    let cluster = Cluster::plan(1, &[]);
-    let (node, yaml, toml) =
-        (&cluster.nodes[0], cluster.scratch().join("yaml"), cluster.scratch().join("toml"));
+    let mut cluster = Cluster::plan(1, &[]);
+    let (yaml, toml) = (cluster.scratch().join("yaml"), cluster.scratch().join("toml"));
+    let node = &mut cluster.nodes[0];
     let (clients, peers) = (format!("http://{}", node.client), format!("http://{}", node.peer));
     let settings = [
         ("data-dir", node.dir.to_str().unwrap()),
@@ -38,29 +37,27 @@ async fn a_node_starts_from_flags_then_from_a_file_and_then_from_the_translation
         ("snapshot-count", "10000"),
     ];
     let flags = settings.map(|(name, value)| format!("-{name}={value}"));
-    let start = |command: &mut Command| {
-        command.env("KV_LOG_SEGMENT", "1MiB").stderr(File::create(&node.log_file).unwrap());
-        Running(command.spawn().expect("kvd starts"))
-    };
-    let running = start(etcd().args(&flags).env("KV_TLS_CA", "meant for kvctl"));
+    let file = settings.map(|(name, value)| format!("{name}: {value}\n")).concat();
+    let start =
+        |node: &mut Node, command: &mut Command| node.spawn(command.env("KV_LOG_SEGMENT", "1MiB")).unwrap();
+    start(node, etcd().args(&flags).env("KV_TLS_CA", "meant for kvctl"));
     eventually("a write", async || node.own_client().put(b"a", b"1").await.ok()).await;
     assert_eq!(node.log().matches("ignoring flag --snapshot-count").count(), 1);
     let printed = output(etcd().arg("--version"), 0);
     let version = printed.lines().next().unwrap().strip_prefix("etcd Version: ").unwrap();
     let page = exchange(&TcpConnector, &node.client, &request("GET", "/version", b"", b""), PATIENCE).await;
     assert!(page.contains(&format!("\"etcdserver\":\"{version}\"")), "{page}");
-    drop(running);
+    node.kill();
 
-    let file = settings.map(|(name, value)| format!("{name}: {value}\n")).concat();
     fs::write(&yaml, file + "initial-cluster-state: existing").unwrap();
-    let running = start(kvd().args(["etcd", "--config-file"]).arg(&yaml));
+    start(node, kvd().args(["etcd", "--config-file"]).arg(&yaml));
     node.has_applied("a", b"1").await;
-    drop(running);
+    node.kill();
 
     let translation = output(kvd().args(["config", "etcd"]).args(&flags).env("KV_HISTORY_SIZE", "9MiB"), 0);
     assert!(translation.contains("history-size = \"9MiB\""), "{translation}");
     fs::write(&toml, translation).unwrap();
-    let _running = start(kvd().args(["run", "--config"]).arg(&toml));
+    start(node, kvd().args(["run", "--config"]).arg(&toml));
     node.has_applied("a", b"1").await;
 }
 

@@ -9,6 +9,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::BytesMut;
 use kv_client::TcpConnector;
 use kv_client::protocol::{Body, ClientHello, PREAMBLE, ProtocolRange, Request, decode_head, encode_head};
 use kv_service::config::{Command, Config, Invocation};
@@ -16,6 +17,7 @@ use raft_core::rng::Rng;
 
 use crate::cluster::{Cluster, PATIENCE, number};
 use crate::http::{PAGES, calls, exchange, request};
+use crate::testkit::frames::{DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, frame, text};
 use crate::{raw, users};
 use inputs::Inputs;
 
@@ -95,14 +97,11 @@ async fn native_frames() {
 
 #[tokio::test]
 async fn grpc_frames() {
-    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
-        [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-    };
-    let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
     // The test omits the calls that manage users, because each new password takes long to hash.
     let calls: Vec<_> = calls().into_iter().filter(|(_, path)| !path.contains("Auth/User")).collect();
     attack_open("app/", |inputs| {
-        let mut bytes = frame(4, 0, 0, &[]);
+        let mut bytes = BytesMut::new();
+        frame(&mut bytes, SETTINGS, 0, 0, &[]);
         for stream in [1, 3, 5, 7] {
             let among = inputs.pick(&[6, calls.len()]);
             let path = format!("/{}", inputs.pick(&calls[..among]).1);
@@ -113,9 +112,10 @@ async fn grpc_frames() {
             let message = inputs.protobuf(3);
             let message = inputs.mutate(message);
             let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
-            bytes.extend([frame(1, 4, stream, &headers), frame(0, 1, stream, &data)].concat());
+            frame(&mut bytes, HEADERS, END_HEADERS, stream, &headers);
+            frame(&mut bytes, DATA, END_STREAM, stream, &data);
         }
-        [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &inputs.mutate(bytes)].concat()
+        [PREFACE, &inputs.mutate(bytes.to_vec())].concat()
     })
     .await;
 }

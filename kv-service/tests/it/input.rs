@@ -4,12 +4,11 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use raft_net::tls::{Tls, TlsFiles};
 
 use crate::cluster::{Cluster, eventually, kvctl, kvd};
-use crate::configuration::Running;
 
 const NAME: &str = "a\x1b[31m\n\u{202e}\"b";
 const ESCAPED: &str = r#"a\u{1b}[31m\n\u{202e}"b"#;
@@ -256,4 +255,14 @@ fn a_command_gets_the_whole_key_even_if_it_has_a_0_byte() {
     assert_eq!(line, r"a\0b $c|YQBiICRj");
     let (key, _) = run(&mut at(&cluster, &["shell"]), b"lock 'l\0k' -- printenv KV_LOCK_KEY", 0);
     assert!(key.starts_with(r"l\0k"), "{key}");
+}
+
+/// A process that is killed when the test ends.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.kill().expect("a child can be killed");
+        self.0.wait().expect("a killed child ends");
+    }
 }

@@ -2,9 +2,6 @@
 
 mod connections;
 mod memory;
-#[path = "../../chaos/noise.rs"]
-#[expect(dead_code, reason = "only the chaos program uses the behaviours that take long")]
-mod noise;
 mod waiting;
 mod work;
 
@@ -16,8 +13,9 @@ use tokio::time::timeout;
 
 use crate::cluster::{Cluster, Node, PATIENCE, eventually};
 use crate::http;
-use noise::Noise;
-use noise::requests::{LARGE, LARGE_BYTES, PUT, RANGE, WATCH, get, put, watch};
+use crate::testkit::noise::requests::{LARGE, LARGE_BYTES, watch};
+use crate::testkit::noise::{self, Noise};
+use crate::testkit::requests::{PUT, RANGE, WATCH, get, put};
 
 const RESOURCE_EXHAUSTED: u16 = 8;
 const TIME_TO_LIVE: &str = "etcdserverpb.Lease/LeaseTimeToLive";

@@ -49,6 +49,8 @@ mod store;
 mod strangers;
 mod supervision;
 mod survival;
+#[path = "../../testkit/mod.rs"]
+mod testkit;
 mod tutorial;
 mod users;
 mod watches;

@@ -8,6 +8,7 @@ use std::process::Stdio;
 use tokio::process::Command;
 
 use crate::cluster::{kvctl, kvd};
+use crate::testkit::addresses::own_host;
 
 const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
 
@@ -42,7 +43,7 @@ async fn the_commands_of_the_tutorial_work() {
     let folder = tempfile::tempdir().unwrap();
     let path = path(install(&folder.path().join("package")));
     // The tutorial uses fixed ports, so the test moves them to a loopback address that no other test uses.
-    let address = format!("127.{}.{}.1", std::process::id() % 200 + 20, std::process::id() / 200 % 250);
+    let address = own_host();
     let script: String = blocks("sh").into_iter().flat_map(|block| [block, "\n"]).collect();
     // The trap kills the nodes when the script exits, even after a failed command.
     let start = "set -euo pipefail\ntrap 'kill -9 $(cat *.pid) 2> /dev/null || true' EXIT\n";

@@ -8,8 +8,8 @@ use kv_client::grpc::Grpc;
 use tokio::time::{Instant, interval};
 
 use super::tally::{Tally, Window};
-use crate::http2::{Connection, encode};
-use crate::requests::{PUT, RANGE, fill, get, key, put};
+use crate::testkit::http2::{Connection, encode};
+use crate::testkit::requests::{PUT, RANGE, fill, get, key, put};
 
 pub(super) const VALUE: &[u8] = &[b'v'; 256];
 const PREFIX: &str = "/plain/";

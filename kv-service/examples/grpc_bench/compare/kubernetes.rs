@@ -24,8 +24,10 @@ use tokio::task::JoinSet;
 use super::callers::{self, Caller, VALUE};
 use super::tally::{Tally, Window};
 use crate::cluster::connect;
-use crate::http2::encode;
-use crate::requests::{GRANT, LONG_LEASE, RANGE, REVOKE, TXN, fill, get, key, list, put, transaction};
+use crate::testkit::http2::encode;
+use crate::testkit::requests::{
+    GRANT, LONG_LEASE, RANGE, REVOKE, TXN, fill, get, key, list, put, transaction,
+};
 use crate::watches::{self, Watches};
 
 const PREFIX: &str = "/registry/pods/";

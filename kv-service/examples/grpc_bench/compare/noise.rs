@@ -16,8 +16,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::tally::{Tally, Window};
-use crate::http2::{Connection, encode};
-use crate::requests::{GRANT, KEEP_ALIVE, LONG_LEASE, RANGE, TXN, fill, key, list, put, transaction};
+use crate::testkit::http2::{Connection, encode};
+use crate::testkit::requests::{
+    GRANT, KEEP_ALIVE, LONG_LEASE, RANGE, TXN, fill, key, list, put, transaction,
+};
 
 const PREFIX: &str = "/noise/";
 const KEYS: usize = 20_000;

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::callers::VALUE;
 use super::tally::{Tally, Window};
-use crate::http2::{Connection, encode};
-use crate::requests::{PUT, key, put};
+use crate::testkit::http2::{Connection, encode};
+use crate::testkit::requests::{PUT, key, put};
 use crate::watches::{self, Watches};
 
 const PREFIX: &str = "/watched/";

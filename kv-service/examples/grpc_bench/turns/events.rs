@@ -13,7 +13,9 @@ use kv_client::{Client, Options};
 use tokio::task::JoinSet;
 
 use crate::cluster::{Roles, connect, status};
-use crate::requests::{LONG_LEASE, RANGE, REVOKE, TXN, fill, grant, key, list, prefix_end, put, transaction};
+use crate::testkit::requests::{
+    LONG_LEASE, RANGE, REVOKE, TXN, fill, grant, key, list, prefix_end, put, transaction,
+};
 use crate::watches::{self, Watches};
 
 const PREFIX: &str = "/many/";

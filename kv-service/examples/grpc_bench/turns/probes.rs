@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::connect;
-use crate::requests::{KEEP_ALIVE, PUT, RANGE, get, grant, put};
+use crate::testkit::requests::{KEEP_ALIVE, PUT, RANGE, get, grant, put};
 
 const KEY: &str = "/probe";
 

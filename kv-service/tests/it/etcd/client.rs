@@ -8,6 +8,8 @@ use kv_client::grpc::{Call, GrpcError};
 use prost::Message;
 use tokio::time::timeout;
 
+use crate::testkit::frames::grpc;
+
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A gRPC connection to a node.
@@ -99,13 +101,7 @@ impl<Q: Message, A: Message + Default> Stream<Q, A> {
 
     /// Sends the requests in one piece, so that they arrive together even on a busy machine.
     pub(super) fn send_all(&self, requests: impl IntoIterator<Item = Q>) {
-        let mut bytes = Vec::new();
-        for request in requests {
-            bytes.push(0);
-            bytes.extend(u32::try_from(request.encoded_len()).expect("a short request").to_be_bytes());
-            bytes.extend(request.encode_to_vec());
-        }
-        self.0.send_bytes(bytes.into());
+        self.0.send_bytes(requests.into_iter().flat_map(|request| grpc(&request)).collect());
     }
 
     /// Waits for the next answer, or for the error with which the call ends.

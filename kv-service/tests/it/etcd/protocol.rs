@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use bytes::BytesMut;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use kv_client::TcpConnector;
@@ -23,6 +24,9 @@ use super::watches::{add, create, open};
 use super::{eventually, start_alone};
 use crate::cluster::{Cluster, PATIENCE};
 use crate::http::{calls, exchange, request};
+use crate::testkit::frames::{
+    DATA, END_HEADERS, END_STREAM, HEAD_BYTES, HEADERS, Head, PREFACE, SETTINGS, frame, text,
+};
 
 fn compressed(message: &impl Message) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
@@ -125,13 +129,8 @@ const OLD_HEADERS: [(&str, &str); 9] = [
     ("hasleader", "true"),
 ];
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
 /// The first call adds [`OLD_HEADERS`] to the table of HPACK, and the others refer to them. `[RFC 7541 §6]`
 fn old_headers(stream: u32, path: &str) -> Vec<u8> {
-    let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
     let header = |(at, (name, value)): (usize, (&str, &str))| match stream {
         1 => [vec![0x40], text(name), text(value)].concat(),
         _ => vec![0x80 | (61 + OLD_HEADERS.len() - at) as u8],
@@ -142,10 +141,12 @@ fn old_headers(stream: u32, path: &str) -> Vec<u8> {
 /// Returns the headers with which the node ends a stream.
 async fn trailers(socket: &mut TcpStream, stream: u32) -> std::io::Result<String> {
     loop {
-        let (head, flags, id) = (socket.read_u32().await?, socket.read_u8().await?, socket.read_u32().await?);
-        let mut payload = vec![0; head as usize >> 8];
+        let mut head = [0; HEAD_BYTES];
+        socket.read_exact(&mut head).await?;
+        let Head { length, flags, id, .. } = Head::decode(&head);
+        let mut payload = vec![0; length];
         socket.read_exact(&mut payload).await?;
-        if id == stream && flags & 1 == 1 {
+        if id == stream && flags & END_STREAM != 0 {
             return Ok(String::from_utf8_lossy(&payload).into_owned());
         }
     }
@@ -155,10 +156,9 @@ async fn trailers(socket: &mut TcpStream, stream: u32) -> std::io::Result<String
 async fn each_call_accepts_the_headers_of_old_clients_on_every_request() {
     let (cluster, _) = start_alone(&[]).await;
     let mut socket = TcpStream::connect(&cluster.nodes[0].client).await.unwrap();
-    socket
-        .write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat())
-        .await
-        .unwrap();
+    let mut output = BytesMut::from(PREFACE);
+    frame(&mut output, SETTINGS, 0, 0, &[]);
+    socket.write_all_buf(&mut output).await.unwrap();
     let mut paths: Vec<_> = calls().into_iter().map(|(_, path)| path).collect();
     paths.extend([
         "etcdserverpb.KV/RangeStream",
@@ -172,8 +172,9 @@ async fn each_call_accepts_the_headers_of_old_clients_on_every_request() {
             Some("Downgrade") => (b"", "unknown method Downgrade"),
             _ => (b"\0\0\0\0\x01\xff", "the request is not valid"),
         };
-        let headers = frame(1, 4, stream, &old_headers(stream, &format!("/{path}")));
-        socket.write_all(&[headers, frame(0, 1, stream, message)].concat()).await.unwrap();
+        frame(&mut output, HEADERS, END_HEADERS, stream, &old_headers(stream, &format!("/{path}")));
+        frame(&mut output, DATA, END_STREAM, stream, message);
+        socket.write_all_buf(&mut output).await.unwrap();
         let found = timeout(PATIENCE, trailers(&mut socket, stream)).await.unwrap().unwrap();
         assert!(found.contains(expected), "{path}: {found:?}");
     }

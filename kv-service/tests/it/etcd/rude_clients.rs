@@ -13,12 +13,9 @@ use tokio::time::timeout;
 use super::store::put;
 use super::{Grpc, failed, start};
 use crate::cluster::Cluster;
+use crate::testkit::requests::get;
 
 const MEGABYTE: usize = 1_000_000;
-
-fn get(key: &str) -> RangeRequest {
-    RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() }
-}
 
 #[tokio::test]
 async fn unread_changes_need_little_memory_and_delay_no_other_call() {

@@ -6,10 +6,10 @@ use kv_client::etcd::etcdserverpb::WatchResponse;
 use prost::Message;
 use tokio::time::timeout;
 
-use super::noise::requests::{PUT, put};
-use super::noise::{Noise, raise_descriptor_limit};
 use super::{assert_serves, call, connect, start};
 use crate::cluster::{Cluster, Node, PATIENCE, eventually};
+use crate::testkit::noise::{Noise, raise_descriptor_limit};
+use crate::testkit::requests::{PUT, put};
 
 const DESCRIPTORS: usize = 256;
 

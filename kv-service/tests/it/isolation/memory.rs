@@ -7,10 +7,11 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_client::etcd::etcdserverpb::{LeaseTimeToLiveRequest, RangeResponse};
 use tokio::time::sleep;
 
-use super::noise::requests::{LARGE, LARGE_BYTES, RANGE, get};
-use super::noise::{Noise, Protocol};
 use super::{SMALL_BUDGET, TIME_TO_LIVE, assert_serves, call, connect, metric, start};
 use crate::cluster::{Cluster, Node, eventually};
+use crate::testkit::noise::requests::{LARGE, LARGE_BYTES};
+use crate::testkit::noise::{Noise, Protocol};
+use crate::testkit::requests::{RANGE, get};
 
 const MIB: u64 = 1 << 20;
 /// The budget, its fixed addition, and the slack of the allocator.

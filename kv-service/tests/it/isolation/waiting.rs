@@ -17,10 +17,11 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::noise::requests::{LARGE, LARGE_BYTES, PUT, RANGE, WATCH, get, key, put, watch};
 use super::{SMALL_BUDGET, TIME_TO_LIVE, call, connect, next, start, unless_busy};
 use crate::cluster::{PATIENCE, eventually};
 use crate::http;
+use crate::testkit::noise::requests::{LARGE, LARGE_BYTES, watch};
+use crate::testkit::requests::{PUT, RANGE, WATCH, get, key, put};
 
 const CAMPAIGN: &str = "v3electionpb.Election/Campaign";
 
@@ -74,7 +75,7 @@ async fn a_json_watch_gets_a_revision_that_needs_half_of_the_budget() {
     assert!(next().await.contains("created"));
     writer.large_delete("k/").await.unwrap();
     assert_eq!(next().await.matches("DELETE").count(), 100);
-    writer.call::<()>(PUT, &put(&key("k/", 0), "1")).await.unwrap();
+    writer.call::<()>(PUT, &put(key("k/", 0), "1")).await.unwrap();
     assert!(next().await.contains("events"));
 }
 

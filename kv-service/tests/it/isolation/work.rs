@@ -16,12 +16,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::noise::Noise;
-use super::noise::requests::{
-    KEEP_ALIVE, RANGE, SMALL, TXN, WATCH, hello, native, sorted, transaction, watch,
-};
 use super::{TIME_TO_LIVE, call, connect, metric, next, start};
 use crate::cluster::{Cluster, PATIENCE, eventually};
+use crate::testkit::noise::Noise;
+use crate::testkit::noise::requests::{SMALL, hello, native, sorted, watch};
+use crate::testkit::requests::{KEEP_ALIVE, RANGE, TXN, WATCH, transaction};
 
 #[tokio::test]
 async fn each_message_of_a_burst_on_one_stream_is_answered() {

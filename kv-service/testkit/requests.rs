@@ -12,6 +12,7 @@ use kv_client::grpc::Grpc;
 pub(crate) const PUT: &str = "etcdserverpb.KV/Put";
 pub(crate) const RANGE: &str = "etcdserverpb.KV/Range";
 pub(crate) const TXN: &str = "etcdserverpb.KV/Txn";
+pub(crate) const WATCH: &str = "etcdserverpb.Watch/Watch";
 pub(crate) const GRANT: &str = "etcdserverpb.Lease/LeaseGrant";
 pub(crate) const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
 pub(crate) const REVOKE: &str = "etcdserverpb.Lease/LeaseRevoke";
@@ -33,7 +34,7 @@ pub(crate) fn key(prefix: &str, number: usize) -> Bytes {
 /// Returns the first key after all keys with the ASCII prefix `prefix`.
 pub(crate) fn prefix_end(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
-    *end.last_mut().expect("no benchmark uses an empty prefix") += 1;
+    *end.last_mut().expect("no caller uses an empty prefix") += 1;
     end.into()
 }
 

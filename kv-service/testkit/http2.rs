@@ -1,60 +1,59 @@
-//! A minimal gRPC client, which leaves the processor to the servers.
+//! A raw HTTP/2 client for gRPC. Unlike a library, it lets the caller choose the frames, and leave answers unread.
 //!
-//! A call needs no task, channel or header map. Its headers are six bytes, and all queued calls share one
-//! write. The client does not decode the headers of answers, so it does not know why a call has failed.
+//! A call needs no task, channel or header map, and all queued calls share one write. The client reads and
+//! writes only while the caller waits for a method. It does not decode the headers of answers, so it does not
+//! know why a call has failed.
 
 use std::collections::VecDeque;
-use std::io::ErrorKind;
+use std::io::{Error, Result};
 
-use anyhow::{Context, Result, bail, ensure};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use foldhash::HashMap;
 use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::time::timeout;
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+use super::frames::{
+    ACK, DATA, END_HEADERS, END_STREAM, GOAWAY, HEAD_BYTES, HEADER_TABLE_SIZE, HEADERS, Head,
+    INITIAL_WINDOW_SIZE, MAX_CONCURRENT_STREAMS, PADDED, PING, PREFACE, PREFIX_BYTES, RST_STREAM, SETTINGS,
+    WINDOW_UPDATE, frame, grpc,
+};
+use super::socket::{STALL, Socket};
 
-// The types and flags of frames, and the settings. [RFC 9113 §6]
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
-const PING: u8 = 6;
-const GOAWAY: u8 = 7;
-const WINDOW_UPDATE: u8 = 8;
-const ACK: u8 = 1;
-const END_STREAM: u8 = 1;
-const END_HEADERS: u8 = 4;
-const PADDED: u8 = 8;
-const HEADER_TABLE_SIZE: u16 = 1;
-const INITIAL_WINDOW_SIZE: u16 = 4;
-
-const HEAD_BYTES: usize = 9;
 const FRAME_BYTES: usize = 16 << 10;
-const READ_BYTES: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 const DEFAULT_TABLE_BYTES: u32 = 4096;
 const DEFAULT_WINDOW: u32 = 65_535;
 
-/// The window for answers, of the connection and of each call.
-const WINDOW: u32 = 16 << 20;
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// Leaves the processor to the servers. The headers of a call are six bytes, and window updates are rare.
+    Fast,
+    /// Sends all headers as text, and reopens its windows after each frame. An idle connection needs little memory.
+    Plain,
+    /// Like `Plain`, but does not reopen its windows, so the answers stay on the server.
+    Unread,
+}
 
-/// The compression flag and the length that precede a gRPC message.
-const PREFIX_BYTES: usize = 5;
+impl Mode {
+    /// The window for answers, of the connection and of each call.
+    const fn window(self) -> u32 {
+        match self {
+            Self::Fast => 16 << 20,
+            Self::Plain => 4 << 20,
+            Self::Unread => DEFAULT_WINDOW,
+        }
+    }
+}
 
-/// Encodes a gRPC message with its prefix.
+/// Encodes a request that many calls can share.
 pub(crate) fn encode(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
-    bytes.put_u8(0);
-    bytes.put_u32(length as u32);
-    message.encode_raw(&mut bytes);
-    bytes.into()
+    grpc(message).into()
 }
 
 /// A connection to a node. Each call has a tag of type `T`, which its answers carry.
-pub(crate) struct Connection<T> {
-    socket: TcpStream,
+pub(crate) struct Connection<T = ()> {
+    socket: Socket,
+    mode: Mode,
     input: BytesMut,
     output: BytesMut,
     /// The paths in the node's HPACK table, newest first. They are too few to cause an eviction.
@@ -67,6 +66,8 @@ pub(crate) struct Connection<T> {
     flow: Flow,
     /// The node's initial window for each call.
     call_window: u32,
+    max_calls: usize,
+    has_settings: bool,
 }
 
 struct Call<T> {
@@ -86,16 +87,24 @@ struct Flow {
 }
 
 impl<T: Copy> Connection<T> {
+    /// Opens a connection for a benchmark.
     pub(crate) async fn open(address: &str) -> Result<Self> {
-        let socket =
-            TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
-        socket.set_nodelay(true)?;
+        Self::start(Socket::connect(address).await?, Mode::Fast).await
+    }
+
+    /// Sends the preface, and waits for the settings of the node.
+    pub(super) async fn start(socket: Socket, mode: Mode) -> Result<Self> {
         let mut output = BytesMut::from(PREFACE);
-        let setting = [&INITIAL_WINDOW_SIZE.to_be_bytes()[..], &WINDOW.to_be_bytes()].concat();
-        frame(&mut output, SETTINGS, 0, 0, &setting);
-        frame(&mut output, WINDOW_UPDATE, 0, 0, &(WINDOW - DEFAULT_WINDOW).to_be_bytes());
+        if mode == Mode::Unread {
+            frame(&mut output, SETTINGS, 0, 0, &[]);
+        } else {
+            let setting = [&INITIAL_WINDOW_SIZE.to_be_bytes()[..], &mode.window().to_be_bytes()].concat();
+            frame(&mut output, SETTINGS, 0, 0, &setting);
+            frame(&mut output, WINDOW_UPDATE, 0, 0, &(mode.window() - DEFAULT_WINDOW).to_be_bytes());
+        }
         let mut connection = Self {
             socket,
+            mode,
             input: BytesMut::new(),
             output,
             paths: Vec::new(),
@@ -105,9 +114,12 @@ impl<T: Copy> Connection<T> {
             answers: VecDeque::new(),
             flow: Flow::default(),
             call_window: DEFAULT_WINDOW,
+            max_calls: usize::MAX,
+            has_settings: false,
         };
-        // The node's first frame contains its settings.
-        connection.exchange().await?;
+        while !connection.has_settings {
+            connection.exchange().await?;
+        }
         Ok(connection)
     }
 
@@ -137,22 +149,32 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Sends the queued requests that fit into the windows, and reads nothing.
+    /// Sends the queued requests that fit into the windows. Reads only while the socket is full.
     pub(crate) async fn flush(&mut self) -> Result<()> {
-        self.frame_requests();
-        Ok(self.socket.write_all_buf(&mut self.output).await?)
+        self.advance_until(|this| this.output.is_empty()).await
     }
 
     fn begin(&mut self, tag: T, path: &'static str, unary: bool) -> u32 {
         let id = self.next_id;
         self.next_id += 2;
         self.calls.insert(id, Call { tag, unary, received: BytesMut::new(), flow: Flow::default() });
-        self.headers(id, path);
+        match self.mode {
+            Mode::Fast => self.indexed_headers(id, path),
+            Mode::Plain | Mode::Unread => self.literal_headers(id, path),
+        }
         id
     }
 
+    /// Sends each header as text, without indexing. Each length is less than 127, so it takes one byte.
+    fn literal_headers(&mut self, id: u32, path: &str) {
+        let before = b"\0\x07:method\x04POST\0\x07:scheme\x04http\0\x05:path";
+        let after = b"\0\x0a:authority\x04node\0\x0ccontent-type\x10application/grpc";
+        let block = [&before[..], &[path.len() as u8 + 1, b'/'], path.as_bytes(), after].concat();
+        frame(&mut self.output, HEADERS, END_HEADERS, id, &block);
+    }
+
     /// Sends each header as text once, and then as its index in the HPACK table. `[RFC 7541 §6]`
-    fn headers(&mut self, id: u32, path: &'static str) {
+    fn indexed_headers(&mut self, id: u32, path: &'static str) {
         const POST: u8 = 0x83;
         const HTTP: u8 = 0x86;
         let indexed = |age: usize| 0x80 | (62 + age) as u8;
@@ -196,43 +218,70 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Writes what the socket accepts, and handles the frames of at most one read.
+    /// Writes and reads only as much as `is_done` needs. A client that leaves its answers unread gives up,
+    /// because the node may stall it permanently.
+    async fn advance_until(&mut self, is_done: fn(&Self) -> bool) -> Result<()> {
+        loop {
+            self.frame_requests();
+            if !is_done(self) {
+                self.write()?;
+            }
+            match self.mode {
+                _ if is_done(self) => return Ok(()),
+                Mode::Unread => timeout(STALL, self.read()).await??,
+                Mode::Fast | Mode::Plain => self.read().await?,
+            }
+        }
+    }
+
     async fn exchange(&mut self) -> Result<()> {
         self.frame_requests();
+        self.write()?;
+        self.read().await
+    }
+
+    /// Writes what the socket accepts.
+    fn write(&mut self) -> Result<()> {
         if !self.output.is_empty() {
-            match self.socket.try_write(&self.output) {
-                Ok(length) => self.output.advance(length),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        self.input.reserve(READ_BYTES);
-        let (mut reader, writer) = self.socket.split();
-        tokio::select! {
-            biased;
-            length = reader.read_buf(&mut self.input) => {
-                ensure!(length? > 0, "the node has closed the connection");
-            }
-            ready = writer.writable(), if !self.output.is_empty() => ready?,
-        }
-        while let Some(&[a, b, c, kind, flags, id @ ..]) = self.input.first_chunk::<HEAD_BYTES>() {
-            let length = HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize;
-            if self.input.len() < length {
-                break;
-            }
-            let bytes = self.input.split_to(length);
-            self.receive(kind, flags, u32::from_be_bytes(id), &bytes[HEAD_BYTES..])?;
+            let length = self.socket.try_write(&self.output)?;
+            self.output.advance(length);
         }
         Ok(())
     }
 
-    fn receive(&mut self, kind: u8, flags: u8, id: u32, mut payload: &[u8]) -> Result<()> {
+    /// Handles the frames of one read. Returns without reading if the socket accepts more output first.
+    async fn read(&mut self) -> Result<()> {
+        let read = async {
+            if self.mode == Mode::Fast {
+                self.input.reserve(BUFFER_BYTES);
+                self.socket.read_into(&mut self.input).await
+            } else {
+                self.socket.read(BUFFER_BYTES).await.map(|bytes| self.input.put_slice(&bytes))
+            }
+        };
+        tokio::select! {
+            biased;
+            result = read => result?,
+            ready = self.socket.writable(), if !self.output.is_empty() => ready?,
+        }
+        while let Some(head) = self.input.first_chunk().map(Head::decode)
+            && self.input.len() >= HEAD_BYTES + head.length
+        {
+            let bytes = self.input.split_to(HEAD_BYTES + head.length);
+            self.receive(head, &bytes[HEAD_BYTES..])?;
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, Head { kind, flags, id, .. }: Head, mut payload: &[u8]) -> Result<()> {
         match kind {
-            DATA => {
-                ensure!(flags & (PADDED | END_STREAM) == 0, "a DATA frame has the flags {flags}, expected 0");
-                self.flow.consume(0, payload.len(), &mut self.output);
+            DATA if self.mode != Mode::Unread => {
+                if flags & (PADDED | END_STREAM) != 0 {
+                    return Err(Error::other(format!("a DATA frame has the flags {flags}, expected 0")));
+                }
+                self.flow.consume(self.mode, 0, payload.len(), &mut self.output);
                 let Some(call) = self.calls.get_mut(&id) else { return Ok(()) };
-                call.flow.consume(id, payload.len(), &mut self.output);
+                call.flow.consume(self.mode, id, payload.len(), &mut self.output);
                 call.received.put_slice(payload);
                 while !call.unary
                     && let Some(message) = call.message()
@@ -240,8 +289,8 @@ impl<T: Copy> Connection<T> {
                     self.answers.push_back((call.tag, Some(message)));
                 }
             }
-            HEADERS if flags & END_STREAM == 0 => {}
-            HEADERS | RST_STREAM => {
+            DATA | HEADERS if flags & END_STREAM == 0 => {}
+            DATA | HEADERS | RST_STREAM => {
                 let Some(mut call) = self.calls.remove(&id) else { return Ok(()) };
                 let message = call.message().filter(|_| kind == HEADERS && call.received.is_empty());
                 self.answers.push_back((call.tag, message));
@@ -250,12 +299,16 @@ impl<T: Copy> Connection<T> {
                 while !payload.is_empty() {
                     match (payload.try_get_u16()?, payload.try_get_u32()?) {
                         (INITIAL_WINDOW_SIZE, size) => self.call_window = size,
+                        (MAX_CONCURRENT_STREAMS, count) => self.max_calls = count as usize,
                         (HEADER_TABLE_SIZE, size @ ..DEFAULT_TABLE_BYTES) => {
-                            bail!("the node's header table has {size} bytes, expected {DEFAULT_TABLE_BYTES}");
+                            return Err(Error::other(format!(
+                                "the node's header table has {size} bytes, expected {DEFAULT_TABLE_BYTES}"
+                            )));
                         }
                         _ => {}
                     }
                 }
+                self.has_settings = true;
                 frame(&mut self.output, SETTINGS, ACK, 0, &[]);
             }
             PING if flags & ACK == 0 => frame(&mut self.output, PING, ACK, 0, payload),
@@ -266,11 +319,44 @@ impl<T: Copy> Connection<T> {
             }
             GOAWAY => {
                 let (_last_id, code) = (payload.try_get_u32()?, payload.try_get_u32()?);
-                bail!("the node has sent GOAWAY with the code {code} {}", String::from_utf8_lossy(payload));
+                return Err(Error::other(format!(
+                    "the node has sent GOAWAY with the code {code} {}",
+                    String::from_utf8_lossy(payload)
+                )));
             }
             _ => {}
         }
         Ok(())
+    }
+}
+
+/// These methods wait for the node's limits instead of queueing, so the caller can count what the node accepts.
+impl Connection {
+    /// Starts a call, and returns its id. A unary call ends its side after the first [`Self::send`].
+    pub(super) async fn start_call(&mut self, path: &'static str, unary: bool) -> Result<u32> {
+        self.advance_until(|this| this.calls.len() < this.max_calls && this.output.len() <= BUFFER_BYTES)
+            .await?;
+        Ok(self.begin((), path, unary))
+    }
+
+    /// Puts `bytes` into frames of their own. Discards them if the node has ended the call.
+    pub(super) async fn send(&mut self, id: u32, bytes: &[u8]) -> Result<()> {
+        self.unsent.push_back((id, Bytes::copy_from_slice(bytes)));
+        self.advance_until(|this| this.unsent.is_empty()).await
+    }
+
+    /// Waits for the next answer of any call. A failed call is an error.
+    pub(crate) async fn answer(&mut self) -> Result<Bytes> {
+        self.next().await?.1.ok_or_else(|| Error::other("the node has ended a call without an answer"))
+    }
+
+    /// Lets the node send `bytes` more, and waits for a frame.
+    pub(super) async fn read_some(&mut self, bytes: u32) -> Result<()> {
+        for id in self.calls.keys().chain([&0]) {
+            frame(&mut self.output, WINDOW_UPDATE, 0, *id, &bytes.to_be_bytes());
+        }
+        self.flush().await?;
+        self.read().await
     }
 }
 
@@ -292,18 +378,12 @@ impl Flow {
         usize::try_from(i64::from(initial) - self.sent).unwrap_or(0)
     }
 
-    fn consume(&mut self, id: u32, bytes: usize, output: &mut BytesMut) {
+    fn consume(&mut self, mode: Mode, id: u32, bytes: usize, output: &mut BytesMut) {
         self.received += bytes as u32;
-        if self.received >= WINDOW / 4 {
+        let least = if mode == Mode::Fast { mode.window() / 4 } else { 1 };
+        if self.received >= least {
             frame(output, WINDOW_UPDATE, 0, id, &self.received.to_be_bytes());
             self.received = 0;
         }
     }
-}
-
-fn frame(output: &mut BytesMut, kind: u8, flags: u8, id: u32, payload: &[u8]) {
-    output.put_uint(payload.len() as u64, 3);
-    output.put_slice(&[kind, flags]);
-    output.put_u32(id);
-    output.put_slice(payload);
 }

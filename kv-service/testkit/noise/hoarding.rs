@@ -14,13 +14,12 @@ use kv_client::etcd::etcdserverpb::{LeaseKeepAliveRequest, RangeResponse};
 use kv_client::protocol::{Body, Consistency, WatchQuery};
 use tokio::time::sleep;
 
-use super::http2::{Http2, Reading};
-use super::requests::{
-    KEEP_ALIVE, LARGE, PUT, RANGE, SMALL, TXN, WATCH, end, get, grpc, hello, json, native, native_write, put,
-    sorted, transaction, watch,
-};
-use super::socket::Socket;
+use super::requests::{LARGE, SMALL, end, hello, json, native, native_write, sorted, watch};
 use super::{Noise, Protocol};
+use crate::testkit::frames::grpc;
+use crate::testkit::http2::{Connection, Mode};
+use crate::testkit::requests::{KEEP_ALIVE, PUT, RANGE, TXN, WATCH, get, put, transaction};
+use crate::testkit::socket::Socket;
 
 /// The number of calls on one gRPC connection, and on one native connection. A node allows a few more.
 const GRPC_CALLS: usize = 16_000;
@@ -32,8 +31,8 @@ const SLOW_GETS: usize = 8;
 const SLOW_BYTES: u32 = 1024;
 const SLOW_PAUSE: Duration = Duration::from_millis(200);
 
-enum Connection {
-    Http2(Box<Http2>),
+enum Reader {
+    Grpc(Box<Connection>),
     Plain(Socket),
 }
 
@@ -69,8 +68,8 @@ impl Noise {
                 loop {
                     sleep(SLOW_PAUSE).await;
                     match &mut reader {
-                        Connection::Http2(client) => client.read_some(SLOW_BYTES).await?,
-                        Connection::Plain(socket) => drop(socket.read(SLOW_BYTES as usize).await?),
+                        Reader::Grpc(client) => client.read_some(SLOW_BYTES).await?,
+                        Reader::Plain(socket) => drop(socket.read(SLOW_BYTES as usize).await?),
                     }
                 }
             });
@@ -161,7 +160,7 @@ impl Noise {
     }
 
     /// Opens gRPC connections with one watch each. Returns those whose watch the node has answered.
-    pub(crate) async fn many_connections(&self, prefix: &str, count: usize) -> Vec<Http2> {
+    pub(crate) async fn many_connections(&self, prefix: &str, count: usize) -> Vec<Connection> {
         self.together((0..count).map(|_| self.watcher(prefix, 1))).await
     }
 
@@ -172,16 +171,21 @@ impl Noise {
     }
 
     /// Sends encoded requests on a new connection, and reads no answer. Only gRPC uses `path`.
-    async fn send(&self, protocol: Protocol, path: &str, requests: Vec<Vec<u8>>) -> io::Result<Connection> {
+    async fn send(
+        &self,
+        protocol: Protocol,
+        path: &'static str,
+        requests: Vec<Vec<u8>>,
+    ) -> io::Result<Reader> {
         if protocol == Protocol::Grpc {
-            let mut client = self.connect_http2(Reading::Nothing).await?;
+            let mut client = self.connect_http2(Mode::Unread).await?;
             for request in requests {
-                let stream = client.open(path).await?;
-                client.send(stream, &request, true).await?;
+                let stream = client.start_call(path, true).await?;
+                client.send(stream, &request).await?;
                 self.count();
             }
             client.flush().await?;
-            return Ok(Connection::Http2(Box::new(client)));
+            return Ok(Reader::Grpc(Box::new(client)));
         }
         let socket = self.connect().await?;
         if protocol == Protocol::Native {
@@ -191,25 +195,25 @@ impl Noise {
             socket.write_all(&request).await?;
             self.count();
         }
-        Ok(Connection::Plain(socket))
+        Ok(Reader::Plain(socket))
     }
 
     /// Starts calls on a new connection. Each call sends `bytes`, and does not end.
-    async fn leave_open(&self, paths: &[&str], bytes: &[u8], calls: usize) -> io::Result<()> {
-        let mut client = self.connect_http2(Reading::Nothing).await?;
+    async fn leave_open(&self, paths: &[&'static str], bytes: &[u8], calls: usize) -> io::Result<()> {
+        let mut client = self.connect_http2(Mode::Unread).await?;
         for number in 0..calls {
-            let stream = client.open(paths[number % paths.len()]).await?;
-            client.send(stream, bytes, false).await?;
+            let stream = client.start_call(paths[number % paths.len()], false).await?;
+            client.send(stream, bytes).await?;
             self.count();
         }
         client.flush().await
     }
 
     /// Creates watches on one stream of a new connection, and waits for an answer to each.
-    async fn watcher(&self, prefix: &str, watches: usize) -> io::Result<Http2> {
-        let mut client = self.connect_http2(Reading::Everything).await?;
-        let stream = client.open(WATCH).await?;
-        client.send(stream, &grpc(&watch(prefix)).repeat(watches), false).await?;
+    async fn watcher(&self, prefix: &str, watches: usize) -> io::Result<Connection> {
+        let mut client = self.connect_http2(Mode::Plain).await?;
+        let stream = client.start_call(WATCH, false).await?;
+        client.send(stream, &grpc(&watch(prefix)).repeat(watches)).await?;
         for _ in 0..watches {
             client.answer().await?;
             self.count();

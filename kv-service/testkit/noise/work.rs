@@ -20,12 +20,12 @@ use kv_client::{Client, Options, TcpConnector};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::http2::{Http2, Reading};
-use super::requests::{
-    LARGE, LARGE_BYTES, PUT, SMALL, TXN, end, grpc, hello, json, key, put, sorted, transaction,
-};
-use super::socket::Socket;
+use super::requests::{LARGE, LARGE_BYTES, SMALL, end, hello, json, sorted};
 use super::{Noise, Protocol};
+use crate::testkit::frames::grpc;
+use crate::testkit::http2::{Connection, Mode};
+use crate::testkit::requests::{GRANT, PUT, REVOKE, TXN, key, put, transaction};
+use crate::testkit::socket::Socket;
 
 const INVALID_ARGUMENT: u16 = 3;
 const RESOURCE_EXHAUSTED: u16 = 8;
@@ -52,7 +52,7 @@ impl Noise {
     ) -> Result<()> {
         let step = |number: usize| {
             let value = format!("{:0<bytes$x}", (number as u32).wrapping_mul(0x9e37_79b9));
-            Step::RequestPut(PutRequest { lease, ..put(&key(prefix, number), value) })
+            Step::RequestPut(PutRequest { lease, ..put(key(prefix, number), value) })
         };
         self.in_time(async {
             for first in keys.clone().step_by(PUTS_OF_TRANSACTION) {
@@ -93,13 +93,13 @@ impl Noise {
     pub(crate) async fn large_revocation(&self, prefix: &str, keys: usize) -> Result<()> {
         let id = self.grant().await?;
         self.fill(prefix, 0..keys, 8, id).await?;
-        self.call("etcdserverpb.Lease/LeaseRevoke", &LeaseRevokeRequest { id }).await
+        self.call(REVOKE, &LeaseRevokeRequest { id }).await
     }
 
     /// Grants a lease for an hour, and returns its id.
     pub(crate) async fn grant(&self) -> Result<i64> {
         let request = LeaseGrantRequest { ttl: LONG_TTL.as_secs() as i64, id: 0 };
-        Ok(self.call::<LeaseGrantResponse>("etcdserverpb.Lease/LeaseGrant", &request).await?.id)
+        Ok(self.call::<LeaseGrantResponse>(GRANT, &request).await?.id)
     }
 
     /// Grants leases for an hour. It uses the native protocol, which is the fastest.
@@ -118,12 +118,12 @@ impl Noise {
 
     /// Sends `request` many times at once on one stream, each time in its own frame. Fails unless the node
     /// answers all of them.
-    pub(crate) async fn burst(&self, path: &str, request: &impl Message, count: usize) -> Result<()> {
+    pub(crate) async fn burst(&self, path: &'static str, request: &impl Message, count: usize) -> Result<()> {
         self.in_time(async {
-            let mut client = self.connect_http2(Reading::Everything).await?;
-            let (stream, request) = (client.open(path).await?, grpc(request));
+            let mut client = self.connect_http2(Mode::Plain).await?;
+            let (stream, request) = (client.start_call(path, false).await?, grpc(request));
             for _ in 0..count {
-                client.send(stream, &request, false).await?;
+                client.send(stream, &request).await?;
                 self.count();
             }
             for answers in 0..count {
@@ -149,13 +149,13 @@ impl Noise {
 
     /// Sends a password on a new connection, and waits for any answer.
     async fn log_in(&self, protocol: Protocol, name: String, password: String) -> io::Result<()> {
-        let socket = Socket::connect(&self.address).await?;
+        let socket = Socket::without_linger(&self.address).await?;
         self.count();
         match protocol {
             Protocol::Grpc => {
-                let mut client = Http2::start(socket, Reading::Everything).await?;
-                let stream = client.open("etcdserverpb.Auth/Authenticate").await?;
-                client.send(stream, &grpc(&AuthenticateRequest { name, password }), true).await?;
+                let mut client = Connection::start(socket, Mode::Plain).await?;
+                let stream = client.start_call("etcdserverpb.Auth/Authenticate", true).await?;
+                client.send(stream, &grpc(&AuthenticateRequest { name, password })).await?;
                 client.answer().await.map(drop)
             }
             Protocol::Native => {

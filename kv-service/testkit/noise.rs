@@ -1,18 +1,10 @@
 //! A careless client. Each method of [`Noise`] is one behaviour that must not hurt the other clients of a node.
 //!
 //! `hoarding` has the behaviours that take memory and connections, and `work` those that take processor
-//! time. This module uses no other part of the chaos program, so tests and benchmarks can include it.
+//! time.
 
-// The explicit paths keep the submodules in place when another program includes this file with `#[path]`.
-#[path = "noise/hoarding.rs"]
 mod hoarding;
-#[path = "noise/http2.rs"]
-pub(crate) mod http2;
-#[path = "noise/requests.rs"]
 pub(crate) mod requests;
-#[path = "noise/socket.rs"]
-mod socket;
-#[path = "noise/work.rs"]
 mod work;
 
 use std::io;
@@ -26,8 +18,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use http2::{Http2, Reading};
-use socket::Socket;
+use super::http2::{Connection, Mode};
+use super::socket::Socket;
 
 /// The number of connections that open at the same time. More could overflow the node's listen queue.
 const CONNECTING: usize = 64;
@@ -79,12 +71,12 @@ impl Noise {
 
     async fn connect(&self) -> io::Result<Socket> {
         let _turn = self.connecting.acquire().await;
-        Ok(self.hold(Socket::connect(&self.address).await?))
+        Ok(self.hold(Socket::without_linger(&self.address).await?))
     }
 
-    async fn connect_http2(&self, reading: Reading) -> io::Result<Http2> {
+    async fn connect_http2(&self, mode: Mode) -> io::Result<Connection> {
         let _turn = self.connecting.acquire().await;
-        Http2::start(self.hold(Socket::connect(&self.address).await?), reading).await
+        Connection::start(self.hold(Socket::without_linger(&self.address).await?), mode).await
     }
 
     fn hold(&self, socket: Socket) -> Socket {

@@ -4,21 +4,13 @@ use bytes::{Buf, Bytes};
 use kv_client::FRAME_LIMITS;
 use kv_client::command::{Command, Transaction};
 use kv_client::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
-use kv_client::etcd::etcdserverpb::request_op::Request as Step;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
-use kv_client::etcd::etcdserverpb::{
-    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-};
+use kv_client::etcd::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use kv_client::protocol::{Body, ClientHello, Credentials, PREAMBLE, ProtocolRange, Request, encode_head};
-use prost::Message;
 use raft_net::frame::WriteBuffer;
 use serde::Serialize;
 
-pub(crate) const PUT: &str = "etcdserverpb.KV/Put";
-pub(crate) const RANGE: &str = "etcdserverpb.KV/Range";
-pub(crate) const TXN: &str = "etcdserverpb.KV/Txn";
-pub(crate) const WATCH: &str = "etcdserverpb.Watch/Watch";
-pub(crate) const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
+use crate::testkit::requests::{get, key};
 
 /// The key of the value with [`LARGE_BYTES`].
 pub(crate) const LARGE: &str = "noise/large";
@@ -26,33 +18,15 @@ pub(crate) const LARGE_BYTES: usize = 1_000_000;
 /// The key that the careless transactions set.
 pub(crate) const SMALL: &str = "noise/small";
 
-/// Returns one of the numbered keys. Their order is that of their numbers.
-pub(crate) fn key(prefix: &str, number: usize) -> String {
-    format!("{prefix}{number:08}")
-}
-
 /// Returns a key after all numbered keys of `prefix`.
 pub(super) fn end(prefix: &str) -> String {
     format!("{prefix}~")
 }
 
-pub(crate) fn put(key: &str, value: impl Into<Bytes>) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() }
-}
-
-pub(crate) fn get(key: &str) -> RangeRequest {
-    RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() }
-}
-
 /// Reads the first `keys` numbered keys in descending order of `target`.
 pub(crate) fn sorted(prefix: &str, keys: usize, target: SortTarget) -> RangeRequest {
     let (sort_order, sort_target) = (SortOrder::Descend.into(), target.into());
-    RangeRequest { range_end: key(prefix, keys).into(), sort_order, sort_target, ..get(prefix) }
-}
-
-pub(crate) fn transaction(steps: impl IntoIterator<Item = Step>) -> TxnRequest {
-    let success = steps.into_iter().map(|step| RequestOp { request: Some(step) }).collect();
-    TxnRequest { success, ..TxnRequest::default() }
+    RangeRequest { range_end: key(prefix, keys), sort_order, sort_target, ..get(prefix.to_owned()) }
 }
 
 /// Watches the key `prefix` and its numbered keys.
@@ -60,10 +34,6 @@ pub(crate) fn watch(prefix: &str) -> WatchRequest {
     let (key, range_end) = (prefix.to_owned().into(), end(prefix).into());
     let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
-}
-
-pub(super) fn grpc(request: &impl Message) -> Vec<u8> {
-    [&[0][..], &(request.encoded_len() as u32).to_be_bytes(), &request.encode_to_vec()].concat()
 }
 
 pub(super) fn json(path: &str, request: &impl Serialize) -> Vec<u8> {
