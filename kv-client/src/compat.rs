@@ -1,4 +1,4 @@
-//! The names of the first release, as wrappers over the current code. docs/upgrading.md lists the names
+//! The names of the first release, as wrappers over the current code. docs/library-upgrading.md lists the names
 //! that are not available.
 
 #![expect(deprecated, reason = "the module implements the deprecated names")]

@@ -14,7 +14,7 @@ from etcd_json import Server, until
 ADDRESSES = os.environ.get("KV_ENDPOINTS", "").split(",")
 
 # Outgoing connections use higher ports, so they cannot take one of these before its server starts.
-_PORTS = iter(range(25000, 32000))
+_PORTS = iter(range(int(os.environ.get("FIRST_FREE_PORT", 25000)), 32000))
 
 
 def free_port():

@@ -1,12 +1,10 @@
 //! Runs external commands, and prints them first so that a developer can repeat them by hand.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Output};
 
 use anyhow::{Context, Result, bail};
-
-use crate::workspace::{self, cargo};
 
 /// Prints a command as it would be typed in a shell.
 pub(crate) fn echo(command: &Command) {
@@ -26,30 +24,19 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Builds kvd and kvctl. Returns their folder. `profile` is `debug`, `quick` or `release`.
+/// Runs a command beside others. Returns the command line and all output, instead of printing them.
 ///
 /// # Errors
-/// The programs cannot be built.
-pub(crate) fn build_programs(profile: &str) -> Result<PathBuf> {
-    let mut build = cargo(["build"]);
-    if profile != "debug" {
-        build.args(["--profile", profile]);
+/// The command cannot be started, or its exit status is not 0. The error contains the output.
+pub(crate) fn captured(command: &mut Command) -> Result<String> {
+    let line = typed(command);
+    let Output { status, stdout, stderr } =
+        command.output().with_context(|| format!("cannot start `{line}`"))?;
+    let text = String::from_utf8_lossy(&[stderr, stdout].concat()).into_owned();
+    if !status.success() {
+        bail!("`{line}` failed: {status}\n{text}");
     }
-    build.args(["-p", "kv-service", "--bin", "kvd", "-p", "kv-client", "--bin", "kvctl"]);
-    run(build.args(["--features", "kv-client/cli"]))?;
-    Ok(workspace::metadata(workspace::root())?.target_directory.join(profile))
-}
-
-/// Builds an example in release mode, and runs it in the current folder. Returns its exit status.
-/// `package` contains the arguments of cargo that choose the package and its features.
-///
-/// # Errors
-/// The example cannot be built or started, or a signal killed it.
-pub(crate) fn run_example(package: &[&str], name: &str, arguments: &[OsString]) -> Result<ExitCode> {
-    run(cargo(["build", "--release", "--example", name]).args(package))?;
-    let metadata = workspace::metadata(workspace::root())?;
-    let mut example = Command::new(metadata.target_directory.join("release/examples").join(name));
-    status(example.args(arguments))
+    Ok(format!("$ {line}\n{text}"))
 }
 
 /// Prints and runs a command, and returns its exit status.

@@ -1,16 +1,20 @@
 //! `cargo xtask`: the development commands of this workspace.
 //!
 //! `commands/` has one file per subcommand. `cluster/` manages the local cluster: its state file,
-//! its processes, and its status from `kvctl`. `tidy/` checks the repository's rules. `command.rs`,
-//! `process.rs`, `ports.rs`, `machine.rs` and `workspace.rs` wrap cargo, `/proc` and signals.
+//! its processes, and its status from `kvctl`. `tidy/` checks the repository's rules. `build.rs` defines the
+//! builds. `command.rs`, `process.rs`, `ports.rs`, `machine.rs` and `workspace.rs` wrap cargo, `/proc` and
+//! signals.
 //!
 //! External commands are printed on stderr, with a leading `$`. Results go to stdout. Exit status:
 //! 0 success, 1 failure, 2 wrong usage, 3 no leader (`cluster-status`).
 
+mod build;
 mod cluster;
 mod command;
 mod commands;
+mod help;
 mod machine;
+mod parallel;
 mod ports;
 mod process;
 mod scratch;

@@ -32,6 +32,8 @@ pub(crate) struct Bug {
     pub(crate) rule: String,
     /// The arguments with which `explore` finds the bug. `None` if `explore` cannot find it.
     pub(crate) bounds: Option<Vec<String>>,
+    /// A part of the name of the scenarios in which the simulation of whole nodes searches. Empty for all.
+    pub(crate) scenario: String,
     pub(crate) edits: Vec<Edit>,
 }
 
@@ -117,6 +119,8 @@ impl Parser<'_> {
             part.push('\n');
         } else if let Some(bounds) = line.strip_prefix("explore ") {
             bug.bounds = Some(bounds.split_whitespace().map(str::to_owned).collect());
+        } else if let Some(scenario) = line.strip_prefix("scenario ") {
+            scenario.clone_into(&mut bug.scenario);
         } else {
             line.clone_into(&mut bug.rule);
         }

@@ -13,6 +13,14 @@ pub(crate) fn root() -> &'static Path {
     xtask.parent().expect("xtask lies in the workspace root")
 }
 
+/// The folder for build results.
+///
+/// # Errors
+/// The errors of [`metadata`].
+pub(crate) fn target() -> Result<PathBuf> {
+    Ok(metadata(root())?.target_directory)
+}
+
 /// Creates a cargo command in the workspace root. Removes the environment variables set by the `cargo run`
 /// that started xtask. Otherwise cargo would rerun the build scripts that read these variables.
 pub(crate) fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Command {

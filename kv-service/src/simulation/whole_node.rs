@@ -4,7 +4,8 @@
 //! the snapshots. Only the machine, the disk and the network are simulated. The [`ledger`] records what the cluster
 //! commits, and the clients compare each answer with it.
 //!
-//! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. With `KV_LOG=debug`, a single seed prints its log.
+//! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. `KV_SCENARIO=TEXT` skips those whose scenario has
+//! no such text in its name. With `KV_LOG=debug`, a single seed prints its log.
 //!
 //! The module needs `--cfg tokio_unstable`, which `.cargo/config.toml` sets, to seed tokio's random numbers.
 
@@ -51,10 +52,15 @@ fn run(seed: u64) -> Result<Summary, Violation> {
     PANIC.take().map_or_else(|| result.unwrap(), |detail| Err(Violation { rule: "Panic", detail }))
 }
 
-/// Runs seeds on all cores until one fails. Returns the results by their seed.
-fn run_all(seeds: Range<u64>) -> BTreeMap<u64, Result<Summary, Violation>> {
+/// Runs the seeds whose scenario has `text` in its name, on all cores, until one fails. Returns the results by their
+/// seed.
+fn run_all(seeds: Range<u64>, text: &str) -> BTreeMap<u64, Result<Summary, Violation>> {
+    assert!(SCENARIOS.iter().any(|scenario| scenario.name.contains(text)), "no scenario has `{text}`");
     let results = Mutex::new(BTreeMap::new());
     on_all_cores(seeds, |seed| {
+        if !Scenario::of(seed).name.contains(text) {
+            return ControlFlow::Continue(());
+        }
         let result = run(seed);
         let flow = if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
         results.lock().unwrap().insert(seed, result);
@@ -69,7 +75,10 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
         tracing_subscriber::fmt().with_env_filter(filter).without_time().with_test_writer().init();
     }
     let (seeds, mut counts) = (seeds(SLICE), BTreeMap::<&str, u64>::new());
-    for (seed, result) in run_all(seeds.clone()) {
+    let scenario = std::env::var("KV_SCENARIO").unwrap_or_default();
+    let results = run_all(seeds.clone(), &scenario);
+    let runs = results.len();
+    for (seed, result) in results {
         let summary = result.unwrap_or_else(|Violation { rule, detail }| {
             // `cargo xtask bugs` reads this line.
             println!("\n{rule} after {} seeds", seed - seeds.start + 1);
@@ -77,8 +86,8 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
         });
         summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
     }
-    println!("{} seeds: {counts:#?}", seeds.end - seeds.start);
-    if seeds.end - seeds.start >= SLICE {
+    println!("{runs} seeds: {counts:#?}");
+    if scenario.is_empty() && seeds.end - seeds.start >= SLICE {
         let expected = [
             "writes",
             "reads",
@@ -107,7 +116,7 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let seeds = seeds(SCENARIOS.len() as u64);
-    let (first, second) = (run_all(seeds.clone()), run_all(seeds));
+    let (first, second) = (run_all(seeds.clone(), ""), run_all(seeds, ""));
     for (seed, summary) in &first {
         assert_eq!(summary.as_ref().unwrap(), second[seed].as_ref().unwrap(), "seed {seed}");
     }

@@ -77,9 +77,9 @@ fn the_reference_lists_each_flag_of_etcd() {
             flags.push(line);
         }
     }
-    let text = fs::read_to_string(page("etcd.md")).unwrap();
+    let text = fs::read_to_string(page("etcd-flags.md")).unwrap();
     let (start, end) = (text.find(START).unwrap() + START.len(), text.find("<!-- flags: end -->").unwrap());
-    compare_part("etcd.md", &text[..start], &(table + "\n"), &text[end..]);
+    compare_part("etcd-flags.md", &text[..start], &(table + "\n"), &text[end..]);
 }
 
 /// Returns a row for each metric of a page in the format of OpenMetrics, sorted by name.

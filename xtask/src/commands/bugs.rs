@@ -3,18 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::iter;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
 
 use crate::seeded_bugs::copy::{Copy, Planted};
-use crate::workspace;
+use crate::{parallel, workspace};
 
 /// The maximum number of simulator seeds to try for each bug. Nearly all bugs are detected within 1000.
 const SEEDS: u64 = 4000;
@@ -68,6 +65,8 @@ struct Fate<'a> {
     planted: &'a Planted,
     /// The simulator's check that has detected the bug, and the number of seeds that the simulator needed.
     noticed: Option<(String, u64)>,
+    /// Whether no recorded seed has detected the bug.
+    needed_search: bool,
     /// The length of the shortest path to a violation, if the state exploration (`explore`) has found one.
     steps: Option<usize>,
 }
@@ -88,10 +87,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     };
     let began = Instant::now();
     let first = if args.quick { seeds_of_table()? } else { BTreeMap::new() };
-    let fates = hunt_all(&copy, &bugs, &|planted| {
-        let first = first.get(&planted.bug.name).map(|seed| *seed..*seed + 1);
-        first.into_iter().chain(iter::once(0..args.seeds)).collect()
-    })?;
+    let fates = parallel::map(&bugs, parallel::cores(), |_, planted| {
+        hunt(&copy, planted, first.get(&planted.bug.name).copied(), args.seeds)
+    });
+    let fates = fates.into_iter().collect::<Result<Vec<_>>>()?;
+    let stale = fates.iter().filter(|fate| fate.needed_search).count();
+    if args.quick && stale > 0 {
+        println!("{stale} bugs needed a search: update their seeds with cargo xtask bugs --table {TABLE}");
+    }
     let missed: Vec<_> = fates.iter().filter(|fate| !fate.is_noticed()).collect();
     if args.service {
         print!("{}", describe(&fates));
@@ -122,42 +125,20 @@ fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
     Ok(table.lines().filter_map(seed).collect())
 }
 
-/// A function that returns the ranges of simulator seeds for a bug, in the order in which to try them.
-type Plan<'a> = &'a (dyn Fn(&Planted) -> Vec<Range<u64>> + Sync);
-
-/// Runs the simulator and the exploration for all bugs. Uses one process for each core.
-fn hunt_all<'a>(copy: &Copy, bugs: &[&'a Planted], plan: Plan<'_>) -> Result<Vec<Fate<'a>>> {
-    let (next, fates) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| {
-        for _ in 0..cores {
-            scope.spawn(|| {
-                while let Some(&bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let fate = hunt(copy, bug, plan(bug));
-                    fates.lock().expect("no thread panics while it holds it").push(fate);
-                }
-            });
-        }
-    });
-    let fates = fates.into_inner().expect("no thread panics while it holds it");
-    let mut fates = fates.into_iter().collect::<Result<Vec<_>>>()?;
-    fates.sort_by_key(|fate| bugs.iter().position(|planted| planted.bug.name == fate.planted.bug.name));
-    Ok(fates)
+/// Returns the check that detects the bug within these seeds, and the number of seeds until then.
+fn simulate(copy: &Copy, planted: &Planted, seeds: Range<u64>) -> Result<Option<(String, u64)>> {
+    let found = copy.simulator(planted, seeds).output().context("cannot start the simulator")?;
+    Ok(String::from_utf8(found.stdout)?.lines().find_map(|line| {
+        let (check, count) = line.trim().split_once(" after ")?;
+        Some((check.to_owned(), count.split_whitespace().next()?.parse().ok()?))
+    }))
 }
 
-fn hunt<'a>(copy: &Copy, planted: &'a Planted, plan: Vec<Range<u64>>) -> Result<Fate<'a>> {
-    let mut noticed = None;
-    for seeds in plan {
-        let found = copy.simulator(planted, seeds).output();
-        let found = String::from_utf8(found.context("cannot start the simulator")?.stdout)?;
-        noticed = found.lines().find_map(|line| {
-            let (check, count) = line.trim().split_once(" after ")?;
-            Some((check.to_owned(), count.split_whitespace().next()?.parse().ok()?))
-        });
-        if noticed.is_some() {
-            break;
-        }
-    }
+/// Runs the simulator and the exploration for one bug. The simulator tries the seed `first`, and then `0..seeds`.
+fn hunt<'a>(copy: &Copy, planted: &'a Planted, first: Option<u64>, seeds: u64) -> Result<Fate<'a>> {
+    let known = first.map_or(Ok(None), |seed| simulate(copy, planted, seed..seed + 1))?;
+    let needed_search = known.is_none();
+    let noticed = if needed_search { simulate(copy, planted, 0..seeds)? } else { known };
     let steps = match &planted.bug.bounds {
         None => None,
         Some(bounds) => {
@@ -169,13 +150,13 @@ fn hunt<'a>(copy: &Copy, planted: &'a Planted, plan: Vec<Range<u64>>) -> Result<
             text.lines().filter_map(number).max()
         }
     };
-    Ok(Fate { planted, noticed, steps })
+    Ok(Fate { planted, noticed, needed_search, steps })
 }
 
 fn describe(fates: &[Fate<'_>]) -> String {
     let mut text =
         String::from("| bug | what it does | noticed by | seeds | steps |\n|---|---|---|---:|---:|\n");
-    for Fate { planted: Planted { bug, .. }, noticed, steps } in fates {
+    for Fate { planted: Planted { bug, .. }, noticed, steps, .. } in fates {
         let (check, seeds) = match noticed {
             Some((check, seeds)) => (check.as_str(), seeds.to_string()),
             None => ("**not noticed**", String::new()),

@@ -1,12 +1,11 @@
 //! `chaos`: builds the programs, and runs a cluster of them under faults.
 
 use std::ffi::OsString;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use anyhow::Result;
 
-use crate::command;
-use crate::workspace;
+use crate::{build, command, help};
 
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
@@ -20,12 +19,15 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    if args.tested {
-        let built = workspace::metadata(workspace::root())?.target_directory.join("debug/examples/chaos");
-        return command::status(Command::new(built).args(&args.arguments));
+    if help::is_requested(&args.arguments) {
+        println!(
+            "{}With --tested first, the nodes run the test build instead of the release build.",
+            help::CHAOS
+        );
+        return Ok(ExitCode::SUCCESS);
     }
-    let mut build = workspace::cargo(["build", "--release", "-p", "kv-service", "--bin", "kvd"]);
-    build.args(["-p", "kv-client", "--bin", "kvctl", "--features", "kv-client/cli"]);
-    command::run(&mut build)?;
-    command::run_example(&["-p", "kv-service"], "chaos", &args.arguments)
+    let programs = if args.tested { build::tested_programs()? } else { build::programs("release")? };
+    let mut chaos = build::tested_example("chaos")?;
+    chaos.env("KVD", programs.join("kvd")).env("KVCTL", programs.join("kvctl"));
+    command::status(chaos.args(&args.arguments))
 }

@@ -1,12 +1,13 @@
-//! `test --clients`: installs real clients of etcd, and runs each of them against a cluster of three
-//! nodes.
+//! `test --clients`: installs real clients of etcd, and runs each of them against its own cluster of three
+//! nodes. Several clients run at once.
 //!
 //! `xtask/clients` contains a script for each client. The installed programs, the output of the
-//! scripts and the cluster are in the folder `clients` of the target folder.
+//! scripts and the clusters are in the folder `clients` of the target folder.
 
 use std::env;
 use std::ffi::OsString;
 use std::fs::{self, File};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -14,13 +15,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::cluster::Cluster;
-use crate::command;
-use crate::workspace;
+use crate::{command, parallel, workspace};
 
 /// The time limit of all clients together. The time for comparing kvd with etcd (`--seconds`) is extra.
 const LIMIT: Duration = Duration::from_mins(7);
-/// The client port of the first node.
-const BASE_PORT: &str = "24101";
+/// The number of clients that run at once.
+const WORKERS: usize = 3;
+/// The client port of the first node of the first worker.
+const BASE_PORT: usize = 24101;
+/// The ports of the servers that the scripts start. Each worker has a part of them. Outgoing connections use
+/// higher ports, so they cannot take one of these before its server starts.
+const SCRIPT_PORTS: Range<usize> = 25000..32000;
 /// Number of lines to show from the output of a failed client.
 const SHOWN_LINES: usize = 30;
 /// The exit code of a script for which this machine lacks namespaces.
@@ -113,13 +118,14 @@ enum Outcome {
     Skipped,
 }
 
-/// The folder with the installed programs and the cluster.
-struct Workshop {
-    dir: PathBuf,
-    /// The program that manages the cluster.
-    xtask: PathBuf,
+/// The programs, the cluster and the ports of one running client.
+struct Worker<'a> {
+    number: usize,
+    /// The folder with the installed programs.
+    dir: &'a Path,
+    /// The folder with `kvd`, `kvctl` and `xtask`.
+    bin_dir: &'a Path,
     cluster: PathBuf,
-    endpoints: String,
 }
 
 /// Runs the selected clients, and prints a line with the result of each. `bin_dir` contains `kvd` and
@@ -129,26 +135,27 @@ struct Workshop {
 /// registries. The last line of the output then names the skipped client.
 pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     let selected = args.selected()?;
-    let dir = workspace::metadata(workspace::root())?.target_directory.join("clients");
+    let dir = workspace::target()?.join("clients");
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     command::run(Command::new(scripts().join("install.sh")).current_dir(&dir))?;
 
-    let (program, cluster) = (bin_dir.join("xtask"), dir.join("cluster"));
-    xtask(&program, &cluster, &["cluster-down", "--wipe"])?;
-    let bin_dir = bin_dir.to_string_lossy();
-    xtask(&program, &cluster, &["cluster-up", "--base-port", BASE_PORT, "--bin-dir", &bin_dir])?;
-    let endpoints = Cluster::load(&cluster)?.context("the cluster has no state file")?.endpoints();
-    let workshop = Workshop { dir, xtask: program, cluster, endpoints };
+    // An interrupted run leaves nodes that use the ports of the workers.
+    for cluster in fs::read_dir(dir.join("clusters")).into_iter().flatten() {
+        xtask(bin_dir, &cluster?.path(), &["cluster-down", "--wipe"])?;
+    }
     let end = Instant::now() + LIMIT + Duration::from_secs(args.seconds + args.grpc_seconds());
+    let outcomes = parallel::map(&selected, WORKERS, |number, client| {
+        let cluster = dir.join("clusters").join(client.name);
+        Worker { number, dir: &dir, bin_dir, cluster }.test(client, &args.options(client), end)
+    });
     let (mut failed, mut skipped) = (Vec::new(), Vec::new());
-    for client in selected {
-        match workshop.test(client, &args.options(client), end)? {
+    for (client, outcome) in selected.iter().zip(outcomes) {
+        match outcome? {
             Outcome::Passed => {}
             Outcome::Failed => failed.push(client.name),
             Outcome::Skipped => skipped.push(client.name),
         }
     }
-    xtask(&workshop.xtask, &workshop.cluster, &["cluster-down"])?;
     if !skipped.is_empty() {
         println!("SKIPPED, because they are not installed or need namespaces: {}", skipped.join(", "));
     }
@@ -158,17 +165,28 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-impl Workshop {
+impl Worker<'_> {
     /// Whether `install.sh` has installed everything that the client needs.
     fn has_installed(&self, client: &Client) -> bool {
         client.needs.iter().all(|folder| self.dir.join(folder).exists())
     }
 
-    /// Runs a client until `end` at the latest, and prints its result.
+    /// Starts the cluster, runs the client, and stops the cluster.
     fn test(&self, client: &Client, options: &[String], end: Instant) -> Result<Outcome> {
         if !self.has_installed(client) {
             return Ok(Outcome::Skipped);
         }
+        let (port, bin_dir) = ((BASE_PORT + 10 * self.number).to_string(), self.bin_dir.to_string_lossy());
+        xtask(self.bin_dir, &self.cluster, &["cluster-up", "--base-port", &port, "--bin-dir", &bin_dir])?;
+        let outcome = self.run(client, options, end);
+        // The logs of the nodes stay after a failure.
+        let wipe: &[&str] = if matches!(outcome, Ok(Outcome::Failed)) { &[] } else { &["--wipe"] };
+        xtask(self.bin_dir, &self.cluster, &[&["cluster-down"], wipe].concat())?;
+        outcome
+    }
+
+    /// Runs a client until `end` at the latest, and prints its result.
+    fn run(&self, client: &Client, options: &[String], end: Instant) -> Result<Outcome> {
         let name = client.name;
         let log = self.dir.join(format!("{name}.log"));
         let output = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
@@ -200,19 +218,21 @@ impl Workshop {
     }
 
     /// The environment variables that tell a client where to find its programs and the cluster.
-    fn variables(&self, client: &Client) -> Result<[(&'static str, OsString); 6]> {
+    fn variables(&self, client: &Client) -> Result<[(&'static str, OsString); 7]> {
         let own = client.needs.iter().map(|folder| self.dir.join(folder).join("bin"));
-        // `kvd` and `kvctl` are in the folder of xtask.
-        let own = own.chain(self.xtask.parent().map(Path::to_owned));
+        let own = own.chain([self.bin_dir.to_owned()]);
         let others = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths(own.chain(env::split_paths(&others))).context("PATH")?;
         // The generated code in the library etcd3 works only with the slow pure-Python Protobuf runtime.
         let protobuf = if client.needs.contains(&"python") { "python" } else { "upb" };
+        let endpoints = Cluster::load(&self.cluster)?.context("the cluster has no state file")?.endpoints();
+        let first_port = SCRIPT_PORTS.start + self.number * (SCRIPT_PORTS.len() / WORKERS);
         Ok([
             ("PATH", path),
-            ("KV_ENDPOINTS", self.endpoints.clone().into()),
+            ("KV_ENDPOINTS", endpoints.into()),
+            ("FIRST_FREE_PORT", first_port.to_string().into()),
             ("KV_CLUSTER", self.cluster.clone().into()),
-            ("XTASK", self.xtask.clone().into()),
+            ("XTASK", self.bin_dir.join("xtask").into()),
             ("PYTHONDONTWRITEBYTECODE", "1".into()),
             ("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", protobuf.into()),
         ])
@@ -223,8 +243,8 @@ fn scripts() -> PathBuf {
     workspace::root().join("xtask/clients")
 }
 
-/// Runs a command of xtask for the cluster in the folder `cluster`. The caller passes the path of xtask as
-/// `program`, because a rebuild may have replaced the executable of the running process.
-fn xtask(program: &Path, cluster: &Path, arguments: &[&str]) -> Result<()> {
-    command::run(Command::new(program).args(arguments).arg("--dir").arg(cluster))
+/// Runs a command of xtask for the cluster in the folder `cluster`, and shows its output only if it fails. Uses the
+/// xtask in `bin_dir`, because a rebuild may have replaced the executable of the running process.
+fn xtask(bin_dir: &Path, cluster: &Path, arguments: &[&str]) -> Result<()> {
+    command::captured(Command::new(bin_dir.join("xtask")).args(arguments).arg("--dir").arg(cluster)).map(drop)
 }

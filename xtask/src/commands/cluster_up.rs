@@ -12,8 +12,8 @@ use anyhow::{Result, bail, ensure};
 use crate::cluster::{
     Cluster, ClusterStatus, Failure, Goal, LOOK_LIMIT, Launch, Location, Lock, PEER_PORT_OFFSET, render,
 };
-use crate::command;
 use crate::commands::cluster_down;
+use crate::{build, command};
 
 const DEFAULT_NODES: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 7101;
@@ -131,7 +131,7 @@ fn programs(args: &Args, cluster: &Cluster) -> Result<PathBuf> {
     if let Some(bin_dir) = &args.bin_dir {
         return Ok(std::path::absolute(bin_dir)?);
     }
-    command::build_programs(match args {
+    build::programs(match args {
         Args { release: true, .. } => "release",
         Args { debug: true, .. } => "debug",
         // A restarted node gets the same build as the nodes that still run.

@@ -62,8 +62,7 @@ struct Crate {
 impl Crate {
     fn new(dependencies: &str) -> Result<Self> {
         let dir = TemporaryFolder::new("library", "src")?;
-        let new =
-            Self { dir, target: workspace::metadata(workspace::root())?.target_directory.join("library") };
+        let new = Self { dir, target: workspace::target()?.join("library") };
         let package = "[package]\nname = \"bank\"\nversion = \"0.1.0\"\nedition = \"2024\"\n";
         fs::write(new.dir.join("Cargo.toml"), format!("{package}\n{dependencies}"))?;
         // The lock file keeps a new version of a dependency from changing the result.

@@ -8,8 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::command;
-use crate::workspace;
+use crate::{build, command, workspace};
 
 /// Files of the repository and their places in the package.
 const FILES: [(&str, &str); 30] = [
@@ -26,7 +25,7 @@ const FILES: [(&str, &str); 30] = [
     ("docs/members.md", "usr/share/doc/kvd/members.md"),
     ("docs/metrics.md", "usr/share/doc/kvd/metrics.md"),
     ("docs/monitoring.md", "usr/share/doc/kvd/monitoring.md"),
-    ("docs/operations.md", "usr/share/doc/kvd/operations.md"),
+    ("docs/etcd-flags.md", "usr/share/doc/kvd/etcd-flags.md"),
     ("docs/performance.md", "usr/share/doc/kvd/performance.md"),
     ("docs/security.md", "usr/share/doc/kvd/security.md"),
     ("docs/settings.md", "usr/share/doc/kvd/settings.md"),
@@ -46,7 +45,7 @@ const FILES: [(&str, &str); 30] = [
 ];
 
 pub(crate) fn run() -> Result<ExitCode> {
-    let package = build(&command::build_programs("release")?, "xz")?;
+    let package = build(&build::programs("release")?, "xz")?;
     println!("{}", command::shown(&package));
     Ok(ExitCode::SUCCESS)
 }

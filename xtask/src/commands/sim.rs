@@ -2,12 +2,12 @@
 
 use std::ffi::OsString;
 use std::path::Path;
-use std::process::{Command, ExitCode, Output};
+use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 
-use crate::command;
 use crate::seeded_bugs::copy::Copy;
+use crate::{build, command, help};
 
 /// The simulator seeds to run with raft-log and raft-snapshot instead of simulated storage. They take about
 /// 20 seconds.
@@ -31,35 +31,24 @@ impl Args {
 }
 
 /// Runs the seeds that every change must pass: first with the simulated stores, then with the real ones. Uses
-/// the simulator that `cargo xtask test` has built, which is as fast as a release build. Returns the output, and
-/// whether all seeds have passed.
+/// the simulator that `cargo xtask test` has built, which is as fast as a release build. Returns the output.
 ///
-/// The simulator has the lowest priority, so it can use the time in which other tests wait.
-pub(crate) fn simulate_tested(programs: &Path) -> Result<(String, bool)> {
+/// # Errors
+/// A seed fails.
+pub(crate) fn simulate_tested(programs: &Path) -> Result<String> {
     let real_log = ["--real-log", "--seeds", REAL_LOG_SEEDS].map(OsString::from).to_vec();
-    let mut text = String::new();
-    for arguments in [Args::slice().arguments, real_log] {
-        let mut sim = Command::new("nice");
-        sim.args(["-n", "19"]).arg(programs.join("examples/sim")).args(arguments);
-        let line = command::typed(&sim);
-        let Output { status, stdout, stderr } =
-            sim.output().with_context(|| format!("cannot start `{line}`"))?;
-        text += &format!("$ {line}\n{}", String::from_utf8_lossy(&[stdout, stderr].concat()));
-        if !status.success() {
-            return Ok((format!("{text}`{line}` failed: {status}\n"), false));
-        }
-    }
-    Ok((text, true))
+    let simulate = |arguments| command::captured(Command::new(programs.join("examples/sim")).args(arguments));
+    [Args::slice().arguments, real_log].into_iter().map(simulate).collect()
 }
 
 /// Runs the simulator. Without arguments, it runs the seeds that every change must pass.
 pub(crate) fn simulate(args: &Args) -> Result<ExitCode> {
     let slice = Args::slice();
-    run("sim", if args.arguments.is_empty() { &slice } else { args })
+    run("sim", help::SIM, if args.arguments.is_empty() { &slice } else { args })
 }
 
 pub(crate) fn explore(args: &Args) -> Result<ExitCode> {
-    run("explore", &without_obsolete(args))
+    run("explore", help::EXPLORE, &without_obsolete(args))
 }
 
 /// Removes `--no-symmetry`. The exploration always merges symmetric states, and finds the same violations.
@@ -72,7 +61,11 @@ fn without_obsolete(args: &Args) -> Args {
     Args { arguments }
 }
 
-fn run(program: &str, args: &Args) -> Result<ExitCode> {
+fn run(program: &str, help: &str, args: &Args) -> Result<ExitCode> {
+    if help::is_requested(&args.arguments) {
+        println!("{help}\nWith --bug NAME first, the program contains that seeded bug.");
+        return Ok(ExitCode::SUCCESS);
+    }
     match args.arguments.split_first() {
         Some((first, rest)) if first == "--bug" => {
             let (name, rest) = rest.split_first().context("--bug: expected the name of a seeded bug")?;
@@ -81,7 +74,7 @@ fn run(program: &str, args: &Args) -> Result<ExitCode> {
             println!("{}", bug.bug.rule);
             command::status(copy.program(program, bug).args(rest))
         }
-        _ => command::run_example(&["-p", "raft-core", "--features", "testing"], program, &args.arguments),
+        _ => command::status(build::tested_example(program)?.args(&args.arguments)),
     }
 }
 

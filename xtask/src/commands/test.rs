@@ -1,17 +1,22 @@
 //! `test`: runs all tests of the workspace, a part of the simulation and all seeded bugs, and prints the
 //! total number of tests.
 
-use std::fmt;
-use std::io::{BufRead, BufReader};
-use std::process::{Command, ExitCode, Stdio};
-use std::thread;
+mod output;
+
+use std::path::Path;
+use std::process::{Command, ExitCode};
 use std::time::Instant;
+use std::{env, thread};
 
-use anyhow::{Context, Result};
+use anyhow::{Result, ensure};
 
-use crate::command;
 use crate::commands::{bugs, clients, crate_files, library, package, sim, upgrade};
-use crate::workspace;
+use crate::{build, command, help, parallel, workspace};
+
+/// Most tests wait for disks, sockets and timeouts, so each core runs several.
+const TESTS_PER_CORE: usize = 3;
+/// The lowest priority of a thread, which the processes that it starts inherit.
+const LOWEST_PRIORITY: i32 = 19;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -40,17 +45,20 @@ impl Args {
         let core = self.packages.is_empty() || self.packages.iter().any(|package| package == "raft-core");
         core && self.arguments.is_empty()
     }
-}
 
-/// Sum of the results of all test binaries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Count {
-    passed: u64,
-    failed: u64,
-    ignored: u64,
+    /// Whether the selected tests can start programs and examples. Unit tests and doctests start none.
+    fn needs_programs(&self) -> bool {
+        let has = |prefix: &str| {
+            self.arguments.iter().take_while(|word| *word != "--").any(|word| word.starts_with(prefix))
+        };
+        !(has("--lib") || has("--doc")) || has("--test") || has("--all-targets")
+    }
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    if help::is_requested(&args.arguments) {
+        return command::status(&mut workspace::cargo(["test", "--help"]));
+    }
     if args.upgrade.upgrade {
         return upgrade::run(&args.upgrade);
     }
@@ -60,124 +68,77 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if args.crate_files {
         return crate_files::run();
     }
-    let begin = Instant::now();
-    // Build programs and tests together, with cargo's `test` profile. The tests can then start any program,
-    // even one whose crate has no tests.
-    let mut build = workspace::cargo(["build", "--profile", "test", "--all-features"]);
-    build.args(selection(&with_programs(&args.packages))).args(["--bins", "--tests", "--examples"]);
-    command::run(&mut build)?;
-    let built = Instant::now();
-
-    let bin_dir = workspace::metadata(workspace::root())?.target_directory.join("debug");
     if args.clients.is_set() {
-        return clients::run(&args.clients, &bin_dir);
+        return clients::run(&args.clients, &build::tested_programs()?);
     }
-    let mut test = workspace::cargo(["test", "--all-features", "--no-fail-fast"]);
-    test.args(selection(&args.packages)).args(&args.arguments);
-    test.env("KVD", bin_dir.join("kvd")).env("KVCTL", bin_dir.join("kvctl"));
-    if args.packages.is_empty() && package::is_possible() {
-        test.env("KVD_PACKAGE", package::build(&bin_dir, "none")?);
+    let mut test = cargo_test(&args.packages)?;
+    test.args(&args.arguments);
+    let (begin, bin_dir) = (Instant::now(), workspace::target()?.join("debug"));
+    if args.needs_programs() {
+        command::run(build::as_tested("test").arg("--no-run"))?;
+        test.env("KVD", bin_dir.join("kvd")).env("KVCTL", bin_dir.join("kvctl"));
+        if args.packages.is_empty() && package::is_possible() {
+            test.env("KVD_PACKAGE", package::build(&bin_dir, "none")?);
+        }
     }
+    let built = Instant::now();
     let (tests, simulation) = thread::scope(|scope| {
-        let simulation = args.covers_simulation().then(|| scope.spawn(|| sim::simulate_tested(&bin_dir)));
-        (counted(&mut test), simulation.map(|thread| thread.join().expect("the thread does not panic")))
+        let simulation = args.covers_simulation().then(|| scope.spawn(|| simulate(&bin_dir)));
+        (output::counted(test), simulation.map(|thread| thread.join().expect("the thread does not panic")))
     });
     let (count, success) = tests?;
-    let simulated = match simulation.transpose()? {
-        Some((output, has_passed)) => {
-            print!("{output}");
-            has_passed && bugs::run(&bugs::Args::all())? == ExitCode::SUCCESS
-        }
-        None => true,
-    };
+    let simulation = simulation.transpose();
+    if let Err(error) = &simulation {
+        println!("the simulation failed: {error:#}");
+    }
     eprintln!(
         "built in {:.0} s, tested in {:.0} s",
         (built - begin).as_secs_f64(),
         built.elapsed().as_secs_f64()
     );
-    if !simulated {
-        println!("the simulation failed: see the output above");
-    }
     println!("{count}");
-    Ok(if success && simulated { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if success && simulation.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Returns the packages to build. Selecting kv-service or kv-client adds the other crate too, because their
-/// tests start the programs of both.
-fn with_programs(packages: &[String]) -> Vec<String> {
-    const PROGRAMS: [&str; 2] = ["kv-service", "kv-client"];
-    let mut packages = packages.to_vec();
-    if packages.iter().any(|package| PROGRAMS.contains(&package.as_str())) {
-        packages.extend(PROGRAMS.map(str::to_owned));
+/// Creates the command that tests these crates, or all if there are none. Cargo's own `-p` would change the
+/// features of the build, so a script skips the tests of the other crates.
+fn cargo_test(packages: &[String]) -> Result<Command> {
+    let mut test = build::as_tested("test");
+    test.arg("--no-fail-fast");
+    if env::var_os("RUST_TEST_THREADS").is_none() {
+        test.env("RUST_TEST_THREADS", (TESTS_PER_CORE * parallel::cores()).to_string());
     }
-    packages
-}
-
-fn selection(packages: &[String]) -> Vec<&str> {
-    if packages.is_empty() {
-        return vec!["--workspace"];
-    }
-    packages.iter().flat_map(|package| ["-p", package]).collect()
-}
-
-/// Runs `cargo test`, prints its output and adds up the results. Also returns whether its exit
-/// status was 0.
-fn counted(test: &mut Command) -> Result<(Count, bool)> {
-    command::echo(test);
-    let mut child = test.stdout(Stdio::piped()).spawn().context("cannot start cargo")?;
-    let output = child.stdout.take().context("cargo test has no output")?;
-    let mut count = Count::default();
-    for line in BufReader::new(output).lines() {
-        let line = line.context("output of cargo test")?;
-        println!("{line}");
-        count.add(&line);
-    }
-    Ok((count, child.wait()?.success()))
-}
-
-impl Count {
-    /// Adds the counts from a line like `test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; …`.
-    /// Ignores other lines.
-    fn add(&mut self, line: &str) {
-        let Some((_, result)) = line.split_once("test result: ") else { return };
-        let Some((_, numbers)) = result.split_once(". ") else { return };
-        for part in numbers.split("; ") {
-            match part.split_once(' ').map(|(number, what)| (number.parse::<u64>(), what)) {
-                Some((Ok(number), "passed")) => self.passed += number,
-                Some((Ok(number), "failed")) => self.failed += number,
-                Some((Ok(number), "ignored")) => self.ignored += number,
-                _ => {}
-            }
+    if !packages.is_empty() {
+        let known: Vec<_> = workspace::metadata(workspace::root())?
+            .packages
+            .into_iter()
+            .map(|package| package.name)
+            .collect();
+        for package in packages {
+            ensure!(known.contains(package), "no crate {package}: choose from {}", known.join(", "));
         }
+        let script = workspace::root().join("xtask/selected-crates.sh");
+        test.arg("--config")
+            .arg(format!("target.\"cfg(all())\".runner=[{}]", serde_json::to_string(&script)?));
+        test.env("RUSTDOC", script).env("SELECTED_CRATES", packages.join(" "));
     }
+    Ok(test)
 }
 
-impl fmt::Display for Count {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} passed, {} failed", self.passed, self.failed)?;
-        if self.ignored > 0 { write!(f, ", {} skipped", self.ignored) } else { Ok(()) }
-    }
+/// Runs the simulator and the seeded bugs, in the time in which the other tests wait.
+fn simulate(bin_dir: &Path) -> Result<()> {
+    rustix::process::setpriority_process(None, LOWEST_PRIORITY)?;
+    print!("{}", sim::simulate_tested(bin_dir)?);
+    ensure!(
+        bugs::run(&bugs::Args::all())? == ExitCode::SUCCESS,
+        "it misses a seeded bug: run cargo xtask bugs --quick"
+    );
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_results_of_all_test_binaries_are_added_up() {
-        let mut count = Count::default();
-        for line in [
-            "running 5 tests",
-            "test result: ok. 5 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s",
-            "test a::b ... ok",
-            "test result: FAILED. 2 passed; 3 failed; 0 ignored; 0 measured; 0 filtered out; finished in 1.20s",
-        ] {
-            count.add(line);
-        }
-        assert_eq!(count, Count { passed: 7, failed: 3, ignored: 1 });
-        assert_eq!(count.to_string(), "7 passed, 3 failed, 1 skipped");
-        assert_eq!(Count::default().to_string(), "0 passed, 0 failed");
-    }
 
     #[test]
     fn the_simulation_runs_unless_other_crates_or_particular_tests_are_selected() {
@@ -196,10 +157,21 @@ mod tests {
     }
 
     #[test]
-    fn selected_crates_replace_the_whole_workspace() {
-        assert_eq!(selection(&[]), ["--workspace"]);
-        assert_eq!(selection(&["raft-core".to_owned()]), ["-p", "raft-core"]);
-        assert_eq!(with_programs(&["raft-core".to_owned()]), ["raft-core"]);
-        assert_eq!(with_programs(&["kv-service".to_owned()]), ["kv-service", "kv-service", "kv-client"]);
+    fn selected_crates_use_the_build_of_the_whole_workspace() {
+        let line = |packages: &[String]| cargo_test(packages).map(|test| command::typed(&test));
+        let (all, one) = (line(&[]).unwrap(), line(&["raft-core".to_owned()]).unwrap());
+        assert!(one.contains("SELECTED_CRATES=raft-core") && !all.contains("SELECTED_CRATES"), "{one}");
+        let (_, build) = all.split_once(" cargo ").unwrap();
+        assert!(one.contains(build) && !one.contains(" -p "), "{one}");
+        assert!(line(&["raft".to_owned()]).unwrap_err().to_string().contains("choose from raft-core"));
+    }
+
+    #[test]
+    fn only_the_programs_of_selected_crates_run() {
+        for (package, code) in [("raft-log", 7), ("xtask", 7), ("raft", 0), ("raft-core", 0)] {
+            let mut script = Command::new(workspace::root().join("xtask/selected-crates.sh"));
+            script.env("SELECTED_CRATES", "raft-log xtask").env("CARGO_PKG_NAME", package);
+            assert_eq!(script.args(["sh", "-c", "exit 7"]).status().unwrap().code(), Some(code), "{package}");
+        }
     }
 }

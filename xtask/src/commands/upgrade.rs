@@ -23,7 +23,7 @@ use self::nodes::Nodes;
 use self::writers::Writers;
 use crate::cluster::LOOK_LIMIT;
 use crate::process::POLL;
-use crate::{command, workspace};
+use crate::{build, command, workspace};
 
 /// The client ports of the first node, and of the node that is restored from a backup.
 const BASE_PORT: u16 = 24301;
@@ -36,20 +36,23 @@ pub(crate) struct UpgradeArgs {
     /// Test a rolling upgrade from the last release instead. Needs the git history
     #[arg(long, conflicts_with_all = ["clients", "packages", "arguments"])]
     pub(crate) upgrade: bool,
+    /// Upgrade from this release
+    #[arg(long, value_name = "VERSION", value_enum, default_value_t, requires = "upgrade")]
+    from: release::Release,
     /// Upgrade to the kvd and kvctl in this folder [default: build this tree]
     #[arg(long, value_name = "DIR", requires = "upgrade")]
     bin_dir: Option<PathBuf>,
 }
 
 pub(crate) fn run(args: &UpgradeArgs) -> Result<ExitCode> {
-    let dir = workspace::metadata(workspace::root())?.target_directory.join("upgrade");
-    let old = release::build(&dir)?;
+    let dir = workspace::target()?.join("upgrade");
+    let old = release::build(args.from.commit(), &dir)?;
     let new = match &args.bin_dir {
         Some(bin_dir) => std::path::absolute(bin_dir)?,
-        None => command::build_programs("debug")?,
+        None => build::tested_programs()?,
     };
     test(&dir, &old, &new).with_context(|| format!("upgrade (logs in {})", command::shown(&dir)))?;
-    println!("the upgrade from {} passed", release::COMMIT);
+    println!("the upgrade from {} passed", args.from.commit());
     Ok(ExitCode::SUCCESS)
 }
 

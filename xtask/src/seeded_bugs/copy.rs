@@ -8,13 +8,16 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 
 use super::{Bug, CRATES, Edit, Fault, SERVICE, catalogue, parse, plant};
-use crate::{command, workspace};
+use crate::{build, command, workspace};
 
 /// The environment variable with the name of the enabled bug.
 const CHOICE: &str = "SEEDED_BUG";
+
+/// A copy has its own version. Otherwise cargo would take its build results for those of the original.
+const VERSION_SUFFIX: &str = "+seeded";
 
 /// The built copy of the crates.
 #[derive(Debug)]
@@ -36,106 +39,50 @@ impl Copy {
     /// # Errors
     /// An edit of a catalogue does not match the source, or the copy cannot be written or built.
     pub(crate) fn build() -> Result<Self> {
-        let root = workspace::root();
-        let bugs = read_catalogues(&CRATES)?;
-        let target = workspace::metadata(root)?.target_directory;
-        let folder = target.join("seeded-bugs");
-
-        let manifest = read(&root.join("Cargo.toml"))?;
-        // The copy needs its own package version. Otherwise cargo would reuse the build results of the copy
-        // for the original crates.
-        let manifest = manifest.lines().map(|line| match line.split_once(" = ") {
-            Some(("members", _)) => format!("members = {CRATES:?}"),
-            Some(("version", version)) => format!("version = {}+seeded\"", version.trim_end_matches('"')),
-            _ => line.to_owned(),
-        });
-        write(&folder.join("Cargo.toml"), &manifest.collect::<Vec<_>>().join("\n"))?;
-        write(&folder.join("Cargo.lock"), &read(&root.join("Cargo.lock"))?)?;
-        for home in CRATES {
-            copy_crate(home, &root.join(home), &folder.join(home), &edits_by_file(home, &bugs))?;
-            write(&folder.join(home).join("src/seeded.rs"), &chooser(&bugs))?;
-        }
-
-        // The test profile takes much less time to build than the release profile, and the programs run
-        // equally fast.
-        let mut build =
-            workspace::cargo(["build", "--profile", "test", "-p", "raft-core", "--features", "testing"]);
-        build.args(["--example", "sim", "--example", "explore"]).current_dir(&folder);
-        // The build uses the target folder of the workspace, which already contains most dependencies. The
-        // next build of raft-core overwrites the programs in the target folder, so the loop below copies them
-        // to `folder`.
-        command::run(build.env("CARGO_TARGET_DIR", &target))?;
-        for program in ["sim", "explore"] {
-            let built = target.join("debug/examples").join(program);
-            fs::copy(&built, folder.join(program))
-                .with_context(|| format!("cannot copy {}", built.display()))?;
-        }
-        Ok(Self { bugs, programs: folder })
+        Self::of(&CRATES, "seeded-raft", "build", &["--example", "sim", "--example", "explore"])
     }
 
-    /// Copies kv-service to the target folder, inserts its bugs, and builds its unit tests. The other crates are
-    /// links to the originals, so cargo reuses their builds.
+    /// Like [`build`](Self::build), for the unit tests of kv-service.
     ///
     /// # Errors
     /// The errors of [`build`](Self::build).
     pub(crate) fn build_service() -> Result<Self> {
-        let (root, bugs) = (workspace::root(), read_catalogues(&[SERVICE])?);
-        let metadata = workspace::metadata(root)?;
-        let folder = metadata.target_directory.join("seeded-service");
-        let (original, copy) = (root.join(SERVICE), folder.join(SERVICE));
-        copy_crate(SERVICE, &original, &copy, &edits_by_file(SERVICE, &bugs))?;
-        write(&copy.join("src/seeded.rs"), &chooser(&bugs))?;
-        let manifest = read(&original.join("Cargo.toml"))?;
-        write(
-            &copy.join("Cargo.toml"),
-            &manifest.replace("\nversion.workspace = true", "\nversion = \"0.0.0+seeded\""),
-        )?;
-        write(&folder.join("Cargo.lock"), &read(&root.join("Cargo.lock"))?)?;
-        // The workspace must not require the version of the original.
-        let manifest = read(&root.join("Cargo.toml"))?;
-        write(
-            &folder.join("Cargo.toml"),
-            &manifest.lines().filter(|line| !line.starts_with(SERVICE)).collect::<Vec<_>>().join("\n"),
-        )?;
-        let others =
-            metadata.packages.iter().map(|package| package.name.as_str()).filter(|name| *name != SERVICE);
-        for name in
-            others.chain(["kv-service/tests", "README.md", "docs"]).filter(|name| !folder.join(name).exists())
-        {
-            symlink(root.join(name), folder.join(name))
-                .with_context(|| format!("cannot link {name} in {}", folder.display()))?;
-        }
+        Self::of(&[SERVICE], "seeded-service", "test", &["--lib", "--no-run"])
+    }
 
-        let mut build = workspace::cargo([
-            "test",
-            "--no-run",
-            "--workspace",
-            "--all-features",
-            "--lib",
-            "--message-format=json-render-diagnostics",
-        ]);
-        build
-            .arg("--manifest-path")
-            .arg(folder.join("Cargo.toml"))
-            .env("CARGO_TARGET_DIR", &metadata.target_directory);
-        let messages = build.stderr(Stdio::inherit()).output().context("cannot start cargo")?.stdout;
-        let mut messages =
-            serde_json::Deserializer::from_slice(&messages).into_iter::<serde_json::Value>().flatten();
-        let tests = messages
-            .find(|message| message["target"]["name"] == "kv_service" && message["executable"].is_string());
-        let tests =
-            tests.with_context(|| format!("cannot build {}: see the errors above", copy.display()))?;
-        fs::copy(tests["executable"].as_str().unwrap_or_default(), folder.join("tests"))
-            .context("cannot copy the tests")?;
+    fn of(crates: &[&'static str], folder: &str, subcommand: &str, targets: &[&str]) -> Result<Self> {
+        let (bugs, target) = (read_catalogues(crates)?, workspace::target()?);
+        let folder = target.join(folder);
+        copy_workspace(crates, &bugs, &folder)?;
+        let mut build = build::as_tested(subcommand);
+        build.args(targets).arg("--message-format=json-render-diagnostics");
+        build.arg("--manifest-path").arg(folder.join("Cargo.toml")).env("CARGO_TARGET_DIR", &target);
+        command::echo(&build);
+        let built = build.stderr(Stdio::inherit()).output().context("cannot start cargo")?;
+        ensure!(built.status.success(), "cannot build {}: see the errors above", folder.display());
+        // The next build of the originals replaces the examples in the target folder.
+        for message in
+            serde_json::Deserializer::from_slice(&built.stdout).into_iter::<serde_json::Value>().flatten()
+        {
+            if let (Some(name), Some(program)) =
+                (message["target"]["name"].as_str(), message["executable"].as_str())
+                && message["package_id"].to_string().contains(VERSION_SUFFIX)
+            {
+                fs::copy(program, folder.join(name)).with_context(|| format!("cannot copy {program}"))?;
+            }
+        }
         Ok(Self { bugs, programs: folder })
     }
 
     /// The command that simulates `seeds` with a bug. It prints `RULE after COUNT seeds` if a check fails.
     pub(crate) fn simulator(&self, planted: &Planted, Range { start, end }: Range<u64>) -> Command {
         let is_service = planted.home == SERVICE;
-        let mut command = self.program(if is_service { "tests" } else { "sim" }, planted);
+        let mut command = self.program(if is_service { "kv_service" } else { "sim" }, planted);
         match is_service {
-            true => command.arg("whole_nodes_keep").env("KV_SEEDS", format!("{start}..{end}")),
+            true => command
+                .arg("whole_nodes_keep")
+                .env("KV_SEEDS", format!("{start}..{end}"))
+                .env("KV_SCENARIO", &planted.bug.scenario),
             false => command.args(["--seeds", &format!("{start}..{end}"), "--first-failure"]),
         };
         command
@@ -162,6 +109,29 @@ impl Copy {
         }
         command
     }
+}
+
+/// Creates a workspace in which `crates` contain the bugs. The other crates are links to the originals, so the
+/// features stay the same, and cargo reuses the test build of all dependencies.
+fn copy_workspace(crates: &[&str], bugs: &[Planted], folder: &Path) -> Result<()> {
+    let root = workspace::root();
+    let mut links = vec!["README.md".to_owned(), "docs".to_owned()];
+    for name in workspace::metadata(root)?.packages.into_iter().map(|package| package.name) {
+        if crates.contains(&name.as_str()) {
+            copy_crate(&name, &root.join(&name), &folder.join(&name), &edits_by_file(&name, bugs))?;
+            write(&folder.join(&name).join("src/seeded.rs"), &chooser(bugs))?;
+            links.push(format!("{name}/tests"));
+        } else {
+            links.push(name);
+        }
+    }
+    for name in links.iter().filter(|name| !folder.join(name).exists()) {
+        symlink(root.join(name), folder.join(name))
+            .with_context(|| format!("cannot link {name} in {}", folder.display()))?;
+    }
+    ["Cargo.toml", "Cargo.lock"]
+        .into_iter()
+        .try_for_each(|name| write(&folder.join(name), &read(&root.join(name))?))
 }
 
 fn read_catalogues(crates: &[&'static str]) -> Result<Vec<Planted>> {
@@ -230,6 +200,10 @@ fn copy_crate(
             }
             if inside == Path::new("src/lib.rs") {
                 text = format!("#![allow(warnings)]\n{text}\nmod seeded;\n");
+            }
+            if inside == Path::new("Cargo.toml") {
+                let version = format!("\nversion = \"{}{VERSION_SUFFIX}\"", env!("CARGO_PKG_VERSION"));
+                text = text.replace("\nversion.workspace = true", &version);
             }
             write(&to.join(inside), &text)?;
         }

@@ -11,6 +11,7 @@ explore --terms 2
 
 == two
 The second rule.
+scenario long revisions
 @@ raft.rs
 - a < b
 + true
@@ -30,6 +31,7 @@ fn edits(bugs: &[Bug]) -> Vec<(usize, &Edit)> {
 fn edits_of_one_place_are_arms_of_one_match() {
     let bugs = parse(CATALOGUE).unwrap();
     assert_eq!(bugs[0].bounds, Some(vec!["--terms".to_owned(), "2".to_owned()]));
+    assert_eq!((&*bugs[1].rule, &*bugs[1].scenario), ("The second rule.", "long revisions"));
     let planted = plant(SOURCE, &edits(&bugs)).unwrap();
     let words: Vec<_> = planted.split_whitespace().collect();
     let expected = "fn f() { if (match crate::seeded::planted() { 1 => { a <= b } 2 => { true } _ => { a < b } }) { \

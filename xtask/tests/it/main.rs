@@ -5,5 +5,6 @@
 
 mod api;
 mod cluster;
+mod help;
 mod tidy;
 mod xtask;

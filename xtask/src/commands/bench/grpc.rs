@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result, ensure};
 
 use crate::machine::Machine;
-use crate::{command, workspace};
+use crate::{build, command, workspace};
 
 /// The options that need the local cluster.
 const LOCAL: [&str; 4] = ["callers", "connections", "json", "dir"];
@@ -63,11 +63,11 @@ impl GrpcArgs {
 }
 
 pub(super) fn run(args: &GrpcArgs, seconds: Option<u32>) -> Result<ExitCode> {
-    let target = workspace::metadata(workspace::root())?.target_directory;
+    let target = workspace::target()?;
     let etcd = args.etcd.as_ref().filter(|_| !args.kvd_only);
     let etcd = etcd.map(|given| working_etcd(given.as_deref(), &target)).transpose()?;
     let svg = (!args.turns).then(|| args.svg.clone().unwrap_or_else(|| target.join("etcd.svg")));
-    let bin_dir = args.bin_dir.clone().map_or_else(|| command::build_programs("release"), Ok)?;
+    let bin_dir = args.bin_dir.clone().map_or_else(|| build::programs("release"), Ok)?;
     let benchmark = if args.turns { "turns" } else { "compare" };
     let mut arguments: Vec<OsString> = vec!["--bin-dir".into(), bin_dir.into(), benchmark.into()];
     let options = [
@@ -81,7 +81,8 @@ pub(super) fn run(args: &GrpcArgs, seconds: Option<u32>) -> Result<ExitCode> {
     ];
     arguments.extend(options.into_iter().filter_map(|(name, value)| Some([name.into(), value?])).flatten());
     arguments.extend(args.no_noise.then(|| "--no-noise".into()));
-    let status = command::run_example(&["-p", "kv-service"], "grpc_bench", &arguments)?;
+    command::run(&mut workspace::cargo(["build", "--release", "--example", "grpc_bench"]))?;
+    let status = command::status(Command::new(target.join("release/examples/grpc_bench")).args(arguments))?;
     println!("\nmachine: {}", Machine::here());
     Ok(status)
 }

@@ -1,4 +1,4 @@
-//! Builds the programs of the last release from the git history.
+//! Builds the programs of a release from the git history.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,12 +8,28 @@ use anyhow::{Context, Result};
 
 use crate::{command, workspace};
 
-/// The last release.
-pub(super) const COMMIT: &str = "1b1be66";
+/// A release whose clusters can be upgraded node by node.
+#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+pub(super) enum Release {
+    #[value(name = "0.1.1")]
+    V0_1_1,
+    #[default]
+    #[value(name = "0.1.2")]
+    V0_1_2,
+}
 
-/// Returns the folder with `kvd` and `kvctl` of the release. Builds them in `dir` unless they are there.
-pub(super) fn build(dir: &Path) -> Result<PathBuf> {
-    let dir = dir.join(COMMIT);
+impl Release {
+    pub(super) const fn commit(self) -> &'static str {
+        match self {
+            Self::V0_1_1 => "1b1be66",
+            Self::V0_1_2 => "d58f4f50",
+        }
+    }
+}
+
+/// Returns the folder with `kvd` and `kvctl` of a commit. Builds them in `dir` unless they are there.
+pub(super) fn build(commit: &str, dir: &Path) -> Result<PathBuf> {
+    let dir = dir.join(commit);
     let (archive, source, target) = (dir.join("source.tar"), dir.join("source"), dir.join("build"));
     let programs = target.join("debug");
     if programs.join("kvd").exists() && programs.join("kvctl").exists() {
@@ -21,10 +37,10 @@ pub(super) fn build(dir: &Path) -> Result<PathBuf> {
     }
     fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
     let mut git = Command::new("git");
-    git.current_dir(workspace::root()).args(["archive", COMMIT, "--output"]).arg(&archive);
+    git.current_dir(workspace::root()).args(["archive", commit, "--output"]).arg(&archive);
     command::run(&mut git).with_context(|| {
         format!(
-            "cannot read the release {COMMIT} from the git history; use a full clone, or run git fetch --unshallow"
+            "cannot read the release {commit} from the git history; use a full clone, or run git fetch --unshallow"
         )
     })?;
     command::run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;

@@ -1,9 +1,9 @@
 //! Measures how many commands three nodes commit and apply in one thread, with their logs in memory. The
-//! measurements alternate between this crate and the crate `raft` (TiKV's raft-rs), to compare the two.
+//! measurements alternate between raft-core and the crate `raft` (TiKV's raft-rs), to compare the two.
 //!
-//! Usage: `cargo bench -p raft-core --bench rounds [-- SECONDS]`. In each round, the benchmark proposes a
-//! batch of new 256-byte commands to the leader. The round ends when the leader has applied the batch. At the
-//! end of a measurement all nodes have applied all commands and have them in their logs.
+//! Usage: `cargo run --release --manifest-path xtask/raft-rs/Cargo.toml [SECONDS]`. In each round, the benchmark
+//! proposes a batch of new 256-byte commands to the leader. The round ends when the leader has applied the batch.
+//! At the end of a measurement all nodes have applied all commands and have them in their logs.
 
 mod ours;
 mod theirs;

@@ -1,4 +1,4 @@
-//! A cluster of three drivers of this crate, with logs in memory.
+//! A cluster of three drivers of raft-core, with logs in memory.
 
 use std::cell::{Cell, RefCell};
 use std::io::Read;
