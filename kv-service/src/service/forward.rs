@@ -26,6 +26,7 @@ use super::{AFTER_ALL_KEYS, Service, Work};
 use crate::limits::MAX_FORWARD_MARGIN_TIME;
 use crate::replica::calls::Message;
 use crate::replica::calls::forward::{Forwarded, Repeat};
+use crate::tasks::workers::spawn;
 
 /// Who can answer a request.
 pub(super) enum Route {
@@ -46,7 +47,7 @@ impl Service {
     /// Sends a request to the leader, and returns the leader's answer to the client.
     pub(super) fn forward(self: &Arc<Self>, request: Request, reply: Reply) {
         let service = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn(async move {
             let _permit = match is_long_read(&request.body) {
                 true => {
                     match service.permit_for_read(&reply, Work::ForwardedRead, request.context.deadline).await

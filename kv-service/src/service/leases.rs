@@ -14,6 +14,7 @@ use super::{Service, Work};
 use crate::limits::{MAX_INLINE_LEASE_ITEMS, MAX_LEASE_PAGE_BYTES, MAX_LEASES_PER_PAGE};
 use crate::store::{Lease, Store};
 use crate::tasks::lease_expiry::LeaseTimes;
+use crate::tasks::workers::spawn;
 
 /// A request for the keys after this one gets only the status of a lease, for which the user
 /// needs no permission.
@@ -30,7 +31,7 @@ impl Service {
         reply: Reply,
     ) {
         let service = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn(async move {
             let answered = match service.lease(lease, after, user, deadline, &reply).await {
                 Ok((answer, keys)) => service.answered(Ok(answer), keys.into()),
                 Err(refusal) => service.refused(refusal),
@@ -75,7 +76,7 @@ impl Service {
     /// etcd, the user must be allowed to read all their keys.
     pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, deadline: Instant, reply: Reply) {
         let service = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn(async move {
             let answered = match service.leases(after, user, deadline, &reply).await {
                 Ok(leases) => service.answered(Ok(Answer::Leases), encode_head(&leases).into()),
                 Err(refusal) => service.refused(refusal),

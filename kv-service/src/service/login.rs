@@ -28,6 +28,7 @@ use crate::limits::{
 };
 use crate::store::token::{token, user_of};
 use crate::store::{Access, SharedAccess, VERSION_3};
+use crate::tasks::workers::spawn;
 use password::{Expected, hash, hash_of, verify};
 use queue::{Client, Queue};
 
@@ -267,7 +268,7 @@ impl Service {
     /// not contain the password itself.
     pub(super) fn change_access(self: &Arc<Self>, change: AccessChange, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn(async move {
             let Some(change) = service.logins.hash_password(change).await else {
                 return reply.send(service.refused(Refusal::Busy));
             };

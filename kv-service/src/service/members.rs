@@ -20,6 +20,7 @@ use super::Service;
 use super::reply::{Answered, Reply};
 use crate::replica::reconfiguration::{self, Unchanged};
 use crate::store::Rights;
+use crate::tasks::workers::spawn;
 
 /// A request of an operator.
 pub(super) enum MemberRequest {
@@ -38,7 +39,7 @@ impl Service {
         reply: Reply,
     ) {
         let service = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn(async move {
             if let Ok(answered) = timeout_at(deadline, service.perform_member_request(request, user)).await {
                 reply.send(answered);
             }

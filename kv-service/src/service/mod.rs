@@ -87,7 +87,7 @@ use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;
 use crate::tasks::notifier::Notifier;
 use crate::tasks::retention::Quota;
-use crate::tasks::workers::Workers;
+use crate::tasks::workers::{Workers, spawn};
 use metrics::Requests;
 
 /// Executes the requests of all clients of a node.
@@ -316,7 +316,7 @@ impl Service {
             }
             Body::Status => {
                 let (service, reply) = (Arc::clone(self), reply.in_task(share));
-                tokio::spawn(async move { reply.send(service.answer_status().await) });
+                spawn(async move { reply.send(service.answer_status().await) });
             }
             Body::ChangeMembers { changes, force } => {
                 self.administer(

@@ -23,6 +23,7 @@ use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::replica::bootstrap::GREETING_TIMEOUT;
 use crate::replica::calls::{CallError, Handler, Message, Origin, Responder, Verdict};
 use crate::replica::roster::{Applicant, Edit};
+use crate::tasks::workers::spawn;
 
 // The claiming node must still wait when the answer arrives.
 const _: () = assert!(CLAIM_TIMEOUT.as_nanos() < GREETING_TIMEOUT.as_nanos());
@@ -126,7 +127,7 @@ impl Handler for Service {
         match decode_head(&request.head) {
             Ok(PeerRequest::Status) => {
                 let reply = reply(began + PEER_STATUS_TIMEOUT, false);
-                tokio::spawn(async move { reply.send(service.answer_status().await) });
+                spawn(async move { reply.send(service.answer_status().await) });
             }
             Ok(PeerRequest::Forward { deadline_ms, user, wants_whole_results, body }) if is_member => {
                 let (deadline, has_entry) = (began + self.time_limit(deadline_ms), has_entry(&body));
@@ -144,20 +145,16 @@ impl Handler for Service {
             Ok(PeerRequest::Renew { deadline_ms, user, leases }) if is_member => {
                 let deadline = began + self.time_limit(deadline_ms);
                 let reply = reply(deadline, false);
-                tokio::spawn(
-                    async move { reply.send(service.answer_renewals(&leases, user, deadline).await) },
-                );
+                spawn(async move { reply.send(service.answer_renewals(&leases, user, deadline).await) });
             }
             Ok(PeerRequest::Claim(node)) => {
                 let reply = reply(began + CLAIM_TIMEOUT, false);
-                tokio::spawn(
-                    async move { reply.send(service.answer_claim(node, began + CLAIM_TIMEOUT).await) },
-                );
+                spawn(async move { reply.send(service.answer_claim(node, began + CLAIM_TIMEOUT).await) });
             }
             Ok(PeerRequest::Edit { deadline_ms, user, edit }) if is_member => {
                 let deadline = began + self.time_limit(deadline_ms);
                 let reply = reply(deadline, false);
-                tokio::spawn(async move { reply.send(service.answer_edit(&edit, user, deadline).await) });
+                spawn(async move { reply.send(service.answer_edit(&edit, user, deadline).await) });
             }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
             Err(_) => {

@@ -26,6 +26,7 @@ use crate::replica::calls::forward::Repeat;
 use crate::service::metrics::Kind;
 use crate::store::Store;
 use crate::tasks::lease_expiry::Renewal;
+use crate::tasks::workers::spawn;
 
 /// The result of renewing one lease. The order of the variants is part of the peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +98,7 @@ impl Service {
     /// Answers the renewal of one lease, on the leader.
     pub(super) fn renew_lease(self: &Arc<Self>, lease: u64, user: UserId, deadline: Instant, reply: Reply) {
         let service = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn(async move {
             let answer =
                 service.renew_here(&[lease], user, deadline).await.and_then(|results| match results[0] {
                     Renewed::Done { ttl_ms } => Ok(Answer::LeaseRenewed { ttl_ms }),

@@ -1,7 +1,17 @@
 //! The threads that work for clients, beside the consensus thread.
 
+use std::pin::Pin;
+
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, JoinSet};
+
+/// One type for all tasks without a result, because tokio's task code is compiled again for each type of future.
+type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Starts a task on the runtime of the caller.
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn::<Task>(Box::pin(task));
+}
 
 /// Starts tasks on the workers. The default has no threads, and uses the runtime of the caller, as the simulation
 /// needs it.
@@ -29,11 +39,8 @@ impl Workers {
         self.runtime.clone().unwrap_or_else(Handle::current)
     }
 
-    pub(crate) fn spawn<T: Send + 'static>(
-        &self,
-        task: impl Future<Output = T> + Send + 'static,
-    ) -> JoinHandle<T> {
-        self.runtime().spawn(task)
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        self.runtime().spawn::<Task>(Box::pin(task))
     }
 
     /// Starts a task that ends when the returned future is dropped. The result is `None` if the node stops.

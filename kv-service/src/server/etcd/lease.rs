@@ -64,7 +64,7 @@ pub(crate) async fn revoke(
 /// during one batch form the next batch, and the answers keep the order of the requests.
 pub(crate) async fn keep_alive(
     api: Arc<Api>,
-    mut requests: Requests<LeaseKeepAliveRequest>,
+    mut requests: Requests,
     answers: Answers,
 ) -> Result<(), Status> {
     let (memory, mut has_renewed) = (&api.client.memory, false);

@@ -81,13 +81,10 @@ pub(crate) async fn leader(mut call: Call, request: LeaderRequest) -> Result<Lea
 
 /// Sends the value of the current leader of an election, and sends it again whenever the leader or its value
 /// changes.
-pub(crate) async fn observe(
-    api: Arc<Api>,
-    mut requests: Requests<LeaderRequest>,
-    answers: Answers,
-) -> Result<(), Status> {
+pub(crate) async fn observe(api: Arc<Api>, mut requests: Requests, answers: Answers) -> Result<(), Status> {
     // The stream can stay open indefinitely, so it releases the memory reserved for its request now.
-    let Some(name) = requests.next().await?.map(|(request, _share)| request.name.to_vec()) else {
+    let Some(name) = requests.next::<LeaderRequest>().await?.map(|(request, _share)| request.name.to_vec())
+    else {
         return Ok(());
     };
     drop(requests);

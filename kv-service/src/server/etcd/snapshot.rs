@@ -71,12 +71,8 @@ fn failed(error: &io::Error) -> Status {
 }
 
 /// Answers a `Snapshot` call with the parts of a backup.
-pub(crate) async fn stream(
-    api: Arc<Api>,
-    mut requests: Requests<SnapshotRequest>,
-    answers: Answers,
-) -> Result<(), Status> {
-    requests.next().await?;
+pub(crate) async fn stream(api: Arc<Api>, mut requests: Requests, answers: Answers) -> Result<(), Status> {
+    requests.next::<SnapshotRequest>().await?;
     let pass = |part, remaining_bytes| {
         let (blob, version) = (Bytes::from(part), ETCD_VERSION.to_owned());
         answers.send(&SnapshotResponse { header: None, remaining_bytes, blob, version });

@@ -78,11 +78,7 @@ struct ProgressRequest {
 }
 
 /// Serves a stream of watches until the client closes the stream.
-pub(crate) async fn serve(
-    api: Arc<Api>,
-    mut requests: Requests<WatchRequest>,
-    answers: Answers,
-) -> Result<(), Status> {
+pub(crate) async fn serve(api: Arc<Api>, mut requests: Requests, answers: Answers) -> Result<(), Status> {
     let interval = api.service.parts().settings.watch_progress_interval.unwrap_or(DEFAULT_PROGRESS_INTERVAL);
     let interval = interval.max(MIN_PROGRESS_INTERVAL);
     let mut stream =
@@ -99,7 +95,7 @@ pub(crate) async fn serve(
         }
         tokio::select! {
             biased;
-            next = requests.next(), if !is_over && waiting.len() < MAX_WATCH_REQUESTS_PER_BATCH => match next? {
+            next = requests.next::<WatchRequest>(), if !is_over && waiting.len() < MAX_WATCH_REQUESTS_PER_BATCH => match next? {
                 Some((request, share)) => waiting.extend(request.request_union.map(|request| (request, share))),
                 // After the last request, the watches continue until the client closes the stream.
                 None => is_over = true,

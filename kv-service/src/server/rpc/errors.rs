@@ -18,6 +18,11 @@ pub(crate) fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Status
     Status::new(Code::InvalidArgument, text)
 }
 
+/// The request cannot be decoded.
+pub(super) fn malformed(error: &dyn std::error::Error) -> Status {
+    invalid(format!("the request is not valid: {error}"))
+}
+
 /// The error for a request that fails because the cluster has no leader.
 pub(crate) fn no_leader() -> Status {
     Status::new(Code::Unavailable, "etcdserver: no leader")

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::body::Incoming;
 use super::call::{Call, Needs};
 use super::framing::Encoding;
-use super::requests::Requests;
+use super::requests::{Requests, decode};
 use super::responses::{Answers, Outgoing, Stream, in_task};
 use super::status::{Status, add_result};
 use super::{Api, errors, json};
@@ -53,10 +53,11 @@ impl Exchange {
         F: Future<Output = Result<R, Status>>,
     {
         let (api, encoding) = (Arc::clone(&self.api), self.encoding);
-        let answer = match self.only().await {
-            Ok((call, request)) => handler(call, request).await,
-            Err(status) => Err(status),
-        };
+        let answer =
+            match self.only_encoded().await.and_then(|(call, bytes)| Ok((call, decode(encoding, bytes)?))) {
+                Ok((call, request)) => handler(call, request).await,
+                Err(status) => Err(status),
+            };
         match answer {
             Ok(answer) => {
                 let mut bytes = Vec::new();
@@ -72,23 +73,28 @@ impl Exchange {
     where
         Q: Message + Default + DeserializeOwned,
     {
+        let encoding = self.encoding;
+        let (call, bytes) = self.only_encoded().await?;
+        Ok((call, decode(encoding, bytes)?))
+    }
+
+    async fn only_encoded(self) -> Result<(Call, Bytes), Status> {
         if self.needs_leader && !self.api.service.has_leader() {
             return Err(errors::no_leader());
         }
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let (request, share) = requests.only().await?;
+        let (request, share) = requests.only_encoded().await?;
         Ok((Call { api: self.api, deadline: self.deadline, share, needs_leader: self.needs_leader }, request))
     }
 
     /// Answers a call with a stream of answers. The handler runs [in a task](in_task), so it must wait for
     /// [`Answers::ready`]. See [`Needs`] for `changes`.
-    pub(crate) fn stream<Q, F>(
+    pub(crate) fn stream<F>(
         self,
         changes: bool,
-        handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
+        handler: impl FnOnce(Arc<Api>, Requests, Answers) -> F,
     ) -> Response<Outgoing>
     where
-        Q: Message + Default + DeserializeOwned,
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
@@ -109,12 +115,11 @@ impl Exchange {
     }
 
     /// Like [`stream`](Self::stream), for a stream of watches.
-    pub(crate) async fn watch<Q, F>(
+    pub(crate) async fn watch<F>(
         self,
-        handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
+        handler: impl FnOnce(Arc<Api>, Requests, Answers) -> F,
     ) -> Response<Outgoing>
     where
-        Q: Message + Default + DeserializeOwned,
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let (encoding, deadline) = (self.encoding, self.deadline);

@@ -1,20 +1,35 @@
 //! Reads and writes JSON messages in the format of etcd's HTTP gateway.
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use kv_client::input::text::{MARK, is_utf16, without_mark};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use super::errors::invalid;
+use super::errors::{invalid, malformed};
 use super::status::Status;
 use crate::limits::MAX_JSON_PARTS;
 
 /// Parses a text that contains exactly one message. An empty text is a message without fields.
 pub(crate) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
+    match prepare(text)? {
+        Prepared::Empty => Ok(M::default()),
+        Prepared::Text(text) => serde_json::from_slice(text).map_err(wrong),
+        Prepared::Value(value) => serde_json::from_value(value).map_err(wrong),
+    }
+}
+
+/// A message that is within the limits, and has no `null` fields.
+enum Prepared<'a> {
+    Empty,
+    Text(&'a [u8]),
+    Value(Value),
+}
+
+fn prepare(text: &[u8]) -> Result<Prepared<'_>, Status> {
     check_encoding(text)?;
     let text = without_mark(text);
     if text.trim_ascii().is_empty() {
-        return Ok(M::default());
+        return Ok(Prepared::Empty);
     }
     // Keys and values are in Base64, so they do not contain the commas and brackets counted here.
     let parts = text.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count();
@@ -22,11 +37,11 @@ pub(crate) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Stat
         return Err(invalid(format!("the request has {parts} parts (expected at most {MAX_JSON_PARTS})")));
     }
     if !text.windows(4).any(|part| part == b"null") {
-        return serde_json::from_slice(text).map_err(wrong);
+        return Ok(Prepared::Text(text));
     }
     let mut value = serde_json::from_slice(text).map_err(wrong)?;
     remove_nulls(&mut value);
-    serde_json::from_value(value).map_err(wrong)
+    Ok(Prepared::Value(value))
 }
 
 /// Removes all fields that are `null`, because `null` fields have the same meaning as missing fields.
@@ -43,7 +58,7 @@ fn remove_nulls(value: &mut Value) {
 
 /// Removes the next message of a stream from `text`, and returns it. Returns `None` if the message
 /// is incomplete.
-pub(crate) fn read_next<M: DeserializeOwned + Default>(text: &mut BytesMut) -> Result<Option<M>, Status> {
+pub(crate) fn take_next(text: &mut BytesMut) -> Result<Option<Bytes>, Status> {
     text.advance(text.len() - without_mark(text.trim_ascii_start()).trim_ascii_start().len());
     check_encoding(text)?;
     // A single byte does not show the encoding, and a byte order mark can arrive in pieces.
@@ -54,7 +69,7 @@ pub(crate) fn read_next<M: DeserializeOwned + Default>(text: &mut BytesMut) -> R
     match messages.next() {
         Some(Ok(IgnoredAny)) => {
             let length = messages.byte_offset();
-            let message = read(&text[..length])?;
+            let message = Bytes::copy_from_slice(&text[..length]);
             text.advance(length);
             Ok(Some(message))
         }
@@ -69,7 +84,7 @@ fn check_encoding(text: &[u8]) -> Result<(), Status> {
 }
 
 fn wrong(error: serde_json::Error) -> Status {
-    invalid(format!("the request is not valid: {error}"))
+    malformed(&error)
 }
 
 /// Returns the body of the response to a failed call.
@@ -95,6 +110,10 @@ mod tests {
     use kv_client::etcd::etcdserverpb::{LeaseGrantRequest, PutRequest};
 
     use super::*;
+
+    fn read_next<M: DeserializeOwned + Default>(text: &mut BytesMut) -> Result<Option<M>, Status> {
+        take_next(text)?.map(|message| read(&message)).transpose()
+    }
 
     #[test]
     fn numbers_can_be_texts_and_names_can_have_both_forms() {

@@ -5,7 +5,6 @@
 //! A complete short request (at most `MAX_SHORT_MESSAGE_BYTES`) waits for the memory that its execution needs.
 
 use std::future::poll_fn;
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -16,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::body::Incoming;
-use super::errors::{invalid, too_many_requests};
+use super::errors::{invalid, malformed, too_many_requests};
 use super::framing::{Encoding, PREFIX_BYTES, announced, is_compressed, is_one_plain, too_long};
 use super::gzip::Gunzip;
 use super::status::{Code, Status};
@@ -28,8 +27,8 @@ use crate::limits::{
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Account, Share, Use};
 
-/// Reads and decodes the requests of one call.
-pub(crate) struct Requests<M> {
+/// Reads the requests of one call. Only [`decode`] depends on their type, so all calls share one compiled reader.
+pub(crate) struct Requests {
     body: Incoming,
     encoding: Encoding,
     account: Arc<Account>,
@@ -43,10 +42,9 @@ pub(crate) struct Requests<M> {
     /// The progress of the first request in `rest`, if it is compressed.
     gunzip: Option<Box<Gunzip>>,
     is_over: bool,
-    message: PhantomData<fn() -> M>,
 }
 
-impl<M: Message + Default + DeserializeOwned> Requests<M> {
+impl Requests {
     pub(crate) fn new(body: Incoming, encoding: Encoding, api: &Api) -> Self {
         Self {
             body,
@@ -58,12 +56,17 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             arriving: api.arriving,
             gunzip: None,
             is_over: false,
-            message: PhantomData,
         }
     }
 
     /// Reads the request of a call that has exactly one request.
-    pub(crate) async fn only(mut self) -> Result<(M, Share), Status> {
+    pub(crate) async fn only<M: Message + Default + DeserializeOwned>(self) -> Result<(M, Share), Status> {
+        let encoding = self.encoding;
+        let (bytes, share) = self.only_encoded().await?;
+        Ok((decode(encoding, bytes)?, share))
+    }
+
+    pub(super) async fn only_encoded(mut self) -> Result<(Bytes, Share), Status> {
         if self.encoding == Encoding::Grpc
             && let Poll::Ready(Some(mut data)) =
                 self.body.poll_data(&mut Context::from_waker(Waker::noop()))?
@@ -73,17 +76,19 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
                 && let Some(share) = self.account.try_take(Use::Running, running_bytes(data.len()))
             {
                 data.advance(PREFIX_BYTES);
-                return Ok((Self::decode(data)?, share));
+                return Ok((data, share));
             }
             self.append(&data)?;
         }
         Box::pin(self.rest_of_only()).await
     }
 
-    async fn rest_of_only(mut self) -> Result<(M, Share), Status> {
+    async fn rest_of_only(mut self) -> Result<(Bytes, Share), Status> {
         let read = async {
             match self.encoding {
-                Encoding::Grpc => self.next().await?.ok_or_else(|| invalid("the call contains no request")),
+                Encoding::Grpc => {
+                    self.next_encoded().await?.ok_or_else(|| invalid("the call contains no request"))
+                }
                 Encoding::Json => self.text().await,
             }
         };
@@ -92,7 +97,14 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
 
     /// Reads the next request of a stream. Returns `None` after the last request. If the caller
     /// drops the future, no request is lost: the next call continues to read it.
-    pub(crate) async fn next(&mut self) -> Result<Option<(M, Share)>, Status> {
+    pub(crate) async fn next<M: Message + Default + DeserializeOwned>(
+        &mut self,
+    ) -> Result<Option<(M, Share)>, Status> {
+        let Some((bytes, share)) = self.next_encoded().await? else { return Ok(None) };
+        Ok(Some((decode(self.encoding, bytes)?, share)))
+    }
+
+    async fn next_encoded(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
         loop {
             let next = match self.encoding {
                 Encoding::Grpc => self.next_message().await?,
@@ -112,7 +124,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     }
 
     /// Reads the next gRPC message. After its length prefix, the rest must arrive within [`PARTIAL_MESSAGE_TIMEOUT`].
-    async fn next_message(&mut self) -> Result<Option<(M, Share)>, Status> {
+    async fn next_message(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
         let Some(length) = announced(&self.rest, self.most_bytes)? else { return Ok(None) };
         let rest = async {
             while self.rest.len() < length {
@@ -131,7 +143,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         self.gunzip = None;
         self.rest.advance(length);
         self.shrink();
-        Ok(Some((Self::decode(message)?, share)))
+        Ok(Some((message, share)))
     }
 
     /// Decompresses the first request of `rest`, on a worker: even a short request can take long.
@@ -151,7 +163,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
 
     /// Reads the next request of a JSON stream. Once a request exceeds `MAX_SHORT_MESSAGE_BYTES`, the rest of
     /// it must arrive within [`PARTIAL_MESSAGE_TIMEOUT`].
-    async fn next_text(&mut self) -> Result<Option<(M, Share)>, Status> {
+    async fn next_text(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
         if self.rest.is_empty() {
             return Ok(None);
         }
@@ -159,7 +171,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         let read = async {
             loop {
                 let before = self.rest.len();
-                match json::read_next(&mut self.rest)? {
+                match json::take_next(&mut self.rest)? {
                     None if self.rest.len() > MAX_JSON_STREAM_MESSAGE_BYTES => {
                         return Err(too_long(self.rest.len(), MAX_JSON_STREAM_MESSAGE_BYTES));
                     }
@@ -182,7 +194,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         self.append(&data.ok_or_else(|| invalid("the call ends within a request"))?)
     }
 
-    async fn text(&mut self) -> Result<(M, Share), Status> {
+    async fn text(&mut self) -> Result<(Bytes, Share), Status> {
         let length = self.body.length().map_or(self.most_bytes, |exact| exact as usize);
         if length > self.most_bytes {
             return Err(too_long(length, self.most_bytes));
@@ -194,7 +206,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             }
         }
         let share = self.share(self.rest.len()).await;
-        Ok((json::read(&self.rest)?, share))
+        Ok((self.rest.split().freeze(), share))
     }
 
     /// Reads the next bytes of the body. Returns `None` at the end of the body.
@@ -205,10 +217,6 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         let data = poll_fn(|context| self.body.poll_data(context)).await?;
         self.is_over = data.is_none();
         Ok(data)
-    }
-
-    fn decode(message: Bytes) -> Result<M, Status> {
-        M::decode(message).map_err(|error| invalid(format!("the request is not valid: {error}")))
     }
 
     /// Adds bytes that have arrived, if the connection has memory for them.
@@ -241,6 +249,16 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             ..=MAX_SHORT_MESSAGE_BYTES => self.account.take(Use::Running, running_bytes(length)).await,
             _ => self.account.charge(Use::Running, running_bytes(length)),
         }
+    }
+}
+
+pub(super) fn decode<M: Message + Default + DeserializeOwned>(
+    encoding: Encoding,
+    bytes: Bytes,
+) -> Result<M, Status> {
+    match encoding {
+        Encoding::Grpc => M::decode(bytes).map_err(|error| malformed(&error)),
+        Encoding::Json => json::read(&bytes),
     }
 }
 
