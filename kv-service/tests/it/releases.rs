@@ -169,7 +169,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
     let files =
         fs::read_dir(fixtures()).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
     let names: Vec<_> = files.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 13, "{names:?}");
+    assert!(names.len() >= 16, "{names:?}");
     for name in names {
         let mut fixture = Fixture::unpack(&name);
         if fixture.path("backup").exists() {
