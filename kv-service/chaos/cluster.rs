@@ -290,11 +290,13 @@ fn plan(kvd: &Path, dir: &Path, network: &str, flags: &str) -> Processes {
     processes
 }
 
-/// Returns the folder with `kvd` and `kvctl`. Cargo builds this program in a subfolder of that
-/// folder.
+/// Returns the folder with `kvd` and `kvctl`: that of the program in the variable `KVD`, or else the folder in whose
+/// subfolder cargo has built this program.
 fn programs() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
-    let folder = own.ancestors().nth(2).context("this program is in no target folder")?;
+    let kvd = std::env::var_os("KVD").map(PathBuf::from);
+    let folder =
+        kvd.as_deref().map_or(own.ancestors().nth(2), Path::parent).context("kvd is in no folder")?;
     let is_built = folder.join("kvd").exists() && folder.join("kvctl").exists();
     ensure!(is_built, "no kvd or kvctl in {}: start this program with cargo xtask chaos", folder.display());
     Ok(folder.to_owned())

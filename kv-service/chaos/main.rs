@@ -202,3 +202,16 @@ impl Args {
         )
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn xtask_has_the_current_help() {
+        let help = Args::try_parse_from(["chaos", "--help"]).unwrap_err().to_string();
+        let copy =
+            fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/help/chaos.txt")).unwrap();
+        assert_eq!(copy, help, "run target/debug/examples/chaos --help > xtask/help/chaos.txt");
+    }
+}

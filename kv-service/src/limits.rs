@@ -9,7 +9,7 @@
 //!
 //! | ending | meaning |
 //! |---|---|
-//! | `_BYTES` | a size; `_COST_BYTES` is an estimate that the memory budget charges |
+//! | `_BYTES` | a size; `_COST_BYTES` and `_COST_PER_…` are estimates that the memory budget charges |
 //! | a plural, with an optional `_PER_…` | a count; a *turn* is the work of a task before it yields |
 //! | `_TIMEOUT` | a `Duration` after which the node stops waiting |
 //! | `_INTERVAL` | a `Duration` between two runs of periodic work |
@@ -46,6 +46,9 @@ pub(crate) const MAX_SHORT_RESERVATION_BYTES: usize = 8 << 10;
 /// The memory for the long requests of all clients that have not logged in.
 pub(crate) const MAX_ANONYMOUS_REQUEST_BYTES: usize = 32 << 20;
 
+/// The first pause of a connection or a read that waits for memory.
+pub(crate) const INITIAL_MEMORY_BACKOFF: Duration = Duration::from_millis(1);
+
 /// The longest pause of a connection that waits for memory.
 pub(crate) const MAX_MEMORY_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -59,6 +62,21 @@ const _: () = assert!(GUARANTEED_CONNECTION_BYTES >= MAX_SHORT_RESERVATION_BYTES
 const _: () = assert!(MAX_ANONYMOUS_REQUEST_BYTES >= MAX_REQUEST_FRAME_BYTES);
 
 // --- What the budget charges ---
+
+/// The buffers of an HTTP/2 call with a short request and a short answer.
+pub(crate) const HTTP2_CALL_COST_BYTES: usize = 2 << 10;
+
+/// The state of a gzip decoder.
+pub(crate) const GZIP_DECODER_COST_BYTES: usize = 80 << 10;
+
+/// The JSON text of events needs at most about this many times the memory of their Protobuf encoding.
+pub(crate) const JSON_COST_PER_EVENT_BYTE: usize = 8;
+
+/// Decoded events need about this many times the memory of their records.
+pub(crate) const DECODED_COST_PER_RECORD_BYTE: usize = 3;
+
+/// A longer part of a revision has a single event, which shares the memory of its record.
+pub(crate) const MAX_DECODED_PART_BYTES: usize = 1 << 20;
 
 /// The approximate memory of a running request, besides its own bytes.
 pub(crate) const REQUEST_COST_BYTES: usize = 1 << 10;

@@ -47,7 +47,8 @@ impl Failure {
         if let Self::Grpc(GrpcError::Status { code, .. }) = self { *code } else { UNAVAILABLE }
     }
 
-    /// Whether the call can succeed at another node. The Go client resumes its watches only then.
+    /// Whether the call can succeed at another node. The Go client resumes its watches only then, and not after
+    /// [`Ended`](Self::Ended).
     pub(crate) const fn is_unavailable(&self) -> bool {
         self.code() == UNAVAILABLE
     }

@@ -15,7 +15,6 @@ use std::ops::Index;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
@@ -24,8 +23,8 @@ use tokio::time::{sleep, timeout};
 use eviction::Lack;
 
 use crate::limits::{
-    BUDGET_RESERVE_BYTES, GUARANTEED_CONNECTION_BYTES, MAX_ANONYMOUS_REQUEST_BYTES, MAX_MEMORY_BACKOFF,
-    MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES,
+    BUDGET_RESERVE_BYTES, GUARANTEED_CONNECTION_BYTES, INITIAL_MEMORY_BACKOFF, MAX_ANONYMOUS_REQUEST_BYTES,
+    MAX_MEMORY_BACKOFF, MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES,
 };
 
 /// What memory is used for.
@@ -238,7 +237,7 @@ impl Account {
             return done;
         }
         Box::pin(async {
-            let (mut polling, mut pause) = (None, Duration::from_millis(1));
+            let (mut polling, mut pause) = (None, INITIAL_MEMORY_BACKOFF);
             loop {
                 if polling.is_none() {
                     // The holder of the permit can be a suspended future, or wait for another kind of memory.

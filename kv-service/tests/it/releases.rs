@@ -4,11 +4,11 @@
 //! names. `make.sh` in that folder creates such archives. Their members have the fixed addresses `127.0.61.1` to
 //! `127.0.61.3`, so one test opens them, one after the other.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -22,7 +22,7 @@ use raft_net::handshake::ProtocolRange;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, PATIENCE, eventually, kvctl, kvd, touch};
+use crate::cluster::{Cluster, Node, PATIENCE, eventually, kvctl, kvd, touch};
 use crate::operator::Said;
 use crate::{folder, http, raw};
 
@@ -41,7 +41,7 @@ fn fixtures() -> PathBuf {
 struct Fixture {
     name: String,
     dir: TempDir,
-    nodes: Vec<Child>,
+    nodes: Vec<Node>,
 }
 
 impl Fixture {
@@ -81,16 +81,16 @@ impl Fixture {
         let join: Vec<_> = (1..=self.members()).map(|node| self.address(node, 7201)).collect();
         let flags = self.text("flags").expect("each fixture has it");
         for node in 1..=self.members() {
-            let mut command = self.kvd(&["run", "--join", &join.join(",")], node);
-            let log = File::create(self.path(&format!("n{node}.log"))).expect("a log file");
-            self.nodes.push(command.args(flags.split_whitespace()).stderr(log).spawn().expect("kvd starts"));
+            let (client, peer) = (self.address(node, 7101), self.address(node, 7201));
+            let mut node = Node::new(&kvd(), self.dir.path(), format!("n{node}"), &client, &peer);
+            node.join_instead(&join.join(","));
+            node.start_with(&Vec::from_iter(flags.split_whitespace()));
+            self.nodes.push(node);
         }
     }
 
     fn kill(&mut self) {
-        for mut node in self.nodes.drain(..) {
-            node.kill().and_then(|()| node.wait()).expect("a child can be killed");
-        }
+        self.nodes.clear();
     }
 
     /// Repeats a command of `kvctl` until it succeeds, and returns its output.

@@ -28,6 +28,5 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     let programs = if args.tested { build::tested_programs()? } else { build::programs("release")? };
     let mut chaos = build::tested_example("chaos")?;
-    chaos.env("KVD", programs.join("kvd")).env("KVCTL", programs.join("kvctl"));
-    command::status(chaos.args(&args.arguments))
+    command::status(chaos.env("KVD", programs.join("kvd")).args(&args.arguments))
 }

@@ -13,8 +13,9 @@ use anyhow::{Result, ensure};
 use crate::commands::{bugs, clients, crate_files, library, package, sim, upgrade};
 use crate::{build, command, help, parallel, workspace};
 
-/// Most tests wait for disks, sockets and timeouts, so each core runs several.
-const TESTS_PER_CORE: usize = 3;
+/// Most tests wait for disks, sockets and timeouts, so this many more tests run than there are cores. All tests share
+/// one disk, so the number does not grow with the cores.
+const WAITING_TESTS: usize = 4;
 /// The lowest priority of a thread, which the processes that it starts inherit.
 const LOWEST_PRIORITY: i32 = 19;
 
@@ -106,7 +107,7 @@ fn cargo_test(packages: &[String]) -> Result<Command> {
     let mut test = build::as_tested("test");
     test.arg("--no-fail-fast");
     if env::var_os("RUST_TEST_THREADS").is_none() {
-        test.env("RUST_TEST_THREADS", (TESTS_PER_CORE * parallel::cores()).to_string());
+        test.env("RUST_TEST_THREADS", (parallel::cores() + WAITING_TESTS).to_string());
     }
     if !packages.is_empty() {
         let known: Vec<_> = workspace::metadata(workspace::root())?

@@ -2,7 +2,6 @@
 
 use std::mem;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::{
@@ -14,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::status::{Code, Status};
 use super::{Api, errors};
-use crate::limits::{MAX_INLINE_ANSWER_BYTES, MAX_READ_BACKOFF};
+use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_ANSWER_BYTES, MAX_READ_BACKOFF};
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Use};
 use crate::store::{AlarmKind, ExtraCommand};
@@ -226,7 +225,7 @@ impl Api {
         &self,
         send: impl Fn() -> Result<F, Status>,
     ) -> Result<Answered, Status> {
-        let (_turn, mut pause) = (self.retries.acquire().await, Duration::from_millis(1));
+        let (_turn, mut pause) = (self.retries.acquire().await, INITIAL_MEMORY_BACKOFF);
         loop {
             self.backpressure.ready(0).await;
             let answered = send()?.await;

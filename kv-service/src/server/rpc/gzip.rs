@@ -7,14 +7,11 @@ use flate2::write::MultiGzDecoder;
 
 use super::errors::too_many_requests;
 use super::status::{Code, Status};
-use crate::limits::{GZIP_STEP_INPUT_BYTES, GZIP_STEP_OUTPUT_BYTES};
+use crate::limits::{GZIP_DECODER_COST_BYTES, GZIP_STEP_INPUT_BYTES, GZIP_STEP_OUTPUT_BYTES};
 use crate::service::Share;
 
 /// The first bytes of gzip. `[RFC 1952 §2.3.1]`
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
-
-/// The approximate memory of a decoder, in bytes.
-const DECODER_BYTES: usize = 80 << 10;
 
 /// A partly decompressed request.
 pub(super) struct Gunzip {
@@ -53,7 +50,7 @@ impl Gunzip {
             }
         }
         if self.position < input.len() {
-            self.reserve(decoder.get_ref().len(), DECODER_BYTES)?;
+            self.reserve(decoder.get_ref().len(), GZIP_DECODER_COST_BYTES)?;
             self.decoder = Some(decoder);
             return Ok(None);
         }
@@ -124,7 +121,10 @@ mod tests {
         let (budget, input) = (Budget::new(1 << 20), gzip(&vec![0; 2 << 20]));
         let mut gunzip = Gunzip::new(usize::MAX, budget.open_account().charge(Use::Arriving, 0));
         assert_eq!(gunzip.step(&input), Ok(None));
-        assert!((DECODER_BYTES..DECODER_BYTES + 3 * GZIP_STEP_OUTPUT_BYTES).contains(&budget.used()));
+        assert!(
+            (GZIP_DECODER_COST_BYTES..GZIP_DECODER_COST_BYTES + 3 * GZIP_STEP_OUTPUT_BYTES)
+                .contains(&budget.used())
+        );
         assert_eq!((0..100).find_map(|_| gunzip.step(&input).err()), Some(too_many_requests()));
         drop(gunzip);
         assert_eq!(budget.used(), 0);

@@ -16,6 +16,7 @@ use prost::Message;
 use tokio::task::yield_now;
 
 use super::events::{events, revision};
+use crate::limits::{DECODED_COST_PER_RECORD_BYTE, JSON_COST_PER_EVENT_BYTE, MAX_DECODED_PART_BYTES};
 use crate::server::rpc::Api;
 use crate::server::rpc::call::unexpected;
 use crate::server::rpc::framing::{Encoding, prefix};
@@ -26,15 +27,6 @@ use crate::store::{Events, Feed};
 
 /// Clients of gRPC refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
 const MAX_UNFRAGMENTED_BYTES: usize = i32::MAX as usize - 1024;
-
-/// The JSON text of events needs at most about this many times the memory of their Protobuf encoding.
-const JSON_FACTOR: usize = 8;
-
-/// Decoded events need about this many times the memory of their records.
-const DECODED_FACTOR: usize = 3;
-
-/// A longer part has a single event, which shares the memory of its record.
-const MANY_EVENTS_BYTES: usize = 1 << 20;
 
 /// One revision of a watch.
 pub(super) struct LongRevision {
@@ -61,7 +53,8 @@ impl Parts<'_> {
         let account = &self.api.client.memory;
         while let Some(visited) = self.visited {
             let (records, following) = self.read(visited).await?;
-            let bytes = records.len() + (DECODED_FACTOR - 1) * records.len().min(MANY_EVENTS_BYTES);
+            let bytes = records.len()
+                + (DECODED_COST_PER_RECORD_BYTE - 1) * records.len().min(MAX_DECODED_PART_BYTES);
             let memory = match self.reserved {
                 Some(_) => Some(Share::none()),
                 None => account.try_take(Use::Answers, bytes),
@@ -130,7 +123,7 @@ impl LongRevision {
             Encoding::Grpc => self.send_grpc(api, answers, &head, length).await?,
             Encoding::Json => {
                 // Clients such as etcd3gw need each response in one HTTP chunk. They get it while memory is free.
-                let memory = api.client.memory.try_take(Use::Answers, length * JSON_FACTOR);
+                let memory = api.client.memory.try_take(Use::Answers, length * JSON_COST_PER_EVENT_BYTE);
                 self.send_json(api, answers, &head, memory).await?;
             }
         }

@@ -10,7 +10,7 @@ use hyper::{HeaderMap, Method, Request, Response};
 
 use super::frames::{Code, DATA, END_STREAM, Output, PAYLOAD_BYTES};
 use super::wakers::{StreamWaker, Woken};
-use crate::limits::{MAX_HTTP2_OUTPUT_BYTES, STREAM_WINDOW_BYTES};
+use crate::limits::{HTTP2_CALL_COST_BYTES, MAX_HTTP2_OUTPUT_BYTES, STREAM_WINDOW_BYTES};
 use crate::server::http::calls::running_use;
 use crate::server::rpc::body::{Incoming, Pipe};
 use crate::server::rpc::responses::Outgoing;
@@ -62,7 +62,7 @@ pub(super) enum Progress {
 
 impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
     /// The approximate memory of a call with a short request and a short answer, in bytes.
-    pub(super) const BYTES: usize = size_of::<Self>() + size_of::<F>() + (2 << 10);
+    pub(super) const BYTES: usize = size_of::<Self>() + size_of::<F>() + HTTP2_CALL_COST_BYTES;
 
     pub(super) fn new(
         (id, request): (u32, Request<()>),
