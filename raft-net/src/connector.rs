@@ -36,12 +36,39 @@ pub trait Connector: Send + Sync + 'static {
     /// # Errors
     /// The operating system's error. The caller retries later.
     async fn connect(&self, address: &str) -> io::Result<BoxStream>;
+
+    /// Looks up the host name of `address`, and returns each address that it stands for. With this method, a caller
+    /// can give the lookup and each connection their own time limits. The default returns `address` itself.
+    ///
+    /// # Errors
+    /// The error of the resolver.
+    async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
+        Ok(vec![address.to_owned()])
+    }
+
+    /// Like [`connect`](Self::connect), for one of the results that [`resolve`](Self::resolve) has returned for
+    /// `address`.
+    ///
+    /// # Errors
+    /// The errors of [`connect`](Self::connect).
+    async fn connect_resolved(&self, address: &str, resolved: &str) -> io::Result<BoxStream> {
+        _ = address;
+        self.connect(resolved).await
+    }
 }
 
 #[async_trait]
 impl Connector for Arc<dyn Connector> {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         (**self).connect(address).await
+    }
+
+    async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
+        (**self).resolve(address).await
+    }
+
+    async fn connect_resolved(&self, address: &str, resolved: &str) -> io::Result<BoxStream> {
+        (**self).connect_resolved(address, resolved).await
     }
 }
 

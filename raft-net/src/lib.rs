@@ -17,9 +17,9 @@ mod transport;
 
 #[cfg(feature = "transport")]
 pub use transport::{
-    BackoffBounds, ConnectionError, ExtraOptions, Greeting, LaneBounds, Local, NetTransport, Options,
-    PeerStatistics, PeerStream, Statistics, StatisticsByPeer, answer_greetings, codec, greet, handshake,
-    open_stream,
+    BackoffBounds, ConnectionError, Dialer, ExtraOptions, ForeignCaller, Greeting, LaneBounds, Local,
+    NetTransport, Options, PeerStatistics, PeerStream, Peers, Statistics, StatisticsByPeer, answer_greetings,
+    codec, greet, handshake, open_stream,
 };
 
 #[cfg(feature = "transport")]

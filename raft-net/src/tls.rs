@@ -11,6 +11,7 @@
 
 mod accepting;
 mod algorithms;
+mod caller_address;
 mod files;
 mod loaded;
 mod options;
@@ -37,6 +38,7 @@ pub use pem::read_pem;
 
 use crate::connector::{Accepted, Access, BoxStream, Connector, Listener, UNIX_PREFIX};
 use accepting::Accepting;
+use caller_address::AddressCheck;
 
 /// The DNS name that the certificate of each node must contain.
 pub const NODE_NAME: &str = "node.kvd";
@@ -65,7 +67,20 @@ impl<C: Connector> TlsConnector<C> {
 #[async_trait]
 impl<C: Connector> Connector for TlsConnector<C> {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
-        let stream = self.inner.connect(address).await?;
+        self.encrypt(self.inner.connect(address).await?, address).await
+    }
+
+    async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
+        self.inner.resolve(address).await
+    }
+
+    async fn connect_resolved(&self, address: &str, resolved: &str) -> io::Result<BoxStream> {
+        self.encrypt(self.inner.connect_resolved(address, resolved).await?, address).await
+    }
+}
+
+impl<C: Connector> TlsConnector<C> {
+    async fn encrypt(&self, stream: BoxStream, address: &str) -> io::Result<BoxStream> {
         let (mut config, mut name) = (self.tls.for_connecting(), NODE_NAME);
         if self.is_http2 {
             Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec()];
@@ -106,13 +121,14 @@ pub struct TlsListener {
     inner: Box<dyn Listener>,
     tls: Arc<Tls>,
     callers: Callers,
+    addresses: AddressCheck,
 }
 
 impl TlsListener {
     /// Accepts connections from `inner`.
     #[must_use]
     pub fn new(inner: Box<dyn Listener>, tls: Arc<Tls>, callers: Callers) -> Self {
-        Self { inner, tls, callers }
+        Self { inner, tls, callers, addresses: AddressCheck::default() }
     }
 }
 
@@ -120,7 +136,7 @@ impl TlsListener {
 impl Listener for TlsListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let Accepted { stream, remote, .. } = self.inner.accept().await?;
-        let source = remote.parse().ok().map(|address: SocketAddr| address.ip());
+        let source = remote.parse().ok().map(|address: SocketAddr| (address.ip(), self.addresses.clone()));
         let access = Access::encrypted(self.callers != Callers::Certified);
         // The first read or write performs the TLS handshake, so that a slow client does not block the next
         // `accept`.

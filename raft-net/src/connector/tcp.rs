@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
 
 use super::{Accepted, BoxStream, Connector, Listener, UNIX_PREFIX};
 
@@ -35,6 +35,10 @@ impl Connector for TcpConnector {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         connect(address, CLIENT_TIMEOUT).await
     }
+
+    async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
+        resolve(address).await
+    }
 }
 
 /// Connects a node to another node over TCP. Detects a failed connection sooner than [`TcpConnector`].
@@ -46,6 +50,17 @@ impl Connector for PeerConnector {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         connect(address, PEER_TIMEOUT).await
     }
+
+    async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
+        resolve(address).await
+    }
+}
+
+async fn resolve(address: &str) -> io::Result<Vec<String>> {
+    if address.starts_with(UNIX_PREFIX) {
+        return Ok(vec![address.to_owned()]);
+    }
+    Ok(lookup_host(address).await?.map(|found| found.to_string()).collect())
 }
 
 async fn connect(address: &str, limit: Duration) -> io::Result<BoxStream> {

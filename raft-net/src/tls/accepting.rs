@@ -10,6 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use super::caller_address::AddressCheck;
 use super::x509::Certificate;
 use super::{Callers, Tls, explained, rules};
 use crate::connector::{Access, BoxStream};
@@ -29,7 +30,7 @@ enum State {
 impl Accepting {
     pub(super) fn new(
         stream: BoxStream,
-        source: Option<IpAddr>,
+        source: Option<(IpAddr, AddressCheck)>,
         tls: Arc<Tls>,
         callers: Callers,
         access: Access,
@@ -44,8 +45,8 @@ impl Accepting {
                 rules::require_node(&tls, chain.first())?;
             }
             if let Some(certificate) = chain.first() {
-                if let Some(source) = source.filter(|_| tls.options.checks_caller_address) {
-                    rules::require_address(certificate, source).await?;
+                if let Some((source, check)) = source.filter(|_| tls.options.checks_caller_address) {
+                    check.require(rules::parse(certificate)?.hosts(), source).await?;
                 }
                 access.grant_to(Certificate::parse(certificate).and_then(|parsed| parsed.common_name()));
             }

@@ -1,14 +1,20 @@
-//! Stores what this node knows about itself, its cluster and the members. Also stores the addresses of
-//! *callers* (nodes that have connected to this one), which may not be in any configuration yet.
+//! Stores what this node knows about itself, its cluster and the members, and where to try each peer.
+//!
+//! Invariant (ids decide): an address only says where to try. Each connection checks the node id and the cluster id
+//! of the other end, so a wrong address costs only time. That is why the directory keeps all addresses of a peer:
+//! the one at which it has last answered, the one in the configuration, and those that it has announced as a *caller*.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 
 use raft_core::configuration::Configuration;
 use raft_core::types::{ClusterId, NodeId};
+use tokio::time::Instant;
 
 use crate::transport::handshake::rules::Receiver;
 use crate::transport::handshake::{Hello, Lane, Local};
+use crate::transport::peers::ForeignCaller;
 
 /// What this node knows about itself and its peers. Does no I/O.
 #[derive(Debug)]
@@ -19,29 +25,49 @@ pub(crate) struct Directory {
     /// handshakes until [`set_cluster`](Self::set_cluster) is called.
     greeted: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
-    /// The cluster id and the address that each currently connected peer sent in its handshake. With these
-    /// addresses, a new node can answer its leader before it has a configuration.
-    learned: BTreeMap<NodeId, (ClusterId, String)>,
+    /// What each currently connected peer has announced. With these addresses, a node can answer a leader that its
+    /// configuration lacks, or lists at an old address.
+    callers: BTreeMap<NodeId, Caller>,
+    /// The address at which each peer has last answered.
+    reached: BTreeMap<NodeId, String>,
+    foreign_caller: Option<ForeignCaller>,
+}
+
+#[derive(Debug)]
+struct Caller {
+    cluster_id: ClusterId,
+    addresses: Vec<String>,
+    /// Whether the addresses count beside one that the configuration has.
+    is_trusted: bool,
 }
 
 impl Directory {
-    pub(crate) const fn new(local: Local) -> Self {
-        Self { local, greeted: None, configuration: None, learned: BTreeMap::new() }
+    pub(crate) fn new(local: Local) -> Self {
+        let (callers, reached) = (BTreeMap::new(), BTreeMap::new());
+        Self { local, greeted: None, configuration: None, callers, reached, foreign_caller: None }
     }
 
     pub(crate) const fn local(&self) -> &Local {
         &self.local
     }
 
-    /// The hello of a connection that this node opens. It contains the address at which the members reach this
-    /// node, because a peer without a configuration answers there.
+    /// The hello of a connection that this node opens. It announces the address in the configuration and the one in
+    /// the node's settings, because either can be outdated.
     pub(crate) fn hello(&self, lane: Lane, receiver: Option<NodeId>) -> Hello {
         let mut hello = self.local.hello(lane, receiver);
-        let own = self.configuration.as_ref().and_then(|members| members.member(self.local.node_id));
-        if let Some(own) = own.filter(|own| !own.peer_address.is_empty()) {
-            hello.body.peer_address.clone_from(&own.peer_address);
+        if lane != Lane::Greeting {
+            hello.body.join.clear();
+            if let Some(configured) =
+                self.configured(self.local.node_id).filter(|own| **own != self.local.peer_address)
+            {
+                hello.body.join.push(mem::replace(&mut hello.body.peer_address, configured.clone()));
+            }
         }
         hello
+    }
+
+    fn configured(&self, id: NodeId) -> Option<&String> {
+        Some(&self.configuration.as_ref()?.member(id)?.peer_address).filter(|address| !address.is_empty())
     }
 
     /// The state that this node needs to accept or refuse an incoming handshake.
@@ -53,38 +79,87 @@ impl Directory {
         }
     }
 
-    /// The peers to connect to, and their addresses. Empty until this node has a cluster. An address in the
-    /// configuration overrides the address that the peer sent in its handshake.
-    pub(crate) fn addresses(&self) -> BTreeMap<NodeId, String> {
-        let Some(own) = self.local.cluster_id else { return BTreeMap::new() };
-        let learned = self.learned.iter().filter(|(_, (cluster_id, _))| *cluster_id == own);
-        let mut addresses: BTreeMap<_, _> =
-            learned.map(|(&id, (_, address))| (id, address.clone())).collect();
-        for member in self.configuration.iter().flat_map(|configuration| configuration.members()) {
-            addresses.insert(member.id, member.peer_address.clone());
+    /// The peers to connect to. Empty until this node has a cluster.
+    pub(crate) fn peers(&self) -> BTreeMap<NodeId, Vec<String>> {
+        let members = self.configuration.iter().flat_map(|all| all.members()).map(|member| member.id);
+        let peers = members.chain(self.callers.keys().copied()).map(|id| (id, self.addresses(id)));
+        peers.filter(|(_, addresses)| !addresses.is_empty()).collect()
+    }
+
+    /// The addresses of a peer, in the order in which to try them.
+    pub(crate) fn addresses(&self, id: NodeId) -> Vec<String> {
+        let Some(own) = self.local.cluster_id.filter(|_| id != self.local.node_id) else { return Vec::new() };
+        let configured = self.configured(id);
+        let caller = self.callers.get(&id).filter(|caller| caller.cluster_id == own);
+        let caller = caller.filter(|caller| caller.is_trusted || configured.is_none());
+        let announced = caller.into_iter().flat_map(|caller| &caller.addresses);
+        let mut addresses = Vec::new();
+        for address in self.reached.get(&id).into_iter().chain(configured).chain(announced) {
+            if !address.is_empty() && !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
         }
-        addresses.remove(&self.local.node_id);
-        addresses.retain(|_, address| !address.is_empty());
         addresses
     }
 
-    /// Records the cluster and the address of a peer whose connection was accepted. If this node has no
+    /// The addresses of other nodes in the operator's list. An application can also list texts with spaces.
+    pub(crate) fn listed_addresses(&self) -> Vec<String> {
+        let is_other = |item: &&String| **item != self.local.peer_address && !item.contains(' ');
+        self.local.join.iter().filter(is_other).cloned().collect()
+    }
+
+    pub(crate) fn reached(&self, id: NodeId) -> Option<&String> {
+        self.reached.get(&id)
+    }
+
+    /// Records that a peer has answered at this address.
+    pub(crate) fn reach(&mut self, id: NodeId, address: &str) {
+        if self.configured(id).is_some() || self.callers.contains_key(&id) {
+            self.reached.insert(id, address.to_owned());
+        }
+    }
+
+    pub(crate) const fn foreign_caller(&self) -> Option<&ForeignCaller> {
+        self.foreign_caller.as_ref()
+    }
+
+    /// Records a refused caller, if it belongs to another cluster and expects another node here.
+    pub(crate) fn refuse(&mut self, Hello { opening, body }: &Hello, at: Instant) {
+        if let Some(cluster_id) = body.cluster_id.filter(|theirs| Some(*theirs) != self.receiver().cluster_id)
+            && let Some(expected) = body.receiver.filter(|expected| *expected != self.local.node_id)
+        {
+            self.foreign_caller =
+                Some(ForeignCaller { caller: opening.node.clone(), cluster_id, expected, at });
+        }
+    }
+
+    /// Records the cluster and the addresses of a peer whose connection was accepted. If this node has no
     /// cluster yet, returns the peer's cluster id, which the transport must report in a `Greeted` event.
-    pub(crate) fn learn(&mut self, caller: &Hello) -> Option<ClusterId> {
-        if caller.body.lane == Lane::Greeting {
+    pub(crate) fn learn(&mut self, Hello { opening, body }: &Hello, is_trusted: bool) -> Option<ClusterId> {
+        if body.lane == Lane::Greeting {
             return None;
         }
-        let cluster_id = caller.body.cluster_id?;
-        self.learned.insert(caller.opening.node.id, (cluster_id, caller.body.peer_address.clone()));
+        let cluster_id = body.cluster_id?;
+        // An older program sends the operator's whole list, which has the addresses of other nodes.
+        let further = if let [only] = &body.join[..] { Some(only) } else { None };
+        // An unset address of another machine is the same loopback address as that of this node.
+        let further = further.filter(|address| **address != self.local.peer_address);
+        let addresses = [&body.peer_address].into_iter().chain(further).cloned().collect();
+        if is_trusted || self.callers.get(&opening.node.id).is_none_or(|known| !known.is_trusted) {
+            self.callers.insert(opening.node.id, Caller { cluster_id, addresses, is_trusted });
+        }
         match self.local.cluster_id {
             Some(_) => None,
             None => Some(*self.greeted.get_or_insert(cluster_id)),
         }
     }
 
-    /// Forgets the address from a peer's handshake, once the peer has no connection to this node.
+    /// Forgets what a peer has announced, once the peer has no connection to this node.
     pub(crate) fn forget(&mut self, id: NodeId) {
-        self.learned.remove(&id);
+        self.callers.remove(&id);
+        if self.configured(id).is_none() {
+            self.reached.remove(&id);
+        }
     }
 
     pub(crate) const fn set_cluster(&mut self, cluster_id: ClusterId) {
@@ -96,7 +171,7 @@ impl Directory {
         let old = self.configuration.replace(Arc::clone(configuration));
         let members = old.iter().flat_map(|old| old.members()).map(|member| member.id);
         let removed: Vec<_> = members.filter(|&id| configuration.member(id).is_none()).collect();
-        self.learned.retain(|id, _| !removed.contains(id));
+        removed.iter().for_each(|id| self.forget(*id));
         removed
     }
 }

@@ -21,7 +21,7 @@ pub enum ConnectionError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// Connecting and completing the handshake took longer than the time limit.
+    /// The handshake took longer than the time limit.
     #[error("no handshake within {0:?}: the peer hangs, is unreachable, or speaks another protocol")]
     HandshakeTimeout(Duration),
     /// The connection made no progress for too long while data was expected or waiting to be sent.

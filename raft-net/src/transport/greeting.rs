@@ -3,15 +3,14 @@
 
 use std::convert::Infallible;
 use std::fmt;
-use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::connector::{Connector, Listener};
+use crate::connector::Listener;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-use crate::transport::handshake::exchange::{Dialed, Purpose, Timeouts, Welcome, answer, dial};
+use crate::transport::handshake::exchange::{Dialed, Purpose, Welcome, answer};
 use crate::transport::handshake::{Hello, Lane, Local, Refusal, Refused};
 use crate::transport::incoming::ACCEPT_PAUSE;
 use crate::transport::options::Options;
@@ -28,27 +27,6 @@ pub struct Greeting {
     /// messages, or if neither node has a cluster yet.
     pub objection: Option<Refused>,
     connection: FramedStream,
-}
-
-/// Connects to `address`, sends the identity of `local`, and waits for the answer. `timeout` limits the whole
-/// operation, including name resolution.
-///
-/// A node answers every greeting, even one that comes from another cluster or from the node itself. If the
-/// answer contains the id of `local`, the node has connected to itself.
-///
-/// # Errors
-/// [`ConnectionError`]: no node answers at the address, or the node runs an incompatible version. Try again
-/// later.
-pub async fn greet(
-    connector: &dyn Connector,
-    address: &str,
-    local: &Local,
-    timeout: Duration,
-) -> Result<Greeting, ConnectionError> {
-    let timeouts = Timeouts { handshake: timeout, stall: timeout };
-    let dialed = dial(connector, address, &local.hello(Lane::Greeting, None), timeouts).await?;
-    let Dialed { stream: connection, answer: hello, objection } = dialed;
-    Ok(Greeting { hello, objection, connection })
 }
 
 /// Answers greetings for a node that has no cluster and has not started its transport yet. Refuses all other
@@ -82,6 +60,10 @@ pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Inf
 }
 
 impl Greeting {
+    pub(super) fn of(Dialed { stream: connection, answer: hello, objection }: Dialed) -> Self {
+        Self { hello, objection, connection }
+    }
+
     /// Waits until the connection ends, and returns the reason. Cancel-safe.
     pub async fn ended(&mut self) -> ConnectionError {
         self.connection.ended().await

@@ -137,7 +137,7 @@ pub struct HelloBody {
     pub cluster_id: Option<ClusterId>,
     /// The purpose of the connection.
     pub lane: Lane,
-    /// The node that the sender wants to reach, or `None` for `Lane::Greeting`, where any node may answer.
+    /// The node that the sender wants to reach, or `None` on `Lane::Greeting` if any node may answer.
     pub receiver: Option<NodeId>,
     /// The Raft group, always [`GROUP`].
     pub group: u64,
@@ -147,7 +147,8 @@ pub struct HelloBody {
     pub client_address: String,
     /// The peer addresses at which the sender looks for its cluster, as set by the operator. If the list
     /// includes the sender's own address, the list names the initial members of a new cluster. Otherwise, the
-    /// list names members of the cluster that the sender should join.
+    /// list names members of the cluster that the sender should join. On the lanes of Raft, the list is empty, or has
+    /// a second address of the sender instead.
     pub join: Vec<String>,
 }
 
@@ -188,7 +189,8 @@ pub struct Local {
     pub client_address: String,
     /// The node's cluster, or `None` if it belongs to no cluster yet.
     pub cluster_id: Option<ClusterId>,
-    /// Peer addresses that the operator has listed, see [`HelloBody::join`].
+    /// Peer addresses that the operator has listed, see [`HelloBody::join`]. The transport also looks there for
+    /// members that have moved.
     pub join: Vec<String>,
 }
 

@@ -19,7 +19,7 @@ use raft_core::types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::connector::{Accepted, BoxStream, Listener};
+use crate::connector::{Accepted, Listener};
 use crate::transport::codec::decode_message;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
@@ -27,7 +27,7 @@ use crate::transport::handshake::exchange::{Answered, answer};
 use crate::transport::handshake::{Hello, Lane, Refused};
 use crate::transport::peer_stream::PeerStream;
 use crate::transport::pending_handshakes::{PendingHandshake, PendingHandshakes};
-use crate::transport::shared::{IncomingConnection, Shared};
+use crate::transport::shared::{IncomingConnection, Shared, greetings_of};
 use crate::transport::snapshot_transfer::receive_snapshot;
 
 /// Pause after the operating system has failed to accept a connection, for example because of too many open
@@ -43,9 +43,7 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
         tokio::select! {
             biased;
             accepted = listener.accept(), if has_room => match accepted {
-                Ok(Accepted { stream, remote, .. }) => {
-                    connections.spawn(serve(Arc::clone(&shared), stream, remote, handshakes.begin()));
-                }
+                Ok(accepted) => drop(connections.spawn(serve(Arc::clone(&shared), accepted, handshakes.begin()))),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection; retrying");
                     sleep(ACCEPT_PAUSE).await;
@@ -60,10 +58,11 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
     }
 }
 
-async fn serve(shared: Arc<Shared>, stream: BoxStream, remote: String, mut handshake: PendingHandshake) {
-    let own = shared.opening();
-    let answering =
-        answer(stream, own, shared.options.timeouts(), |caller, purpose| shared.admit(caller, purpose));
+async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHandshake) {
+    let (Accepted { stream, remote, access }, own) = (accepted, shared.opening());
+    let answering = answer(stream, own, shared.options.timeouts(), |caller, purpose| {
+        shared.admit(caller, purpose, access.has_certificate())
+    });
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };
     let answered = handshake.run(answering).await.unwrap_or(Err(too_many));
     drop(handshake);
@@ -154,7 +153,7 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
 /// Logs that this node has exchanged identities with a peer whose Raft messages it would refuse. Does not
 /// repeat the warning.
 fn log_objection(shared: &Shared, remote: &str, objection: &Refused) {
-    match shared.is_new(&objection.sender.id.to_string(), objection.to_string()) {
+    match shared.is_new(&greetings_of(objection.sender.id), objection.to_string()) {
         true => {
             tracing::warn!(%remote, %objection, "accepted a greeting from a node whose messages would be refused")
         }

@@ -18,10 +18,11 @@
 //!
 //! When the peer restarts, it connects to this node. The link then cuts its backoff pause short and
 //! reconnects. Otherwise, the restarted peer would miss heartbeats and vote requests until the pause ends. If
-//! the link is already trying to connect, that attempt continues for at most the handshake timeout.
+//! the link is already trying to connect, that attempt continues, unless the peer has a new address.
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raft_core::message::Message;
@@ -36,7 +37,7 @@ use crate::transport::cancellation::{CancelOnDrop, spawn_cancellable};
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::Lane;
-use crate::transport::handshake::exchange::{Dialed, dial};
+use crate::transport::handshake::exchange::{Dialed, Purpose};
 use crate::transport::lane_queue::{LaneQueue, Rejected};
 use crate::transport::shared::Shared;
 use crate::transport::statistics::PeerStatistics;
@@ -54,43 +55,54 @@ const PROMPT_PAUSE: Duration = Duration::from_millis(2);
 /// The sending end of a link. Dropping it closes the connection.
 pub(crate) struct Link {
     queue: Arc<LaneQueue>,
-    peer_is_up: Arc<Notify>,
+    signals: Arc<Signals>,
     statistics: Arc<PeerStatistics>,
     _cancel_on_drop: CancelOnDrop,
 }
 
+/// What a link and its task tell each other.
+#[derive(Default)]
+struct Signals {
+    /// See [`Link::retry_soon`].
+    peer_is_up: Notify,
+    is_connected: AtomicBool,
+}
+
 impl Link {
-    /// Starts to connect to `peer` at `address`.
-    pub(crate) fn spawn(shared: &Arc<Shared>, peer: NodeId, address: &str, lane: Lane, rng: Rng) -> Self {
+    /// Starts to connect to `peer`.
+    pub(crate) fn spawn(shared: &Arc<Shared>, peer: NodeId, lane: Lane, rng: Rng) -> Self {
         let bounds = match lane {
             Lane::Append => shared.options.append,
             Lane::Control | Lane::Snapshot | Lane::Greeting => shared.options.control,
         };
-        let (queue, peer_is_up) = (Arc::new(LaneQueue::new(bounds)), Arc::new(Notify::new()));
+        let (queue, signals) = (Arc::new(LaneQueue::new(bounds)), Arc::<Signals>::default());
         let statistics = Arc::clone(shared.peers.lock().entry(peer).or_default());
         let outgoing = Outgoing {
             statistics: Arc::clone(&statistics),
             shared: Arc::clone(shared),
             peer,
-            address: address.to_owned(),
             lane,
             queue: Arc::clone(&queue),
-            peer_is_up: Arc::clone(&peer_is_up),
+            signals: Arc::clone(&signals),
             backoff: Backoff::new(shared.options.backoff, rng),
             last_error: None,
         };
         Self {
             queue,
-            peer_is_up,
+            signals,
             statistics,
             _cancel_on_drop: spawn_cancellable(&shared.runtime, outgoing.run()),
         }
     }
 
     /// Shortens the current or next pause between two attempts to connect, because the peer has connected to
-    /// this node.
+    /// this node, or has a new address.
     pub(crate) fn retry_soon(&self) {
-        self.peer_is_up.notify_one();
+        self.signals.peer_is_up.notify_one();
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.signals.is_connected.load(Ordering::Relaxed)
     }
 
     /// Queues a message for the peer.
@@ -109,11 +121,9 @@ struct Outgoing {
     statistics: Arc<PeerStatistics>,
     shared: Arc<Shared>,
     peer: NodeId,
-    address: String,
     lane: Lane,
     queue: Arc<LaneQueue>,
-    /// See [`Link::retry_soon`].
-    peer_is_up: Arc<Notify>,
+    signals: Arc<Signals>,
     backoff: Backoff,
     /// The last logged error. `None` after a successful attempt to connect.
     last_error: Option<String>,
@@ -128,7 +138,9 @@ impl Outgoing {
             let error = match self.connect().await {
                 Ok(mut stream) => {
                     let connected_at = Instant::now();
+                    self.signals.is_connected.store(true, Ordering::Relaxed);
                     let Err(error) = self.write_messages(&mut stream).await;
+                    self.signals.is_connected.store(false, Ordering::Relaxed);
                     was_closed = error.is_closed_by_peer();
                     // Skip the quick retries after a short-lived connection. Otherwise a peer that closes
                     // every connection at once would cause a busy loop.
@@ -164,7 +176,7 @@ impl Outgoing {
         let pause = self.backoff.pause();
         let peer_is_up = async {
             sleep(self.shared.options.backoff.shortest).await;
-            self.peer_is_up.notified().await;
+            self.signals.peer_is_up.notified().await;
         };
         _ = timeout(pause, peer_is_up).await;
     }
@@ -181,16 +193,14 @@ impl Outgoing {
     }
 
     async fn connect(&mut self) -> Result<FramedStream, ConnectionError> {
-        let options = &self.shared.options;
-        let hello = self.shared.hello(self.lane, Some(self.peer));
-        let dialed = dial(&*self.shared.connector, &self.address, &hello, options.timeouts()).await?;
-        let Dialed { mut stream, answer, .. } = dialed;
-        stream.set_limits(options.limits);
+        let (address, Dialed { mut stream, answer, .. }) =
+            self.shared.dial(self.peer, self.lane, Purpose::Lane).await?;
+        stream.set_limits(self.shared.options.limits);
         self.shared.statistics.connects.add(1);
         self.backoff.reset();
         self.last_error = None;
         self.queue.open();
-        let (peer, address, lane) = (&answer.opening.node, &self.address, self.lane);
+        let (peer, lane) = (&answer.opening.node, self.lane);
         match lane {
             Lane::Control => tracing::info!(%peer, %address, "connected"),
             _ => tracing::debug!(%peer, %address, %lane, "connected"),
@@ -227,9 +237,10 @@ impl Outgoing {
         let dropped = closed.unwrap_or(0);
         self.shared.statistics.messages_dropped.add(dropped as u64);
         self.statistics.send_failures.add(dropped.max(1) as u64);
-        let (peer, address, lane) = (self.peer, &self.address, self.lane);
+        let (peer, lane) = (self.peer, self.lane);
         let text = error.to_string();
         if self.last_error.as_ref() != Some(&text) {
+            let address = self.shared.state().directory.addresses(peer).join(",");
             match lane {
                 Lane::Control => tracing::warn!(%peer, %address, %error, dropped, "peer unreachable"),
                 _ => tracing::debug!(%peer, %address, %lane, %error, dropped, "peer unreachable"),

@@ -15,6 +15,8 @@ use crate::transport::cancellation::{CancelOnDrop, spawn_cancellable};
 use crate::transport::handshake::Local;
 use crate::transport::incoming::accept_callers;
 use crate::transport::options::{ExtraOptions, Options};
+use crate::transport::peers::Peers;
+use crate::transport::search::search;
 use crate::transport::shared::Shared;
 use crate::transport::snapshot_transfer::send_snapshot;
 use crate::transport::statistics::{Statistics, StatisticsByPeer};
@@ -74,7 +76,7 @@ use crate::transport::statistics::{Statistics, StatisticsByPeer};
 /// ```
 pub struct NetTransport {
     shared: Arc<Shared>,
-    _accepting: CancelOnDrop,
+    _tasks: [CancelOnDrop; 2],
 }
 
 impl NetTransport {
@@ -109,7 +111,14 @@ impl NetTransport {
     ) -> Self {
         let shared = Shared::new(local, options, extra, connector, events);
         let accepting = spawn_cancellable(&shared.runtime, accept_callers(Arc::clone(&shared), listener));
-        Self { shared, _accepting: accepting }
+        let searching = spawn_cancellable(&shared.runtime, search(Arc::clone(&shared)));
+        Self { shared, _tasks: [accepting, searching] }
+    }
+
+    /// Returns a handle with which the application reaches the peers by their ids.
+    #[must_use]
+    pub fn peers(&self) -> Peers {
+        Peers::of(&self.shared)
     }
 
     /// Counters of this transport.
@@ -151,13 +160,11 @@ impl Transport for NetTransport {
 
     fn send_snapshot(&mut self, to: NodeId, offer: SnapshotOffer, source: Box<dyn ChunkSource>) {
         let mut state = self.shared.state();
-        let address = state.address_of(to);
-        let started = address.and_then(|address| Some((address, state.transfers.begin_sending(to)?)));
+        let started = state.knows(to).then(|| state.transfers.begin_sending(to)).flatten();
         drop(state);
         match started {
-            Some((address, transfer)) => {
-                let shared = Arc::clone(&self.shared);
-                let sending = send_snapshot(shared, transfer, (to, address), offer, source);
+            Some(transfer) => {
+                let sending = send_snapshot(Arc::clone(&self.shared), transfer, to, offer, source);
                 self.shared.runtime.spawn(sending);
             }
             None => {

@@ -22,7 +22,7 @@ pub struct Options {
     pub control: LaneBounds,
     /// Limits of each peer's queue for AppendEntries.
     pub append: LaneBounds,
-    /// Time limit for name resolution, connecting and the handshake together.
+    /// Time limit for connecting to one address, and again for the handshake. The lookup of a name can take 30 s.
     pub handshake_timeout: Duration,
     /// A connection fails after this time without progress in a write or a snapshot transfer. After a
     /// snapshot transfer is interrupted, the sender also tries to reconnect for this long.
@@ -76,10 +76,13 @@ pub struct ExtraOptions {
     /// Gets the streams that other nodes open with [`open_stream`](crate::open_stream). The transport closes a
     /// stream if this is `None`, or if the channel is full.
     pub streams: Option<mpsc::Sender<PeerStream>>,
+    /// Whether a member must have shown a valid certificate to announce another address than the configuration has.
+    /// Set this if the connector uses TLS, but the listener also accepts callers without a certificate.
+    pub addresses_need_certificate: bool,
 }
 
 impl Default for ExtraOptions {
     fn default() -> Self {
-        Self { oldest_protocol: PROTOCOL.oldest, streams: None }
+        Self { oldest_protocol: PROTOCOL.oldest, streams: None, addresses_need_certificate: false }
     }
 }

@@ -2,12 +2,11 @@
 //! is not a Raft message, such as forwarded requests.
 
 use std::fmt;
-use std::time::Duration;
 
-use crate::connector::{BoxStream, Connector};
+use crate::connector::BoxStream;
 use crate::transport::error::ConnectionError;
-use crate::transport::handshake::exchange::{Dialed, Purpose, Timeouts, dial_for};
-use crate::transport::handshake::{HAS_STREAMS, Hello, Lane, Local};
+use crate::transport::handshake::exchange::Dialed;
+use crate::transport::handshake::{HAS_STREAMS, Hello};
 
 /// A byte stream to the application of another node. The node that has opened the stream sends first.
 ///
@@ -20,25 +19,14 @@ pub struct PeerStream {
     pub stream: BoxStream,
 }
 
-/// Opens a stream to the node with the peer address `address`. That node receives it through
-/// [`ExtraOptions::streams`](crate::ExtraOptions::streams). Returns `None` if its program is too old for streams.
-///
-/// # Errors
-/// [`ConnectionError`]: no node answers within `timeout`, or the node runs an incompatible version.
-pub async fn open_stream(
-    connector: &dyn Connector,
-    address: &str,
-    local: &Local,
-    timeout: Duration,
-) -> Result<Option<PeerStream>, ConnectionError> {
-    let (hello, timeouts) =
-        (local.hello(Lane::Greeting, None), Timeouts { handshake: timeout, stall: timeout });
-    let Dialed { stream, answer: peer, .. } =
-        dial_for(Purpose::Stream, connector, address, &hello, timeouts).await?;
-    if peer.opening.protocol.newest < HAS_STREAMS {
-        return Ok(None);
+impl PeerStream {
+    /// Returns `None` if the program of the other node is too old for streams.
+    pub(super) fn of(Dialed { stream, answer: peer, .. }: Dialed) -> Result<Option<Self>, ConnectionError> {
+        if peer.opening.protocol.newest < HAS_STREAMS {
+            return Ok(None);
+        }
+        Ok(Some(Self { peer, stream: stream.into_stream()? }))
     }
-    Ok(Some(PeerStream { peer, stream: stream.into_stream()? }))
 }
 
 impl fmt::Debug for PeerStream {

@@ -13,13 +13,15 @@ use raft_core::rng::Rng;
 use raft_core::transport::{SendError, TransportEvent};
 use raft_core::types::{ClusterId, NodeId};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
 
 use crate::connector::Connector;
 use crate::transport::cancellation::{CancelOnDrop, CancelToken, cancellation};
+use crate::transport::dialing::Attempt;
 use crate::transport::directory::Directory;
 use crate::transport::error::ConnectionError;
-use crate::transport::handshake::exchange::{Purpose, Welcome};
+use crate::transport::handshake::exchange::{Dialed, Purpose, Welcome};
 use crate::transport::handshake::{Hello, Lane, Local, Opening, Refusal};
 use crate::transport::lane_queue::Rejected;
 use crate::transport::link::Link;
@@ -39,6 +41,8 @@ pub(crate) struct Shared {
     pub connector: Arc<dyn Connector>,
     pub statistics: Arc<Statistics>,
     pub peers: StatisticsByPeer,
+    /// Signals that some peer has a new address.
+    new_address: Notify,
     pub runtime: Handle,
     events: mpsc::Sender<TransportEvent>,
     state: Mutex<State>,
@@ -59,7 +63,8 @@ pub(crate) struct State {
 
 /// The outgoing connections to one peer.
 struct PeerLinks {
-    address: String,
+    /// The addresses of the peer when they were last compared with the directory.
+    addresses: Vec<String>,
     control: Link,
     append: Link,
 }
@@ -115,6 +120,7 @@ impl Shared {
             connector,
             statistics,
             peers,
+            new_address: Notify::new(),
             runtime,
             events,
             state: Mutex::new(state),
@@ -128,6 +134,51 @@ impl Shared {
     pub(crate) fn hello(&self, lane: Lane, receiver: Option<NodeId>) -> Hello {
         let hello = self.state().directory.hello(lane, receiver);
         Hello { opening: self.opening(), ..hello }
+    }
+
+    /// Opens a connection to a peer, at any of its addresses. Also returns that address. Starts again if the peer
+    /// gets a new address, because the lookup of an old one can hang.
+    pub(crate) async fn dial(
+        &self,
+        peer: NodeId,
+        lane: Lane,
+        purpose: Purpose,
+    ) -> Result<(String, Dialed), ConnectionError> {
+        let hello = self.hello(lane, Some(peer));
+        let attempt = Attempt::new(&*self.connector, &hello, purpose, self.options.timeouts());
+        loop {
+            let addresses = self.state().directory.addresses(peer);
+            tokio::select! {
+                biased;
+                dialed = attempt.any_of(&addresses) => {
+                    let (address, dialed) = dialed?;
+                    self.state().directory.reach(peer, address);
+                    return Ok((address.to_owned(), dialed));
+                }
+                () = self.await_new_address(peer, &addresses) => {}
+            }
+        }
+    }
+
+    async fn await_new_address(&self, peer: NodeId, known: &[String]) {
+        loop {
+            let signal = self.new_address.notified();
+            if self.state().directory.addresses(peer).iter().any(|address| !known.contains(address)) {
+                return;
+            }
+            signal.await;
+        }
+    }
+
+    /// Takes note of the node that has answered a greeting at `address`, if it is a peer without a connection.
+    pub(crate) fn found(self: &Arc<Self>, Hello { opening, body }: &Hello, address: &str) {
+        let (mut state, peer) = (self.state(), opening.node.id);
+        if !state.is_connected(peer)
+            && body.cluster_id.is_none_or(|id| Some(id) == state.directory.local().cluster_id)
+        {
+            state.directory.reach(peer, address);
+            self.connect_peers(&mut state);
+        }
     }
 
     /// The identity of this node, with the protocol versions that it accepts.
@@ -166,9 +217,17 @@ impl Shared {
         self: &Arc<Self>,
         caller: &Hello,
         purpose: Purpose,
+        has_certificate: bool,
     ) -> Result<Welcome<Option<IncomingConnection>>, Refusal> {
         let (id, lane) = (caller.opening.node.id, caller.body.lane);
         let mut state = self.state();
+        // A greeting or a stream that names no receiver is for any node.
+        if (lane != Lane::Greeting || purpose == Purpose::Stream && caller.body.receiver.is_some())
+            && let Err(refusal) = state.directory.receiver().admit(caller)
+        {
+            state.directory.refuse(caller, Instant::now());
+            return Err(refusal);
+        }
         if purpose == Purpose::Stream {
             return Ok(Welcome {
                 admitted: None,
@@ -176,18 +235,16 @@ impl Shared {
                 objection: None,
             });
         }
-        let receiver = state.directory.receiver();
-        let objection = match lane {
-            Lane::Greeting => receiver.objection(caller),
-            Lane::Control | Lane::Append | Lane::Snapshot => receiver.admit(caller).map(|()| None)?,
-        };
-        if objection.is_none() {
-            state.log_once.forget(&id.to_string());
+        let objection = state.directory.receiver().objection(caller);
+        match lane {
+            Lane::Greeting => state.make_room_for_greeting(),
+            Lane::Control | Lane::Append | Lane::Snapshot => {
+                state.log_once.forget(&id.to_string());
+                state.log_once.forget(&greetings_of(id));
+            }
         }
-        if lane == Lane::Greeting {
-            state.make_room_for_greeting();
-        }
-        let greeted = state.directory.learn(caller);
+        let greeted =
+            state.directory.learn(caller, has_certificate || !self.extra.addresses_need_certificate);
         let (owner, cancel) = cancellation();
         state.last_number += 1;
         let (key, number) = ((id, lane), state.last_number);
@@ -242,31 +299,37 @@ impl Shared {
         self.connect_peers(&mut state);
     }
 
-    /// Opens and closes outgoing connections, so that there is one for each known peer and lane, at the
-    /// peer's current address.
+    /// Opens and closes outgoing connections, so that there is one for each known peer and lane. A connection that works
+    /// stays, even if the configuration gives its peer another address.
     fn connect_peers(self: &Arc<Self>, state: &mut State) {
         if state.shut_down {
             return;
         }
         let State { directory, links, rng, .. } = state;
-        let addresses = directory.addresses();
-        self.peers.lock().retain(|peer, _| addresses.contains_key(peer));
+        let peers = directory.peers();
+        self.peers.lock().retain(|peer, _| peers.contains_key(peer));
         links.retain(|&peer, links| {
-            let stays = addresses.get(&peer) == Some(&links.address);
+            let stays = peers.contains_key(&peer);
             if !stays && links.control.close() + links.append.close() > 0 {
                 self.report_soon(TransportEvent::Unreachable { peer });
             }
             stays
         });
-        for (peer, address) in addresses {
-            links.entry(peer).or_insert_with(|| {
-                let mut link = |lane| Link::spawn(self, peer, &address, lane, Rng::new(rng.next_u64()));
+        for (peer, addresses) in peers {
+            let links = links.entry(peer).or_insert_with(|| {
+                let mut link = |lane| Link::spawn(self, peer, lane, Rng::new(rng.next_u64()));
                 PeerLinks {
                     control: link(Lane::Control),
                     append: link(Lane::Append),
-                    address: address.clone(),
+                    addresses: addresses.clone(),
                 }
             });
+            if addresses.iter().any(|address| !links.addresses.contains(address)) {
+                self.new_address.notify_waiters();
+                links.control.retry_soon();
+                links.append.retry_soon();
+            }
+            links.addresses = addresses;
         }
     }
 
@@ -302,8 +365,24 @@ impl State {
         link.push(message).map_err(|Rejected| SendError::Unavailable { to })
     }
 
-    /// The address at which a peer is reached.
-    pub(crate) fn address_of(&self, peer: NodeId) -> Option<String> {
-        self.links.get(&peer).map(|links| links.address.clone())
+    pub(crate) fn knows(&self, peer: NodeId) -> bool {
+        self.links.contains_key(&peer)
     }
+
+    pub(crate) fn is_connected(&self, peer: NodeId) -> bool {
+        self.links.get(&peer).is_some_and(|links| links.control.is_connected())
+    }
+
+    /// Whether a peer has no connection, and no connected peer has this address.
+    pub(crate) fn may_find_peer_at(&self, address: &str) -> bool {
+        let (connected, missing): (Vec<_>, Vec<_>) =
+            self.links.keys().partition(|peer| self.is_connected(**peer));
+        let is_there = |peer: NodeId| self.directory.reached(peer).is_some_and(|reached| reached == address);
+        !missing.is_empty() && !connected.into_iter().any(is_there)
+    }
+}
+
+/// The subject under which the log remembers its last line about the greetings of a node.
+pub(crate) fn greetings_of(id: NodeId) -> String {
+    format!("greetings of {id}")
 }

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails is a failed test")]
 
+mod addresses;
 mod bad_input;
 mod compat;
 mod conformance;

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::{
     Answer, AnswerBody, HELLO_LIMITS, Hello, HelloBody, Opening, Refusal, Refused, decode_body, encode,
 };
-use crate::connector::{BoxStream, Connector};
+use crate::connector::BoxStream;
 use crate::preamble::Preamble;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
@@ -26,7 +26,7 @@ pub(crate) struct Dialed {
 /// Time limits of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// Time limit for name resolution, connecting and the handshake together.
+    /// Time limit for connecting to one address, and again for the handshake.
     pub handshake: Duration,
     /// A read or write fails after this time without progress.
     pub stall: Duration,
@@ -44,36 +44,8 @@ pub(crate) enum Purpose {
 /// The bytes after the body of a hello with [`Purpose::Stream`].
 const STREAM: [u8; 1] = [1];
 
-/// Connects to `address` and sends `hello`.
-pub(crate) async fn dial(
-    connector: &dyn Connector,
-    address: &str,
-    hello: &Hello,
-    timeouts: Timeouts,
-) -> Result<Dialed, ConnectionError> {
-    dial_for(Purpose::Lane, connector, address, hello, timeouts).await
-}
-
-/// Like [`dial`], for any purpose.
-pub(crate) async fn dial_for(
-    purpose: Purpose,
-    connector: &dyn Connector,
-    address: &str,
-    hello: &Hello,
-    timeouts: Timeouts,
-) -> Result<Dialed, ConnectionError> {
-    let dialing = async {
-        let stream = connector.connect(address).await;
-        let stream =
-            stream.map_err(|source| ConnectionError::Connect { address: address.to_owned(), source })?;
-        introduce(FramedStream::new(stream, HELLO_LIMITS, timeouts.stall), hello, purpose).await
-    };
-    timeout(timeouts.handshake, dialing)
-        .await
-        .unwrap_or(Err(ConnectionError::HandshakeTimeout(timeouts.handshake)))
-}
-
-async fn introduce(
+/// Sends `hello` on a new connection, and checks the answer.
+pub(crate) async fn introduce(
     mut stream: FramedStream,
     hello: &Hello,
     purpose: Purpose,

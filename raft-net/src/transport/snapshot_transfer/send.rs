@@ -18,26 +18,19 @@ use crate::transport::codec::SnapshotMessage;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::Lane;
-use crate::transport::handshake::exchange::dial;
+use crate::transport::handshake::exchange::Purpose;
 use crate::transport::shared::Shared;
 
 /// Offers a snapshot to `to` at `address`, sends the chunks that the receiver lacks, and reports the result.
 pub(crate) async fn send_snapshot(
     shared: Arc<Shared>,
     (id, mut cancel): (TransferId, CancelToken),
-    (to, address): (NodeId, String),
+    to: NodeId,
     offer: SnapshotOffer,
     source: Box<dyn ChunkSource>,
 ) {
-    let mut sender = Sender {
-        shared: &shared,
-        to,
-        address,
-        offer: &offer,
-        source: Some(source),
-        sent: 0,
-        missing: usize::MAX,
-    };
+    let mut sender =
+        Sender { shared: &shared, to, offer: &offer, source: Some(source), sent: 0, missing: usize::MAX };
     let outcome =
         cancel.run_until_cancelled(sender.run()).await.unwrap_or(Err(ConnectionError::Superseded.into()));
     let sent = sender.sent;
@@ -58,7 +51,6 @@ pub(crate) async fn send_snapshot(
 struct Sender<'a> {
     shared: &'a Shared,
     to: NodeId,
-    address: String,
     offer: &'a SnapshotOffer,
     /// `None` while a background thread reads a chunk.
     source: Option<Box<dyn ChunkSource>>,
@@ -107,10 +99,8 @@ impl Sender<'_> {
 
     /// Opens a connection, offers the snapshot, and sends the chunks that the receiver lacks.
     async fn attempt(&mut self) -> Result<(), TransferError> {
-        let Shared { connector, options, .. } = self.shared;
-        let hello = self.shared.hello(Lane::Snapshot, Some(self.to));
-        let stream = &mut dial(&**connector, &self.address, &hello, options.timeouts()).await?.stream;
-        stream.set_limits(options.limits);
+        let stream = &mut self.shared.dial(self.to, Lane::Snapshot, Purpose::Lane).await?.1.stream;
+        stream.set_limits(self.shared.options.limits);
         send_message(stream, &SnapshotMessage::Offer(self.offer.clone())).await?;
         let (have, mut credit) = match next_message(stream).await? {
             SnapshotMessage::Have { chunks, credit } => (chunks, credit),

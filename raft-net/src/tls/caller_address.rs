@@ -1,0 +1,106 @@
+//! Checks that a caller connects from a machine that its certificate names.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::net::lookup_host;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use super::rules::refused;
+
+/// A check that takes longer can outlast the time limit of its handshake, for example if a name server is down.
+const SLOW: Duration = Duration::from_secs(1);
+
+/// The time for which the success of a slow check admits the further connections of the caller.
+const VALID_FOR: Duration = Duration::from_mins(1);
+
+/// The end of the validity of each slow check, by the caller's address and the hosts of its certificate.
+type Passed = BTreeMap<(IpAddr, Vec<String>), Instant>;
+
+/// Clones share the results of slow checks.
+#[derive(Clone, Default)]
+pub(super) struct AddressCheck(Arc<Mutex<Passed>>);
+
+impl AddressCheck {
+    /// Refuses a caller whose certificate names only other machines. The lookups continue if the connection ends, so
+    /// that the next connection finds their result.
+    pub(super) async fn require(self, hosts: Vec<String>, source: IpAddr) -> io::Result<()> {
+        if hosts.is_empty() || hosts.contains(&source.to_string()) {
+            return Ok(());
+        }
+        let (caller, began) = ((source, hosts), Instant::now());
+        if self.passed().contains_key(&caller) {
+            return Ok(());
+        }
+        let check = async move {
+            look_up(&caller.1, source).await?;
+            if began.elapsed() > SLOW {
+                self.passed().insert(caller, Instant::now() + VALID_FOR);
+            }
+            Ok(())
+        };
+        tokio::spawn(check).await?
+    }
+
+    fn passed(&self) -> MutexGuard<'_, Passed> {
+        // A panic never leaves the map invalid, so a poisoned lock is safe to use.
+        let mut passed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        passed.retain(|_, end| *end > Instant::now());
+        passed
+    }
+}
+
+/// As in etcd, a host matches if it resolves to the caller's address, or if it covers the name that a reverse lookup
+/// of this address returns.
+async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
+    for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
+        let found = lookup_host((host.as_str(), 0)).await;
+        if found.is_ok_and(|mut addresses| addresses.any(|address| address.ip() == source)) {
+            return Ok(());
+        }
+    }
+    let name = match spawn_blocking(move || dns_lookup::lookup_addr(&source)).await? {
+        Ok(name) if hosts.iter().any(|host| covers(host, &name)) => return Ok(()),
+        Ok(name) => format!("the name {name}"),
+        Err(_) => "no name".to_owned(),
+    };
+    Err(refused(format!(
+        "the caller connects from {source}, which has {name} (expected a host of its certificate, {hosts:?}): add \
+         the address to the certificate, or disable the check of addresses"
+    )))
+}
+
+/// Whether a host of a certificate covers a DNS name. As in etcd, a wildcard stands for any number of labels.
+fn covers(host: &str, name: &str) -> bool {
+    let (host, name) = (host.to_ascii_lowercase(), name.trim_end_matches('.').to_ascii_lowercase());
+    match host.strip_prefix('*') {
+        Some(suffix) => suffix.starts_with('.') && name.ends_with(suffix),
+        None => host == name && host.parse::<IpAddr>().is_err(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::covers;
+
+    #[test]
+    fn a_wildcard_covers_only_names_below_its_domain() {
+        for name in ["a.etcd.test", "A.Etcd.test.", "a.b.etcd.test"] {
+            assert!(covers("*.etcd.test", name), "{name}");
+        }
+        for name in ["etcd.test", "not-etcd.test", "a.etcd.test.other"] {
+            assert!(!covers("*.etcd.test", name) && !covers("*", name), "{name}");
+        }
+    }
+
+    #[test]
+    fn another_host_covers_only_itself_unless_it_is_an_address() {
+        assert!(covers("a.test", "a.test."));
+        assert!(!covers("a.test", "b.a.test"));
+        assert!(!covers("10.0.0.1", "10.0.0.1"));
+    }
+}

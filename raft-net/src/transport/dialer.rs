@@ -1,0 +1,100 @@
+//! Greetings and streams to an address, at which any node may answer.
+
+use std::fmt;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::connector::Connector;
+use crate::transport::dialing::Attempt;
+use crate::transport::error::ConnectionError;
+use crate::transport::greeting::Greeting;
+use crate::transport::handshake::exchange::{Dialed, Purpose, Timeouts};
+use crate::transport::handshake::{Lane, Local};
+use crate::transport::peer_stream::PeerStream;
+
+/// Opens greetings and streams as the transport opens its own connections: it tries each address of a host name, and
+/// a slow lookup does not shorten the time of the later steps.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub struct Dialer<'a> {
+    connector: &'a dyn Connector,
+    local: &'a Local,
+    step: Duration,
+}
+
+impl<'a> Dialer<'a> {
+    /// `step` limits the time to connect to one address, and again that of the handshake. A lookup can take 30 s.
+    #[must_use]
+    pub const fn new(connector: &'a dyn Connector, local: &'a Local, step: Duration) -> Self {
+        Self { connector, local, step }
+    }
+
+    /// See [`greet`].
+    ///
+    /// # Errors
+    /// The errors of [`greet`].
+    pub async fn greet(self, address: &str) -> Result<Greeting, ConnectionError> {
+        self.dial(Purpose::Lane, address).await.map(Greeting::of)
+    }
+
+    /// See [`open_stream`].
+    ///
+    /// # Errors
+    /// The errors of [`open_stream`].
+    pub async fn open_stream(self, address: &str) -> Result<Option<PeerStream>, ConnectionError> {
+        PeerStream::of(self.dial(Purpose::Stream, address).await?)
+    }
+
+    async fn dial(self, purpose: Purpose, address: &str) -> Result<Dialed, ConnectionError> {
+        let (hello, timeouts) =
+            (self.local.hello(Lane::Greeting, None), Timeouts { handshake: self.step, stall: self.step });
+        Attempt::new(self.connector, &hello, purpose, timeouts).at(address).await
+    }
+}
+
+impl fmt::Debug for Dialer<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dialer").field("local", self.local).field("step", &self.step).finish_non_exhaustive()
+    }
+}
+
+/// Connects to `address`, sends the identity of `local`, and waits for the answer. `timeout` limits the whole
+/// operation, including name resolution. A [`Dialer`] limits each step instead.
+///
+/// A node answers every greeting, even one that comes from another cluster or from the node itself. If the
+/// answer contains the id of `local`, the node has connected to itself.
+///
+/// # Errors
+/// [`ConnectionError`]: no node answers at the address, or the node runs an incompatible version. Try again
+/// later.
+pub async fn greet(
+    connector: &dyn Connector,
+    address: &str,
+    local: &Local,
+    timeout: Duration,
+) -> Result<Greeting, ConnectionError> {
+    in_total(timeout, Dialer::new(connector, local, Duration::MAX).greet(address)).await
+}
+
+/// Opens a stream to the node with the peer address `address`. That node receives it through
+/// [`ExtraOptions::streams`](crate::ExtraOptions::streams). Returns `None` if its program is too old for streams.
+/// [`Peers::open_stream`](crate::Peers::open_stream) reaches a member by its id instead.
+///
+/// # Errors
+/// [`ConnectionError`]: no node answers within `timeout`, or the node runs an incompatible version.
+pub async fn open_stream(
+    connector: &dyn Connector,
+    address: &str,
+    local: &Local,
+    timeout: Duration,
+) -> Result<Option<PeerStream>, ConnectionError> {
+    in_total(timeout, Dialer::new(connector, local, Duration::MAX).open_stream(address)).await
+}
+
+async fn in_total<T>(
+    limit: Duration,
+    dial: impl Future<Output = Result<T, ConnectionError>>,
+) -> Result<T, ConnectionError> {
+    timeout(limit, dial).await.unwrap_or(Err(ConnectionError::HandshakeTimeout(limit)))
+}

@@ -1,0 +1,135 @@
+//! Opens a connection to a peer that can have several addresses, each with several results of its lookup.
+//!
+//! Each step has its own time limit: the lookup, the connection, and the handshake. An address whose lookup or
+//! connection hangs delays the next one only by [`HEAD_START`]. `[RFC 8305 §5]`
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::connector::Connector;
+use crate::transport::error::ConnectionError;
+use crate::transport::framed_stream::FramedStream;
+use crate::transport::handshake::exchange::{Dialed, Purpose, Timeouts, introduce};
+use crate::transport::handshake::{HELLO_LIMITS, Hello, Lane};
+
+/// The time limit of a lookup. The usual resolver waits 5 s for each of three name servers, twice.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time after which the next address is tried beside one that has not answered.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// The pause before an address is tried again, while another one has not answered yet.
+const REPEAT_PAUSE: Duration = Duration::from_millis(500);
+
+/// One attempt to reach a peer.
+pub(crate) struct Attempt<'a> {
+    connector: &'a dyn Connector,
+    hello: &'a Hello,
+    purpose: Purpose,
+    timeouts: Timeouts,
+    /// Only one handshake of a lane runs at a time, because a peer closes its connection when it accepts a second one.
+    handshake: Mutex<()>,
+}
+
+impl<'a> Attempt<'a> {
+    pub(crate) fn new(
+        connector: &'a dyn Connector,
+        hello: &'a Hello,
+        purpose: Purpose,
+        timeouts: Timeouts,
+    ) -> Self {
+        Self { connector, hello, purpose, timeouts, handshake: Mutex::new(()) }
+    }
+
+    /// Returns the first connection whose handshake succeeds, with its address.
+    pub(crate) async fn any_of<'b>(
+        &self,
+        addresses: &'b [String],
+    ) -> Result<(&'b str, Dialed), ConnectionError> {
+        let attempt = |at: usize| async move { Ok((addresses[at].as_str(), self.at(&addresses[at]).await?)) };
+        first_success(addresses.len(), attempt).await.unwrap_or_else(|| Err(no_address("the peer")))
+    }
+
+    pub(crate) async fn at(&self, address: &str) -> Result<Dialed, ConnectionError> {
+        let found = within(LOOKUP_TIMEOUT, address, self.connector.resolve(address)).await?;
+        let attempt = |at: usize| self.at_resolved(address, &found[at]);
+        first_success(found.len(), attempt).await.unwrap_or_else(|| Err(no_address(address)))
+    }
+
+    async fn at_resolved(&self, address: &str, resolved: &str) -> Result<Dialed, ConnectionError> {
+        let Timeouts { handshake: limit, stall } = self.timeouts;
+        let connect = || within(limit, address, self.connector.connect_resolved(address, resolved));
+        let (mut stream, connected_at) = (connect().await?, Instant::now());
+        let _turn = match self.hello.body.lane {
+            Lane::Greeting => None,
+            _ => Some(self.handshake.lock().await),
+        };
+        // The peer closes a connection that has waited too long behind a silent address.
+        if connected_at.elapsed() > HEAD_START {
+            stream = connect().await?;
+        }
+        let introduced = introduce(FramedStream::new(stream, HELLO_LIMITS, stall), self.hello, self.purpose);
+        timeout(limit, introduced).await.unwrap_or(Err(ConnectionError::HandshakeTimeout(limit)))
+    }
+}
+
+async fn within<T>(
+    limit: Duration,
+    address: &str,
+    step: impl Future<Output = io::Result<T>>,
+) -> Result<T, ConnectionError> {
+    let late = |_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {limit:?}")));
+    let result = timeout(limit, step).await.unwrap_or_else(late);
+    result.map_err(|source| ConnectionError::Connect { address: address.to_owned(), source })
+}
+
+fn no_address(address: &str) -> ConnectionError {
+    let source = io::Error::new(io::ErrorKind::NotFound, "no address is known");
+    ConnectionError::Connect { address: address.to_owned(), source }
+}
+
+/// Starts `count` attempts in their order, and returns the first success, or `None` if there is no attempt. A failed
+/// attempt is repeated until each has failed. The error is that of the first attempt that has reached a program, or
+/// else that of the first attempt.
+async fn first_success<T, F: Future<Output = Result<T, ConnectionError>>>(
+    count: usize,
+    attempt: impl Fn(usize) -> F,
+) -> Option<Result<T, ConnectionError>> {
+    let start = |order, pause: Option<Duration>| {
+        let attempt = attempt(order);
+        let delayed = async move {
+            if let Some(pause) = pause {
+                sleep(pause).await;
+            }
+            attempt.await
+        };
+        (order, Box::pin(delayed))
+    };
+    let (mut waiting, mut running, mut errors) = (0..count, Vec::new(), BTreeMap::new());
+    while errors.len() < count {
+        running.extend(waiting.next().map(|order| start(order, None)));
+        let next_end = poll_fn(|context| {
+            for at in 0..running.len() {
+                if let Poll::Ready(result) = running[at].1.as_mut().poll(context) {
+                    return Poll::Ready((running.remove(at).0, result));
+                }
+            }
+            Poll::Pending
+        });
+        match if waiting.is_empty() { Ok(next_end.await) } else { timeout(HEAD_START, next_end).await } {
+            Ok((_, Ok(value))) => return Some(Ok(value)),
+            Ok((order, Err(error))) => {
+                errors.insert(order, error);
+                running.push(start(order, Some(REPEAT_PAUSE)));
+            }
+            Err(_elapsed) => {}
+        }
+    }
+    errors.into_values().min_by_key(|error| matches!(error, ConnectionError::Connect { .. })).map(Err)
+}

@@ -1,0 +1,67 @@
+//! [`Peers`], the view that an application has of the directory of a transport.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use raft_core::types::{ClusterId, NodeId};
+use tokio::time::Instant;
+
+use crate::transport::error::ConnectionError;
+use crate::transport::handshake::exchange::Purpose;
+use crate::transport::handshake::{Lane, NodeLabel};
+use crate::transport::peer_stream::PeerStream;
+use crate::transport::shared::Shared;
+
+/// Reaches the peers of a [`NetTransport`](crate::NetTransport) by their ids, at the addresses that its Raft
+/// messages use. The default belongs to no transport, and knows no peer.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct Peers(Weak<Shared>);
+
+/// A member of another cluster that has expected one of its own peers at the address of this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ForeignCaller {
+    /// The node that has connected.
+    pub caller: NodeLabel,
+    /// Its cluster.
+    pub cluster_id: ClusterId,
+    /// The node that it has expected.
+    pub expected: NodeId,
+    /// The time of its last attempt.
+    pub at: Instant,
+}
+
+impl Peers {
+    pub(super) fn of(shared: &Arc<Shared>) -> Self {
+        Self(Arc::downgrade(shared))
+    }
+
+    /// Opens a stream to a peer, and checks its node id and its cluster id. Returns `None` if its program is too old
+    /// for streams.
+    ///
+    /// # Errors
+    /// [`ConnectionError`]: the peer answers at none of its known addresses, or the transport has stopped.
+    pub async fn open_stream(&self, peer: NodeId) -> Result<Option<PeerStream>, ConnectionError> {
+        let shared = self.0.upgrade().ok_or(ConnectionError::NodeStopped)?;
+        PeerStream::of(shared.dial(peer, Lane::Greeting, Purpose::Stream).await?.1)
+    }
+
+    /// Whether the transport has a connection on which it sends to this peer.
+    #[must_use]
+    pub fn is_connected(&self, peer: NodeId) -> bool {
+        self.0.upgrade().is_some_and(|shared| shared.state().is_connected(peer))
+    }
+
+    /// The last caller of this kind that the transport has refused.
+    #[must_use]
+    pub fn foreign_caller(&self) -> Option<ForeignCaller> {
+        self.0.upgrade()?.state().directory.foreign_caller().cloned()
+    }
+}
+
+impl fmt::Debug for Peers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Peers").finish_non_exhaustive()
+    }
+}

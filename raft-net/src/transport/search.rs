@@ -1,0 +1,36 @@
+//! Looks for members that answer at none of their known addresses.
+//!
+//! The operator's list ([`Local::join`](crate::Local::join)) has addresses without ids. A greeting tells who runs at
+//! such an address. So members that have all moved find each other without a leader.
+
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::transport::dialing::Attempt;
+use crate::transport::handshake::Lane;
+use crate::transport::handshake::exchange::Purpose;
+use crate::transport::shared::Shared;
+
+/// Searches until the future is dropped.
+pub(super) async fn search(shared: Arc<Shared>) {
+    let addresses = shared.state().directory.listed_addresses();
+    let searches = addresses.into_iter().map(|address| search_at(Arc::clone(&shared), address));
+    searches.collect::<JoinSet<_>>().join_all().await;
+}
+
+async fn search_at(shared: Arc<Shared>, address: String) {
+    let options = &shared.options;
+    sleep(options.backoff.shortest).await;
+    loop {
+        if shared.state().may_find_peer_at(&address) {
+            let hello = shared.hello(Lane::Greeting, None);
+            let attempt = Attempt::new(&*shared.connector, &hello, Purpose::Lane, options.timeouts());
+            if let Ok(dialed) = attempt.at(&address).await {
+                shared.found(&dialed.answer, &address);
+            }
+        }
+        sleep(options.backoff.longest).await;
+    }
+}
