@@ -116,14 +116,30 @@ pub fn recover_alone(
     snapshot: &SnapshotMeta,
     new_cluster: ClusterId,
 ) -> Result<Recovery, RecoveryError> {
+    let newest = configurations(recovered, snapshot).next();
+    if !recovered.starts_after(snapshot.last)
+        && newest.is_some_and(|(_, newest)| newest.quorum().voters() == [id])
+    {
+        return Err(RecoveryError::Alone { id });
+    }
+    force_new_cluster(id, recovered, snapshot, new_cluster)
+}
+
+/// Like [`recover_alone`], but also for a node that is the only voter already. Its learners are dropped.
+///
+/// # Errors
+/// [`RecoveryError`]: this node cannot continue alone.
+pub fn force_new_cluster(
+    id: NodeId,
+    recovered: &Recovered,
+    snapshot: &SnapshotMeta,
+    new_cluster: ClusterId,
+) -> Result<Recovery, RecoveryError> {
     if recovered.starts_after(snapshot.last) {
         return Err(RecoveryError::Damaged { index: snapshot.last.index.next() });
     }
     let newest_first: Vec<_> = configurations(recovered, snapshot).collect();
-    let &(newest, in_force) = newest_first.first().ok_or(RecoveryError::NoCluster { id })?;
-    if in_force.quorum().voters() == [id] {
-        return Err(RecoveryError::Alone { id });
-    }
+    let &(newest, _) = newest_first.first().ok_or(RecoveryError::NoCluster { id })?;
     // Finds the newest configuration that lists the survivor. If a later entry removes the survivor, the
     // recovery ignores that entry, because no other member is left to confirm that it was committed.
     let is_member = |(_, configuration): &(_, &Configuration)| configuration.member(id).is_some();

@@ -145,9 +145,12 @@ impl Raft {
 impl Server {
     /// Whether a former leader may still hold a lease, although this node is now the only voter. That is
     /// possible if the former leader has removed itself from the voters. If the cluster still has its first
-    /// configuration (index 1), no other node has ever been a voter, so no such leader exists.
+    /// configuration (index 1), no other node has ever been a voter, so no such leader exists. Nor does one
+    /// exist in a cluster without leases. The node relies on its own option for that only if it has campaigned in
+    /// its current term, because the options of the members differ while an operator changes them.
     fn may_have_followed(&self) -> bool {
-        self.now < self.refuses_votes_until && self.history.latest_index() > LogIndex(1)
+        let has_no_leases = self.options.lease.is_none() && self.hard_state.voted_for == Some(self.id);
+        self.now < self.refuses_votes_until && self.history.latest_index() > LogIndex(1) && !has_no_leases
     }
 }
 
