@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Result;
 use clap::Args;
 use kv_client::escape::printable;
-use kv_client::protocol::{Durations, MemberStatus, NodeStatus, Role, times};
-use kv_client::{Client, Expect};
+use kv_client::protocol::{Durations, HelloRefusal, MemberStatus, NodeStatus, Role, times};
+use kv_client::{Client, Expect, NodeError, Problem};
 use tokio::time::{Instant, sleep};
 
 use crate::diagnosis;
@@ -47,6 +47,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// The key for test writes. A test write must go through the log without changing any data. It is therefore a
 /// conditional delete that runs only if this key does not exist.
 const PROBE: &str = "kvctl doctor";
+
+const TWO_CLUSTERS: &str = "Clients of these nodes see different data. If the addresses are right, stop the nodes of the \
+    wrong cluster, and add them to the other one with empty data folders.";
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
@@ -106,10 +109,19 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
 
 fn unreachable(asked: &[Asked]) -> Vec<Finding> {
     let failed = asked.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
-    let finding = |(address, error): (&String, &kv_client::NodeError)| Finding {
-        node: Some(address.clone()),
-        problem: format!("does not answer: {}", error.problem),
-        remedy: "Start the node. The end of its log shows why it has stopped.",
+    let finding = |(address, error): (&String, &NodeError)| {
+        let (problem, remedy) = match &error.problem {
+            Problem::WrongCluster { found, expected } => (
+                format!("belongs to cluster {found:032x}, but other nodes belong to cluster {expected:032x}"),
+                TWO_CLUSTERS,
+            ),
+            Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => (reason.clone(), "See above."),
+            other => (
+                format!("does not answer: {other}"),
+                "Start the node. The end of its log shows why it has stopped.",
+            ),
+        };
+        Finding { node: Some(address.clone()), problem, remedy }
     };
     failed.map(finding).collect()
 }
@@ -154,9 +166,28 @@ fn examine(nodes: &[Measured]) -> Vec<Finding> {
     findings.extend(differences(nodes));
     if let Some(leader) = nodes.iter().find(|node| node.after.role == Role::Leader) {
         findings.extend(leader.after.members.iter().filter_map(|member| connection(leader, member, nodes)));
+        findings.extend(leader.after.members.iter().filter_map(|member| stalled(leader, member, nodes)));
         findings.extend(slow_stage(leader));
     }
     findings
+}
+
+/// Names a member that has lacked entries of the leader during the whole measurement, and has stored none of them.
+fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
+    let before = leader.before.members.iter().find(|before| before.node_id == member.node_id)?;
+    let (has, commit_index) = (member.match_index?, leader.after.log.commit_index);
+    // A node that does not answer has its own finding, and one that has not started has no address.
+    let is_known =
+        member.client_address.is_empty() || nodes.iter().any(|node| node.after.node_id == member.node_id);
+    (is_known && before.match_index == Some(has) && has < commit_index.min(leader.before.log.commit_index + 1)).then(|| Finding {
+        node: Some(member.name.clone()),
+        problem: format!(
+            "makes no progress: it has stored no entry after {has}, and the leader {} has committed entry {commit_index}",
+            leader.after.name
+        ),
+        remedy: "Check that the node runs, that its disk works, and that it and the leader reach each other's peer \
+                 addresses. If it receives a large snapshot, wait.",
+    })
 }
 
 /// Names the stage in which the writes of the leader spend most of their time, if that stage is slow.
@@ -223,6 +254,10 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
             let remedy = "Restart the nodes one after the other with the same value.";
             findings.push(Finding { node: None, problem, remedy });
         }
+    }
+    if let Some(ids) = different(nodes, |status| status.cluster_id.clone()) {
+        let problem = format!("the nodes belong to different clusters: {ids}");
+        findings.push(Finding { node: None, problem, remedy: TWO_CLUSTERS });
     }
     if let Some(versions) = different(nodes, |status| Some(status.program_version.clone())) {
         let problem = format!("the nodes run different versions: {versions}");
@@ -339,6 +374,22 @@ mod tests {
         slow(&mut starved[2], times::DELAY);
         let found = problems(&starved);
         assert!(found.len() == 1 && found[0].contains("n3: the process gets too little CPU"), "{found:?}");
+    }
+
+    #[test]
+    fn a_member_without_progress_and_a_second_cluster_are_named() {
+        let mut nodes = cluster();
+        let leader = &mut nodes[0];
+        leader.after.members.iter_mut().for_each(|member| member.match_index = Some(10));
+        leader.after.log.commit_index = 10;
+        leader.before = leader.after.clone();
+        assert_eq!(problems(&nodes), Vec::<String>::new(), "an idle cluster needs no progress");
+        (nodes[0].after.log.commit_index, nodes[0].after.members[0].match_index) = (60, Some(59));
+        let found = problems(&nodes);
+        assert!(found.len() == 1 && found[0].starts_with("n3: makes no progress"), "{found:?}");
+
+        (nodes[0].after.cluster_id, nodes[1].after.cluster_id) = (Some("a".into()), Some("b".into()));
+        assert!(problems(&nodes)[0].contains("different clusters: a on n1, b on n2"));
     }
 
     #[test]
