@@ -230,6 +230,10 @@ async fn the_room_of_small_writes_adds_up_over_restarts() {
         assert!(cluster.nodes[0].terminate().await.success());
         cluster.nodes[0].start();
     }
+    // A stop can interrupt the second snapshot. The node takes it again at the next multiple of 16.
+    for _ in 0..16 {
+        cluster.client().put("key", "value").await.unwrap();
+    }
     // Each put fills at least one page, and the first snapshot is due after 512 pages. So a snapshot that
     // ends after entry 600 is not the first one.
     eventually("a second snapshot", async || {
