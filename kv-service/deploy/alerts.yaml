@@ -148,6 +148,17 @@ groups:
             Run kvctl status, which names the nodes with each state. Then replace the member whose state differs from that
             of the others.
 
+      - alert: KvdSecondCluster
+        expr: kv_foreign_callers == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Another cluster expects one of its members at the address of {{ $labels.instance }}.
+          remedy: >-
+            Run kvctl doctor, which names both clusters. If the node has lost its data folder and has created an empty
+            cluster, stop it at once, and replace the member.
+
       - alert: KvdCertificateExpires
         expr: kv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels:

@@ -24,6 +24,8 @@ pub mod config;
 pub mod daemon;
 #[cfg(feature = "server")]
 mod limits;
+#[cfg(feature = "server")]
+mod membership;
 pub mod replica;
 #[cfg(feature = "server")]
 mod server;

@@ -440,6 +440,9 @@ const _: () = assert!(MIN_PROGRESS_BACKOFF.as_nanos() <= MAX_PROGRESS_BACKOFF.as
 
 // --- Leases ---
 
+/// The ids that the leader chooses have 14 digits, because the JSON of some clients, such as Lua's, keeps no more.
+pub(crate) const MIN_CHOSEN_LEASE_ID: u64 = 10_u64.pow(13);
+
 /// The minimum time to live of a lease of the etcd API. The node replaces a shorter time by this value.
 pub(crate) const MIN_LEASE_TTL_SECONDS: i64 = 1;
 
@@ -550,8 +553,20 @@ pub(crate) const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause before a change of the members is tried again, and between two checks of a learner.
 pub(crate) const MEMBER_CHANGE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// The pause before the etcd API repeats the removal of a member.
-pub(crate) const MEMBER_REMOVAL_BACKOFF: Duration = Duration::from_millis(20);
+/// The interval at which a node checks whether another cluster expects a member at its address.
+pub(crate) const FOREIGN_CALLER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time after the last such call at which the node no longer reports it.
+pub(crate) const FOREIGN_CALLER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The minimum time between two lines about such callers in the log.
+pub(crate) const FOREIGN_CALLER_WARNING_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The time for which clients of a starting node wait in the backlog, before they get the reason why it waits.
+pub(crate) const QUIET_START_TIME: Duration = Duration::from_secs(1);
+
+/// The connections of one port that a waiting node answers at once.
+pub(crate) const MAX_CONNECTIONS_WHILE_WAITING: usize = 64;
 
 /// The pause before a node tries again to publish its profile.
 pub(crate) const PROFILE_PUBLISH_BACKOFF: Duration = Duration::from_secs(1);

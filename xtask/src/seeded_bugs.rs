@@ -1,7 +1,7 @@
 //! Reads the catalogues of seeded bugs: deliberate bugs that test the simulator's checks. Each bug breaks one
 //! rule, and a check must detect it.
 //!
-//! Each crate in [`CRATES`], and [`SERVICE`], has a catalogue. `raft-core/tests/seeded-bugs.txt` describes the format. [`copy`]
+//! Each crate in [`CRATES`] and [`SERVICE`] has a catalogue. `raft-core/tests/seeded-bugs.txt` describes the format. [`copy`]
 //! builds a copy of these crates that contains all bugs. An environment variable enables one of these bugs.
 
 pub(crate) mod copy;
@@ -14,8 +14,8 @@ pub(crate) use planting::plant;
 /// The crates that have seeded bugs.
 pub(crate) const CRATES: [&str; 3] = ["raft-core", "raft-log", "raft-snapshot"];
 
-/// The crate whose seeded bugs the simulation of whole nodes must detect.
-pub(crate) const SERVICE: &str = "kv-service";
+/// The crates whose seeded bugs the simulation of whole nodes must detect.
+pub(crate) const SERVICE: [&str; 2] = ["kv-service", "raft-net"];
 
 /// Path of a crate's catalogue, relative to the workspace root.
 pub(crate) fn catalogue(name: &str) -> String {

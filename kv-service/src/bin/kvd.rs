@@ -4,6 +4,7 @@ use std::env;
 use std::error::Error;
 use std::fmt::Display;
 use std::io::{self, BufWriter, ErrorKind, Write};
+use std::num::NonZero;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
@@ -49,7 +50,7 @@ fn main() -> ExitCode {
         Command::Config(args) => config(&invocation, args.settings.clone()),
         Command::Inspect(command) => inspect(command),
         Command::Snapshot(command) => snapshot(&invocation, command),
-        Command::Recover(args) => recover(args),
+        Command::Recover(args) => recover(&invocation, args),
         Command::Manual { dir } => {
             manual::write(&Cli::command(), dir).map(|()| ExitCode::SUCCESS).map_err(Into::into)
         }
@@ -171,17 +172,28 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-fn recover(args: &RecoverArgs) -> Result<ExitCode, Box<dyn Error>> {
-    let survivor = Survivor::examine(&args.folder.dir)?;
+fn recover(invocation: &Invocation, args: &RecoverArgs) -> Result<ExitCode, Box<dyn Error>> {
+    let of_etcd = invocation.recover.etcd_settings.clone().map(|settings| invocation.check(settings));
+    let of_etcd = of_etcd.transpose().unwrap_or_else(|error| usage(&error));
+    let mut survivor = Survivor::examine(&args.folder.dir)?;
+    if let Some(count) = invocation.recover.bump_revision.and_then(NonZero::new) {
+        survivor.bump_revision(count);
+    }
     println!("{}", Prospect(&survivor));
-    if !args.others_are_lost {
-        survivor.ask_others(args.tls.encryption()?.as_ref())?;
+    match &of_etcd {
+        _ if args.others_are_lost => {}
+        Some(config) => survivor.ask_others_with(config, &invocation.extra)?,
+        None => survivor.ask_others(args.tls.encryption()?.as_ref())?,
     }
     if !args.yes && !is_confirmed()? {
         println!("Not confirmed: nothing was changed.");
         return Ok(EXIT_NOT_CONFIRMED.into());
     }
-    println!("{}", Outlook(&survivor.go_on()?));
+    let report = survivor.go_on()?;
+    match of_etcd {
+        Some(_) => println!("{}", Outlook(&report).for_etcd()),
+        None => println!("{}", Outlook(&report)),
+    }
     Ok(ExitCode::SUCCESS)
 }
 

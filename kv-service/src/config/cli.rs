@@ -53,6 +53,9 @@ pub enum Command {
     /// them reports that the cluster still works. Writes that only the lost members have stored are
     /// lost. Exit codes: 0 success, 1 not possible, 2 wrong usage, 4 not confirmed, and nothing was
     /// changed.
+    ///
+    /// For a node of kvd etcd, give its flags or its variables of etcd instead of --dir and --tls-…
+    #[command(args = flags_of::<ExtraRecoverArgs>())]
     Recover(RecoverArgs),
     /// Write the man pages and the shell completions of kvd to a folder
     #[command(hide = true)]
@@ -104,6 +107,20 @@ pub struct RecoverArgs {
     /// members of the old cluster
     #[arg(long)]
     pub others_are_lost: bool,
+}
+
+/// Further options of [`Command::Recover`].
+#[derive(Clone, Debug, Default, Args)]
+#[command(about = None, long_about = None)]
+#[non_exhaustive]
+pub struct ExtraRecoverArgs {
+    /// Advance the revision by this number. It must exceed the number of lost revisions, or fencing tokens repeat
+    /// [default: to the time in microseconds, which never repeats, but has 16 digits]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 60))]
+    pub bump_revision: Option<u64>,
+    /// The settings of the node, if the command line has those of etcd.
+    #[arg(skip)]
+    pub etcd_settings: Option<Settings>,
 }
 
 /// The subcommands of `kvd snapshot`.

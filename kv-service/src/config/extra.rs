@@ -5,7 +5,8 @@ use std::time::Duration;
 use clap::Args;
 
 use super::{Address, ByteSize, ListenSettings, Url};
-use crate::replica::Profile;
+use crate::membership::Profile;
+use crate::replica::remedies::Mode;
 use crate::service::RequestLimits;
 
 const MOST_THREADS: u64 = 1024;
@@ -49,6 +50,14 @@ pub struct ExtraSettings {
     /// Join a cluster, restart, and publish the name and the client URLs as etcd does
     #[arg(long, env = "KV_ETCD_MEMBERSHIP")]
     pub etcd_membership: bool,
+    /// Let a new node that lists only itself create its cluster at once, even if another cluster expects a member
+    /// at its address
+    #[arg(long, env = "KV_CREATE_AT_ONCE")]
+    pub create_at_once: bool,
+    /// Recover this node as kvd recover does, and advance the revision by a billion. The flag then has no effect
+    /// until the node has started once without it
+    #[arg(long, env = "KV_FORCE_NEW_CLUSTER")]
+    pub force_new_cluster: bool,
     /// Number of learners at which the etcd API refuses to add another [default: unlimited]
     #[arg(long, env = "KV_MAX_LEARNERS", value_name = "COUNT")]
     pub max_learners: Option<u32>,
@@ -73,7 +82,9 @@ impl ExtraSettings {
 
     pub(crate) fn profile(&self) -> Profile {
         Profile {
-            like_etcd: self.etcd_membership,
+            mode: if self.etcd_membership { Mode::Etcd } else { Mode::Kvd },
+            creates_at_once: self.create_at_once,
+            has_moved: false,
             token: self.cluster_token.clone(),
             max_learners: self.max_learners.map(|count| count as usize),
             peer_urls: self.listen.peer_urls.iter().map(Url::to_string).collect(),

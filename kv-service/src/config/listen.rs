@@ -6,8 +6,8 @@ use clap::Args;
 use raft_net::tls::{Callers, Identity, Servers, TlsOptions, TlsVersion};
 
 use super::Config;
+use crate::membership::url::{Advertised, Url, Urls};
 use crate::replica::address::Address;
-use crate::replica::address::url::{Advertised, Url, Urls};
 
 /// The settings for ports with several URLs, or with certificates of their own.
 #[derive(Clone, Debug, Default, Args)]

@@ -32,10 +32,13 @@ use raft_core::{Lease, Options, OptionsError};
 use raft_log::LogOptions;
 use raft_net::tls::{Callers, TlsFiles};
 
-pub use crate::replica::address::url::{Url, UrlError};
+pub use crate::membership::url::{Url, UrlError};
 pub use crate::replica::address::{Address, AddressError};
 pub use crate::replica::network::Encryption;
-pub use cli::{Cli, Command, FileArg, InspectArgs, InspectCommand, RecoverArgs, RunArgs, SnapshotCommand};
+pub use cli::{
+    Cli, Command, ExtraRecoverArgs, FileArg, InspectArgs, InspectCommand, RecoverArgs, RunArgs,
+    SnapshotCommand,
+};
 pub use etcd::restore::{RestoreArgs, VerifyArgs};
 pub use extra::ExtraSettings;
 pub use file::{FileError, Place};

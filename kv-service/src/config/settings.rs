@@ -171,7 +171,7 @@ fn age(text: &str) -> Result<Duration, humantime::DurationError> {
 /// Returns the default data folder, as the XDG Base Directory Specification defines it. Relative paths in the
 /// environment variables are ignored. The folder does not depend on the working directory, so that a node
 /// always finds its data.
-fn usual_folder() -> PathBuf {
+pub(super) fn usual_folder() -> PathBuf {
     let folder = |variable| env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
     let data = folder("XDG_DATA_HOME").or_else(|| Some(folder("HOME")?.join(".local/share")));
     data.map_or_else(|| SERVICE_FOLDER.into(), |data| data.join("kvd"))

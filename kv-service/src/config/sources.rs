@@ -18,8 +18,8 @@ use kv_client::input::arguments::{innermost, printable_error};
 use super::etcd::{self, Translation};
 use super::file::{Kind, SettingsFile};
 use super::{
-    Address, Cli, Command, Config, ConfigError, ExtraSettings, RestoreArgs, Settings, SnapshotCommand,
-    VerifyArgs, plausibility, values,
+    Address, Cli, Command, Config, ConfigError, ExtraRecoverArgs, ExtraSettings, RestoreArgs, Settings,
+    SnapshotCommand, VerifyArgs, plausibility, values,
 };
 use crate::replica::data_folder::LOG;
 
@@ -38,6 +38,8 @@ pub struct Invocation {
     pub extra: ExtraSettings,
     /// The further options of `kvd snapshot`.
     pub restore: RestoreArgs,
+    /// The further options of `kvd recover`.
+    pub recover: ExtraRecoverArgs,
     matches: ArgMatches,
     file: Option<SettingsFile>,
     etcd: Option<Translation>,
@@ -51,12 +53,12 @@ impl Invocation {
     /// The command line or the file is invalid, or the user has requested help. The error contains
     /// the text that the program prints for the user.
     pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
-        let words: Vec<_> = words.into_iter().collect();
+        let (words, variables): (Vec<_>, Vec<_>) = (words.into_iter().collect(), env::vars_os().collect());
         if let Some((subcommand, flags)) = etcd::recognise(&words) {
-            return Self::translated(
-                subcommand,
-                etcd::translate(flags, &env::vars_os().collect::<Vec<_>>())?,
-            );
+            return Self::translated(subcommand, etcd::translate(flags, &variables)?);
+        }
+        if let Some([own, flags]) = etcd::recover::split(&words, &variables) {
+            return Self::translated("run", etcd::translate(&flags, &variables)?)?.recovering(own);
         }
         let mut cli = values::lenient(Cli::command());
         let mut matches = cli.clone().try_get_matches_from(&words).map_err(printable_error)?;
@@ -90,6 +92,18 @@ impl Invocation {
         Self::new(matches, None, Some(translation))
     }
 
+    /// Turns the command line that starts a node of etcd into the one that recovers it, with these further flags.
+    fn recovering(self, flags: Vec<OsString>) -> Result<Self, clap::Error> {
+        let Command::Run(node) = self.command else { unreachable!("the translation is for kvd run") };
+        let mut dir = OsString::from("--dir=");
+        dir.push(&node.settings.folder.dir);
+        let words = ["kvd".into(), "recover".into(), dir].into_iter().chain(flags);
+        let mut own =
+            Self::new(Cli::command().try_get_matches_from(words).map_err(printable_error)?, None, self.etcd)?;
+        (own.extra, own.recover.etcd_settings) = (self.extra, Some(node.settings));
+        Ok(own)
+    }
+
     fn new(
         mut matches: ArgMatches,
         file: Option<SettingsFile>,
@@ -101,6 +115,7 @@ impl Invocation {
         let (_name, matches) = matches.remove_subcommand().expect("the command line has a subcommand");
         let (mut extra, mut restore, flags) =
             (ExtraSettings::default(), RestoreArgs::default(), innermost(&matches));
+        let mut recover = ExtraRecoverArgs::default();
         match &mut command {
             Command::Run(_) | Command::Config(_) => {
                 extra = ExtraSettings::from_arg_matches(flags)?.checked().map_err(invalid)?;
@@ -116,12 +131,15 @@ impl Invocation {
                 restore = RestoreArgs::from_arg_matches(flags)?;
                 restore.apply(&mut args.settings, is_set).map_err(invalid)?;
             }
-            Command::Recover(args) if !args.folder.dir.join(LOG).exists() => {
-                etcd::folder::refuse_etcd_data(&args.folder.dir).map_err(invalid)?;
+            Command::Recover(args) => {
+                if !args.folder.dir.join(LOG).exists() {
+                    etcd::folder::refuse_etcd_data(&args.folder.dir).map_err(invalid)?;
+                }
+                recover = ExtraRecoverArgs::from_arg_matches(flags)?;
             }
             _ => {}
         }
-        Ok(Self { command, extra, restore, matches, file, etcd })
+        Ok(Self { command, extra, restore, recover, matches, file, etcd })
     }
 
     /// Checks the settings together. Only the program refuses a useless quota: a test that embeds a node may

@@ -8,25 +8,55 @@ use raft_core::fs::Fs;
 use raft_log::Reserve;
 
 use crate::CLUSTER_VERSION;
-use crate::replica::bootstrap::{Note, join_cluster};
+use crate::replica::bootstrap::{Ended, Newcomer, Note, find_survivor, join_cluster};
 use crate::replica::data_folder::format::follow_cluster_version;
 use crate::replica::disk_space;
 use crate::service::{Parts, Service, Shared, removal, upgrade};
 use crate::tasks::{clock, retention};
 
-/// Runs all tasks until the caller drops the future. The tasks take their handles from the parts of the service.
+/// Runs all tasks. Returns only if the cluster was recovered without this node.
 pub(super) async fn run(
     service: Arc<Service>,
     fs: impl Fs,
     limits: retention::Limits,
     log_reserve: Reserve,
     note: Note,
+) -> Ended {
+    let Parts { local, connector, forwarder, .. } = service.parts();
+    let survivor = find_survivor(
+        Arc::clone(connector),
+        local.clone(),
+        forwarder.calls.peers().clone(),
+        service.observe(),
+    );
+    tokio::select! {
+        biased;
+        ended = survivor => ended,
+        never = tasks(service, fs, limits, log_reserve, note) => match never {},
+    }
+}
+
+/// The tasks take their handles from the parts of the service.
+async fn tasks(
+    service: Arc<Service>,
+    fs: impl Fs,
+    limits: retention::Limits,
+    log_reserve: Reserve,
+    note: Note,
 ) -> Infallible {
-    let Parts { node, local, connector, dir, shared, election_timeout, budget, .. } = service.parts();
+    let Parts { node, local, connector, dir, shared, election_timeout, budget, profile, forwarder, .. } =
+        service.parts();
     let Shared { clock, leases, watches, health, workers, .. } = shared.clone();
     let membership = async {
         if local.cluster_id.is_none() {
-            join_cluster(local.clone(), Arc::clone(connector), node.clone(), &note).await;
+            let newcomer = Newcomer {
+                mode: profile.mode,
+                local: local.clone(),
+                connector: Arc::clone(connector),
+                peers: forwarder.calls.peers().clone(),
+                creates_at_once: profile.creates_at_once,
+            };
+            join_cluster(newcomer, node.clone(), &note).await;
         }
         removal::run(node.clone(), Arc::clone(&service), note, *election_timeout).await;
     };
@@ -44,6 +74,7 @@ pub(super) async fn run(
         service.publish_profile(),
         service.measure_round_trips(),
         service.detect_divergence(),
+        service.log_foreign_callers(),
         service.run_access_saving(),
     );
     pending().await

@@ -94,7 +94,9 @@ impl Node {
                     bound.map_or((None, None), |ports| (Some(ports.client), Some(ports.peer)));
                 let client = Box::new(Entrance { port: client, arriving: Some(arriving) });
                 let peer = Box::new(Entrance { port: peer, arriving: None });
-                Daemon::start(&Os, config, Ports { client, peer, network }, workers).await
+                // A node without ports has no callers to wait for.
+                let extra = ExtraSettings { create_at_once: !has_ports, ..ExtraSettings::default() };
+                Daemon::start(&Os, config, &extra, Ports { client, peer, network }, None, workers).await
             };
             match started_daemon.await {
                 Err(error) => drop(started.send(Err(error))),

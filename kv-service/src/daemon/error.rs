@@ -19,6 +19,13 @@ pub enum RunError {
     /// The node stopped to protect the safety of Raft. [`Halt`] contains the cause.
     #[error("stopped: {0}")]
     Halted(#[from] Halt),
+    /// The node stopped, because its cluster was recovered without it.
+    #[error("stopped: {reason}")]
+    #[non_exhaustive]
+    Superseded {
+        /// The evidence, and what the operator can do.
+        reason: String,
+    },
     /// A task has panicked, which is a bug.
     #[error("stopped by a bug: {0}")]
     Panicked(#[from] JoinError),

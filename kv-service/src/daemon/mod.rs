@@ -1,9 +1,7 @@
 //! Runs a node: starts and stops its storage, its network, the consensus module and the server for clients.
 //!
-//! A starting node first binds its ports. The node then locks the data folder, and checks that the
-//! nodes in `--join` belong to the folder's cluster. After that, the node opens the folder, and
-//! compares its contents with the options. Threads and tasks start last. So a failed start may have
-//! created the folder or repaired it after a crash, but has changed nothing else in it.
+//! A starting node first binds its ports. [`opening`] then locks the data folder, settles the identity of the node,
+//! and opens the folder. Threads and tasks start last.
 //!
 //! The consensus thread runs Raft, the connections to other nodes and short applies. Workers serve the
 //! clients. The log and the snapshots have their own threads.
@@ -14,44 +12,44 @@ pub(crate) mod embedded;
 mod error;
 mod migration;
 mod notify;
-mod peers;
+mod opening;
 mod ports;
-mod recovery;
+pub(crate) mod recovery;
 mod settings;
 mod signals;
 mod threads;
 
-use std::convert::Infallible;
 use std::future::Future;
-use std::path::absolute;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::fs::{Fs, StdFs};
-use raft_core::node::{self, NodeHandle, NodeTask, Sinks};
-use raft_core::types::{ClusterId, NodeId};
-use raft_net::Local;
-use raft_net::connector::{Connector, Listener};
+use raft_core::node::{self, Consistency, NodeHandle, NodeTask};
+use raft_net::connector::Listener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 pub use crate::replica::StartError;
 pub use crate::replica::data_folder::FolderError;
 pub use error::RunError;
 
-use crate::config::{Config, ExtraSettings, Url};
-use crate::replica::data_folder::{DataFolder, Opened, Peers};
+use crate::config::{Config, ExtraSettings};
+use crate::limits::{FAILED_STEP_BACKOFF, QUIET_START_TIME};
+use crate::replica::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
+use crate::replica::data_folder::DataFolder;
+use crate::replica::remedies::Mode;
 use crate::replica::wiring::{Connected, Wired, transfer_leadership};
-use crate::replica::{Host, Os, Profile, bootstrap, calls};
+use crate::replica::{Host, Os, calls};
 use crate::server::{Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::Store;
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::workers::Workers;
 use descriptors::Connections;
-use migration::Migration;
 use notify::{State, Supervisor};
+use opening::Opening;
 pub(crate) use ports::Ports;
 use signals::Signals;
 
@@ -80,7 +78,7 @@ pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
         let (ports, metrics) = Ports::bind(extra.listen.plan(&config)?, extra.socket_mode).await?;
         // A new node can wait for its peers without a time limit.
         let daemon = tokio::select! {
-            started = Daemon::start_with(&Os, config, extra, ports, metrics, workers) => started?,
+            started = Daemon::start(&Os, config, extra, ports, metrics, workers) => started?,
             signal = signals.next() => {
                 tracing::info!("{signal}: stopped before the node has started");
                 return Ok(());
@@ -95,10 +93,17 @@ pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
             }
             tracing::info!("{signal}: stopping; a second signal ends the node at once");
         };
-        supervisor.report(State::Ready);
+        let supervised = async {
+            // As with etcd, a rolling restart continues only after this member has caught up.
+            while extra.etcd_membership && node.read(Consistency::Linearizable, |_| ()).await.is_err() {
+                sleep(FAILED_STEP_BACKOFF).await;
+            }
+            supervisor.report(State::Ready);
+            supervisor.run_watchdog(async || node.status().await.is_some()).await
+        };
         tokio::select! {
             ended = daemon.serve(stop) => ended,
-            never = supervisor.run_watchdog(async || node.status().await.is_some()) => match never {},
+            never = supervised => match never {},
         }
     })
 }
@@ -110,73 +115,28 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     server: Server,
     stopping: watch::Sender<bool>,
     election_timeout: Duration,
+    mode: Mode,
     /// The background tasks, which run while [`serve`](Self::serve) polls them.
-    background: Pin<Box<dyn Future<Output = Infallible> + Send>>,
+    background: Pin<Box<dyn Future<Output = Ended> + Send>>,
     /// Serves the calls of other nodes until the node has stopped.
     _peers: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
-    _folder: DataFolder<F>,
-}
-
-/// Opens the contents of the data folder, unless they belong to another cluster or member. Returns them with the
-/// options of the transport, and with the former clusters of the node.
-async fn open<F: Fs>(
-    config: &Config,
-    profile: &Profile,
-    folder: &DataFolder<F>,
-    connector: &Arc<dyn Connector>,
-    sinks: &Sinks,
-) -> Result<(Opened<F>, raft_net::ExtraOptions, Vec<ClusterId>), StartError> {
-    let mut ancestors = folder.ancestors()?;
-    if let Some((node_id, cluster_id)) = DataFolder::identify(folder.fs(), &config.dir)?
-        && !profile.like_etcd
-    {
-        let local = local(config, node_id, cluster_id);
-        peers::refuse_other_cluster(&config.dir, &local, &ancestors, connector).await?;
-    }
-    let migration = Migration::examine(folder)?;
-    let peers = Peers::among(&config.join, config.peer_address.as_str());
-    let mut opened = folder.open(&config.log, sinks, peers)?;
-    let own = local(config, opened.node_id, None);
-    bootstrap::refuse_other_member(&config.dir, &own, profile, opened.configuration())?;
-    migration.complete(folder)?;
-    if !folder.recoveries()?.is_empty() {
-        drop(opened);
-        recovery::complete(folder, &config.log)?;
-        opened = folder.open(&config.log, sinks, peers)?;
-    }
-    // `ancestors` must list only the node's former clusters. `kvd recover` adds a cluster to the list
-    // before the node leaves that cluster, so an interrupted recovery can leave the current one listed.
-    ancestors.retain(|ancestor| Some(*ancestor) != opened.cluster_id());
-    Ok((opened, migration.transport(), ancestors))
+    folder: DataFolder<F>,
 }
 
 impl<F: Fs> Daemon<F> {
     pub(crate) async fn start(
         host: &impl Host<Fs = F>,
         config: Config,
-        ports: Ports,
-        workers: Workers,
-    ) -> Result<Self, StartError> {
-        Self::start_with(host, config, &ExtraSettings::default(), ports, None, workers).await
-    }
-
-    pub(crate) async fn start_with(
-        host: &impl Host<Fs = F>,
-        config: Config,
         extra: &ExtraSettings,
         mut ports: Ports,
-        metrics: Option<Box<dyn Listener>>,
+        mut metrics: Option<Box<dyn Listener>>,
         workers: Workers,
     ) -> Result<Self, StartError> {
-        let (folder, connector, channels) =
-            (host.lock(&config.dir)?, ports.network.connector(), node::channels());
-        let (profile, newcomer) = (extra.profile(), |id| local(&config, id, None));
-        bootstrap::prepare(&folder, &config.log, &profile, newcomer, &connector, &mut *ports.peer).await?;
-        let (opened, transport, ancestors) =
-            open(&config, &profile, &folder, &connector, &channels.0).await?;
-        let local = profile.introduce(local(&config, opened.node_id, opened.cluster_id()));
-        announce(&config, extra, &opened, &local);
+        let (connector, channels, (note, noted)) =
+            (ports.network.connector(), node::channels(), watch::channel(None));
+        let Opening { folder, opened, local, profile, transport, ancestors } =
+            Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, &note).await?;
         let (election_timeout, shared_settings) = (config.raft.election_timeout, config.shared_settings());
         let advertised = extra.listen.advertised(&config);
         let limits = Connections::of_process(config.max_clients, &extra.listen);
@@ -197,7 +157,8 @@ impl<F: Fs> Daemon<F> {
             connected.start(host, store.with_alarms(shared.alarms.clone()), node::ExtraParts::default())?;
 
         let (stopping, stop) = watch::channel(false);
-        let (note, noted) = watch::channel(None);
+        let (mode, founds_alone) =
+            (profile.mode, local.cluster_id.is_none() && Introduction::of(&local).lists_only_itself());
         let service = Arc::new(Service::new(service::Parts {
             node: node.clone(),
             local,
@@ -227,7 +188,23 @@ impl<F: Fs> Daemon<F> {
         let _peers = JoinSet::from_iter([calls::serve(streams, Arc::clone(&service))]);
         let background =
             Box::pin(background::run(service, folder.fs().clone(), config.limits, log_reserve, note));
-        Ok(Self { node, task, server, stopping, election_timeout, background, _peers, _folder: folder })
+        let mut daemon =
+            Self { node, task, server, stopping, election_timeout, mode, background, _peers, folder };
+        if founds_alone {
+            daemon.await_foundation().await?;
+        }
+        Ok(daemon)
+    }
+
+    /// Lets the first clients wait in the backlog while a lone founder waits for callers, so that they get no error.
+    async fn await_foundation(&mut self) -> Result<(), StartError> {
+        let mut observed = self.node.observe();
+        tokio::select! {
+            _ = timeout(LONE_FOUNDER_WAIT + QUIET_START_TIME, observed.wait_for(|seen| seen.own_term_committed)) => Ok(()),
+            ended = &mut self.background => {
+                Err(StartError::Superseded { dir: self.folder.path().to_owned(), reason: ended.record(&self.folder, self.mode) })
+            }
+        }
     }
 
     /// Runs the node until `stop` completes, and then stops it. Returns an error if the node fails.
@@ -236,7 +213,11 @@ impl<F: Fs> Daemon<F> {
         tokio::select! {
             ended = &mut self.task => return Err(RunError::of(ended)),
             () = stop => {}
-            never = self.background => match never {},
+            ended = self.background => {
+                // The node must neither vote nor acknowledge, because other old members may lack the evidence.
+                self.task.abort();
+                return Err(RunError::Superseded { reason: ended.record(&self.folder, self.mode) });
+            }
         }
         transfer_leadership(&self.node, self.election_timeout).await;
         // Unlike `send`, the method `send_replace` also changes the value if the channel has no receiver.
@@ -254,40 +235,4 @@ impl<F: Fs> Daemon<F> {
             failed => Err(RunError::of(failed)),
         }
     }
-}
-
-fn local(config: &Config, node_id: NodeId, cluster_id: Option<ClusterId>) -> Local {
-    Local {
-        node_id,
-        name: config.name.clone(),
-        peer_address: config.peer_address.to_string(),
-        client_address: config.client_address.to_string(),
-        cluster_id,
-        join: config.join.iter().map(ToString::to_string).collect(),
-    }
-}
-
-fn announce(config: &Config, extra: &ExtraSettings, opened: &Opened<impl Fs>, local: &Local) {
-    opened.findings.trace();
-    let state = opened.recovered.hard_state;
-    let cluster_id =
-        local.cluster_id.map_or_else(|| "none yet".to_owned(), |cluster_id| cluster_id.to_string());
-    let sockets = |urls: &[Url], address: &str| match urls {
-        [] => address.to_owned(),
-        urls => urls.iter().map(Url::to_string).collect::<Vec<_>>().join(","),
-    };
-    tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
-        name = %local.name,
-        node_id = %local.node_id,
-        %cluster_id,
-        client = %sockets(&extra.listen.listen_client, config.client_listen.as_str()),
-        peer = %sockets(&extra.listen.listen_peer, config.peer_listen.as_str()),
-        fresh = opened.is_fresh,
-        term = %state.current_term,
-        last_entry = %opened.recovered.last,
-        recovered = %opened.findings,
-        "node starting, with its data in {}",
-        absolute(&config.dir).unwrap_or_else(|_| config.dir.clone()).display()
-    );
 }

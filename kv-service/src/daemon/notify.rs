@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// A change of the node's state that is reported to systemd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// The ports are open, and the node answers requests.
+    /// The ports are open, and the node answers requests. With etcd's flags, the node also serves them.
     Ready,
     /// The node has begun to stop.
     Stopping,

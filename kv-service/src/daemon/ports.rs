@@ -41,10 +41,7 @@ impl Ports {
                 client_tls.as_ref().is_some_and(|tls| peer_tls.trusts_authority_of(tls)),
             );
         }
-        let connector: Arc<dyn Connector> = match &peer_tls {
-            Some(tls) if dials_with_tls => Arc::new(TlsConnector::new(PeerConnector, Arc::clone(tls))),
-            _ => Arc::new(PeerConnector),
-        };
+        let connector = connector(peer_tls.as_ref().filter(|_| dials_with_tls));
         let ports = Self {
             client: listen(&client, client_tls.as_ref(), socket_mode).await?,
             peer: listen(&peer, peer_tls.as_ref(), socket_mode).await?,
@@ -55,6 +52,18 @@ impl Ports {
         }
         let metrics = Port { name: "metrics", urls: metrics, has_own_urls: true, ..client };
         Ok((ports, Some(listen(&metrics, client_tls.as_ref(), socket_mode).await?)))
+    }
+
+    /// The connector with which a node of this plan reaches the other nodes.
+    pub(crate) fn connector(plan: &Plan) -> Result<Arc<dyn Connector>, TlsError> {
+        Ok(connector(load(&plan.peer)?.as_ref().filter(|_| plan.dials_with_tls)))
+    }
+}
+
+fn connector(tls: Option<&Arc<Tls>>) -> Arc<dyn Connector> {
+    match tls {
+        Some(tls) => Arc::new(TlsConnector::new(PeerConnector, Arc::clone(tls))),
+        None => Arc::new(PeerConnector),
     }
 }
 

@@ -1,77 +1,184 @@
-//! Completes `kvd recover` at the next start of the node.
+//! Makes one node the only voter of a new cluster, for `kvd recover` and for `--force-new-cluster`.
 //!
-//! Clients have seen revisions, fencing tokens and lease ids that the survivor has missed. So the node applies its
-//! whole log, advances the store as a restore does, and saves the result as a snapshot. The command cannot do
-//! this itself, because it also recovers folders of other state machines.
-//!
-//! Invariant (advance before serving): the file `recovered-…` is durable before the recovery, and is removed
-//! only after the snapshot is durable. After a crash in between, the store advances again, which is harmless.
+//! [`others`] checks that the cluster no longer works. [`Examined`] changes the folder. [`advance`] completes the
+//! recovery when the node starts.
 
+mod advance;
+mod others;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+
+use raft_core::configuration::MemberRole;
 use raft_core::fs::Fs;
-use raft_core::snapshot::SnapshotMeta;
-use raft_core::state_machine::{ApplyError, StateMachine};
-use raft_core::types::EntryId;
+use raft_core::lone_survivor::{Recovery, RecoveryError, Report, force_new_cluster, recover_alone};
+use raft_core::storage::StoreError;
+use raft_core::types::ClusterId;
 use raft_log::LogOptions;
+use raft_net::connector::Connector;
+use raft_net::tls::TlsError;
 
-use super::StartError;
-use crate::replica::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, error_sinks};
-use crate::store::Store;
+use crate::config::Config;
+use crate::replica::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, superseded_file};
+use crate::replica::{Address, StartError};
+use crate::store::LEAST_SKIPPED;
+pub(super) use advance::complete;
+pub use others::Alive;
 
-/// Advances the store if the node was recovered since its last start.
-pub(super) fn complete<F: Fs>(folder: &DataFolder<F>, options: &LogOptions) -> Result<(), StartError> {
-    for cluster_id in folder.recoveries()? {
+/// The reason why `kvd recover` did not recover the node.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoverError {
+    /// The data folder cannot be used.
+    #[error(transparent)]
+    Folder(#[from] FolderError),
+    /// The folder contains no node.
+    #[error("data folder {}: contains no node; nothing was changed: correct --dir", path.display())]
+    NoNode {
+        /// The path of the data folder.
+        path: PathBuf,
+    },
+    /// The node cannot be recovered.
+    #[error("data folder {}: {source}", path.display())]
+    Unfit {
+        /// The path of the data folder.
+        path: PathBuf,
+        /// The reason why the node cannot be recovered.
+        source: RecoveryError,
+    },
+    /// The cluster still works, or may still work.
+    #[error("nothing was changed: {0}")]
+    Alive(#[from] Alive),
+    /// The certificates cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The program cannot contact the other members.
+    #[error("cannot ask the other members: {0}")]
+    Runtime(#[source] io::Error),
+    /// The log could not be written. The write may be incomplete, so run `kvd recover` again.
+    #[error("data folder {}: {reason}; repair the disk, then run kvd recover again", path.display())]
+    Write {
+        /// The path of the data folder.
+        path: PathBuf,
+        /// The error of the log.
+        reason: StoreError,
+    },
+}
+
+/// The open folder of a node that can be recovered.
+pub(crate) struct Examined<F: Fs> {
+    opened: Opened<F>,
+    errors: Receiver<StoreError>,
+    recovery: Recovery,
+}
+
+impl<F: Fs> Examined<F> {
+    /// Unless `is_forced`, refuses a node that is the only voter already.
+    pub(crate) fn of(
+        folder: &DataFolder<F>,
+        log: &LogOptions,
+        new_cluster: ClusterId,
+        is_forced: bool,
+    ) -> Result<Self, RecoverError> {
         let (sinks, errors) = error_sinks();
-        let opened = folder.open(options, &sinks, Peers::Unknown)?;
-        // An interrupted recovery has not created this cluster, or has not removed the other members.
-        let is_alone = opened.configuration().is_some_and(|configuration| configuration.members().len() == 1);
-        if opened.cluster_id() == Some(cluster_id) && is_alone {
-            let advanced = advance(folder, opened)
-                .and_then(|()| errors.try_recv().map_or(Ok(()), |error| Err(error.into())));
-            advanced.map_err(|source| StartError::Recovery { dir: folder.path().to_owned(), source })?;
-        }
-        folder.remove_recovery(cluster_id)?;
+        let opened = folder.open(log, &sinks, Peers::Unknown)?;
+        let recover = if is_forced { force_new_cluster } else { recover_alone };
+        let recovery = recover(opened.node_id, &opened.recovered, opened.newest_snapshot(), new_cluster)
+            .map_err(|source| RecoverError::Unfit { path: folder.path().to_owned(), source })?;
+        Ok(Self { opened, errors, recovery })
     }
-    Ok(())
+
+    pub(crate) const fn report(&self) -> &Report {
+        &self.recovery.report
+    }
+
+    /// The role of the node in the old cluster.
+    pub(crate) fn role(&self) -> MemberRole {
+        let own =
+            self.opened.configuration().and_then(|configuration| configuration.member(self.opened.node_id));
+        own.map_or(self.report().survivor.role, |member| member.role)
+    }
+
+    /// Fails if the cluster works or may work, or if another member was recovered.
+    pub(crate) async fn check_others(
+        &self,
+        folder: &DataFolder<F>,
+        listed: &[Address],
+        connector: &Arc<dyn Connector>,
+    ) -> Result<(), RecoverError> {
+        if let Some(own) = self.report().old_cluster
+            && folder.is_superseded(own)?
+        {
+            return Err(Alive::Superseded { file: folder.path().join(superseded_file(own)) }.into());
+        }
+        Ok(others::ask_others(self.report(), listed, connector).await?)
+    }
+
+    /// Durably makes the node the only member of a new cluster.
+    pub(crate) fn apply(self, folder: &DataFolder<F>, bump: Option<u64>) -> Result<Report, RecoverError> {
+        let Self { opened, errors, recovery: Recovery { write, report } } = self;
+        if let Some(old_cluster) = report.old_cluster {
+            folder.add_ancestor(old_cluster)?;
+        }
+        folder.add_recovery(report.new_cluster, bump)?;
+        opened.write(write);
+        let failed = |reason| RecoverError::Write { path: folder.path().to_owned(), reason };
+        errors.try_iter().next().map_or(Ok(report), |reason| Err(failed(reason)))
+    }
 }
 
-fn advance<F: Fs>(folder: &DataFolder<F>, opened: Opened<F>) -> Result<(), ApplyError> {
-    let mut store = replay(folder, opened.newest_snapshot().last)?;
-    let (applied, last) = (store.stats().applied_index, opened.recovered.last.index);
-    if applied < last {
-        return Err(
-            format!("the entries after {applied} are damaged (expected entries through {last})").into()
-        );
+/// Carries out `--force-new-cluster`, if `is_forced`.
+///
+/// Invariant (forced once): the flag acts only if the previous start lacked it. So a forgotten flag cannot split a
+/// cluster that has grown since, whether the flag has recovered the node or has found nothing to do.
+pub(super) async fn force_once<F: Fs>(
+    folder: &DataFolder<F>,
+    config: &Config,
+    is_forced: bool,
+    connector: &Arc<dyn Connector>,
+    new_cluster: ClusterId,
+) -> Result<(), StartError> {
+    if folder.was_forced()? == is_forced {
+        if is_forced {
+            tracing::warn!(
+                "ignoring --force-new-cluster, because the last start had it too: remove the flag"
+            );
+        }
+        return Ok(());
     }
-    let configuration = opened.configuration().ok_or("the node has no configuration")?.clone();
-    store.start_new_cluster(configuration.cluster_version());
-    let stats = store.stats();
-    let last = EntryId::new(opened.recovered.hard_state.current_term, stats.applied_index);
-    let meta =
-        SnapshotMeta { last, configuration_index: last.index, configuration: Some(configuration.into()) };
-    tracing::info!(
-        revision = stats.revision,
-        "the recovered cluster continues after all revisions of the lost one"
+    if is_forced && matches!(DataFolder::identify(folder.fs(), folder.path())?, Some((_, Some(_)))) {
+        force(folder, config, connector, new_cluster).await.map_err(|error| {
+            let overrides = if matches!(error, RecoverError::Alive(_)) {
+                ". That flag belongs to kvd recover"
+            } else {
+                ""
+            };
+            StartError::NotForced {
+                reason: format!("{error}{overrides}. To start as a member, remove --force-new-cluster"),
+            }
+        })?;
+    }
+    Ok(folder.set_forced(is_forced)?)
+}
+
+async fn force<F: Fs>(
+    folder: &DataFolder<F>,
+    config: &Config,
+    connector: &Arc<dyn Connector>,
+    new_cluster: ClusterId,
+) -> Result<(), RecoverError> {
+    let examined = Examined::of(folder, &config.log, new_cluster, true)?;
+    let listed: Vec<_> =
+        config.join.iter().filter(|listed| **listed != config.peer_address).cloned().collect();
+    examined.check_others(folder, &listed, connector).await?;
+    let Report { dropped, last, .. } = examined.apply(folder, Some(LEAST_SKIPPED))?;
+    let dropped: Vec<_> = dropped.iter().map(|member| member.name.as_str()).collect();
+    tracing::warn!(
+        %new_cluster, %last, ?dropped,
+        "this node is now the only voter of a new cluster. Writes that only the dropped members have are lost. Remove \
+         --force-new-cluster, and add the other nodes with empty data folders"
     );
-    opened.save(meta, store.freeze());
     Ok(())
-}
-
-/// Loads the snapshot of the entry `snapshot`, and applies all later entries. The node is the only voter, so all
-/// of its entries count as committed.
-fn replay<F: Fs>(folder: &DataFolder<F>, snapshot: EntryId) -> Result<Store, ApplyError> {
-    let (fs, path, mut store) = (folder.fs(), folder.path(), Store::new());
-    let snapshots = raft_snapshot::inspect(&path.join(SNAPSHOTS), fs, raft_snapshot::Options::default())?;
-    let mut intact = snapshots.into_iter().filter_map(|snapshot| snapshot.contents.ok());
-    if let Some((_, mut state)) = intact.find(|(info, _)| info.meta.last == snapshot) {
-        store.restore(&mut state)?;
-    }
-    // The store refuses an entry that does not follow its state, so a damaged entry cannot be skipped.
-    for block in raft_log::inspect(&path.join(LOG), fs.clone())?.entries().flatten().flatten() {
-        let next = store.stats().applied_index.next();
-        if block.last_index() >= next {
-            store
-                .apply(&[block.slice(block.first_index().max(next), block.last_index())], &mut Vec::new())?;
-        }
-    }
-    Ok(store)
 }

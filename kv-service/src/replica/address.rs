@@ -1,8 +1,5 @@
 //! Addresses in the form `host:port`. The host name is resolved when the address is used.
 
-#[cfg(feature = "server")]
-pub(crate) mod url;
-
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -11,7 +8,7 @@ use raft_net::connector::UNIX_PREFIX;
 
 /// An address in the form `host:port` or `unix://path`. Two addresses are equal only if their texts are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Address(String);
+pub struct Address(pub(crate) String);
 
 /// The text is not a valid address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

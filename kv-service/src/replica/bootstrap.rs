@@ -1,21 +1,15 @@
-//! Makes a new node a member of a cluster. The node contacts the nodes of its `--join` list. The
-//! node then creates a cluster with the listed nodes, or waits until it is added to an existing
-//! cluster.
+//! Starts a node as a member of one cluster.
 //!
-//! The module [`decision`] decides whether the node creates a cluster, and performs no I/O. This module keeps
-//! a connection to each listed node, and evaluates the decision again whenever a node answers or a connection
-//! ends. A listed node closes the connection when its [`Introduction`] (its description of itself) changes.
-//! This node then reconnects and receives the new description. This module also logs why the node waits.
-//!
-//! [`join_cluster`] returns when the node belongs to a cluster. Either the node has created the cluster, or a
-//! member of an existing cluster has contacted it.
+//! [`decision`] has all rules, and performs no I/O. [`contacts`] collects the answers of the other nodes for it, and
+//! [`reason`] explains its results. [`join_cluster`] carries out the decision for a node without a cluster, and
+//! [`member`] for a node that has one.
 
-mod claim;
+mod contacts;
 mod decision;
-pub(crate) mod restored;
-mod start;
+mod introduction;
+mod member;
+mod reason;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,21 +18,17 @@ use raft_core::error::ProposeError;
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
 use raft_net::connector::Connector;
-use raft_net::handshake::Hello;
-use raft_net::{Local, greet};
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, interval_at, sleep};
+use raft_net::{Local, Peers};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
-use super::profile::is_condition;
-use crate::CLUSTER_VERSION;
-use decision::{Contact, Decision, Introduction, Reason, decide};
-pub(crate) use start::{prepare, refuse_other_member};
+use super::remedies::Mode;
+pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, Reservation};
+pub(crate) use decision::{Decision, Facts, Folder, LONE_FOUNDER_WAIT, decide};
+pub(crate) use introduction::{Introduction, Statement};
+pub(crate) use member::{Ended, find_survivor, look_ahead, resume};
+use reason::Reason;
 
-/// The timeout for connecting to a node in the `--join` list and receiving its `Introduction`.
-pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before the next attempt to contact a node in the `--join` list.
-const GREETING_PAUSE: Duration = Duration::from_millis(250);
 /// The interval at which a node logs again why it still waits.
 const REMINDER: Duration = Duration::from_secs(5);
 
@@ -46,44 +36,44 @@ const REMINDER: Duration = Duration::from_secs(5);
 /// is `None` while the node serves requests.
 pub(crate) type Note = watch::Sender<Option<String>>;
 
-/// Contacts the nodes of the `--join` list, and creates a cluster if the rule in [`decision`]
-/// requires it. Returns when this node belongs to a cluster, or has stopped.
-pub(crate) async fn join_cluster<M: StateMachine>(
-    local: Local,
-    connector: Arc<dyn Connector>,
-    node: NodeHandle<M>,
-    note: &Note,
-) {
-    let own = introduction(&local);
-    let (news_sender, mut news) = mpsc::channel(own.join.len());
-    let mut contacts = BTreeMap::new();
-    let mut greeters = JoinSet::new();
-    for address in others(&local) {
-        contacts.insert(address.clone(), Contact::Dialing);
-        let (connector, sender) = (Arc::clone(&connector), news_sender.clone());
-        greeters.spawn(greet_until_joined(connector, address.clone(), local.clone(), sender));
-    }
-    let mut observed = node.observe();
-    let mut reminder = interval_at(Instant::now() + REMINDER, REMINDER);
-    let mut herald = Herald { note, last: None };
+/// A running node without a cluster.
+pub(crate) struct Newcomer {
+    pub(crate) mode: Mode,
+    pub(crate) local: Local,
+    pub(crate) connector: Arc<dyn Connector>,
+    pub(crate) peers: Peers,
+    /// See [`Folder::Identified`].
+    pub(crate) creates_at_once: bool,
+}
+
+/// Contacts the listed nodes, and creates a cluster if the decision says so. Returns when this node has created a
+/// cluster, has been contacted by one that lists it, or has stopped.
+pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: NodeHandle<M>, note: &Note) {
+    let Newcomer { mode, local, connector, peers, creates_at_once } = newcomer;
+    let (own, began) = (&Introduction::of(&local), Instant::now());
+    let mut contacts = Contacts::new(&connector, &local, own.others().cloned().collect());
+    let (mut observed, mut herald) = (node.observe(), Herald::new(note, mode, false));
+    let mut first_caller = None;
     loop {
-        match decide(&own, &contacts) {
+        // A caller counts even after its calls have ended, because they also end when its cluster removes the member.
+        first_caller = first_caller.or_else(|| peers.foreign_caller());
+        let caller = first_caller.as_ref().map(|first| (&first.caller, first.cluster_id, first.expected));
+        let folder = Folder::Identified { creates_at_once, caller };
+        match decide(Facts { mode, own, folder, answers: &contacts.answers, waited: began.elapsed() }) {
             Decision::Wait(reason) => herald.tell(reason),
             Decision::Found(configuration) => found(&node, configuration).await,
+            Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {
+                unreachable!("the node already runs")
+            }
         }
         tokio::select! {
             joined = observed.wait_for(|observation| observation.cluster_id.is_some()) => {
-                let cluster_id = joined.ok().and_then(|observation| observation.cluster_id);
-                herald.joined();
-                if let Some(cluster_id) = cluster_id {
+                if let Some(cluster_id) = joined.ok().and_then(|observation| observation.cluster_id) {
                     tracing::info!(%cluster_id, "this node has joined a cluster");
                 }
                 return;
             }
-            Some((address, contact)) = news.recv() => {
-                contacts.insert(address, contact);
-            }
-            _ = reminder.tick() => herald.remind(),
+            () = contacts.update() => {}
         }
     }
 }
@@ -104,108 +94,38 @@ async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configurati
     }
 }
 
-/// Logs why this node waits, each time the reason changes. Also repeats most reasons at intervals.
-struct Herald<'a> {
+/// Logs why this node waits: each time the reason changes, and again at intervals. Dropping it clears the note.
+pub(crate) struct Herald<'a> {
     note: &'a Note,
-    last: Option<Reason>,
+    mode: Mode,
+    is_restored: bool,
+    last: Option<(Reason, Instant)>,
 }
 
-impl Herald<'_> {
-    fn tell(&mut self, reason: Reason) {
-        if self.last.as_ref() == Some(&reason) {
-            return;
-        }
-        match reason.wants_an_operator() {
-            true => tracing::warn!("waiting: {reason}"),
-            false => tracing::info!("waiting: {reason}"),
-        }
-        self.note.send_replace(Some(reason.to_string()));
-        self.last = Some(reason);
+impl<'a> Herald<'a> {
+    pub(crate) const fn new(note: &'a Note, mode: Mode, is_restored: bool) -> Self {
+        Self { note, mode, is_restored, last: None }
     }
 
-    /// Logs the last reason again, unless it is [`Reason::Stranger`]. In that case, the node is
-    /// waiting for an operator to add it to a cluster, which can take a long time.
-    fn remind(&self) {
-        match &self.last {
-            None | Some(Reason::Stranger { .. }) => {}
-            // This is a warning, because the operator may have forgotten to start the other node.
-            Some(reason @ Reason::Silent { .. }) => tracing::warn!("still waiting: {reason}"),
-            Some(reason) => tracing::info!("still waiting: {reason}"),
-        }
-    }
-
-    fn joined(&mut self) {
-        self.note.send_replace(None);
-        self.last = None;
-    }
-}
-
-/// Keeps a connection to the node at `address`, and connects again when the connection ends.
-async fn greet_until_joined(
-    connector: Arc<dyn Connector>,
-    address: String,
-    local: Local,
-    news: mpsc::Sender<(String, Contact)>,
-) {
-    loop {
-        let contact = match greet(&*connector, &address, &local, GREETING_TIMEOUT).await {
-            Ok(mut greeting) => {
-                let objection = greeting.objection.as_ref().map(|refused| refused.refusal.to_string());
-                let introduction = said(&greeting.hello);
-                // A send fails only after `join_cluster` has returned, so the result is ignored.
-                drop(news.send((address.clone(), Contact::Met { introduction, objection })).await);
-                let ended = greeting.ended().await;
-                tracing::debug!(%address, %ended, "the greeting connection ended; connecting again");
-                Contact::Dialing
-            }
-            Err(error) => Contact::Silent { why: error.to_string() },
+    pub(crate) fn tell(&mut self, reason: Reason) {
+        let is_repeated = match &self.last {
+            Some((last, at)) if *last == reason && at.elapsed() < REMINDER => return,
+            last => last.as_ref().is_some_and(|(last, _)| *last == reason),
         };
-        drop(news.send((address.clone(), contact)).await);
-        sleep(GREETING_PAUSE).await;
+        let text = reason.explain(self.mode, self.is_restored);
+        let still = if is_repeated { "still " } else { "" };
+        // A silent node is usual at first, because the nodes do not start at the same moment.
+        match reason.is_usual() || !is_repeated && matches!(reason, Reason::Silent { .. }) {
+            true => tracing::info!("{still}waiting: {text}"),
+            false => tracing::warn!("{still}waiting: {text}"),
+        }
+        self.note.send_replace(Some(text));
+        self.last = Some((reason, Instant::now()));
     }
 }
 
-/// Asks the node at `address` to describe itself.
-pub(super) async fn ask(
-    connector: &dyn Connector,
-    address: &str,
-    local: &Local,
-) -> Result<Introduction, String> {
-    let greeting = greet(connector, address, local, GREETING_TIMEOUT).await;
-    greeting.map(|greeting| said(&greeting.hello)).map_err(|error| error.to_string())
-}
-
-/// The addresses of the other listed nodes.
-fn others(local: &Local) -> impl Iterator<Item = &String> {
-    local.join.iter().filter(|item| **item != local.peer_address && !is_condition(item))
-}
-
-fn introduction(local: &Local) -> Introduction {
-    let (conditions, mut join): (_, Vec<_>) = local.join.iter().cloned().partition(|item| is_condition(item));
-    join.sort();
-    Introduction {
-        id: local.node_id,
-        newest_version: CLUSTER_VERSION,
-        name: local.name.clone(),
-        peer_address: local.peer_address.clone(),
-        client_address: local.client_address.clone(),
-        join,
-        conditions,
-        cluster_id: local.cluster_id,
-    }
-}
-
-fn said(hello: &Hello) -> Introduction {
-    let (conditions, join) = hello.body.join.iter().cloned().partition(|item| is_condition(item));
-    Introduction {
-        id: hello.opening.node.id,
-        // Each cluster version up to 3 came with that peer protocol. A member reports later ones, see `upgrade`.
-        newest_version: hello.opening.protocol.newest.min(3).into(),
-        name: hello.opening.node.name.clone(),
-        peer_address: hello.body.peer_address.clone(),
-        client_address: hello.body.client_address.clone(),
-        join,
-        conditions,
-        cluster_id: hello.body.cluster_id,
+impl Drop for Herald<'_> {
+    fn drop(&mut self) {
+        self.note.send_replace(None);
     }
 }

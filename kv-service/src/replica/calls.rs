@@ -4,8 +4,8 @@
 //! request  head: id | cluster of the caller (postcard) | head of the application    tail: of the application
 //! answer   head: id | `Verdict` (postcard) | head of the application                tail: of the application
 //! ```
-//! A node has one stream to each node that it calls, and many calls share this stream. The id 0 is a ping,
-//! with which the caller detects a dead connection.
+//! A node has one stream to each peer that it calls, and many calls share this stream. The transport finds the peer and
+//! checks its id. The call id 0 is a ping, with which the caller detects a dead connection.
 
 mod caller;
 pub(crate) mod forward;
@@ -15,10 +15,10 @@ mod tests;
 mod wire;
 
 use bytes::Bytes;
-use raft_core::types::{ClusterId, EntryId, NodeId};
+use raft_core::types::{ClusterId, EntryId};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use caller::{CallError, Calls};
+pub(crate) use caller::{CallError, Calls, call_once};
 pub(crate) use server::{Handler, Origin, Responder, serve};
 
 const PING: u64 = 0;
@@ -50,7 +50,6 @@ pub(crate) enum Verdict {
 /// The answer to a call.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
-    pub(crate) from: NodeId,
     pub(crate) verdict: Verdict,
     pub(crate) message: Message,
 }

@@ -7,6 +7,9 @@
 //!       format-N     an empty file that states the format of the data
 //!       ancestor-…   an empty file for each earlier cluster of the node, from kvd recover
 //!       recovered-…  an empty file from kvd recover, until the next start of the node
+//!       bump-…       an empty file beside it, with the number by which the revision advances
+//!       forced       an empty file, if the last start had --force-new-cluster
+//!       superseded-… an empty file, if the node's cluster was recovered without it
 //!       adopted-…    an empty file, while the log gets the id that was reserved for the node
 //!       restored     the other restored nodes, until the node has met them
 //! ```
@@ -23,10 +26,10 @@
 //! If the log starts after the end of the newest valid snapshot, the node has lost a snapshot. Only another
 //! member can replace that snapshot, so the program refuses the folder unless the node has peers.
 
-mod ancestors;
 mod error;
 pub(crate) mod format;
 mod identity;
+mod recoveries;
 #[cfg(test)]
 mod tests;
 
@@ -56,6 +59,7 @@ use super::remedies::AWAIT_SNAPSHOT;
 
 pub use error::FolderError;
 pub(crate) use format::{FORMAT, stated_formats};
+pub(crate) use recoveries::superseded_file;
 
 const LOCK: &str = "LOCK";
 pub(crate) const LOG: &str = "log";
@@ -97,8 +101,6 @@ pub(crate) struct Opened<F: Fs = StdFs> {
     pub(crate) node_id: NodeId,
     pub(crate) recovered: Recovered,
     pub(crate) findings: Findings,
-    /// Whether the folder is new. If so, the node id has just been created.
-    pub(crate) is_fresh: bool,
     newest_snapshot: SnapshotMeta,
     log: SegmentedLog<F>,
     snapshots: SnapshotFiles<F>,
@@ -203,19 +205,19 @@ impl<F: Fs> DataFolder<F> {
         let log_path = self.path.join(LOG);
         let options = &self.fitted(options);
         let open = |floor| raft_log::open(&log_path, self.fs.clone(), options, floor, sinks.log.clone());
-        let (is_fresh, opened) = match open(newest.last) {
+        let opened = match open(newest.last) {
             Err(raft_log::OpenError::NotInitialised { .. }) => {
                 if newest.last != EntryId::ZERO || !looked.damaged().is_empty() {
                     return Err(self.log_missing(looked));
                 }
                 raft_log::create(&log_path, self.fs.clone(), options, mint_node_id()?)?;
-                (true, open(newest.last))
+                open(newest.last)
             }
             Err(raft_log::OpenError::EntriesLost { base, .. }) => match peers {
-                Peers::Listed => (false, open(base)),
+                Peers::Listed => open(base),
                 Peers::Unknown => return Err(self.snapshot_lost(base, looked)),
             },
-            opened => (false, opened),
+            opened => opened,
         };
         let (log, raft_log::Opened { node_id, recovered, report, .. }) = match opened {
             Ok(opened) => opened,
@@ -227,7 +229,7 @@ impl<F: Fs> DataFolder<F> {
         let lost_through = recovered.starts_after(newest.last).then_some(recovered.base);
         let (snapshots, found) = looked.repair(sinks.snapshots.clone());
         let findings = Findings { log: report, snapshots: found, lost_through };
-        Ok(Opened { node_id, recovered, findings, is_fresh, newest_snapshot: newest, log, snapshots })
+        Ok(Opened { node_id, recovered, findings, newest_snapshot: newest, log, snapshots })
     }
 
     fn fitted(&self, options: &LogOptions) -> LogOptions {

@@ -103,6 +103,22 @@ pub enum StartError {
         /// What prevents it, and what the operator can do.
         reason: String,
     },
+    /// The cluster of the data folder was recovered without this node.
+    #[error("data folder {}: {reason}", dir.display())]
+    #[non_exhaustive]
+    Superseded {
+        /// The path of the data folder.
+        dir: PathBuf,
+        /// The evidence, and what the operator can do.
+        reason: String,
+    },
+    /// `--force-new-cluster` cannot recover the node.
+    #[error("--force-new-cluster: {reason}")]
+    #[non_exhaustive]
+    NotForced {
+        /// What prevents it, and what the operator can do.
+        reason: String,
+    },
     /// The consensus module cannot start.
     #[error("{}", chain(.0))]
     Node(#[from] raft_core::StartError),

@@ -8,13 +8,14 @@ use raft_core::error::ReadError;
 use raft_core::node::{Consistency, Observation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
-use raft_net::Local;
+use raft_net::{Dialer, Local};
 use tokio::time::{Instant, timeout_at};
 
+use super::bootstrap::{GREETING_TIMEOUT, Introduction};
 use super::calls::forward::{Forwarded, Repeat};
 use super::reconfiguration::{Change, NewMember};
 use super::requests::Request;
-use super::{Address, Replica, bootstrap};
+use super::{Address, Replica};
 
 /// Why a change of the members is not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -111,8 +112,8 @@ impl<M: StateMachine> Replica<M> {
         let cluster_id = self.node().observe().borrow().cluster_id;
         let (local, deadline) = (Local { cluster_id, ..self.local.clone() }, self.proposer.deadline());
         let new = loop {
-            match bootstrap::ask(&*self.connector, address, &local).await {
-                Ok(new) => break new,
+            match Dialer::new(&*self.connector, &local, GREETING_TIMEOUT).greet(address).await {
+                Ok(greeting) => break Introduction::said(&greeting.hello),
                 Err(_) if Instant::now() < deadline => self.proposer.pause().await,
                 Err(why) => {
                     return Err(MemberError::Refused(format!(

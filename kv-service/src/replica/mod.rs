@@ -46,20 +46,18 @@ mod host;
 mod members;
 pub(crate) mod network;
 mod options;
-mod profile;
 mod proposals;
 pub(crate) mod reconfiguration;
 pub(crate) mod remedies;
 mod replies;
 mod requests;
-pub(crate) mod roster;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulation;
 mod streams;
 mod tags;
 pub(crate) mod wiring;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use raft_core::fs::StdFs;
@@ -77,7 +75,6 @@ pub use error::StartError;
 pub(crate) use host::{Host, Os};
 pub use members::MemberError;
 pub use options::{ExtraOptions, Options};
-pub(crate) use profile::Profile;
 pub use raft_core::block::{Block, EntryKind};
 pub use raft_core::configuration::{Member, MemberRole};
 pub use raft_core::driver::Applied;
@@ -90,9 +87,11 @@ pub use raft_core::types::{LogIndex, Term};
 pub use raft_net::tls::TlsFiles;
 pub use streams::{Event, Events, Leaders, Leadership};
 
+use bootstrap::Newcomer;
 use data_folder::{DataFolder, FORMAT, Peers};
 use network::Network;
 use proposals::Proposer;
+use remedies::Mode;
 use replies::Replies;
 use requests::Requests;
 use tags::{Admissions, Tags};
@@ -108,14 +107,14 @@ pub struct Replica<M: StateMachine> {
     local: Local,
     connector: Arc<dyn Connector>,
     applied: broadcast::Sender<Block>,
-    /// Why the replica belongs to no cluster yet.
+    /// Why the replica belongs to no cluster yet, or why its cluster has ended.
     waiting: watch::Receiver<Option<String>>,
     log_stats: Arc<LogStats>,
     traffic: Arc<Statistics>,
     /// The tasks that join the cluster, check the disk and serve other replicas. They end when this field is dropped.
     _tasks: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
-    _folder: DataFolder,
+    _folder: Arc<DataFolder>,
 }
 
 /// What a replica has measured since its start. `kvd` builds its page `/metrics` from the same values.
@@ -219,11 +218,15 @@ impl<M: StateMachine> Replica<M> {
             streams,
             Arc::new(Requests { node: node.clone(), admissions, election_timeout }),
         ));
-        let (note, waiting) = watch::channel(None);
-        if local.cluster_id.is_none() {
-            let (local, connector, node) = (local.clone(), Arc::clone(&connector), node.clone());
-            tasks.spawn(async move { bootstrap::join_cluster(local, connector, node, &note).await });
-        }
+        let ((note, waiting), folder) = (watch::channel(None), Arc::new(folder));
+        let newcomer = Newcomer {
+            mode: Mode::Library,
+            local: local.clone(),
+            connector: Arc::clone(&connector),
+            peers: forwarder.calls.peers().clone(),
+            creates_at_once: extra.create_at_once,
+        };
+        tasks.spawn(follow_cluster(newcomer, node.clone(), Arc::downgrade(&folder), note));
         let proposer = Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout };
         let replica = Self {
             proposer,
@@ -267,19 +270,21 @@ impl<M: StateMachine> Replica<M> {
     pub fn problem(&self) -> Option<String> {
         let observed = self.node().observe();
         if observed.has_changed().is_err() {
-            return Some("the replica has stopped: `stop` returns the reason".to_owned());
+            let ended = self.waiting.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
+            return ended.or_else(|| Some("the replica has stopped: `stop` returns the reason".to_owned()));
         }
         let seen = observed.borrow();
         let Some(members) = &seen.configuration else {
             let reason = self.waiting.borrow().clone().unwrap_or_else(|| "it waits for a leader".to_owned());
-            return Some(format!("the replica has no cluster yet: {}", remedies::for_applications(&reason)));
+            return Some(format!("the replica has no cluster yet: {reason}"));
         };
         let addresses: Vec<_> = members.members().iter().map(|member| &*member.peer_address).collect();
         match members.member(self.local.node_id) {
             None => Some("the replica is not a member: call add_member on a member".to_owned()),
             Some(_) if seen.leader.is_some() => None,
             Some(own) if own.peer_address != self.local.peer_address => Some(format!(
-                "the folder belongs to the member at {}: use that address, or call add_member with the new one",
+                "no leader, and the folder belongs to the member at {}: use that address, or list the current \
+                 addresses of the other replicas",
                 own.peer_address
             )),
             Some(_) => Some(format!(
@@ -327,6 +332,27 @@ impl<M: StateMachine> Drop for Replica<M> {
     }
 }
 
+/// Joins a cluster, and stops the replica if that cluster is recovered without it.
+async fn follow_cluster<M: StateMachine>(
+    newcomer: Newcomer,
+    node: NodeHandle<M>,
+    folder: Weak<DataFolder>,
+    note: bootstrap::Note,
+) {
+    let Newcomer { connector, local, peers, .. } = &newcomer;
+    let survivor =
+        bootstrap::find_survivor(Arc::clone(connector), local.clone(), peers.clone(), node.observe());
+    if local.cluster_id.is_none() {
+        bootstrap::join_cluster(newcomer, node.clone(), &note).await;
+    }
+    let ended = survivor.await;
+    if let Some(reason) = folder.upgrade().map(|folder| ended.record(&folder, Mode::Library)) {
+        tracing::error!("{reason}");
+        note.send_replace(Some(reason));
+    }
+    node.shutdown().await;
+}
+
 /// Binds the port, and then opens the folder.
 async fn connect(
     options: Options,
@@ -343,8 +369,7 @@ async fn connect(
         listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
     let (folder, channels) = (DataFolder::lock(&dir)?, node::channels());
     let opened = folder.open(&extra.log, &channels.0, Peers::among(&replicas, address.as_str()))?;
-    folder.add_format(FORMAT)?;
-    let local = Local {
+    let mut local = Local {
         node_id: opened.node_id,
         name,
         peer_address: address.to_string(),
@@ -353,6 +378,9 @@ async fn connect(
         join: replicas,
     };
     let (connector, transport) = (network.connector(), raft_net::ExtraOptions::default());
+    let members = opened.configuration().cloned();
+    bootstrap::resume(&folder, members.as_ref(), &mut local, Mode::Library, &connector).await?;
+    folder.add_format(FORMAT)?;
     Ok((
         Connected {
             max_incoming: raft_net::Options::default().max_incoming,

@@ -22,8 +22,8 @@ pub struct Options {
     /// [`ExtraOptions::listen`] is set.
     pub address: Address,
     /// The addresses of the replicas that create the cluster, including this replica. The replicas
-    /// create the cluster when all of them have started. Replicas that already belong to a cluster
-    /// ignore this list. If the list lacks this replica, the replica waits until a member adds it.
+    /// create the cluster when all of them have started. A replica that already belongs to a cluster
+    /// only looks there for members that have moved. If the list lacks this replica, the replica waits until a member adds it.
     pub replicas: Vec<String>,
     /// The options of the consensus module, which must be the same on all replicas.
     pub raft: raft_core::Options,
@@ -80,6 +80,9 @@ pub struct ExtraOptions {
     pub log: LogOptions,
     /// How long a command, a read or a change of the members waits for a leader. The default is 10 seconds.
     pub timeout: Duration,
+    /// A new replica that lists only itself waits for about a second, and creates no cluster if another cluster expects
+    /// a member at its address. With this option, it creates its cluster at once.
+    pub create_at_once: bool,
 }
 
 impl Default for ExtraOptions {
@@ -90,6 +93,7 @@ impl Default for ExtraOptions {
             tls: None,
             log: LogOptions::default(),
             timeout: Duration::from_secs(10),
+            create_at_once: false,
         }
     }
 }

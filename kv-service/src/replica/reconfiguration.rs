@@ -1,23 +1,26 @@
-//! Changes the members on the leader, for `kvd` and for each `Replica`.
+//! Changes the members on the leader. The changes of `kvctl`, of etcd's API and of a `Replica` all take this path.
 //!
 //! The consensus module checks whether a change is valid. This module also checks whether enough voters would be
 //! reachable after the change. Otherwise the cluster could no longer commit entries, and could not undo the change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::time::Duration;
 
 use raft_core::RoleName;
-use raft_core::configuration::{ChangeError, Configuration, Member, MemberChange, MemberRole};
+use raft_core::configuration::{ChangeError, Configuration, ExtraChange, Member, MemberChange, MemberRole};
 use raft_core::error::ProposeError;
 use raft_core::node::{NodeHandle, Observation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, NodeId};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-/// Why the members have not changed, or may not have changed.
+/// Why the members have not changed, or may not have changed. `D` is the caller's own reason.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unchanged {
+pub(crate) enum Unchanged<D = Infallible> {
+    #[error("{0}")]
+    Denied(D),
     #[error(
         "only {reachable} of {voters} voters would be reachable (expected at least {needed}): first start or replace {}",
         .silent.join(", ")
@@ -27,52 +30,85 @@ pub(crate) enum Unchanged {
     Propose(#[from] ProposeError),
 }
 
-/// The interval at which a new leader checks whether its peers have answered.
-const FIRST_ANSWERS_PAUSE: Duration = Duration::from_millis(10);
+/// The changes of the members, and their new notes.
+pub(crate) type Plan = (Vec<MemberChange>, BTreeMap<NodeId, Vec<u8>>);
 
-/// Changes the members. A voter counts as reachable if it has answered this leader within `silence`, even if it
-/// has failed since. `None` skips the check.
-pub(crate) async fn change_members<M: StateMachine>(
+/// The pause before the next attempt, while an earlier change is in progress or the leader is new.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// Carries out what `plan` derives from the committed members. Waits for an earlier change until `deadline`.
+///
+/// A voter counts as reachable if it has answered this leader within `silence`, even if it has failed since. `None`
+/// skips the check.
+pub(crate) async fn change_members<M: StateMachine, D>(
     node: &NodeHandle<M>,
-    changes: Vec<MemberChange>,
     silence: Option<Duration>,
-) -> Result<EntryId, Unchanged> {
-    let id = loop {
-        let status = node.status().await.ok_or(ProposeError::Stopped)?.raft;
-        if status.role != RoleName::Leader {
-            return Err(ProposeError::NotLeader { leader: status.leader }.into());
+    deadline: Instant,
+    mut plan: impl FnMut(&Configuration) -> Result<Plan, D>,
+) -> Result<EntryId, Unchanged<D>> {
+    loop {
+        match attempt(node, silence, &mut plan).await {
+            Err(Unchanged::Propose(ProposeError::Change(error)))
+                if is_early(&error) && Instant::now() < deadline => {}
+            done => return done,
         }
-        let configuration = node.observe().borrow().configuration.clone();
-        // An invalid change is not refused here, because the consensus module refuses it later.
-        let next = configuration.and_then(|configuration| configuration.changed(&changes).ok());
-        let Some((silence, next)) = silence.zip(next) else { break status.id };
+        sleep(PAUSE).await;
+    }
+}
+
+/// Whether the same change can succeed a little later.
+pub(crate) const fn is_early(error: &ChangeError) -> bool {
+    matches!(error, ChangeError::InProgress { .. } | ChangeError::TooEarly | ChangeError::Outdated)
+}
+
+async fn attempt<M: StateMachine, D>(
+    node: &NodeHandle<M>,
+    silence: Option<Duration>,
+    plan: &mut impl FnMut(&Configuration) -> Result<Plan, D>,
+) -> Result<EntryId, Unchanged<D>> {
+    let status = node.status().await.ok_or(ProposeError::Stopped)?.raft;
+    if status.role != RoleName::Leader {
+        return Err(ProposeError::NotLeader { leader: status.leader }.into());
+    }
+    let (seen, too_early) = (node.observe().borrow().clone(), ProposeError::Change(ChangeError::TooEarly));
+    let Some(members) = seen.configuration.filter(|_| seen.own_term_committed) else {
+        return Err(too_early.into());
+    };
+    if !seen.configuration_committed || members.is_joint() {
+        return Err(ProposeError::Change(ChangeError::InProgress { index: seen.configuration_index }).into());
+    }
+    let (changes, notes) = plan(&members).map_err(Unchanged::Denied)?;
+    // An invalid change is not refused here, because the consensus module refuses it later.
+    if let Some((silence, next)) = silence.zip(members.changed(&changes).ok()) {
         // New members have not sent anything yet, so they count as unreachable.
         let recent = || status.peers.iter().filter(|peer| peer.silent_for < silence);
         let reachable =
             recent().filter(|peer| peer.was_heard).map(|peer| peer.id).chain([status.id]).collect();
         let halves = [&next.quorum().incoming, &next.quorum().outgoing];
-        match halves.into_iter().try_for_each(|voters| check_quorum(&next, voters, &reachable)) {
-            Ok(()) => break status.id,
-            // A new leader does not know yet which of its peers run.
-            Err(_) if recent().any(|peer| !peer.was_heard) => sleep(FIRST_ANSWERS_PAUSE).await,
-            Err(at_risk) => return Err(at_risk),
-        }
-    };
-    let changed = node.change_members(changes).await;
+        let checked = halves.into_iter().try_for_each(|voters| check_quorum(&next, voters, &reachable));
+        // A new leader does not know yet which of its peers run.
+        checked.map_err(
+            |at_risk| if recent().any(|peer| !peer.was_heard) { too_early.into() } else { at_risk },
+        )?;
+    }
+    let mut extra = ExtraChange::default();
+    // The plan and the check hold only for these members. A change must not add a member that was just removed.
+    (extra.based_on, extra.notes) = (Some(members), notes);
+    let changed = node.change_members_with(changes, extra).await;
     // A refused change may be a retry whose first attempt has already removed this leader.
     if matches!(changed, Ok(_) | Err(ProposeError::Change(_))) {
-        left_if_removed(node, id).await;
+        left_if_removed(node, status.id).await;
     }
     Ok(changed?)
 }
 
 /// Fails if fewer than a majority of `voters` are reachable. Without a joint configuration, the list of outgoing
 /// voters is empty.
-fn check_quorum(
+fn check_quorum<D>(
     next: &Configuration,
     voters: &[NodeId],
     reachable: &BTreeSet<NodeId>,
-) -> Result<(), Unchanged> {
+) -> Result<(), Unchanged<D>> {
     let name = |id: &NodeId| next.member(*id).map_or_else(|| id.to_string(), |member| member.name.clone());
     let silent: Vec<_> = voters.iter().filter(|voter| !reachable.contains(voter)).map(name).collect();
     let (reachable, needed) = (voters.len() - silent.len(), voters.len() / 2 + 1);
@@ -116,25 +152,25 @@ impl Change {
         node: &NodeHandle<M>,
         election_timeout: Duration,
     ) -> Option<Result<(), String>> {
-        let seen = node.observe().borrow().clone();
-        let is_settled = seen.own_term_committed && seen.configuration_committed;
-        let members = seen.configuration.filter(|members| is_settled && !members.is_joint())?;
+        let plan = |members: &Configuration| Ok::<_, Infallible>((self.left_of(members), BTreeMap::new()));
+        match change_members(node, Some(election_timeout), Instant::now() + election_timeout, plan).await {
+            Ok(_) | Err(Unchanged::Propose(ProposeError::Change(ChangeError::Unchanged))) => Some(Ok(())),
+            Err(Unchanged::Propose(ProposeError::Change(error))) if !is_early(&error) => {
+                Some(Err(error.to_string()))
+            }
+            Err(Unchanged::Propose(_)) => None,
+            Err(refusal) => Some(Err(refusal.to_string())),
+        }
+    }
+
+    fn left_of(&self, members: &Configuration) -> Vec<MemberChange> {
         let remove = self.remove.filter(|id| members.member(*id).is_some()).map(MemberChange::Remove);
-        let add = self.add.map(|NewMember { id, name, address, newest_version }| {
+        let add = self.add.clone().map(|NewMember { id, name, address, newest_version }| {
             // A new member votes only after it has caught up, so it never delays a commit. `[Ongaro §4.2.1]`
             let role = if members.quorum().contains(id) { MemberRole::Voter } else { MemberRole::Promotable };
             let (peer_address, client_address) = (address.clone(), address);
             MemberChange::Put(Member { id, role, newest_version, name, peer_address, client_address })
         });
-        let changes = remove.into_iter().chain(add).collect();
-        match change_members(node, changes, Some(election_timeout)).await {
-            Ok(_) | Err(Unchanged::Propose(ProposeError::Change(ChangeError::Unchanged))) => Some(Ok(())),
-            Err(Unchanged::Propose(ProposeError::Change(
-                ChangeError::InProgress { .. } | ChangeError::TooEarly | ChangeError::Role { .. },
-            ))) => None,
-            Err(Unchanged::Propose(ProposeError::Change(error))) => Some(Err(error.to_string())),
-            Err(Unchanged::Propose(_)) => None,
-            Err(refusal) => Some(Err(refusal.to_string())),
-        }
+        remove.into_iter().chain(add).collect()
     }
 }

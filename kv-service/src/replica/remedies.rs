@@ -1,5 +1,4 @@
-//! Remedies for the operator of a node that has lost data. Several error messages contain these
-//! texts.
+//! Remedies for the operator of a node. Several error messages contain these texts.
 
 /// The remedy for a missing data folder. Restoring an older copy of the folder is dangerous: the
 /// node could vote twice in one term, and would lack entries that it has acknowledged. The error
@@ -13,11 +12,6 @@ pub(crate) const REPLACE: &str = "\
     if a majority of the members is up, empty the folder, start this node with the same options and --join-existing, \
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
 
-/// Like [`REPLACE`], with the tools of etcd.
-pub(crate) const ADD_AGAIN: &str = "\
-    run etcdctl member remove and etcdctl member add, and start this node with the printed variables and an empty \
-    data folder";
-
 /// The remedy for a running node that has lost its snapshot.
 pub(crate) const AWAIT_SNAPSHOT: &str = "\
     the node serves no data until the leader has sent a new snapshot. If no other member exists or can lead, put back \
@@ -29,17 +23,78 @@ pub(crate) const LEFT_BEHIND: &str = "\
     a node of the old cluster can return: empty its data folder, start it with --join-existing and with the recovered \
     node in --join, and add it with kvctl member add";
 
-/// Replaces the flags and commands of `kvd` in a text by their counterparts in the library.
-pub(super) fn for_applications(text: &str) -> String {
-    let counterparts = [
-        (REPLACE, "call replace_member on a member"),
-        ("was started with --join-existing", "is not in its own list of replicas"),
-        ("--join list", "list of replicas"),
-        ("--join", "the list of replicas"),
-        ("run kvctl member add", "call add_member"),
-        ("kvctl member add", "add_member"),
-        ("--peer or --advertise-peer", "address"),
-        ("--name", "names"),
-    ];
-    counterparts.iter().fold(text.to_owned(), |text, (program, library)| text.replace(program, library))
+/// The way in which a node is operated. It selects the rules of the start, and the words of the remedies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// `kvd run` and `kvctl`.
+    #[default]
+    Kvd,
+    /// The flags and the tools of etcd. A node joins only under a reserved id, and a member ignores its list.
+    Etcd,
+    /// `Replica`.
+    Library,
+}
+
+/// The settings and the commands that an operator uses.
+pub(crate) struct Words {
+    pub(crate) list: &'static str,
+    pub(crate) list_noun: &'static str,
+    pub(crate) address: &'static str,
+    pub(crate) name: &'static str,
+    pub(crate) only_joins: &'static str,
+    pub(crate) add: &'static str,
+    /// The steps for a new node.
+    pub(crate) add_new: &'static str,
+    /// The steps for a member that has lost its folder.
+    pub(crate) replace: &'static str,
+    /// The steps for a member of a cluster that was recovered without it.
+    pub(crate) rejoin: &'static str,
+    pub(crate) create_at_once: &'static str,
+}
+
+impl Mode {
+    pub(crate) const fn words(self) -> Words {
+        match self {
+            Self::Kvd => Words {
+                list: "--join",
+                list_noun: "--join list",
+                address: "--peer or --advertise-peer",
+                name: "--name",
+                only_joins: "was started with --join-existing",
+                add: "kvctl member add",
+                add_new: "run kvctl member add",
+                replace: REPLACE,
+                rejoin: "empty the data folder, start the node with --join-existing and with the recovered node in \
+                         --join, and add it with kvctl member add",
+                create_at_once: "start this node once with --create-at-once",
+            },
+            Self::Etcd => Words {
+                list: "--initial-cluster",
+                list_noun: "--initial-cluster",
+                address: "--initial-advertise-peer-urls",
+                name: "--name",
+                only_joins: "was started with --initial-cluster-state existing",
+                add: "etcdctl member add",
+                add_new: "run etcdctl member add, and start this node again with the printed variables",
+                replace: "run etcdctl member remove and etcdctl member add, and start this node with the printed \
+                          variables and an empty data folder",
+                rejoin: "run etcdctl member add at the recovered node, and start the node with the printed variables \
+                         and an empty data folder",
+                create_at_once: "start this node once with the variable KV_CREATE_AT_ONCE=true",
+            },
+            Self::Library => Words {
+                list: "the list of replicas",
+                list_noun: "list of replicas",
+                address: "address",
+                name: "names",
+                only_joins: "is not in its own list of replicas",
+                add: "add_member",
+                add_new: "call add_member",
+                replace: "call replace_member on a member",
+                rejoin: "start the replica with an empty folder and with only the recovered replica in its list, and \
+                         call add_member",
+                create_at_once: "set ExtraOptions::create_at_once",
+            },
+        }
+    }
 }

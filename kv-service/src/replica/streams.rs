@@ -10,7 +10,6 @@ use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use tokio::sync::{broadcast, watch};
 
 use super::application::{Application, Simple};
-use super::calls::forward::leader;
 use super::proposals::try_read;
 
 /// The number of applied blocks that a replica keeps for a slow stream.
@@ -138,4 +137,8 @@ impl Leaders {
             leader,
         })
     }
+}
+
+fn leader(seen: &Observation) -> Option<&Member> {
+    seen.configuration.as_ref()?.member(seen.leader?)
 }

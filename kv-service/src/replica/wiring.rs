@@ -73,7 +73,7 @@ impl<F: Fs> Connected<F> {
         let (recovered, log, snapshots) = opened.into_stores();
         let (log_stats, log_reserve) = (log.stats(), log.reserve());
         let (log, snapshots) = host.run(log, snapshots).map_err(StartError::Threads)?;
-        let (calls, inbox) = (Calls::new(local.clone(), Arc::clone(&connector)), sinks.transport.clone());
+        let inbox = sinks.transport.clone();
         let (accepted, streams) = mpsc::channel(WAITING_STREAMS);
         transport.streams = Some(accepted);
         // Silent connections must leave most places to the members.
@@ -87,6 +87,7 @@ impl<F: Fs> Connected<F> {
         let transport =
             NetTransport::start_with(local, options, transport, connector, listener, sinks.transport);
         let (seed, traffic, peers) = (host.seed(), transport.statistics(), transport.statistics_by_peer());
+        let calls = Calls::new(transport.peers());
         let parts =
             Parts { id, options: raft, policy, seed, recovered, log, transport, snapshots, state_machine };
         extra.clock = host.clock();

@@ -26,7 +26,7 @@ use crate::service::{self, Service};
 
 /// A protocol that this port supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Protocol {
+pub(super) enum Protocol {
     /// The protocol of `kv_client::protocol`.
     Native,
     /// The protocol of `server::http`.
@@ -35,7 +35,7 @@ enum Protocol {
 
 /// Detects the protocol of a connection by its first bytes. New protocols must be added to this
 /// function.
-fn recognise(first: [u8; PREAMBLE.len()]) -> Option<Protocol> {
+pub(super) fn recognise(first: [u8; PREAMBLE.len()]) -> Option<Protocol> {
     match &first {
         &PREAMBLE => Some(Protocol::Native),
         b"PRI " => Some(Protocol::Http(Version::Http2)),

@@ -8,4 +8,4 @@ mod pages;
 mod routes;
 mod ui;
 
-pub(super) use connection::{Version, serve};
+pub(super) use connection::{Version, serve, serve_with};

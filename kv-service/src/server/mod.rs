@@ -20,6 +20,7 @@ mod metered;
 mod native;
 mod placement;
 mod rpc;
+pub(crate) mod waiting;
 
 use std::collections::VecDeque;
 use std::future::pending;

@@ -12,6 +12,8 @@ mod old_leader;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+use kv_client::command::UserId;
 use kv_client::protocol::{Body, Reason, Refusal};
 use raft_core::RoleName;
 use raft_core::types::LogIndex;
@@ -60,8 +62,7 @@ impl Service {
             };
             let (Caller { user, wants_whole_results, .. }, body) =
                 (request.context.caller, request.body.clone());
-            let left = request.context.deadline.saturating_duration_since(Instant::now());
-            let deadline = request.context.deadline - MAX_FORWARD_MARGIN_TIME.min(left / 10);
+            let deadline = margin_before(request.context.deadline);
             let is_change = body.is_write() && !matches!(body, Body::RenewLease { .. });
             let repeat = if is_change { Repeat::Never } else { Repeat::IsHarmless };
             let head =
@@ -85,6 +86,17 @@ impl Service {
             }
             reply.send(answered);
         });
+    }
+
+    /// Checks that this node can forward writes now. The path of writes differs from that of reads.
+    pub(crate) async fn reach_leader(&self, deadline: Instant) -> Result<(), Refusal> {
+        let (deadline_ms, user) = (millis_until(deadline), UserId::CLUSTER);
+        let request =
+            PeerRequest::Forward { deadline_ms, user, wants_whole_results: false, body: Body::Members };
+        match self.ask_leader(request.encode(Bytes::new()), Repeat::IsHarmless, deadline).await {
+            Route::Answered(answered) => answered.result.map(drop),
+            Route::Here | Route::OldLeader => Ok(()),
+        }
     }
 
     pub(super) async fn ask_leader(&self, request: Message, repeat: Repeat, deadline: Instant) -> Route {
@@ -111,6 +123,11 @@ fn is_long_read(body: &Body) -> bool {
         Body::Lease { after, .. } => *after != AFTER_ALL_KEYS,
         _ => false,
     }
+}
+
+/// The time at which a wait must end, so that its answer reaches the client before `deadline`.
+pub(super) fn margin_before(deadline: Instant) -> Instant {
+    deadline - MAX_FORWARD_MARGIN_TIME.min(deadline.saturating_duration_since(Instant::now()) / 10)
 }
 
 /// The time limit of a request that must end at `deadline`. It is never 0, which means the default.

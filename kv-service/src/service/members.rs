@@ -2,6 +2,8 @@
 
 mod edits;
 
+use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +19,7 @@ use raft_core::types::{EntryId, NodeId};
 use tokio::time::{Instant, timeout_at};
 
 use super::Service;
+use super::forward::margin_before;
 use super::reply::{Answered, Reply};
 use crate::replica::reconfiguration::{self, Unchanged};
 use crate::store::Rights;
@@ -40,24 +43,33 @@ impl Service {
     ) {
         let service = Arc::clone(self);
         spawn(async move {
-            if let Ok(answered) = timeout_at(deadline, service.perform_member_request(request, user)).await {
+            if let Ok(answered) =
+                timeout_at(deadline, service.perform_member_request(request, user, deadline)).await
+            {
                 reply.send(answered);
             }
         });
     }
 
-    async fn perform_member_request(&self, request: MemberRequest, user: UserId) -> Answered {
+    async fn perform_member_request(
+        &self,
+        request: MemberRequest,
+        user: UserId,
+        deadline: Instant,
+    ) -> Answered {
         if let Err(refusal) = self.check_operator(user).await {
             return self.refused(refusal);
         }
         match request {
-            MemberRequest::Members { changes, force } => match self.change_members(changes, force).await {
-                Ok(EntryId { term, index }) => {
-                    let done = self.answered(Ok(Answer::MembersChanged), Bytes::new());
-                    Answered { term: term.0, index: index.0, ..done }
+            MemberRequest::Members { changes, force } => {
+                match self.change_members(changes, force, deadline).await {
+                    Ok(EntryId { term, index }) => {
+                        let done = self.answered(Ok(Answer::MembersChanged), Bytes::new());
+                        Answered { term: term.0, index: index.0, ..done }
+                    }
+                    Err(refusal) => self.refused(refusal),
                 }
-                Err(refusal) => self.refused(refusal),
-            },
+            }
             MemberRequest::Leader { to } => self.answered(self.move_leader(to).await, Bytes::new()),
         }
     }
@@ -76,6 +88,7 @@ impl Service {
         &self,
         changes: Vec<protocol::MemberChange>,
         force: bool,
+        deadline: Instant,
     ) -> Result<EntryId, Refusal> {
         let (role, leader) = {
             let observation = self.observed.borrow();
@@ -88,17 +101,24 @@ impl Service {
         let changes = changes.map_err(Refusal::MembersUnchanged)?;
         tracing::info!(?changes, force, "a client requests a change of the members");
         let silence = (!force).then_some(self.parts.election_timeout);
-        let changed = reconfiguration::change_members(&self.parts.node, changes, silence).await;
-        let id = changed.map_err(|error| match error {
+        let plan = |_: &_| Ok::<_, Infallible>((changes.clone(), BTreeMap::new()));
+        let changed =
+            reconfiguration::change_members(&self.parts.node, silence, margin_before(deadline), plan).await;
+        let id = changed.map_err(|error| self.change_refusal(error))?;
+        tracing::info!(entry = %id, "the members have changed");
+        Ok(id)
+    }
+
+    fn change_refusal<D>(&self, error: Unchanged<D>) -> Refusal {
+        match error {
             Unchanged::QuorumAtRisk { voters, needed, reachable, silent } => {
                 let (voters, needed, reachable) = (count(voters), count(needed), count(reachable));
                 Refusal::MembersUnchanged(ChangeRefusal::QuorumAtRisk { voters, needed, reachable, silent })
             }
             Unchanged::Propose(ProposeError::Change(error)) => Refusal::MembersUnchanged(unchanged(error)),
             Unchanged::Propose(error) => self.write_refusal(error),
-        })?;
-        tracing::info!(entry = %id, "the members have changed");
-        Ok(id)
+            Unchanged::Denied(_) => Refusal::MembersUnchanged(ChangeRefusal::Unchanged),
+        }
     }
 
     async fn move_leader(&self, to: Option<u64>) -> Result<Answer, Refusal> {

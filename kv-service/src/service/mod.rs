@@ -18,7 +18,9 @@ mod call;
 mod client;
 mod divergence;
 mod fairness;
+mod foreign_callers;
 mod forward;
+mod lease_ids;
 mod leases;
 mod login;
 pub(crate) mod members;
@@ -65,11 +67,13 @@ pub(crate) use client::Client;
 use fairness::Permits;
 pub(crate) use fairness::{Permit, Work};
 use forward::OldLeader;
+use lease_ids::LeaseIds;
 pub(crate) use leases::AFTER_ALL_KEYS;
 use login::Logins;
 use login::own_credentials;
 use members::MemberRequest;
 pub(crate) use metrics::{GrpcCall, GrpcCalls};
+pub(crate) use peers::ask_status;
 use reads::{Read, Subject};
 pub(crate) use renewals::Renewed;
 pub(crate) use reply::{Answered, CallId, Demand, Outlet, Reply};
@@ -79,8 +83,8 @@ pub(crate) use settings::Settings;
 pub(crate) use status::member_status;
 
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
-use crate::replica::Profile;
-use crate::replica::address::url::Advertised;
+use crate::membership::Profile;
+use crate::membership::url::Advertised;
 use crate::replica::calls::forward::Forwarder;
 use crate::store::{self, SharedAccess, SharedAlarms, Store, VERSION_2, encode_envelope};
 use crate::tasks::clock::ClusterClock;
@@ -102,6 +106,7 @@ pub(crate) struct Service {
     old_leader: OldLeader,
     /// The source of random waiting times.
     rng: Mutex<Rng>,
+    lease_ids: LeaseIds,
     logins: Logins,
     /// Whether members have different data after the same log entry.
     has_diverged: AtomicBool,
@@ -176,6 +181,7 @@ impl Service {
         Self {
             observed: parts.node.observe(),
             rng: Mutex::new(Rng::new(parts.seed)),
+            lease_ids: LeaseIds::new(parts.seed),
             peers: Client::new(&parts.budget, None),
             permits: Permits::of_node(parts.shared.workers.count()),
             parts,
@@ -290,7 +296,12 @@ impl Service {
             return Submitted::done();
         }
         let Request {
-            body, command, effect, context: RequestContext { deadline, share, caller, .. }, ..
+            body,
+            command,
+            effect,
+            unnamed_lease_ms,
+            context: RequestContext { deadline, share, caller, .. },
+            ..
         } = request;
         match body {
             Body::Write { .. } if effect == Effect::None => {
@@ -298,7 +309,10 @@ impl Service {
                     Read::new(Subject::Transaction(command), user, deadline, share, reply).for_caller(caller),
                 );
             }
-            Body::Write { tag } => return self.write(tag, caller, command, share, reply),
+            Body::Write { tag } => {
+                let command = unnamed_lease_ms.map_or(command, |ttl_ms| self.lease_ids.grant(ttl_ms));
+                return self.write(tag, caller, command, share, reply);
+            }
             Body::Read { consistency, min_revision, query } => {
                 let read = Read::new(Subject::Query(query), user, deadline, share, reply);
                 let waits = !caller.needs_revision_now;

@@ -12,7 +12,8 @@ use kv_client::protocol::{
 };
 use kv_client::{Client, Options};
 use raft_core::node::Submitted;
-use raft_core::types::{EntryId, LogIndex, Term};
+use raft_core::types::{EntryId, LogIndex, NodeId, Term};
+use raft_net::{PeerStream, open_stream};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -20,9 +21,9 @@ use tokio::time::{Instant, sleep};
 use super::reply::{Answered, CallId, Demand, Outlet, Reply};
 use super::{Caller, Request, RequestContext, Service, Use, own_credentials};
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
+use crate::membership::roster::{Applicant, Edit};
 use crate::replica::bootstrap::GREETING_TIMEOUT;
-use crate::replica::calls::{CallError, Handler, Message, Origin, Responder, Verdict};
-use crate::replica::roster::{Applicant, Edit};
+use crate::replica::calls::{CallError, Handler, Message, Origin, Responder, Verdict, call_once};
 use crate::tasks::workers::spawn;
 
 // The claiming node must still wait when the answer arrives.
@@ -40,7 +41,7 @@ pub(super) enum PeerRequest {
     Renew { deadline_ms: u32, user: UserId, leases: Vec<u64> },
     /// A node without a cluster asks for its reserved id. It encodes this variant with `CLAIM_TAG`.
     Claim(Applicant),
-    /// Changes a member. The tail of the answer is an [`Edited`](crate::replica::roster::Edited).
+    /// Changes a member. The tail of the answer is an [`Edited`](crate::membership::roster::Edited).
     Edit { deadline_ms: u32, user: UserId, edit: Edit },
     /// Measures a round trip. Each program answers it with a refusal.
     Ping,
@@ -56,6 +57,15 @@ impl PeerRequest {
 pub(super) fn decode_answer(Message { head, tail }: Message) -> Option<Answered> {
     let protocol::Reply { revision, term, index, result, .. } = decode_head(&head).ok()?;
     Some(Answered { revision, term, index, result, data: tail })
+}
+
+fn decode_status(answer: Message) -> Option<NodeStatus> {
+    NodeStatus::decode(&decode_answer(answer)?.data).ok()
+}
+
+/// Requests the status of any node, over its peer port.
+pub(crate) async fn ask_status(stream: PeerStream) -> Option<NodeStatus> {
+    decode_status(call_once(stream, &PeerRequest::Status.encode(Bytes::new()), PEER_STATUS_TIMEOUT).await?)
 }
 
 /// Sends the answer to one request of another node.
@@ -176,15 +186,13 @@ impl Service {
     pub(crate) async fn measure_round_trips(&self) {
         loop {
             sleep(PEER_PING_INTERVAL).await;
-            let Some(members) = self.observed.borrow().configuration.clone() else { continue };
             let mut pings = JoinSet::new();
             for (id, statistics) in self.parts.forwarder.peers.all() {
-                let Some(member) = members.member(id) else { continue };
-                let (calls, address) = (self.parts.forwarder.calls.clone(), member.peer_address.clone());
+                let calls = self.parts.forwarder.calls.clone();
                 pings.spawn(async move {
                     let ping = || {
                         calls.call(
-                            &address,
+                            id,
                             None,
                             PeerRequest::Ping.encode(Bytes::new()),
                             sleep(PEER_PING_INTERVAL),
@@ -201,33 +209,25 @@ impl Service {
     }
 
     /// Requests the status of a member. Returns `None` if the member does not answer within a second.
-    pub(crate) async fn status_of(&self, peer_address: &str, client_address: &str) -> Option<NodeStatus> {
-        match self.ask_peer(peer_address).await {
+    pub(crate) async fn status_of(&self, id: NodeId, client_address: &str) -> Option<NodeStatus> {
+        let request = PeerRequest::Status.encode(Bytes::new());
+        match self.parts.forwarder.calls.call(id, None, request, sleep(PEER_STATUS_TIMEOUT)).await {
             Err(CallError::OldPeer) => {
                 self.ask_old_peer(client_address, own_credentials(&self.parts.shared.access)).await
             }
-            status => status.ok()?,
+            answer => decode_status(answer.ok()?.message),
         }
     }
 
     /// Requests the status of a node that is not a member yet. Returns `None` if no node answers at this address.
     pub(crate) async fn ask_newcomer(&self, peer_address: &str) -> Option<NodeStatus> {
-        match self.ask_peer(peer_address).await {
-            Err(CallError::OldPeer) => {
-                let greeting =
-                    raft_net::greet(&*self.parts.connector, peer_address, self.local(), PEER_STATUS_TIMEOUT);
-                // The request has no credentials, because a non-member must not learn this node's token.
-                self.ask_old_peer(&greeting.await.ok()?.hello.body.client_address, None).await
-            }
-            status => status.ok()?,
+        let (connector, local) = (&*self.parts.connector, self.local());
+        if let Some(stream) = open_stream(connector, peer_address, local, PEER_STATUS_TIMEOUT).await.ok()? {
+            return ask_status(stream).await;
         }
-    }
-
-    async fn ask_peer(&self, address: &str) -> Result<Option<NodeStatus>, CallError> {
-        let request = PeerRequest::Status.encode(Bytes::new());
-        let answer =
-            self.parts.forwarder.calls.call(address, None, request, sleep(PEER_STATUS_TIMEOUT)).await?;
-        Ok(decode_answer(answer.message).and_then(|answered| NodeStatus::decode(&answered.data).ok()))
+        let greeting = raft_net::greet(connector, peer_address, local, PEER_STATUS_TIMEOUT).await.ok()?;
+        // The request has no credentials, because a non-member must not learn this node's token.
+        self.ask_old_peer(&greeting.hello.body.client_address, None).await
     }
 
     /// Requests the status at the client port of a program that has only peer protocol 1.

@@ -6,9 +6,6 @@
 //! other members, and learns of its removal when one of them reports a member list without it. The
 //! vote requests of a removed node get no answers, and disturb no other node. `[Ongaro §9.6]`
 //!
-//! The status of another node also shows whether that node was recovered with `kvd recover`. After such a
-//! recovery, this node remains in the old cluster, and is not a member of the new one.
-//!
 //! The result of this check can change, because a removed node can be added again. A message from a
 //! leader is not sufficient proof, because a new leader also contacts removed members until it
 //! knows that their removal is committed. So the node counts as a member again only if a leader
@@ -29,26 +26,20 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::Service;
 use crate::limits::{MAX_SILENT_ELECTION_TIMEOUTS, REMOVAL_CHECK_INTERVAL};
 use crate::replica::bootstrap::Note;
-use crate::replica::remedies::LEFT_BEHIND;
+use crate::replica::remedies::Mode;
 use crate::store::Store;
 
 /// Why this node is not a member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum Removal {
     #[error(
-        "this node is not a member of its cluster: its newest configuration does not list it, and no leader contacts it. \
-         {REMEDY}"
+        "this node is not a member of its cluster: its newest configuration does not list it, and no leader contacts it"
     )]
     Unlisted,
     #[error(
-        "this node is no longer a member of its cluster: {by} reports so, and no leader contacts this node. {REMEDY}"
+        "this node is no longer a member of its cluster: {by} reports so, and no leader contacts this node"
     )]
     Told { by: String },
-    #[error(
-        "this node's cluster has ended: after the loss of a majority, {by} was recovered as cluster {cluster_id}. This node \
-         serves no requests; {LEFT_BEHIND}"
-    )]
-    LeftBehind { by: String, cluster_id: String },
 }
 
 /// The answer of another node to the question whether this node is a member.
@@ -58,8 +49,16 @@ enum Verdict {
 }
 
 /// The remedy for the operator of a node that is not a member.
-const REMEDY: &str = "It does not vote or answer reads. Stop it, or add it again with kvctl member add (its data folder may \
-    stay or be emptied)";
+const fn remedy(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Etcd => {
+            "run etcdctl member add, and start it with the printed variables and an empty data folder"
+        }
+        Mode::Kvd | Mode::Library => {
+            "add it again with kvctl member add (its data folder may stay or be emptied)"
+        }
+    }
+}
 
 /// Checks the membership of this node at intervals. Logs each change of the result, and adds the
 /// result to the status of the node. Returns when the node has stopped.
@@ -84,17 +83,21 @@ pub(crate) async fn run(
         }
         let found = detector.look(&observation, removal.clone()).await;
         if found != removal {
-            match &found {
+            let mode = detector.service.parts.profile.mode;
+            let text = found
+                .as_ref()
+                .map(|why| format!("{why}. It does not vote or answer reads. Stop it, or {}", remedy(mode)));
+            match &text {
                 // The start script of Bitnami's image waits for the words in parentheses.
-                Some(removal @ Removal::Told { .. }) if detector.service.parts.profile.like_etcd => {
+                Some(text) if mode == Mode::Etcd && matches!(found, Some(Removal::Told { .. })) => {
                     tracing::warn!(
-                        "{removal} (for scripts: the member has been permanently removed from the cluster)"
-                    )
+                        "{text} (for scripts: the member has been permanently removed from the cluster)"
+                    );
                 }
-                Some(removal) => tracing::warn!("{removal}"),
+                Some(text) => tracing::warn!("{text}"),
                 None => tracing::info!("this node is a member of its cluster again"),
             }
-            note.send_replace(found.as_ref().map(ToString::to_string));
+            note.send_replace(text);
             detector.service.health().update(|condition| condition.is_removed = found.is_some());
             removal = found;
         }
@@ -144,7 +147,7 @@ impl Detector {
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
             (true, None, Some(_)) => so_far,
             // Scripts empty the folder of a removed member, so another node must confirm the removal.
-            (false, None, _) => match configuration.filter(|_| self.service.parts.profile.like_etcd) {
+            (false, None, _) => match configuration.filter(|_| self.service.parts.profile.is_like_etcd()) {
                 Some(configuration) => match self.inquire(configuration, observation).await {
                     Some(Verdict::Removal(removal)) => Some(removal),
                     Some(Verdict::Member) | None => so_far.or(Some(Removal::Unlisted)),
@@ -170,13 +173,13 @@ impl Detector {
     }
 
     /// Requests the status of the other members of `configuration`, to find out whether this node
-    /// is a member. The members may belong to different clusters.
+    /// is a member.
     async fn ask(&self, configuration: &Configuration, observation: &Observation) -> Option<Verdict> {
         let others =
             configuration.members().iter().filter(|member| member.id != self.service.local().node_id);
         let ask = |member: &Member| {
             let (service, member) = (Arc::clone(&self.service), member.clone());
-            async move { service.status_of(&member.peer_address, &member.client_address).await }
+            async move { service.status_of(member.id, &member.client_address).await }
         };
         let mut asking: JoinSet<_> = others.map(ask).collect();
         let mut verdict = None;
@@ -196,9 +199,6 @@ impl Detector {
             (self.service.local().node_id.to_string(), observation.cluster_id?.to_string());
         let by = || format!("node {} ({})", told.name, told.node_id);
         let theirs = told.cluster_id.clone()?;
-        if told.ancestors.contains(&cluster_id) {
-            return Some(Verdict::Removal(Removal::LeftBehind { by: by(), cluster_id: theirs }));
-        }
         let knows = theirs == cluster_id && told.leader_id.is_some() && told.term >= observation.term.0;
         let lists_it = told.members.iter().any(|member| member.node_id == own);
         knows.then(|| if lists_it { Verdict::Member } else { Verdict::Removal(Removal::Told { by: by() }) })

@@ -59,6 +59,8 @@ pub(crate) struct Request {
     pub(super) costs: Costs,
     /// The lowest cluster version that supports the request.
     pub(super) needed_version: u32,
+    /// The time to live, if the request grants a lease and leaves its id to the cluster.
+    pub(super) unnamed_lease_ms: Option<u64>,
     pub(super) context: RequestContext,
 }
 
@@ -146,8 +148,9 @@ impl Request {
         command: Bytes,
         context: RequestContext,
     ) -> Result<Self, CommandError> {
-        let (effect, costs, needed_version) = check(reads, wide, &body, &command)?;
-        Ok(Self { body, command, effect, costs, needed_version, context })
+        let mut unnamed_lease_ms = None;
+        let (effect, costs, needed_version) = check(reads, wide, &body, &command, &mut unnamed_lease_ms)?;
+        Ok(Self { body, command, effect, costs, needed_version, unnamed_lease_ms, context })
     }
 
     /// Lets a wide transaction of a native client copy as much as one of an etcd client. The limit of the results
@@ -184,6 +187,7 @@ fn check(
     wide: &Limits,
     body: &Body,
     command: &[u8],
+    unnamed_lease_ms: &mut Option<u64>,
 ) -> Result<(Effect, Costs, u32), CommandError> {
     let mut costs = Costs::default();
     let effect = match body {
@@ -201,8 +205,10 @@ fn check(
                 command if command.needs_room() => Effect::Grows,
                 _ => Effect::Shrinks,
             };
-            if let Command::Transaction(transaction) = &command {
-                costs.add(transaction);
+            match &command {
+                Command::Transaction(transaction) => costs.add(transaction),
+                Command::GrantLease { lease: 0, ttl_ms } => *unnamed_lease_ms = Some(*ttl_ms),
+                _ => {}
             }
             let version =
                 if is_wide && effect != Effect::None { VERSION_3 } else { command.needed_version() };

@@ -14,7 +14,7 @@ use kv_client::protocol::{
 use raft_core::configuration::{self, Configuration, Member};
 use raft_core::metrics::Histogram;
 use raft_core::node::{self, Consistency, Observation};
-use raft_core::{ReadError, RoleName};
+use raft_core::{NodeId, ReadError, RoleName};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -51,6 +51,7 @@ impl Service {
             traffic: Arc::clone(&self.parts.traffic),
             peers: self.parts.forwarder.peers.all(),
             certificate_ends: self.parts.tls.iter().filter_map(|tls| tls.expires_at()).min(),
+            has_foreign_callers: self.foreign_callers().is_some(),
             has_diverged: self.has_diverged.load(Ordering::Relaxed),
         };
         Some(page.text())
@@ -78,12 +79,13 @@ impl Service {
             } else {
                 let (service, member) = (Arc::clone(self), member.clone());
                 asking.spawn(async move {
-                    (at, service.status_of(&member.peer_address, &member.client_address).await)
+                    let id = u64::from_str_radix(&member.node_id, 16).ok().and_then(NodeId::new)?;
+                    Some((at, service.status_of(id, &member.client_address).await))
                 });
             }
         }
         while let Some(answered) = asking.join_next().await {
-            if let Ok((at, status)) = answered {
+            if let Ok(Some((at, status))) = answered {
                 statuses[at] = status;
             }
         }
@@ -118,6 +120,7 @@ impl Service {
             Ok(Err(_)) | Err(_) => (StoreStatus::default(), Some("a snapshot is being loaded".to_owned())),
         };
         let note = self.parts.note.borrow().clone().or_else(|| ailment(&status.raft)).or(loading);
+        let note = note.or_else(|| self.foreign_callers());
         let observation = self.observed.borrow().clone();
         let (lacks_room, quota) = (self.lacks_room(), self.parts.quota);
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };

@@ -2,7 +2,7 @@
 //!
 //! Each node is the `Daemon` of `kvd`, with its service, both fronts, the leader's tasks, the transport, the log and
 //! the snapshots. Only the machine, the disk and the network are simulated. The [`ledger`] records what the cluster
-//! commits, and the clients compare each answer with it.
+//! commits, and the clients compare each answer with it. In some scenarios, an [`operator`] changes the cluster instead.
 //!
 //! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. `KV_SCENARIO=TEXT` skips those whose scenario has
 //! no such text in its name. With `KV_LOG=debug`, a single seed prints its log.
@@ -15,6 +15,7 @@ mod ledger;
 mod machine;
 mod network;
 mod node;
+mod operator;
 mod replacement;
 mod scenario;
 mod world;
@@ -107,6 +108,12 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
             "adopted ids",
             "refused claims",
             "members that require a login",
+            "moves",
+            "recoveries",
+            "superseded nodes",
+            "rehearsals",
+            "restores",
+            "wiped lone founders",
         ];
         let missing: Vec<_> = expected.iter().filter(|name| !counts.contains_key(*name)).collect();
         assert!(missing.is_empty(), "the simulation had no {missing:?}");

@@ -88,7 +88,7 @@ pub const CHECKPOINT_INTERVAL: u64 = 256;
 pub const CHECKPOINTS_KEPT: usize = 64;
 
 /// A new cluster advances the revision and the log index of its data by at least this number.
-const LEAST_SKIPPED: u64 = 1_000_000_000;
+pub(crate) const LEAST_SKIPPED: u64 = 1_000_000_000;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -353,17 +353,17 @@ impl Store {
     /// Prepares the store for a new cluster with this cluster version. The lost cluster may have used revisions
     /// and log indexes after those in the store, so both advance. Otherwise a watch would miss changes, and
     /// fencing tokens, lease ids and session ids would repeat. The whole history is removed, and the users must
-    /// log in again.
-    pub(crate) fn start_new_cluster(&mut self, cluster_version: u32) {
+    /// log in again. `bump` is the operator's own distance for the revision.
+    pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
         // With a fixed distance, two clusters from the same data would use the same numbers. So the new
         // revision is also at least the Unix time in microseconds. No cluster creates revisions that fast, so
         // a later cluster starts after all revisions of an earlier one.
         let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
-        let count = LEAST_SKIPPED.max(now.saturating_sub(self.state.keys.revision()));
+        let count = bump.unwrap_or_else(|| LEAST_SKIPPED.max(now.saturating_sub(self.state.keys.revision())));
         self.replace_secret();
         self.state.alarms = alarms::Alarms::default();
         self.state.cluster_version = cluster_version;
-        self.state.applied = LogIndex(self.state.applied.0 + count);
+        self.state.applied = LogIndex(self.state.applied.0 + count.max(LEAST_SKIPPED));
         self.state.skip_to(self.state.keys.revision() + count);
         self.checkpoints = Arc::default();
     }

@@ -9,76 +9,33 @@
 //!
 //! At its next start, the node moves its revisions and log indexes past those of the lost cluster.
 
-mod others;
-
 use std::fmt;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::mpsc::Receiver;
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
 
 use kv_client::escape::{printable, shell_operand, shell_option};
 use raft_core::configuration::{Member, MemberRole};
 use raft_core::fs::StdFs;
-use raft_core::lone_survivor::{Recovery, RecoveryError, Report, recover_alone};
-use raft_core::storage::StoreError;
+use raft_core::lone_survivor::Report;
 use raft_core::types::LogIndex;
 use raft_log::LogOptions;
+use raft_net::connector::Connector;
 use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
-use crate::config::Encryption;
-use crate::replica::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, mint_cluster_id};
+use crate::config::{Address, Config, Encryption, ExtraSettings};
+use crate::daemon::Ports;
+use crate::daemon::recovery::Examined;
+pub use crate::daemon::recovery::{Alive, RecoverError};
+use crate::replica::data_folder::{DataFolder, mint_cluster_id};
 use crate::replica::network::Network;
-
-pub use others::Alive;
-
-/// The reason why `kvd recover` did not recover the node.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RecoverError {
-    /// The data folder cannot be used.
-    #[error(transparent)]
-    Folder(#[from] FolderError),
-    /// The folder contains no node.
-    #[error("data folder {}: contains no node; nothing was changed: correct --dir", path.display())]
-    NoNode {
-        /// The path of the data folder.
-        path: PathBuf,
-    },
-    /// The node cannot be recovered.
-    #[error("data folder {}: {source}", path.display())]
-    Unfit {
-        /// The path of the data folder.
-        path: PathBuf,
-        /// The reason why the node cannot be recovered.
-        source: RecoveryError,
-    },
-    /// The cluster still works, or may still work.
-    #[error("nothing was changed: {0}")]
-    Alive(#[from] Alive),
-    /// The certificates cannot be used.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The program cannot contact the other members.
-    #[error("cannot ask the other members: {0}")]
-    Runtime(#[source] io::Error),
-    /// The log could not be written. The write may be incomplete, so run `kvd recover` again.
-    #[error("data folder {}: {reason}; repair the disk, then run kvd recover again", path.display())]
-    Write {
-        /// The path of the data folder.
-        path: PathBuf,
-        /// The error of the log.
-        reason: StoreError,
-    },
-}
 
 /// A node that can continue as the only member of a new cluster, with its locked data folder.
 pub struct Survivor {
-    path: PathBuf,
+    examined: Examined<StdFs>,
     folder: DataFolder,
-    opened: Opened,
-    errors: Receiver<StoreError>,
-    recovery: Recovery,
+    bump: Option<u64>,
 }
 
 impl Survivor {
@@ -88,33 +45,25 @@ impl Survivor {
     /// [`RecoverError`] if the node cannot be recovered. The folder is unchanged, except for
     /// repairs that a normal start would make too.
     pub fn examine(dir: &Path) -> Result<Self, RecoverError> {
-        let path = dir.to_owned();
         // This check comes before the lock, so that the program creates no lock file in a folder
         // that contains no node.
         if DataFolder::identify(&StdFs, dir)?.is_none() {
-            return Err(RecoverError::NoNode { path });
+            return Err(RecoverError::NoNode { path: dir.to_owned() });
         }
         let folder = DataFolder::lock(dir)?;
-        let (sinks, errors) = error_sinks();
-        let opened = folder.open(&LogOptions::default(), &sinks, Peers::Unknown)?;
-        let new_cluster = mint_cluster_id()?;
-        let recovery =
-            recover_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), new_cluster)
-                .map_err(|source| RecoverError::Unfit { path: path.clone(), source })?;
-        Ok(Self { path, folder, opened, errors, recovery })
+        let examined = Examined::of(&folder, &LogOptions::default(), mint_cluster_id()?, false)?;
+        Ok(Self { examined, folder, bump: None })
+    }
+
+    /// Lets the revision advance by `count`, instead of to the time in microseconds.
+    pub const fn bump_revision(&mut self, count: NonZero<u64>) {
+        self.bump = Some(count.get());
     }
 
     /// Returns the report about the consequences of the recovery.
     #[must_use]
     pub const fn report(&self) -> &Report {
-        &self.recovery.report
-    }
-
-    /// The role of the node in the old cluster.
-    fn role(&self) -> MemberRole {
-        let own =
-            self.opened.configuration().and_then(|configuration| configuration.member(self.opened.node_id));
-        own.map_or(self.report().survivor.role, |member| member.role)
+        self.examined.report()
     }
 
     /// Requests the status of the other members, to find out whether the cluster still works
@@ -124,10 +73,24 @@ impl Survivor {
     /// [`RecoverError::Alive`] if the cluster works or may work. [`RecoverError::Tls`] or
     /// [`RecoverError::Runtime`] if the program cannot send the requests.
     pub fn ask_others(&self, encryption: Option<&Encryption>) -> Result<(), RecoverError> {
-        let connector = Network::new(encryption)?.connector();
+        self.ask(&Network::new(encryption)?.connector(), &[])
+    }
+
+    /// Like [`ask_others`](Self::ask_others), with the certificates and the listed addresses of a node's settings.
+    ///
+    /// # Errors
+    /// The errors of [`ask_others`](Self::ask_others).
+    pub fn ask_others_with(&self, config: &Config, extra: &ExtraSettings) -> Result<(), RecoverError> {
+        let plan =
+            extra.listen.plan(config).map_err(|error| TlsError::Options { reason: error.to_string() })?;
+        let others: Vec<_> =
+            config.join.iter().filter(|listed| **listed != config.peer_address).cloned().collect();
+        self.ask(&Ports::connector(&plan)?, &others)
+    }
+
+    fn ask(&self, connector: &Arc<dyn Connector>, listed: &[Address]) -> Result<(), RecoverError> {
         let runtime = Builder::new_current_thread().enable_all().build().map_err(RecoverError::Runtime)?;
-        let alive = runtime.block_on(others::ask_others(self.report(), &connector));
-        alive.map_or(Ok(()), |alive| Err(alive.into()))
+        runtime.block_on(self.examined.check_others(&self.folder, listed, connector))
     }
 
     /// Durably makes this node the only member of a new cluster.
@@ -136,20 +99,16 @@ impl Survivor {
     /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then
     /// run the command again.
     pub fn go_on(self) -> Result<Report, RecoverError> {
-        let Self { path, folder, opened, errors, recovery: Recovery { write, report } } = self;
-        if let Some(old_cluster) = report.old_cluster {
-            folder.add_ancestor(old_cluster)?;
-        }
-        folder.add_recovery(report.new_cluster)?;
-        opened.write(write);
-        errors.try_iter().next().map_or(Ok(report), |reason| Err(RecoverError::Write { path, reason }))
+        self.examined.apply(&self.folder, self.bump)
     }
 }
 
 impl fmt::Debug for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { path, recovery, .. } = self;
-        f.debug_struct("Survivor").field("path", path).field("recovery", recovery).finish_non_exhaustive()
+        f.debug_struct("Survivor")
+            .field("path", &self.folder.path())
+            .field("report", self.report())
+            .finish_non_exhaustive()
     }
 }
 
@@ -164,7 +123,7 @@ impl fmt::Display for Prospect<'_> {
         let old = self.0.report().old_cluster.map_or_else(|| "none".to_owned(), |old| old.to_string());
         writeln!(f, "Node {} ({}) would continue alone.\n", printable(&survivor.name), survivor.id)?;
         writeln!(f, "  cluster            {old}, would be {new_cluster}")?;
-        writeln!(f, "  role               {}", role(self.0.role()))?;
+        writeln!(f, "  role               {}", role(self.0.examined.role()))?;
         if let Some(index) = removed_by {
             writeln!(
                 f,
@@ -196,6 +155,20 @@ impl fmt::Display for Prospect<'_> {
 /// The instructions for the operator after the recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct Outlook<'a>(pub &'a Report);
+
+impl Outlook<'_> {
+    /// The same instructions with the tools of etcd.
+    #[must_use]
+    pub fn for_etcd(self) -> String {
+        let Report { survivor, new_cluster, configuration, .. } = self.0;
+        format!(
+            "Done: {} is the only voter of cluster {new_cluster} (entry {configuration}). Start it as before. If its peer \
+             URL has changed, run etcdctl member update. Then add the other nodes, one at a time: run etcdctl member add, \
+             and start the node with the printed variables and an empty data folder.",
+            printable(&survivor.name)
+        )
+    }
+}
 
 impl fmt::Display for Outlook<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -36,7 +36,7 @@ async fn the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() 
     assert_eq!(client.prefix("leased/").next_page().await.unwrap().unwrap().records.len(), 2);
     let listed = client.leases().await.unwrap();
     let listed: Vec<_> = listed.iter().map(|status| (status.lease, status.keys)).collect();
-    assert_eq!(listed, [(lease.id(), 2), (other, 0)]);
+    assert_eq!(listed, [(other, 0), (lease.id(), 2)]);
 
     lease.release().await.unwrap();
     let granted = Instant::now();

@@ -68,14 +68,24 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders()
     let after = cluster.nodes[survivor].serves().await;
     assert!(after.cluster_id != before.cluster_id && after.term > before.term && after.members.len() == 1);
     cluster.nodes[behind].says("this node's cluster has ended").await;
-    cluster.nodes[behind].kill();
+    assert_eq!(cluster.nodes[behind].ended().await.code(), Some(1));
     let written = load.check(&cluster).await;
     println!("{written} tokens acknowledged");
 
     // With its old data folder, a lost member must refuse to start, and print the commands with which it can
     // join the new cluster.
     let stale = others[0];
-    let said = refused(&cluster.nodes[stale]);
+    let entries = |node: &Node| {
+        let listed = kvd().args(["inspect", "log", "--entries"]).arg(&node.dir).output().unwrap();
+        assert!(listed.status.success() && !listed.stdout.is_empty(), "{listed:?}");
+        listed.stdout
+    };
+    let expected = entries(&cluster.nodes[stale]);
+    cluster.nodes[stale].start();
+    assert_eq!(cluster.nodes[stale].ended().await.code(), Some(1));
+    assert!(entries(&cluster.nodes[stale]) == expected, "the log has changed");
+    says(&refused(&cluster.nodes[stale]), &["this node's cluster has ended"]);
+    let said = cluster.nodes[stale].log().lines().last().unwrap().to_owned();
     says(
         &said,
         &[before.cluster_id.as_ref().unwrap(), after.cluster_id.as_ref().unwrap(), "kvctl member add"],

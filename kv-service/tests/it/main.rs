@@ -1,5 +1,6 @@
 //! Tests with real `kvd` processes, real sockets and real disks.
 
+mod addresses;
 mod backup;
 mod bad_starts;
 mod browser;
@@ -45,6 +46,7 @@ mod rude_callers;
 mod sessions;
 mod shell;
 mod slow;
+mod split_brain;
 mod store;
 mod strangers;
 mod supervision;

@@ -30,3 +30,17 @@ async fn a_node_reports_that_it_serves_works_and_stops() {
     while next(&systemd).await != "STOPPING=1" {}
     assert!(node.ended().await.success());
 }
+
+#[tokio::test]
+async fn with_the_membership_of_etcd_a_node_is_ready_only_when_it_serves() {
+    let mut cluster = Cluster::plan(2, &["--etcd-membership"]);
+    let path = cluster.scratch().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    let node = &mut cluster.nodes[0];
+    node.spawn(node.command().env("NOTIFY_SOCKET", &path)).unwrap();
+    node.serves().await;
+    assert!(systemd.try_recv(&mut [0; 64]).is_err(), "the node is alone");
+    cluster.nodes[1].start();
+    assert_eq!(next(&systemd).await, "READY=1");
+    assert!(cluster.nodes[0].serves().await.leader_id.is_some());
+}

@@ -33,7 +33,7 @@ pub(crate) struct Args {
     /// Begin with the seeds that noticed the bugs when docs/seeded-bugs.md was made
     #[arg(long)]
     quick: bool,
-    /// Plant the bugs of kv-service instead, and simulate whole nodes
+    /// Plant the bugs of kv-service and raft-net instead, and simulate whole nodes
     #[arg(long, conflicts_with_all = ["quick", "table"])]
     service: bool,
 }

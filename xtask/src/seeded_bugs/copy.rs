@@ -47,7 +47,7 @@ impl Copy {
     /// # Errors
     /// The errors of [`build`](Self::build).
     pub(crate) fn build_service() -> Result<Self> {
-        Self::of(&[SERVICE], "seeded-service", "test", &["--lib", "--no-run"])
+        Self::of(&SERVICE, "seeded-service", "test", &["--lib", "--no-run"])
     }
 
     fn of(crates: &[&'static str], folder: &str, subcommand: &str, targets: &[&str]) -> Result<Self> {
@@ -76,7 +76,7 @@ impl Copy {
 
     /// The command that simulates `seeds` with a bug. It prints `RULE after COUNT seeds` if a check fails.
     pub(crate) fn simulator(&self, planted: &Planted, Range { start, end }: Range<u64>) -> Command {
-        let is_service = planted.home == SERVICE;
+        let is_service = SERVICE.contains(&planted.home);
         let mut command = self.program(if is_service { "kv_service" } else { "sim" }, planted);
         match is_service {
             true => command

@@ -7,7 +7,7 @@ use crate::seeded_bugs::{CRATES, Edit, Fault, SERVICE, catalogue, parse, plant};
 
 /// Checks that the catalogues of seeded bugs can be parsed, and that all their edits apply to the source.
 pub(crate) fn seeded_bugs(tree: &Tree) -> Vec<Finding> {
-    CRATES.iter().chain([&SERVICE]).flat_map(|name| check(tree, name)).collect()
+    CRATES.iter().chain(&SERVICE).flat_map(|name| check(tree, name)).collect()
 }
 
 fn check(tree: &Tree, name: &str) -> Vec<Finding> {

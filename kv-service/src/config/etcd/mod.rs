@@ -5,6 +5,7 @@
 mod cluster;
 pub(super) mod folder;
 mod given;
+pub(super) mod recover;
 pub(super) mod restore;
 mod syntax;
 mod table;
@@ -28,8 +29,9 @@ const VERSION: &str = "3.6.0";
 
 /// The settings that keep their variables `KV_…`, because no flag of etcd expresses them. The other
 /// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
-pub(super) const TUNING: [&str; 12] = [
+pub(super) const TUNING: [&str; 13] = [
     "client-threads",
+    "create-at-once",
     "history-size",
     "lease-drift",
     "log",

@@ -168,10 +168,7 @@ const TABLE: &[Group] = &[
         &[("log-format", Choice(&["json", "console"]))],
         Converted("sets `--log-format`; default `json`. The messages are those of kvd"),
     ),
-    (
-        &[("force-new-cluster", Switch)],
-        Refused("run kvd recover once, and start the node without this setting"),
-    ),
+    (&[("force-new-cluster", Switch)], Same("force-new-cluster")),
     (
         &[
             ("enable-v2", Switch),

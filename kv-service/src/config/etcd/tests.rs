@@ -120,7 +120,6 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
 #[test]
 fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
     for (line, reason) in [
-        ("--force-new-cluster", "kvd recover"),
         ("ETCD_ENABLE_V2=true", "ETCD_ENABLE_V2 is refused"),
         ("--proxy=readonly", "v2"),
         ("--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls has no value"),

@@ -1,266 +1,295 @@
-//! Decides whether a new node creates a cluster. The decision is a pure function of its inputs.
+//! Decides what a node does at its start, for `kvd run`, `kvd etcd` and `Replica`. The decision is a pure function
+//! of the data folder, the flags and the answers of other nodes. The table in docs/members.md comes from it.
 //!
-//! Invariant (one-founder): of all nodes with the same `--join` list, only one writes a first
-//! configuration. That node is the founder: the node whose listed address is the first in sorted
-//! order. The founder waits until all listed nodes are connected. Each listed node must have
-//! reported its id, must have the same list, and must not belong to a cluster yet. If a listed node
-//! belongs to a cluster, no node creates a new cluster.
+//! Invariant (one-founder): of all nodes with the same list, only one writes a first configuration. That node is the
+//! founder: the node whose listed address is the first in sorted order. The founder waits until all listed nodes are
+//! connected, have the same list, and belong to no cluster. So nodes with different lists cannot create two clusters
+//! that have a node in common. A node that only joins removes itself from its list.
 //!
-//! Nodes with different lists cannot create two clusters that have a node in common, because a
-//! founder waits until all listed nodes report the same list.
-//!
-//! A node with `--join-existing` removes itself from its list, so it creates no cluster. A founder that lists
-//! such a node creates no cluster either, because its list differs from that node's list.
+//! Invariant (strict evidence): a member takes its cluster for ended only if another member, at its configured
+//! address and with its own id, has left this cluster by a recovery. Pods reuse addresses, and operators rehearse
+//! recoveries on copies, so no other answer and no caller is evidence. See ADR 0031.
+
+#[cfg(test)]
+mod table;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::time::Duration;
 
-use raft_core::configuration::{Configuration, ConfigurationError, Member, MemberRole};
+use raft_core::configuration::{Configuration, Member};
 use raft_core::types::{ClusterId, NodeId};
+use raft_net::handshake::{NodeLabel, Refusal};
 
-use crate::replica::remedies::{PUT_BACK, REPLACE};
+use super::contacts::{Answers, Contact, Reservation};
+use super::introduction::Introduction;
+use super::reason::{Objection, Reason, Survivor};
+use crate::replica::remedies::Mode;
 
-/// The description of itself that a node sends to other nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Introduction {
-    pub(crate) id: NodeId,
-    /// The newest cluster version that the node is known to support.
-    pub(crate) newest_version: u32,
-    pub(crate) name: String,
-    pub(crate) peer_address: String,
-    pub(crate) client_address: String,
-    /// The peer addresses of the `--join` list. The list contains the node's own address only if
-    /// the node can create a cluster.
-    pub(crate) join: Vec<String>,
-    /// What else must be equal on all nodes of a new cluster: the token, and the restored snapshot.
-    pub(crate) conditions: Vec<String>,
-    pub(crate) cluster_id: Option<ClusterId>,
+/// How long a node that lists only itself waits for callers. Members dial a lost peer once a second, plus the lookup.
+pub(crate) const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(1200);
+
+/// How long a member waits for the other nodes. A node that does not answer must not delay the start for long.
+const MEMBER_WAIT: Duration = Duration::from_secs(1);
+
+/// What the data folder contains.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Folder<'a> {
+    /// No cluster. The node can still replace its id by a reserved one.
+    Empty,
+    /// No cluster, and the id is final. The consensus module runs, so a cluster can add the node.
+    Identified {
+        /// Whether the operator lets the node create its cluster without regard to callers.
+        creates_at_once: bool,
+        /// A member of a cluster that has expected another node at this address, with that cluster and that node.
+        caller: Option<(&'a NodeLabel, ClusterId, NodeId)>,
+    },
+    /// A snapshot of this cluster version that was restored for several members, and no cluster.
+    Restored { version: u32 },
+    /// The cluster that the node's introduction names.
+    Member { members: Option<&'a Configuration>, is_superseded: bool },
 }
 
-/// The state of the connection to a node in the `--join` list.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Contact {
-    /// The node has not answered yet, or its connection broke after an answer.
-    Dialing,
-    /// The last attempt to contact the node has failed, for example because the connection was refused.
-    Silent {
-        /// The error of the last attempt to contact the node.
-        why: String,
-    },
-    /// The node has answered and is connected.
-    Met {
-        /// The node's description of itself.
-        introduction: Introduction,
-        /// The reason why the listed node does not accept this node as a member, or `None` if it has no
-        /// objection.
-        objection: Option<String>,
-    },
+/// Everything on which the decision depends.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Facts<'a> {
+    pub(crate) mode: Mode,
+    pub(crate) own: &'a Introduction,
+    pub(crate) folder: Folder<'a>,
+    pub(crate) answers: &'a Answers,
+    pub(crate) waited: Duration,
 }
 
-/// The decision of a new node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// The node must write this first configuration.
+    /// The node starts its consensus module with this id.
+    Run(NodeId),
+    /// The node writes this first configuration.
     Found(Configuration),
-    /// The node must not write a configuration yet.
+    /// The restored node is a member of this cluster.
+    Join(ClusterId),
     Wait(Reason),
+    Refuse(Objection),
 }
 
-/// Why a new node does not create a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Reason {
-    #[error(
-        "node {peer} at {address} belongs to cluster {cluster_id}, but this node is not a member of it. It serves no \
-         requests until it is added. If it is new, run kvctl member add. If it is a member that has lost its data folder, \
-         {PUT_BACK} {REPLACE}. The reason from that node: {objection}"
-    )]
-    Stranger { peer: Label, address: String, cluster_id: ClusterId, objection: String },
-    #[error(
-        "node {peer} at {address} belongs to cluster {cluster_id}, which lists this node: waiting for the leader to \
-         connect"
-    )]
-    Expected { peer: Label, address: String, cluster_id: ClusterId },
-    #[error("the node listed as {address} has not answered yet")]
-    Asking { address: String },
-    #[error(
-        "the node listed as {address} does not answer ({why}): start it, or correct --join on every node"
-    )]
-    Silent { address: String, why: String },
-    #[error(
-        "this node was started with --join-existing, but none of the listed nodes that answer belongs to a cluster: it \
-         serves no requests until it is added with kvctl member add"
-    )]
-    JoinsExisting,
-    #[error(
-        "node {peer} at {address} has another --join list: {} (this node: {}): use the same list on every node",
-        .found.join(", "), .expected.join(", ")
-    )]
-    OtherList { peer: Label, address: String, found: Vec<String>, expected: Vec<String> },
-    #[error(
-        "node {peer} answers at {address}, but reports {found} as its address: correct its --peer or --advertise-peer, \
-         or --join on every node"
-    )]
-    OtherAddress { peer: Label, address: String, found: String },
-    #[error(
-        "node {peer} at {address} starts {}, but this node starts {}: use the same cluster token on every node, and \
-         restore the same file with the same options on all of them or on none",
-        listed(.found), listed(.expected)
-    )]
-    OtherConditions { peer: Label, address: String, found: Vec<String>, expected: Vec<String> },
-    #[error(
-        "the node at {address} belongs to a cluster that does not list this restored node. If that lasts, stop and \
-         restore all members, or empty this node's data folder and add it as a new member"
-    )]
-    NotRestored { address: String },
-    #[error("{first} and {second} are addresses of the same node, {id}: correct --join on every node")]
-    SameNode { id: NodeId, first: String, second: String },
-    /// The nodes do not form a valid configuration. For example, two nodes have the same name.
-    #[error("the listed nodes cannot form a cluster: {source}; correct their --name")]
-    Members { source: ConfigurationError },
-    #[error(
-        "waiting for the node at {founder} to create the cluster, because its address is the first in sorted order"
-    )]
-    Founder { founder: String },
-}
-
-fn listed(conditions: &[String]) -> String {
-    if conditions.is_empty() { "without a token or a snapshot".to_owned() } else { conditions.join(" and ") }
-}
-
-impl Reason {
-    /// Whether the wait ends only after an action of the operator.
-    pub(crate) const fn wants_an_operator(&self) -> bool {
-        !matches!(
-            self,
-            Self::Expected { .. } | Self::Asking { .. } | Self::Silent { .. } | Self::Founder { .. }
-        )
-    }
-}
-
-/// A node's name and id, for messages.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Label {
-    name: String,
-    id: NodeId,
-}
-
-impl fmt::Display for Label {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.name, self.id)
-    }
-}
-
-impl Introduction {
-    fn label(&self) -> Label {
-        Label { name: self.name.clone(), id: self.id }
-    }
-
-    fn member(&self) -> Member {
-        Member {
-            id: self.id,
-            role: MemberRole::Voter,
-            newest_version: self.newest_version,
-            name: self.name.clone(),
-            peer_address: self.peer_address.clone(),
-            client_address: self.client_address.clone(),
+pub(crate) fn decide(facts: Facts<'_>) -> Decision {
+    let Facts { own, answers, waited, .. } = facts;
+    match facts.folder {
+        Folder::Empty => claim(facts),
+        Folder::Identified { creates_at_once, caller } => {
+            let callers = || match caller {
+                _ if creates_at_once || !own.lists_only_itself() => None,
+                Some((caller, cluster_id, expected)) => {
+                    Some(Reason::Called { caller: caller.clone(), cluster_id, expected })
+                }
+                None => (waited < LONE_FOUNDER_WAIT).then_some(Reason::Listening),
+            };
+            cluster_there(own, answers)
+                .or_else(callers)
+                .map_or_else(|| found(own, answers, None), Decision::Wait)
         }
+        Folder::Restored { version } => {
+            restored_cluster(answers).unwrap_or_else(|| found(own, answers, Some(version)))
+        }
+        Folder::Member { members, is_superseded } => match own.cluster_id {
+            Some(own) if is_superseded => Decision::Refuse(Objection::Superseded { own, by: None }),
+            _ => resume(facts, members),
+        },
     }
 }
 
-/// Decides whether the node `own` creates a cluster. `own.join` must be sorted. `contacts` contains
-/// the state of the connection to every other address in `own.join`.
-pub(crate) fn decide(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
-    match why_not(own, contacts) {
-        Some(reason) => Decision::Wait(reason),
-        None => found(own, contacts),
+/// Decides the id of a node with an empty folder.
+fn claim(Facts { mode, own, answers, .. }: Facts<'_>) -> Decision {
+    let is_etcd = mode == Mode::Etcd;
+    if mode == Mode::Library || !is_etcd && own.lists_itself() {
+        return Decision::Run(own.id);
     }
-}
-
-fn found(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
-    let members: Vec<_> =
-        met(contacts).map(|(_, peer, _)| peer).chain([own]).map(Introduction::member).collect();
-    let version = members.iter().map(|member| member.newest_version).fold(own.newest_version, u32::min);
-    match Configuration::new(version, members) {
-        Ok(configuration) => Decision::Found(configuration),
-        Err(source) => Decision::Wait(Reason::Members { source }),
-    }
-}
-
-fn why_not(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Option<Reason> {
-    cluster_there(contacts)
-        .or_else(|| (!own.join.contains(&own.peer_address)).then_some(Reason::JoinsExisting))
-        .or_else(|| met(contacts).find_map(|(address, peer, _)| mismatch(own, address, peer)))
-        .or_else(|| same_node(own, contacts))
-        .or_else(|| out_of_reach(own, contacts))
-        .or_else(|| other_founder(own))
-}
-
-fn met(
-    contacts: &BTreeMap<String, Contact>,
-) -> impl Iterator<Item = (&String, &Introduction, Option<&String>)> {
-    contacts.iter().filter_map(|(address, contact)| match contact {
-        Contact::Met { introduction, objection } => Some((address, introduction, objection.as_ref())),
-        Contact::Dialing | Contact::Silent { .. } => None,
+    let decided = answers.reservations.values().find_map(|reservation| match reservation.clone() {
+        Reservation::Granted(id) => Some(Decision::Run(id)),
+        // The operator of `kvd run` adds a node after its start.
+        Reservation::Missing | Reservation::Taken { .. } if !is_etcd => Some(Decision::Run(own.id)),
+        Reservation::Missing => {
+            Some(Decision::Refuse(Objection::NotAdded { address: own.peer_address.clone() }))
+        }
+        Reservation::Taken { id, name } => Some(Decision::Refuse(Objection::Bootstrapped { id, name })),
+        Reservation::Denied(denial) => Some(Decision::Refuse(Objection::Denied(denial))),
+        Reservation::Open { .. } => None,
+    });
+    let is_awaited =
+        |(_, open): &(_, &Reservation)| is_etcd || **open == Reservation::Open { is_reserved: true };
+    let open = answers.reservations.iter().find(is_awaited).map(|(address, _)| address);
+    let needed = open.or_else(|| own.others().next().filter(|_| is_etcd && !own.lists_itself()));
+    decided.unwrap_or_else(|| match (answers.pending(), needed) {
+        (_, Some(address)) => {
+            let why = match answers.contacts.get(address) {
+                Some(Contact::Silent { why }) => why.clone(),
+                Some(Contact::Met { .. }) => "it has no leader, or an older program".to_owned(),
+                Some(Contact::Dialing) | None => {
+                    return Decision::Wait(Reason::Asking { address: address.clone() });
+                }
+            };
+            Decision::Wait(Reason::NoReservation { address: address.clone(), why })
+        }
+        (Some(address), None) => Decision::Wait(Reason::Asking { address: address.clone() }),
+        (None, None) => Decision::Run(own.id),
     })
 }
 
-/// Returns a reason to wait if a listed node already belongs to a cluster. If there are several
-/// reasons, prefers [`Reason::Stranger`], because that reason needs an action of the operator.
-fn cluster_there(contacts: &BTreeMap<String, Contact>) -> Option<Reason> {
-    let mut expected = None;
-    for (address, peer, objection) in met(contacts) {
-        let Some(cluster_id) = peer.cluster_id else { continue };
-        let (address, peer) = (address.clone(), peer.label());
+/// Decides whether a member runs.
+fn resume(Facts { mode, own, answers, waited, .. }: Facts<'_>, members: Option<&Configuration>) -> Decision {
+    let Some(cluster_id) = own.cluster_id else { return Decision::Run(own.id) };
+    if let Some(objection) = members.and_then(|members| unfit(mode, own, members)) {
+        return Decision::Refuse(objection);
+    }
+    let members = members.map_or(&[][..], Configuration::members);
+    let by = answers.met().find_map(|(address, peer, _)| survivor(cluster_id, members, address, peer));
+    if by.is_some() {
+        return Decision::Refuse(Objection::Superseded { own: cluster_id, by });
+    }
+    if answers.met().any(|(_, peer, _)| peer.cluster_id == own.cluster_id) {
+        return Decision::Run(own.id);
+    }
+    if let Some(address) = answers.pending().filter(|_| waited < MEMBER_WAIT) {
+        return Decision::Wait(Reason::Asking { address: address.clone() });
+    }
+    // The list of `kvd run` names the cluster that the operator means. One reused address does not outvote it.
+    let listed = answers.met().filter(|(address, peer, _)| {
+        mode == Mode::Kvd && own.join.contains(address) && !peer.has_left(cluster_id)
+    });
+    let foreign: Vec<_> = listed
+        .filter_map(|(address, peer, _)| {
+            Some((address, peer, peer.cluster_id.filter(|id| !own.has_left(*id))?))
+        })
+        .collect();
+    // Without a list of members, one answer is too few.
+    let others = own.others().count().max(members.len().checked_sub(1).unwrap_or(2));
+    let is_meant =
+        |(.., id): &&(_, _, ClusterId)| 2 * foreign.iter().filter(|(.., other)| other == id).count() > others;
+    foreign.iter().find(is_meant).map_or(Decision::Run(own.id), |&(address, peer, expected)| {
+        let (peer, address) = (peer.label(), address.clone());
+        Decision::Refuse(Objection::OtherCluster { found: cluster_id, peer, address, expected })
+    })
+}
+
+/// Whether the cluster needs a newer program, or the folder belongs to another member.
+fn unfit(mode: Mode, own: &Introduction, members: &Configuration) -> Option<Objection> {
+    let (found, needed) = (own.newest_version, members.cluster_version());
+    if needed > found {
+        return Some(Objection::TooOld { found, needed });
+    }
+    // The log of a new member can end before the entry with its name and its client address.
+    let member = members.member(own.id).filter(|member| !member.client_address.is_empty())?;
+    let may_rename = match mode {
+        Mode::Kvd => false,
+        Mode::Etcd => members.member_named(&own.name).is_none(),
+        // The default name of a replica is its address.
+        Mode::Library => true,
+    };
+    let (found, expected) = (member.name.clone(), own.name.clone());
+    (found != expected && !may_rename).then_some(Objection::OtherMember { id: own.id, found, expected })
+}
+
+/// Whether the node that has answered at `address` is evidence that the cluster `own` has ended.
+pub(super) fn survivor(
+    own: ClusterId,
+    members: &[Member],
+    address: &str,
+    peer: &Introduction,
+) -> Option<Survivor> {
+    // Enforces invariant `strict evidence`.
+    let is_member = members.iter().any(|member| member.id == peer.id && member.peer_address == address);
+    let cluster_id = peer.cluster_id.filter(|_| is_member && peer.has_left(own))?;
+    Some(Survivor { peer: peer.label(), address: address.to_owned(), cluster_id })
+}
+
+/// Decides for a restored node, if a listed node already belongs to a cluster.
+fn restored_cluster(answers: &Answers) -> Option<Decision> {
+    let mut waiting = None;
+    for (address, peer, objection) in answers.met() {
+        let (Some(cluster_id), address) = (peer.cluster_id, address.clone()) else { continue };
         match objection {
-            Some(objection) => {
-                let objection = objection.clone();
-                return Some(Reason::Stranger { peer, address, cluster_id, objection });
+            None => return Some(Decision::Join(cluster_id)),
+            Some(&Refusal::UnknownSender { holder: Some(id), .. }) => {
+                return Some(Decision::Refuse(Objection::RestoredAgain { address, cluster_id, id }));
             }
+            Some(_) => waiting = Some(Decision::Wait(Reason::NotRestored { address })),
+        }
+    }
+    waiting
+}
+
+/// Returns a reason to wait if a listed node already belongs to a cluster. Prefers one that needs the operator.
+fn cluster_there(own: &Introduction, answers: &Answers) -> Option<Reason> {
+    let mut expected = None;
+    for (address, introduction, objection) in answers.met() {
+        let Some(cluster_id) = introduction.cluster_id else { continue };
+        let (address, peer) = (address.clone(), introduction.label());
+        match objection.map(Refusal::to_string) {
+            Some(_) if !own.may_claim_at(introduction) => {
+                return Some(Reason::OtherToken { peer, address, cluster_id });
+            }
+            Some(objection) => return Some(Reason::Stranger { peer, address, cluster_id, objection }),
             None => expected = Some(Reason::Expected { peer, address, cluster_id }),
         }
     }
     expected
 }
 
-fn mismatch(own: &Introduction, address: &str, peer: &Introduction) -> Option<Reason> {
-    let mut found = peer.join.clone();
-    found.sort();
-    if found != own.join {
-        let (peer, address, expected) = (peer.label(), address.to_owned(), own.join.clone());
-        return Some(Reason::OtherList { peer, address, found, expected });
+/// Decides whether the node creates a cluster with the listed nodes, none of which has one. Nodes that have restored
+/// the same file all support its `version`.
+fn found(own: &Introduction, answers: &Answers, version: Option<u32>) -> Decision {
+    let obstacle = (!own.lists_itself())
+        .then_some(Reason::JoinsExisting)
+        .or_else(|| answers.met().find_map(|(address, peer, _)| mismatch(own, address, peer)))
+        .or_else(|| same_node(own, answers))
+        .or_else(|| out_of_reach(own, answers))
+        .or_else(|| other_founder(own));
+    if let Some(reason) = obstacle {
+        return Decision::Wait(reason);
     }
-    if peer.conditions != own.conditions {
-        let (found, expected) = (peer.conditions.clone(), own.conditions.clone());
-        return Some(Reason::OtherConditions {
-            peer: peer.label(),
-            address: address.to_owned(),
-            found,
-            expected,
-        });
-    }
-    (peer.peer_address != address).then(|| Reason::OtherAddress {
-        peer: peer.label(),
-        address: address.to_owned(),
-        found: peer.peer_address.clone(),
-    })
+    let member = |peer: &Introduction| Member {
+        newest_version: version.unwrap_or(peer.newest_version),
+        ..peer.member()
+    };
+    let members: Vec<_> = answers.met().map(|(_, peer, _)| peer).chain([own]).map(member).collect();
+    let version = members.iter().map(|member| member.newest_version).fold(u32::MAX, u32::min);
+    Configuration::new(version, members)
+        .map_or_else(|source| Decision::Wait(Reason::Members { source }), Decision::Found)
 }
 
-fn same_node(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Option<Reason> {
+fn mismatch(own: &Introduction, address: &str, other: &Introduction) -> Option<Reason> {
+    let (peer, address) = (other.label(), address.to_owned());
+    if other.join != own.join {
+        return Some(Reason::OtherList {
+            peer,
+            address,
+            found: other.join.clone(),
+            expected: own.join.clone(),
+        });
+    }
+    if other.statements != own.statements {
+        let (found, expected) = (other.statements.clone(), own.statements.clone());
+        return Some(Reason::OtherStatements { peer, address, found, expected });
+    }
+    let found = other.peer_address.clone();
+    (found != address).then_some(Reason::OtherAddress { peer, address, found })
+}
+
+fn same_node(own: &Introduction, answers: &Answers) -> Option<Reason> {
     let mut seen = BTreeMap::from([(own.id, &own.peer_address)]);
-    met(contacts).find_map(|(address, peer, _)| {
+    answers.met().find_map(|(address, peer, _)| {
         let first = seen.insert(peer.id, address)?;
         Some(Reason::SameNode { id: peer.id, first: first.clone(), second: address.clone() })
     })
 }
 
-/// Returns a reason to wait if this node still needs the answer of a listed node. The founder (the node that
-/// creates the cluster) needs the answers of all nodes. The other nodes need only the answer of the founder.
-fn out_of_reach(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Option<Reason> {
+/// Returns a reason to wait if this node still needs the answer of a listed node. The founder needs the answers of
+/// all nodes. The other nodes need only the answer of the founder.
+fn out_of_reach(own: &Introduction, answers: &Answers) -> Option<Reason> {
     let founder = founder(own);
-    let founds = *founder == own.peer_address;
-    let needed =
-        own.join.iter().filter(|address| **address != own.peer_address && (founds || *address == founder));
-    needed.into_iter().find_map(|address| match contacts.get(address) {
+    let mut needed = own.others().filter(|address| *founder == own.peer_address || *address == founder);
+    needed.find_map(|address| match answers.contacts.get(address) {
         Some(Contact::Met { .. }) => None,
         Some(Contact::Silent { why }) => Some(Reason::Silent { address: address.clone(), why: why.clone() }),
         Some(Contact::Dialing) | None => Some(Reason::Asking { address: address.clone() }),
@@ -274,161 +303,4 @@ fn other_founder(own: &Introduction) -> Option<Reason> {
 
 fn founder(own: &Introduction) -> &String {
     own.join.iter().min().unwrap_or(&own.peer_address)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::CLUSTER_VERSION;
-
-    const LIST: [&str; 3] = ["a:1", "b:1", "c:1"];
-
-    fn node(number: u64) -> Introduction {
-        let at = usize::try_from(number - 1).unwrap();
-        Introduction {
-            newest_version: CLUSTER_VERSION,
-            id: NodeId::new(number).unwrap(),
-            name: format!("n{number}"),
-            peer_address: LIST[at].to_owned(),
-            client_address: format!("client-{number}:1"),
-            join: LIST.map(str::to_owned).to_vec(),
-            conditions: Vec::new(),
-            cluster_id: None,
-        }
-    }
-
-    fn met(introduction: Introduction) -> Contact {
-        Contact::Met { introduction, objection: None }
-    }
-
-    fn silent() -> Contact {
-        Contact::Silent { why: "connection refused".to_owned() }
-    }
-
-    /// Returns the decision of node `own`. `others` holds the state of its connections to the other
-    /// two nodes.
-    fn decision(own: u64, others: [Contact; 2]) -> Decision {
-        let own = node(own);
-        let addresses = LIST.iter().filter(|address| **address != own.peer_address);
-        decide(&own, &addresses.map(|address| (*address).to_owned()).zip(others).collect())
-    }
-
-    fn reason(own: u64, others: [Contact; 2]) -> Reason {
-        match decision(own, others) {
-            Decision::Wait(reason) => reason,
-            Decision::Found(configuration) => panic!("creates a cluster: {configuration:?}"),
-        }
-    }
-
-    #[test]
-    fn the_founder_creates_the_cluster_when_all_listed_nodes_have_answered() {
-        let Decision::Found(configuration) = decision(1, [met(node(2)), met(node(3))]) else {
-            panic!("no cluster is created");
-        };
-        let members: Vec<_> = configuration.members().iter().map(|member| &member.client_address).collect();
-        assert_eq!(members, ["client-1:1", "client-2:1", "client-3:1"]);
-        assert!(configuration.members().iter().all(|member| member.role == MemberRole::Voter));
-        assert_eq!(configuration.cluster_version(), CLUSTER_VERSION);
-    }
-
-    #[test]
-    fn a_new_cluster_has_the_version_of_its_oldest_program() {
-        let old = Introduction { newest_version: 1, ..node(3) };
-        let Decision::Found(configuration) = decision(1, [met(node(2)), met(old)]) else {
-            panic!("no cluster is created");
-        };
-        assert_eq!(configuration.cluster_version(), 1);
-    }
-
-    #[test]
-    fn a_single_listed_node_creates_its_cluster_at_once() {
-        let own = Introduction { join: vec!["a:1".to_owned()], ..node(1) };
-        assert!(matches!(decide(&own, &BTreeMap::new()), Decision::Found(_)));
-    }
-
-    #[test]
-    fn no_cluster_is_created_with_a_node_that_does_not_list_itself() {
-        let others = || LIST[1..].iter().map(|address| (*address).to_owned()).collect();
-        let joining = Introduction { join: others(), ..node(1) };
-        let alike = |number| Introduction { join: others(), ..node(number) };
-        let contacts = BTreeMap::from([("b:1".to_owned(), met(alike(2))), ("c:1".to_owned(), met(alike(3)))]);
-        assert_eq!(decide(&joining, &contacts), Decision::Wait(Reason::JoinsExisting));
-        let joining = Introduction { join: vec!["a:1".to_owned(), "b:1".to_owned()], ..node(3) };
-        let found = reason(1, [met(node(2)), met(joining)]);
-        assert!(matches!(found, Reason::OtherList { .. }), "{found}");
-    }
-
-    #[test]
-    fn only_the_first_node_of_the_list_creates_a_cluster() {
-        for (own, others) in [(2, [met(node(1)), met(node(3))]), (3, [met(node(1)), met(node(2))])] {
-            assert_eq!(reason(own, others), Reason::Founder { founder: "a:1".to_owned() });
-        }
-    }
-
-    #[test]
-    fn no_cluster_is_created_while_a_listed_node_does_not_answer() {
-        let waiting = reason(1, [met(node(2)), silent()]);
-        assert!(matches!(&waiting, Reason::Silent { address, .. } if address == "c:1"), "{waiting}");
-        let waiting = reason(1, [met(node(2)), Contact::Dialing]);
-        assert_eq!(waiting, Reason::Asking { address: "c:1".to_owned() });
-        let waiting = reason(2, [silent(), met(node(3))]);
-        assert!(matches!(&waiting, Reason::Silent { address, .. } if address == "a:1"), "{waiting}");
-        let waiting = reason(2, [met(node(1)), silent()]);
-        assert_eq!(
-            waiting,
-            Reason::Founder { founder: "a:1".to_owned() },
-            "the other nodes need only the founder"
-        );
-    }
-
-    #[test]
-    fn no_cluster_is_created_if_a_listed_node_already_belongs_to_one() {
-        let member = Introduction { cluster_id: Some(ClusterId(7)), ..node(3) };
-        for (own, other) in [(1, met(node(2))), (1, silent()), (2, silent()), (2, met(node(1)))] {
-            let found = reason(own, [other, met(member.clone())]);
-            assert!(matches!(found, Reason::Expected { cluster_id: ClusterId(7), .. }), "{found}");
-        }
-        let objection = "the node is not a member".to_owned();
-        let objecting = Contact::Met { introduction: member, objection: Some(objection.clone()) };
-        let expecting = met(Introduction { cluster_id: Some(ClusterId(7)), ..node(2) });
-        let found = reason(1, [expecting, objecting]);
-        assert!(matches!(&found, Reason::Stranger { objection: told, .. } if *told == objection), "{found}");
-    }
-
-    #[test]
-    fn no_cluster_is_created_while_the_lists_differ() {
-        let other = Introduction { join: vec!["a:1".to_owned(), "b:1".to_owned()], ..node(2) };
-        for own in [1, 3] {
-            let others = if own == 1 {
-                [met(other.clone()), met(node(3))]
-            } else {
-                [met(node(1)), met(other.clone())]
-            };
-            assert!(matches!(reason(own, others), Reason::OtherList { .. }));
-        }
-        let reversed = Introduction { join: node(2).join.into_iter().rev().collect(), ..node(2) };
-        assert!(
-            matches!(decision(1, [met(reversed), met(node(3))]), Decision::Found(_)),
-            "the order of the list has no effect"
-        );
-    }
-
-    #[test]
-    fn no_cluster_is_created_if_an_address_belongs_to_another_node() {
-        let found = reason(1, [met(node(3)), met(node(3))]);
-        assert!(matches!(found, Reason::OtherAddress { .. }), "{found}");
-        let copy = Introduction { id: node(2).id, ..node(3) };
-        let found = reason(1, [met(node(2)), met(copy)]);
-        assert!(matches!(found, Reason::SameNode { .. }), "{found}");
-        let own_copy = Introduction { id: node(1).id, ..node(3) };
-        let found = reason(1, [met(node(2)), met(own_copy)]);
-        assert!(matches!(found, Reason::SameNode { .. }), "{found}");
-    }
-
-    #[test]
-    fn no_cluster_is_created_while_two_nodes_have_the_same_name() {
-        let namesake = Introduction { name: "n2".to_owned(), ..node(3) };
-        let found = reason(1, [met(node(2)), met(namesake)]);
-        assert!(matches!(found, Reason::Members { source: ConfigurationError::Name { .. } }), "{found}");
-    }
 }

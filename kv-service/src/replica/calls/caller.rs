@@ -10,16 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use raft_core::types::{ClusterId, NodeId};
-use raft_net::connector::Connector;
-use raft_net::{Local, PeerStream, open_stream};
+use raft_net::{PeerStream, Peers};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 
 use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Wire};
 use super::{Answer, AnswerStart, Message, PING};
-
-/// The time limit for connecting and the handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The interval at which a stream checks that the other node sends bytes.
 const CHECK: Duration = Duration::from_millis(500);
@@ -49,10 +45,9 @@ pub(crate) enum CallError {
 pub(crate) struct Calls(Arc<Shared>);
 
 struct Shared {
-    local: Local,
-    connector: Arc<dyn Connector>,
-    /// The queue of each stream, by the peer address. The callers hold the memory of their requests.
-    queues: Mutex<BTreeMap<String, mpsc::UnboundedSender<Request>>>,
+    peers: Peers,
+    /// The queue of each stream, by the peer's id. The callers hold the memory of their requests.
+    queues: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<Request>>>,
 }
 
 type Done = oneshot::Sender<Result<Answer, CallError>>;
@@ -65,21 +60,25 @@ struct Request {
 }
 
 impl Calls {
-    pub(crate) fn new(local: Local, connector: Arc<dyn Connector>) -> Self {
-        Self(Arc::new(Shared { local, connector, queues: Mutex::default() }))
+    pub(crate) fn new(peers: Peers) -> Self {
+        Self(Arc::new(Shared { peers, queues: Mutex::default() }))
     }
 
-    /// Sends a request to the node with this peer address, and waits for its answer until `give_up` completes.
+    pub(crate) fn peers(&self) -> &Peers {
+        &self.0.peers
+    }
+
+    /// Sends a request to the peer `to`, and waits for its answer until `give_up` completes.
     /// `cluster` is the cluster of this node.
     pub(crate) async fn call(
         &self,
-        address: &str,
+        to: NodeId,
         cluster: Option<ClusterId>,
         message: Message,
         give_up: impl Future<Output = ()>,
     ) -> Result<Answer, CallError> {
         let ((done, answered), is_claimed) = (oneshot::channel(), Arc::<AtomicBool>::default());
-        self.enqueue(address, Request { cluster, message, is_claimed: Arc::clone(&is_claimed), done });
+        self.enqueue(to, Request { cluster, message, is_claimed: Arc::clone(&is_claimed), done });
         let answered = tokio::select! {
             biased;
             answered = answered => answered.ok(),
@@ -91,10 +90,10 @@ impl Calls {
         })
     }
 
-    fn enqueue(&self, address: &str, request: Request) {
+    fn enqueue(&self, to: NodeId, request: Request) {
         // A panic never leaves the map invalid, so a poisoned lock is safe to use.
         let mut queues = self.0.queues.lock().unwrap_or_else(PoisonError::into_inner);
-        let request = match queues.get(address) {
+        let request = match queues.get(&to) {
             Some(queue) => match queue.send(request) {
                 Ok(()) => return,
                 Err(ended) => ended.0,
@@ -105,24 +104,32 @@ impl Calls {
         // The send cannot fail, because the receiver exists.
         drop(queue.send(request));
         queues.retain(|_, queue| !queue.is_closed());
-        queues.insert(address.to_owned(), queue);
-        tokio::spawn(run(self.0.local.clone(), Arc::clone(&self.0.connector), address.to_owned(), requests));
+        queues.insert(to, queue);
+        tokio::spawn(run(self.0.peers.clone(), to, requests));
+    }
+}
+
+/// Sends one request to a node that need not be a peer, and waits for its answer for at most `limit`.
+pub(crate) async fn call_once(stream: PeerStream, request: &Message, limit: Duration) -> Option<Message> {
+    let mut wire = Wire::new(stream.stream, ANSWER_LIMITS, REQUEST_LIMITS);
+    wire.push(&(PING + 1, None::<ClusterId>), request).ok()?;
+    let deadline = Instant::now() + limit;
+    loop {
+        timeout_at(deadline, wire.transfer()).await.ok()?.ok()?;
+        if let Some((_, answer)) = wire.pop::<AnswerStart>().ok()? {
+            return Some(answer);
+        }
     }
 }
 
 /// Opens a stream, and uses it until it ends. The requests that are left then fail, because they are dropped.
-async fn run(
-    local: Local,
-    connector: Arc<dyn Connector>,
-    address: String,
-    mut requests: mpsc::UnboundedReceiver<Request>,
-) {
-    match open_stream(&*connector, &address, &local, CONNECT_TIMEOUT).await {
-        Ok(Some(PeerStream { peer, stream, .. })) => {
+async fn run(peers: Peers, to: NodeId, mut requests: mpsc::UnboundedReceiver<Request>) {
+    match peers.open_stream(to).await {
+        Ok(Some(PeerStream { stream, .. })) => {
             let wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
-            let mut link = Link { peer: peer.opening.node.id, wire, waiting: BTreeMap::new(), last_id: PING };
+            let mut link = Link { wire, waiting: BTreeMap::new(), last_id: PING };
             if let Err(error) = link.run(&mut requests).await {
-                tracing::debug!(%address, %error, "the stream for calls to a peer failed");
+                tracing::debug!(%to, %error, "the stream for calls to a peer failed");
             }
         }
         Ok(None) => {
@@ -133,13 +140,12 @@ async fn run(
                 drop(request.done.send(Err(CallError::OldPeer)));
             }
         }
-        Err(error) => tracing::debug!(%address, %error, "cannot open a stream for calls to a peer"),
+        Err(error) => tracing::debug!(%to, %error, "cannot open a stream for calls to a peer"),
     }
 }
 
 /// An open stream.
 struct Link {
-    peer: NodeId,
     wire: Wire,
     waiting: BTreeMap<u64, Done>,
     last_id: u64,
@@ -192,7 +198,7 @@ impl Link {
         while let Some(((id, verdict), message)) = self.wire.pop::<AnswerStart>()? {
             if let Some(done) = self.waiting.remove(&id) {
                 // The send fails if the caller has stopped waiting, which is harmless.
-                drop(done.send(Ok(Answer { from: self.peer, verdict, message })));
+                drop(done.send(Ok(Answer { verdict, message })));
             }
         }
         Ok(())

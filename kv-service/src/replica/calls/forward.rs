@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use raft_core::configuration::Member;
 use raft_core::message::{self, Committed};
 use raft_core::node::Observation;
 use raft_core::transport::TransportEvent;
@@ -60,12 +59,12 @@ impl Forwarder {
     pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
         let (mut observed, mut pause) = (self.observed.clone(), FIRST_PAUSE);
         while Instant::now() < deadline {
-            let known = observed.wait_for(|seen| seen.leader == Some(self.id) || leader(seen).is_some());
+            let known = observed.wait_for(|seen| seen.leader.is_some());
             let Ok(Ok(seen)) = timeout_at(deadline, async { known.await.map(|seen| seen.clone()) }).await
             else {
                 break;
             };
-            let Some(leader) = leader(&seen).filter(|leader| leader.id != self.id) else {
+            let Some(leader) = seen.leader.filter(|leader| *leader != self.id) else {
                 return Forwarded::Leads;
             };
             let is_replaced = |now: &Observation| (now.term, now.leader) != (seen.term, seen.leader);
@@ -79,10 +78,10 @@ impl Forwarder {
                 };
                 _ = timeout_at(deadline, replaced).await;
             };
-            match self.calls.call(&leader.peer_address, seen.cluster_id, request.clone(), give_up).await {
-                Ok(Answer { from, verdict: Verdict::Done { committed }, message }) => {
+            match self.calls.call(leader, seen.cluster_id, request.clone(), give_up).await {
+                Ok(Answer { verdict: Verdict::Done { committed }, message }) => {
                     if let Some(entry) = committed {
-                        self.report_commit(from, entry);
+                        self.report_commit(leader, entry);
                     }
                     return Forwarded::Done(message, committed);
                 }
@@ -108,8 +107,4 @@ impl Forwarder {
         // If the channel is full, the node learns of the commit from the leader's next message.
         drop(self.inbox.try_send(TransportEvent::Message { from, message }));
     }
-}
-
-pub(crate) fn leader(seen: &Observation) -> Option<&Member> {
-    seen.configuration.as_ref()?.member(seen.leader?)
 }

@@ -61,15 +61,16 @@ impl Responder {
     }
 }
 
-/// Serves the streams that the transport accepts, until the transport ends. A node needs only one stream, so
-/// its new stream replaces its old one.
+/// Serves the streams that the transport accepts, until the transport ends. A node needs only one stream to
+/// this peer, so its new stream replaces its old one. A stream for any node replaces only another such stream.
 pub(crate) async fn serve(mut streams: mpsc::Receiver<PeerStream>, handler: Arc<impl Handler>) {
-    let (mut tasks, mut callers) = (JoinSet::new(), VecDeque::<(NodeId, AbortHandle)>::new());
+    let (mut tasks, mut callers) = (JoinSet::new(), VecDeque::<(_, AbortHandle)>::new());
     while let Some(PeerStream { peer, stream, .. }) = streams.recv().await {
         while tasks.try_join_next().is_some() {}
         callers.retain(|(_, task)| !task.is_finished());
         let (caller, handler) = (peer.opening.node, Arc::clone(&handler));
-        let replaced = callers.iter().position(|(id, _)| *id == caller.id);
+        let key = (caller.id, peer.body.receiver);
+        let replaced = callers.iter().position(|(other, _)| *other == key);
         if let Some((_, task)) =
             replaced.or((callers.len() >= MOST_STREAMS).then_some(0)).and_then(|at| callers.remove(at))
         {
@@ -80,7 +81,7 @@ pub(crate) async fn serve(mut streams: mpsc::Receiver<PeerStream>, handler: Arc<
             let Err(error) = serve_stream(id, stream, &handler).await;
             tracing::debug!(%caller, %error, "the stream of a peer's calls ended");
         });
-        callers.push_back((id, task));
+        callers.push_back((key, task));
     }
 }
 

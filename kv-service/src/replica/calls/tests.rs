@@ -2,7 +2,10 @@ use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::node::Submitted;
+use raft_core::transport::Transport;
+use raft_core::types::NodeId;
 use raft_net::connector::{Listener, MemoryNetwork};
 use raft_net::handshake::{self, AnswerBody, Lane, ProtocolRange};
 use raft_net::{ExtraOptions, Local, NetTransport, Options};
@@ -19,7 +22,7 @@ fn local(id: u64) -> Local {
         peer_address: name.clone(),
         client_address: String::new(),
         name,
-        cluster_id: None,
+        cluster_id: Some(ClusterId(1)),
         join: Vec::new(),
     }
 }
@@ -42,21 +45,48 @@ impl Handler for Echo {
     }
 }
 
-/// Starts the transport of node 2. Returns it with the streams that it accepts, and the caller of node 1.
-fn connect() -> (NetTransport, mpsc::Receiver<raft_net::PeerStream>, Calls) {
-    let (network, (sender, streams), mut extra) =
-        (MemoryNetwork::new(), mpsc::channel(4), ExtraOptions::default());
+const N2: NodeId = NodeId::new(2).unwrap();
+/// A member whose configured address is that of node 2.
+const MOVED: NodeId = NodeId::new(3).unwrap();
+
+/// Starts the transport of a node. Returns it with the streams that it accepts.
+fn start(network: &MemoryNetwork, id: u64) -> (NetTransport, mpsc::Receiver<raft_net::PeerStream>) {
+    let ((sender, streams), mut extra) = (mpsc::channel(4), ExtraOptions::default());
     extra.streams = Some(sender);
-    let (listener, connector) = (Box::new(network.listen("n2")), Arc::new(network));
-    let transport = NetTransport::start_with(
-        local(2),
-        Options::default(),
-        extra,
-        connector.clone(),
-        listener,
-        mpsc::channel(4).0,
-    );
-    (transport, streams, Calls::new(local(1), connector))
+    let (listener, connector) =
+        (Box::new(network.listen(&local(id).peer_address)), Arc::new(network.clone()));
+    let (options, events) = (Options::default(), mpsc::channel(4).0);
+    (NetTransport::start_with(local(id), options, extra, connector, listener, events), streams)
+}
+
+/// Starts node 1. Returns its transport and its caller.
+fn caller(network: &MemoryNetwork) -> (NetTransport, Calls) {
+    let member = |id: NodeId| Member {
+        id,
+        role: MemberRole::Voter,
+        newest_version: 1,
+        name: id.to_string(),
+        peer_address: "n2".to_owned(),
+        client_address: String::new(),
+    };
+    let (mut transport, _) = start(network, 1);
+    transport.set_configuration(&Arc::new(Configuration::new(1, vec![member(N2), member(MOVED)]).unwrap()));
+    let calls = Calls::new(transport.peers());
+    (transport, calls)
+}
+
+/// Returns the transports, the streams that node 2 accepts, and the caller of node 1.
+fn connect() -> ([NetTransport; 2], mpsc::Receiver<raft_net::PeerStream>, Calls) {
+    let network = MemoryNetwork::new();
+    let ((second, streams), (first, calls)) = (start(&network, 2), caller(&network));
+    ([first, second], streams, calls)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_at_the_address_of_another_member_gets_no_request() {
+    let (_transports, streams, calls) = connect();
+    tokio::spawn(serve(streams, Arc::<Echo>::default()));
+    assert_eq!(calls.call(MOVED, None, message("a"), pending()).await.unwrap_err(), CallError::NotSent);
 }
 
 #[tokio::test(start_paused = true)]
@@ -64,20 +94,23 @@ async fn a_slow_call_delays_no_other_call_and_does_not_end_the_stream() {
     let ((_transport, streams, calls), echo) = (connect(), Arc::<Echo>::default());
     tokio::spawn(serve(streams, Arc::clone(&echo)));
     let others = async {
-        assert_eq!(calls.call("n2", None, message("a"), pending()).await.unwrap().message, message("a"));
+        assert_eq!(calls.call(N2, None, message("a"), pending()).await.unwrap().message, message("a"));
         sleep(Duration::from_secs(60)).await;
         echo.0.lock().unwrap()[0].send(Verdict::Unknown, Message::default());
     };
-    let (held, ()) = tokio::join!(calls.call("n2", None, message("hold"), pending()), others);
+    let (held, ()) = tokio::join!(calls.call(N2, None, message("hold"), pending()), others);
     assert_eq!(held.unwrap().verdict, Verdict::Unknown);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_caller_learns_whether_its_request_was_sent() {
     let (_transport, _unread, calls) = connect();
-    assert_eq!(calls.call("nowhere", None, message("a"), pending()).await.unwrap_err(), CallError::NotSent);
-    assert_eq!(calls.call("n2", None, message("a"), async {}).await.unwrap_err(), CallError::NotSent);
-    assert_eq!(calls.call("n2", None, message("a"), pending()).await.unwrap_err(), CallError::Lost);
+    assert_eq!(
+        calls.call(NodeId::new(9).unwrap(), None, message("a"), pending()).await.unwrap_err(),
+        CallError::NotSent
+    );
+    assert_eq!(calls.call(N2, None, message("a"), async {}).await.unwrap_err(), CallError::NotSent);
+    assert_eq!(calls.call(N2, None, message("a"), pending()).await.unwrap_err(), CallError::Lost);
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,16 +118,19 @@ async fn a_node_of_protocol_1_gets_no_request() {
     let network = MemoryNetwork::new();
     let mut listener = network.listen("n2");
     tokio::spawn(async move {
-        let mut stream = listener.accept().await.unwrap().stream;
-        let mut hello = local(2).hello(Lane::Greeting, None);
-        hello.opening.protocol = ProtocolRange { oldest: 1, newest: 1 };
-        let body = AnswerBody::Welcome { hello: hello.body, objection: None };
-        let mut out = raft_net::frame::WriteBuffer::new(handshake::HELLO_LIMITS);
-        out.push_raw(b"RFT\x01");
-        handshake::Answer { opening: hello.opening, body }.encode(&mut out).unwrap();
-        stream.write_all_buf(&mut out).await.unwrap();
-        pending::<()>().await;
+        let mut open = Vec::new();
+        loop {
+            let mut stream = listener.accept().await.unwrap().stream;
+            let mut hello = local(2).hello(Lane::Greeting, None);
+            hello.opening.protocol = ProtocolRange { oldest: 1, newest: 1 };
+            let body = AnswerBody::Welcome { hello: hello.body, objection: None };
+            let mut out = raft_net::frame::WriteBuffer::new(handshake::HELLO_LIMITS);
+            out.push_raw(b"RFT\x01");
+            handshake::Answer { opening: hello.opening, body }.encode(&mut out).unwrap();
+            stream.write_all_buf(&mut out).await.unwrap();
+            open.push(stream);
+        }
     });
-    let calls = Calls::new(local(1), Arc::new(network));
-    assert_eq!(calls.call("n2", None, message("a"), pending()).await.unwrap_err(), CallError::OldPeer);
+    let (_transport, calls) = caller(&network);
+    assert_eq!(calls.call(N2, None, message("a"), pending()).await.unwrap_err(), CallError::OldPeer);
 }

@@ -71,11 +71,11 @@ impl<F: Fs> DataFolder<F> {
         self.remove(&self.path, SEED)
     }
 
-    fn list(&self, dir: &Path) -> Result<Vec<String>, FolderError> {
+    pub(super) fn list(&self, dir: &Path) -> Result<Vec<String>, FolderError> {
         unless_missing(self.fs.read_dir(dir)).map_err(failed("list the folder", dir, ALLOW_ACCESS))
     }
 
-    fn remove(&self, dir: &Path, name: &str) -> Result<(), FolderError> {
+    pub(super) fn remove(&self, dir: &Path, name: &str) -> Result<(), FolderError> {
         let path = dir.join(name);
         unless_missing(self.fs.remove_file(&path)).map_err(failed("remove the file", &path, ALLOW_ACCESS))?;
         self.sync(dir)

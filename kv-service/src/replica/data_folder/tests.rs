@@ -13,11 +13,11 @@ fn a_fresh_folder_gets_an_id_and_keeps_it() {
     let open =
         || DataFolder::lock(&path).unwrap().open(&LogOptions::default(), &sinks, Peers::Unknown).unwrap();
     let first = open();
-    assert!(first.is_fresh && first.cluster_id().is_none());
+    assert!(first.cluster_id().is_none());
     let id = first.node_id;
     drop(first);
     let again = open();
-    assert_eq!((again.is_fresh, again.node_id), (false, id));
+    assert_eq!(again.node_id, id);
 }
 
 #[test]

@@ -19,6 +19,9 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::protocol::{Body, Credentials, decode_head};
 
 use super::kv;
+use tokio::time::{Instant, sleep};
+
+use crate::limits::FAILED_STEP_BACKOFF;
 use crate::server::rpc::call::{Call, unexpected};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
@@ -28,7 +31,16 @@ pub(crate) async fn authenticate(
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Status> {
     let service = Arc::clone(&call.api.service);
-    let access = service.sure_access().await.map_err(|refusal| errors::refused(&refusal))?;
+    // A failed login ends the watches of etcd's Go client permanently, so the call waits for the first leader.
+    let access = loop {
+        match service.sure_access().await {
+            Ok(access) => break access,
+            Err(_) if Instant::now() + FAILED_STEP_BACKOFF < call.deadline => {
+                sleep(FAILED_STEP_BACKOFF).await
+            }
+            Err(refusal) => return Err(errors::refused(&refusal)),
+        }
+    };
     if !access.is_enabled() {
         return Err(Status::new(Code::FailedPrecondition, "etcdserver: authentication is not enabled"));
     }

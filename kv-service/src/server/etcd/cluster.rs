@@ -8,13 +8,12 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::protocol::{Body, ChangeRefusal, MemberChange, Refusal};
 use raft_core::configuration;
 use raft_core::types::NodeId;
-use tokio::time::{Instant, sleep};
 
-use crate::limits::{MAX_PEER_URLS_BYTES, MEMBER_REMOVAL_BACKOFF};
-use crate::replica::address::url::{Url, Urls};
-use crate::replica::roster::{Applicant, Denial, Details, Edit, IdSource, Port, is_learner};
+use crate::limits::MAX_PEER_URLS_BYTES;
+use crate::membership::roster::{Applicant, Denial, Details, Edit, IdSource, Port, is_learner};
+use crate::membership::url::{Url, Urls};
 use crate::server::rpc::call::Call;
-use crate::server::rpc::errors::{change_in_progress, failed, invalid, refused};
+use crate::server::rpc::errors::{failed, invalid, refused};
 use crate::server::rpc::status::{Code, Status};
 use crate::service::Service;
 
@@ -46,7 +45,7 @@ pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<Mem
 /// The node that waits at `address` to be added under its own id. In etcd's order, a node that runs there is a
 /// removed member whose folder is about to be emptied.
 async fn newcomer(service: &Service, address: &str) -> Option<Applicant> {
-    if service.parts().profile.like_etcd {
+    if service.parts().profile.is_like_etcd() {
         return None;
     }
     let (node, port) = (service.ask_newcomer(address).await?, |address| Port { address, urls: Vec::new() });
@@ -64,13 +63,7 @@ pub(crate) async fn remove(
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
     let changes = vec![MemberChange::Remove { id: request.id }];
-    // Nodes change the members by themselves, for example to publish their URLs. etcd's clients do not retry.
-    while let Err(status) = call.ask(Body::ChangeMembers { changes: changes.clone(), force: false }).await {
-        if status != change_in_progress() || Instant::now() + MEMBER_REMOVAL_BACKOFF >= call.deadline {
-            return Err(status);
-        }
-        sleep(MEMBER_REMOVAL_BACKOFF).await;
-    }
+    call.ask(Body::ChangeMembers { changes, force: false }).await?;
     // A node that has removed itself gets no further entries, so it cannot catch up.
     if request.id != call.api.service.local().node_id.get() {
         call.catch_up().await?;

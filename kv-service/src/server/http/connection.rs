@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::BytesMut;
-use hyper::Request;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raft_net::connector::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 
 use super::{http2, routes};
@@ -21,6 +22,8 @@ use crate::limits::{MAX_HTTP_HEADER_BYTES, STALL_TIMEOUT};
 use crate::server::error::ConnectionError;
 use crate::server::rpc::Api;
 use crate::server::rpc::body::Incoming;
+use crate::server::rpc::responses::Outgoing;
+use crate::service::{Account, GrpcCalls};
 
 /// The HTTP version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,11 +43,23 @@ pub(crate) async fn serve(
     version: Version,
     api: Api,
 ) -> Result<(), ConnectionError> {
-    let mut stopping = api.stopping.clone();
-    let calls = Arc::clone(api.service.grpc_calls());
+    let (stopping, calls) = (api.stopping.clone(), Arc::clone(api.service.grpc_calls()));
     let (account, api) = (Arc::clone(&api.client.memory), Arc::new(api));
-    let stream = Sniffed { first, stream, stall: None };
     let answer = move |request| routes::answer(Arc::clone(&api), version, request);
+    serve_with(stream, first, version, account, calls, stopping, answer).await
+}
+
+/// Like [`serve`], with any handler.
+pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
+    stream: BoxStream,
+    first: BytesMut,
+    version: Version,
+    account: Arc<Account>,
+    calls: Arc<GrpcCalls>,
+    mut stopping: watch::Receiver<bool>,
+    answer: impl Fn(Request<Incoming>) -> F,
+) -> Result<(), ConnectionError> {
+    let stream = Sniffed { first, stream, stall: None };
     if version == Version::Http2 {
         return Ok(Box::pin(http2::serve(Box::new(stream), account, calls, stopping, answer)).await?);
     }

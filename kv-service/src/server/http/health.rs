@@ -23,6 +23,7 @@ enum Check {
     Alive,
     NoCorruption,
     SerializableRead,
+    /// The node reaches the leader, for reads and for writes.
     LinearizableRead,
     Voter,
 }
@@ -52,7 +53,11 @@ impl Check {
                 require(is_sound, "alarm activated: CORRUPT")
             }
             Self::SerializableRead => call.header().await.map(drop).map_err(|status| status.text.into()),
-            Self::LinearizableRead => call.catch_up().await.map_err(|status| status.text.into()),
+            Self::LinearizableRead => {
+                call.catch_up().await.map_err(|status| status.text)?;
+                let reached = call.api.service.reach_leader(call.deadline).await;
+                reached.map_err(|refusal| format!("the node cannot forward writes to the leader: {refusal}"))
+            }
             Self::Voter => require(!service.is_learner(), "not supported for learner"),
         }
     }

@@ -157,7 +157,7 @@ impl Node {
         let forwarder = Forwarder {
             peers: Default::default(),
             id,
-            calls: Calls::new(local.clone(), Arc::new(TcpConnector)),
+            calls: Calls::new(Default::default()),
             observed: node.observe(),
             inbox: tokio::sync::mpsc::channel(1).0,
             election_timeout: Duration::from_millis(500),

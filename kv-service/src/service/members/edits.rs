@@ -1,12 +1,11 @@
-//! Carries out the changes of [`roster`](crate::replica::roster) on the leader.
+//! Carries out the changes of [`roster`](crate::membership::roster) on the leader.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::PoisonError;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
 use kv_client::protocol::{Answer, BadRequest, Reason, Refusal, decode_head, encode_head};
-use raft_core::RoleName;
-use raft_core::configuration::{ChangeError, Configuration, ExtraChange, MemberChange};
+use raft_core::configuration::{ChangeError, Configuration, MemberChange};
 use raft_core::error::ProposeError;
 use raft_core::node::{Consistency, Observation};
 use raft_core::types::NodeId;
@@ -14,9 +13,10 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::limits::{MEMBER_CHANGE_BACKOFF, PROFILE_PUBLISH_BACKOFF};
+use crate::membership::roster::{Applicant, ClaimAnswer, Denial, Details, Edit, Edited, HAS_NOTES};
 use crate::replica::calls::forward::Repeat;
-use crate::replica::roster::{Applicant, ClaimAnswer, Denial, Details, Edit, Edited, HAS_NOTES};
-use crate::service::forward::{Route, millis_until};
+use crate::replica::reconfiguration::{Unchanged, change_members, is_early};
+use crate::service::forward::{Route, margin_before, millis_until};
 use crate::service::peers::{PeerRequest, is_temporary};
 use crate::service::{Answered, Service};
 
@@ -28,7 +28,7 @@ impl Service {
         user: UserId,
         deadline: Instant,
     ) -> Result<Edited, Refusal> {
-        let is_repeatable = matches!(edit, Edit::Claim(_) | Edit::Publish { .. });
+        let is_repeatable = matches!(edit, Edit::Claim(_) | Edit::Publish { .. } | Edit::Relocate(_));
         let repeat = if is_repeatable { Repeat::IsHarmless } else { Repeat::Never };
         loop {
             let request = PeerRequest::Edit { deadline_ms: millis_until(deadline), user, edit: edit.clone() };
@@ -57,7 +57,7 @@ impl Service {
         user: UserId,
         deadline: Instant,
     ) -> Answered {
-        match timeout_at(deadline, self.edit_as_leader(edit, user)).await {
+        match timeout_at(deadline, self.edit_as_leader(edit, user, deadline)).await {
             Ok(Ok(edited)) => self.answer_with(&edited),
             Ok(Err(refusal)) => self.refused(refusal),
             Err(_elapsed) => self.refused(Refusal::Unknown(Reason::DeadlinePassed)),
@@ -68,45 +68,37 @@ impl Service {
         self.answered(Ok(Answer::MembersChanged), encode_head(tail).into())
     }
 
-    async fn edit_as_leader(&self, edit: &Edit, user: UserId) -> Result<Edited, Refusal> {
+    async fn edit_as_leader(&self, edit: &Edit, user: UserId, deadline: Instant) -> Result<Edited, Refusal> {
         self.check_operator(user).await?;
-        let members = self.committed_members().await?;
-        let (member, details) = match edit.plan(&members, self.parts.profile.max_learners) {
-            Ok(planned) => planned,
-            Err(denial) => return Ok(Err(denial)),
-        };
-        let (id, mut extra) = (member.id, ExtraChange::default());
-        // A learner that answers adds one reachable voter, so its promotion cannot cost the majority.
-        if matches!(edit, Edit::Promote { .. }) && self.catches_up(id).await.is_none() {
-            return Ok(Err(Denial::NotInSync));
-        }
-        if members.cluster_version() >= HAS_NOTES && details != Details::of(&members, id) {
-            extra.notes.insert(id, details.encode());
-        }
-        // Enforces invariant `one claim`. It also keeps a change from adding a member that was just removed.
-        extra.based_on = Some(members);
-        match self.parts.node.change_members_with(vec![MemberChange::Put(member)], extra).await {
-            Ok(entry) => tracing::info!(%entry, ?edit, "the members have changed"),
-            Err(ProposeError::Change(ChangeError::Unchanged)) => {}
-            Err(ProposeError::Change(
-                ChangeError::Outdated | ChangeError::InProgress { .. } | ChangeError::TooEarly,
-            )) => {
-                return Err(Refusal::Busy);
-            }
-            Err(ProposeError::Change(error)) => return Ok(Err(Denial::Invalid(error.to_string()))),
-            Err(error) => return Err(self.write_refusal(error)),
-        }
-        Ok(Ok(id))
-    }
-
-    /// The members, with all changes that were complete before this call. So a denial is never outdated.
-    async fn committed_members(&self) -> Result<Arc<Configuration>, Refusal> {
+        // After this read, the node knows all changes that were complete before the call. So no denial is outdated.
         let confirmed = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
         confirmed.map_err(|error| self.read_refusal(error))?;
-        let seen = self.observed.borrow().clone();
-        let is_settled =
-            seen.role == RoleName::Leader && seen.own_term_committed && seen.configuration_committed;
-        seen.configuration.filter(|members| is_settled && !members.is_joint()).ok_or(Refusal::Busy)
+        // A learner that answers adds one reachable voter, so its promotion cannot cost the majority.
+        let is_behind = match edit {
+            Edit::Promote { id } => self.catches_up(*id).await.is_none(),
+            _ => false,
+        };
+        let mut edited = Err(Denial::NotFound);
+        let plan = |members: &Configuration| {
+            let (member, details) = edit.plan(members, self.parts.profile.max_learners)?;
+            if is_behind {
+                return Err(Denial::NotInSync);
+            }
+            let is_new = members.cluster_version() >= HAS_NOTES && details != Details::of(members, member.id);
+            let notes = is_new.then(|| (member.id, details.encode())).into_iter().collect();
+            edited = Ok(member.id);
+            Ok((vec![MemberChange::Put(member)], notes))
+        };
+        match change_members(&self.parts.node, None, margin_before(deadline), plan).await {
+            Ok(entry) => tracing::info!(%entry, ?edit, "the members have changed"),
+            Err(Unchanged::Denied(denial)) => return Ok(Err(denial)),
+            Err(Unchanged::Propose(ProposeError::Change(ChangeError::Unchanged))) => {}
+            Err(Unchanged::Propose(ProposeError::Change(error))) if !is_early(&error) => {
+                return Ok(Err(Denial::Invalid(error.to_string())));
+            }
+            Err(error) => return Err(self.change_refusal(error)),
+        }
+        Ok(edited)
     }
 
     /// Returns `Some` if the learner answers within an election timeout, and then has all entries that are
@@ -160,29 +152,43 @@ impl Service {
         self.observe().wait_for(has_notes).await.is_ok()
     }
 
-    /// Records the advertised URLs of this node in the configuration, once after each start.
+    /// Records the addresses and the advertised URLs of this node in the configuration, once after each start. With
+    /// etcd's flags, the peer address of a restart can be unset or outdated, so only an operator changes it.
     pub(crate) async fn publish_profile(&self) {
         let profile = &self.parts.profile;
-        if !profile.like_etcd && profile.peer_urls.is_empty() && profile.client_urls.is_empty() {
-            return;
+        let (node, overwrites) = (profile.applicant(self.local()), profile.is_like_etcd());
+        if profile.has_moved && !overwrites && self.publish(Edit::Relocate(node.clone())).await {
+            tracing::info!("the cluster has recorded the new addresses of this node");
         }
-        let edit = Edit::Publish { node: profile.applicant(self.local()), overwrites: profile.like_etcd };
+        let has_urls = overwrites || !profile.peer_urls.is_empty() || !profile.client_urls.is_empty();
+        if has_urls && self.publish(Edit::Publish { node, overwrites }).await {
+            // The start script of Bitnami's image waits for the words in parentheses.
+            tracing::info!(
+                "the leader has confirmed this member and its URLs (for scripts: established TCP streaming connection \
+                 with remote peer)"
+            );
+        }
+    }
+
+    /// Repeats a change until the leader decides. Returns whether the leader has accepted it.
+    async fn publish(&self, edit: Edit) -> bool {
         while self.wait_for_notes().await {
             match self.edit_members(edit.clone(), UserId::CLUSTER, Instant::now() + self.time_limit(0)).await
             {
-                // The start script of Bitnami's image waits for the words in parentheses.
-                Ok(Ok(_)) => {
-                    return tracing::info!(
-                        "the leader has confirmed this member and its URLs (for scripts: established TCP streaming \
-                     connection with remote peer)"
-                    );
+                Ok(Ok(_)) => return true,
+                Ok(Err(Denial::OldCluster)) => {
+                    tracing::debug!("the leader is too old to record these addresses")
                 }
                 Ok(Err(denial)) => {
-                    return tracing::warn!("cannot publish this node's name and URLs: {denial}");
+                    tracing::warn!("cannot publish this node's name and addresses: {denial}");
+                    break;
                 }
-                Err(refusal) => tracing::debug!(%refusal, "cannot publish this node's URLs yet; retrying"),
+                Err(refusal) => {
+                    tracing::debug!(%refusal, "cannot publish this node's addresses yet; retrying")
+                }
             }
             sleep(PROFILE_PUBLISH_BACKOFF).await;
         }
+        false
     }
 }

@@ -34,6 +34,8 @@ pub(crate) struct Page {
     pub(crate) certificate_ends: Option<SystemTime>,
     /// Whether members have different data after the same log entry.
     pub(crate) has_diverged: bool,
+    /// Whether another cluster expects one of its members at the address of this node.
+    pub(crate) has_foreign_callers: bool,
 }
 
 impl Page {
@@ -111,6 +113,8 @@ impl Page {
         to.gauges(("kv_peer_silent_seconds", "peer"), "The time since the member's last answer", silences)?;
         let help = "1 if a member has other data than this node after the same log entry";
         to.gauge("kv_state_diverged", help, self.has_diverged)?;
+        let help = "1 if another cluster expects one of its members at the address of this node";
+        to.gauge("kv_foreign_callers", help, self.has_foreign_callers)?;
         let trips = others()
             .filter_map(|member| Some((name(member), Duration::from_micros(member.round_trip_micros?))));
         to.gauges(

@@ -1,7 +1,7 @@
 //! A simulated network with the behaviour of TCP: bytes arrive in order, late, or not until a blocked link works
 //! again. A writer waits if its reader is slow.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,6 +38,11 @@ struct State {
     /// The number of faults that block the link from one host to another.
     blocks: [[u8; HOSTS]; HOSTS],
     listeners: BTreeMap<String, (usize, mpsc::UnboundedSender<Accepted>)>,
+    /// The addresses for which each name stands, and the time that a lookup takes.
+    names: BTreeMap<String, Vec<String>>,
+    lookup_time: Duration,
+    /// The addresses that no machine has. A connection to them gets no answer.
+    vacant: BTreeSet<String>,
     /// Each end of a connection writes to the pipe with its number. A connection that was reset is missing.
     connections: BTreeMap<u64, [Pipe; 2]>,
     last_id: u64,
@@ -73,7 +78,7 @@ fn wake(waker: &mut Option<Waker>) {
 
 impl Network {
     pub(super) fn new(dice: Dice, latency: Duration) -> Self {
-        let (listeners, connections, trace) = Default::default();
+        let (listeners, names, vacant, connections, trace) = Default::default();
         let blocks = [[0; HOSTS]; HOSTS];
         Self(Arc::new(Mutex::new(State {
             now: Duration::ZERO,
@@ -81,6 +86,9 @@ impl Network {
             latency,
             blocks,
             listeners,
+            names,
+            lookup_time: Duration::ZERO,
+            vacant,
             connections,
             last_id: 0,
             trace,
@@ -103,9 +111,22 @@ impl Network {
 
     pub(super) fn listen(&self, host: usize, address: String) -> Box<dyn Listener> {
         let (sender, accepted) = mpsc::unbounded_channel();
+        self.state().vacant.remove(&address);
         let replaced = self.state().listeners.insert(address, (host, sender));
         drop(replaced);
         Box::new(Port(accepted))
+    }
+
+    pub(super) fn set_name(&self, name: String, addresses: Vec<String>) {
+        self.state().names.insert(name, addresses);
+    }
+
+    pub(super) fn set_lookup_time(&self, time: Duration) {
+        self.state().lookup_time = time;
+    }
+
+    pub(super) fn vacate(&self, address: String) {
+        self.state().vacant.insert(address);
     }
 
     /// Adds a block to each link, or removes one.
@@ -159,11 +180,24 @@ struct Dialer {
 
 #[async_trait]
 impl Connector for Dialer {
+    async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
+        let (found, time) = {
+            let state = self.network.state();
+            (state.names.get(address).cloned(), state.lookup_time)
+        };
+        let Some(found) = found else { return Ok(vec![address.to_owned()]) };
+        sleep(time).await;
+        Ok(found)
+    }
+
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         loop {
             sleep(TICK).await;
             let (id, listener) = {
                 let (mut state, from) = (self.network.state(), self.host);
+                if state.vacant.contains(address) {
+                    continue;
+                }
                 let (to, listener) =
                     state.listeners.get(address).cloned().ok_or(io::ErrorKind::ConnectionRefused)?;
                 if state.blocks[from][to] > 0 || state.blocks[to][from] > 0 {

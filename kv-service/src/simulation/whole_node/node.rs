@@ -18,7 +18,7 @@ use raft_core::storage::{LogStore, ReadRequest, SnapshotStore, Write};
 use raft_core::testing::SimFs;
 use raft_core::testing::dice::Dice;
 use raft_core::testing::sim_fs::PowerLoss;
-use raft_core::types::{LogIndex, NodeId};
+use raft_core::types::{ClusterId, LogIndex, NodeId};
 use raft_log::SegmentedLog;
 use raft_snapshot::SnapshotFiles;
 use tokio::sync::Notify;
@@ -35,8 +35,15 @@ use crate::store::Store;
 
 pub(super) struct Node {
     number: usize,
-    config: Config,
-    like_etcd: bool,
+    /// The settings of the next start.
+    pub(super) config: Config,
+    pub(super) extra: ExtraSettings,
+    /// Whether the operator judges this node, which can then belong to another cluster than the ledger follows.
+    pub(super) is_operated: bool,
+    /// Whether the operator keeps the machine off.
+    pub(super) is_off: bool,
+    /// The error with which the process of an operated node has ended.
+    pub(super) failure: Option<RunError>,
     pub(super) fs: SimFs,
     /// The first id of the log, which identifies the disk.
     disk: NodeId,
@@ -94,7 +101,10 @@ impl Node {
         Self {
             number,
             config,
-            like_etcd,
+            extra: ExtraSettings { etcd_membership: like_etcd, ..ExtraSettings::default() },
+            is_operated: false,
+            is_off: false,
+            failure: None,
             fs,
             disk,
             id,
@@ -120,12 +130,31 @@ impl Node {
         self.config.join.retain(|address| *address != self.config.peer_address);
     }
 
+    /// Returns a copy of the disk, for [`insert_disk`](Self::insert_disk).
+    pub(super) fn copy_disk(&self) -> (SimFs, NodeId) {
+        (self.fs.kill(), self.disk)
+    }
+
+    pub(super) fn insert_disk(&mut self, disk: (SimFs, NodeId)) {
+        self.kill();
+        (self.fs, self.disk) = disk;
+    }
+
+    /// The node and the cluster of the data folder.
+    pub(super) fn identity(&self) -> (NodeId, Option<ClusterId>) {
+        DataFolder::identify(&self.fs, &self.config.dir).unwrap().unwrap()
+    }
+
+    pub(super) const fn is_running(&self) -> bool {
+        self.process.is_some()
+    }
+
     /// Checks that no other disk has run with the id of this node.
     fn check_id(&mut self, ledger: &mut Ledger) {
-        if !self.like_etcd || self.id.is_some() || self.handle().is_none() {
+        if !self.extra.etcd_membership || self.id.is_some() || self.handle().is_none() {
             return;
         }
-        let (id, _) = DataFolder::identify(&self.fs, &self.config.dir).unwrap().unwrap();
+        let (id, _) = self.identity();
         let first = *ledger.replacement.disks.entry(id).or_insert(self.disk);
         require!(
             ledger,
@@ -148,8 +177,10 @@ impl Node {
     pub(super) fn start(&mut self, network: &Network, seed: u64, now: Duration) {
         self.kill();
         self.id = None;
-        let extra = ExtraSettings { etcd_membership: self.like_etcd, ..ExtraSettings::default() };
-        let (config, stores) = (self.config.clone(), Stores::default());
+        if self.is_off {
+            return;
+        }
+        let (config, extra, stores) = (self.config.clone(), self.extra.clone(), Stores::default());
         let log = raft_log::inspect(&config.dir.join(LOG), self.fs.clone()).unwrap();
         log.entries().flatten().flatten().for_each(|block| stores.disk().record(&block));
         let ports = Ports {
@@ -162,7 +193,7 @@ impl Node {
         let (handle, stop) = (Rc::<OnceCell<_>>::default(), Rc::<Notify>::default());
         let (started, stops) = (Rc::clone(&handle), Rc::clone(&stop));
         let main = machine.spawn(async move {
-            let daemon = Daemon::start_with(&host, config, &extra, ports, None, Default::default()).await?;
+            let daemon = Daemon::start(&host, config, &extra, ports, None, Default::default()).await?;
             started.get_or_init(|| daemon.node.clone());
             daemon.serve(stops.notified()).await
         });
@@ -211,8 +242,10 @@ impl Node {
         machine.holds_jobs = self.holds_jobs;
         machine.run(now);
         let mut disk = stores.disk();
-        while let Some(Ok(())) =
-            handle.get().and_then(|handle| handle.wait_applied(ledger.next_index()).now_or_never())
+        while let Some(Ok(())) = handle
+            .get()
+            .filter(|_| !self.is_operated)
+            .and_then(|handle| handle.wait_applied(ledger.next_index()).now_or_never())
         {
             ledger.commit(&disk.entries[&ledger.next_index()]);
         }
@@ -228,6 +261,10 @@ impl Node {
         drop(disk);
         if main.is_finished() {
             let ended = main.now_or_never().unwrap().unwrap();
+            if self.is_operated {
+                self.failure = ended.err();
+                return self.kill();
+            }
             let was_wiped = !self.config.join.contains(&self.config.peer_address);
             self.is_refused = was_wiped
                 && matches!(&ended, Err(RunError::Start(error)) if matches!(**error, StartError::Join { .. }));

@@ -6,6 +6,8 @@
 
 use super::clients::Role::{self, *};
 use super::faults::Fault::{self, *};
+use super::network::NODES;
+use super::operator::Site;
 
 pub(super) struct Scenario {
     pub(super) name: &'static str,
@@ -13,6 +15,8 @@ pub(super) struct Scenario {
     pub(super) nodes: &'static [usize],
     pub(super) faults: &'static [Fault],
     pub(super) clients: &'static [Role],
+    /// The deployment that a random operator changes. Such a scenario has no other clients.
+    pub(super) site: Option<Site>,
 }
 
 const ALL_FAULTS: &[Fault] = &[
@@ -32,7 +36,12 @@ const ALL_FAULTS: &[Fault] = &[
 ];
 
 const fn of_three(name: &'static str, faults: &'static [Fault], clients: &'static [Role]) -> Scenario {
-    Scenario { name, nodes: &[3], faults, clients }
+    Scenario { name, nodes: &[3], faults, clients, site: None }
+}
+
+const fn operated(name: &'static str, like_etcd: bool, has_names: bool) -> Scenario {
+    let faults = &[Kill, LosePower, Restart, Pause, Isolate, CutOneWay, Reset, HangDisk, Transfer, Snapshot];
+    Scenario { name, nodes: &[NODES], faults, clients: &[], site: Some(Site { like_etcd, has_names }) }
 }
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -41,6 +50,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         nodes: &[3, 3, 5],
         faults: ALL_FAULTS,
         clients: &[Keys, Native, Watch, Renew, Lock, Lock, Compact],
+        site: None,
     },
     of_three("leases under all faults", ALL_FAULTS, &[Renew, Renew, Abandon]),
     of_three("leases under changing leaders", &[Transfer], &[Renew, Abandon]),
@@ -54,6 +64,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         nodes: &[3, 4],
         faults: &[Pause, Reset, Transfer, Kill],
         clients: &[Keys, Watch, Watch, Renew, Remove],
+        site: None,
     },
     of_three("#13766 crashes under load", &[Kill, LosePower, LoseAllPower], &[Keys, Keys, Keys, Watch]),
     Scenario {
@@ -61,6 +72,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         nodes: &[1],
         faults: &[Kill, LosePower, HangDisk],
         clients: &[Keys, Keys, Native, Watch, Lock],
+        site: None,
     },
     of_three(
         "#14571 a member learns of authentication from a snapshot",
@@ -101,6 +113,10 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         &[Kill, LosePower, Isolate, Reset, Transfer, Snapshot],
         &[Keys, Replace],
     ),
+    operated("an operator of kvd run, with IP addresses", false, false),
+    operated("an operator of kvd run, with host names", false, true),
+    operated("an operator of kvd etcd, with IP addresses", true, false),
+    operated("an operator of kvd etcd, with host names", true, true),
 ];
 
 impl Scenario {

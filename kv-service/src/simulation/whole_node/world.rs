@@ -14,6 +14,7 @@ use super::ledger::{Ledger, Phase, Summary, Violation, require};
 use super::machine::{Machine, TICK};
 use super::network::{NODES, Network, client_address, peer_address};
 use super::node::Node;
+use super::operator;
 use super::scenario::Scenario;
 use crate::config::Config;
 
@@ -35,7 +36,7 @@ pub(super) struct World {
     pub(super) active: Vec<Active>,
     pub(super) ledger: Rc<RefCell<Ledger>>,
     /// The machine of all clients.
-    clients: Machine,
+    pub(super) clients: Machine,
     recovered_at: Duration,
 }
 
@@ -64,6 +65,9 @@ impl World {
         let mut nodes: Vec<_> = (0..count)
             .map(|node| Node::new(node, config(node, count, Dice::new(seed, 2)), like_etcd, dice.next_u64()))
             .collect();
+        nodes.iter_mut().for_each(|node| {
+            (node.is_operated, node.is_off) = (scenario.site.is_some(), scenario.site.is_some())
+        });
         nodes.iter_mut().for_each(|node| node.start(&network, dice.next_u64(), now));
         let ledger = Rc::new(RefCell::new(Ledger::new(count, scenario.faults == [Fault::Transfer])));
         let clients = Machine::new(dice.next_u64(), now);
@@ -71,6 +75,10 @@ impl World {
     }
 
     pub(super) fn run(mut self) -> Result<Summary, Violation> {
+        if let Some(site) = self.scenario.site {
+            operator::run(&mut self, site)?;
+            return Ok(self.ledger.borrow().summary(self.network.trace()));
+        }
         self.run_until("the cluster forms", |world| world.leader_term().is_some())?;
         let roles = self.scenario.clients;
         let start = |(number, role): (usize, &Role)| (*role, self.start_client(NODES + number, *role));
@@ -128,7 +136,7 @@ impl World {
         observed.filter(|seen| seen.borrow().own_term_committed).map(|seen| seen.borrow().term.0).max()
     }
 
-    fn step(&mut self) -> Result<(), Violation> {
+    pub(super) fn step(&mut self) -> Result<(), Violation> {
         self.now += TICK;
         let now = self.now;
         if !self.active.is_empty() {

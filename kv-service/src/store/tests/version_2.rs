@@ -79,7 +79,7 @@ fn each_new_cluster_from_the_same_data_starts_after_the_numbers_of_the_earlier_o
     let [first, second] = [(); 2].map(|()| {
         let mut store = lost.clone();
         std::thread::sleep(std::time::Duration::from_millis(2));
-        store.start_new_cluster(2);
+        store.start_new_cluster(2, None);
         assert_eq!(changes(&store, b"a", 3), None);
         store.stats()
     });

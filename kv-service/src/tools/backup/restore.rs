@@ -20,7 +20,7 @@ use raft_log::LogOptions;
 
 use super::{Backup, BackupError, RestoreOptions};
 use crate::CLUSTER_VERSION;
-use crate::replica::bootstrap::restored::{Seed, write_state};
+use crate::membership::restored::{Seed, write_state};
 use crate::replica::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
 use crate::store::{Stats, Store};
 
@@ -61,7 +61,7 @@ pub struct Restored {
 /// [`BackupError`]: the node was not created. Remove any files that this call has left before you retry.
 pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
     let Backup { mut store, .. } = backup;
-    store.start_new_cluster(CLUSTER_VERSION);
+    store.start_new_cluster(CLUSTER_VERSION, None);
     create(&node.dir, |_, unfinished| write(&store, node, unfinished))
 }
 
@@ -90,12 +90,16 @@ pub fn restore_with(
             join: options.initial_cluster.iter().map(|(_, address)| address.clone()).collect(),
         };
         create(&node.dir, |folder, unfinished| {
-            write_state(&DataFolder::lock(unfinished)?, applied_index, store.freeze()).map_err(|error| {
-                BackupError::Write {
-                    doing: "write the state",
-                    path: node.dir.clone(),
-                    source: io::Error::other(error),
-                }
+            write_state(
+                &DataFolder::lock(unfinished)?,
+                &LogOptions::default(),
+                applied_index,
+                store.freeze(),
+            )
+            .map_err(|error| BackupError::Write {
+                doing: "write the state",
+                path: node.dir.clone(),
+                source: io::Error::other(error),
             })?;
             Ok(seed.write(folder)?)
         })?;
@@ -125,7 +129,7 @@ const fn keeps_revisions(backup: &Backup, options: &RestoreOptions) -> bool {
 fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
     match keeps_revisions(&backup, options) {
         true => backup.store.continue_in_new_cluster(CLUSTER_VERSION, options.bump_revision),
-        false => backup.store.start_new_cluster(CLUSTER_VERSION),
+        false => backup.store.start_new_cluster(CLUSTER_VERSION, None),
     }
     backup.store.hold_leases(options.hold_leases);
     backup.store

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use raft_net::connector::UNIX_PREFIX;
 
-use super::Address;
+use crate::replica::Address;
 
 /// `http://HOST:PORT` or `unix://PATH`. The schemes `https` and `unixs` add TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,6 +4,8 @@ use raft_net::Local;
 
 use super::roster::{Applicant, Port};
 use crate::CLUSTER_VERSION;
+use crate::replica::bootstrap::Statement;
+use crate::replica::remedies::Mode;
 
 /// The token of etcd's nodes that have none of their own.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
@@ -11,8 +13,7 @@ const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// How a node joins its cluster, and what it publishes there.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Profile {
-    /// Whether the node joins only under a reserved id, and publishes its name and its client address at each start.
-    pub(crate) like_etcd: bool,
+    pub(crate) mode: Mode,
     /// Only nodes with the same token create a cluster together.
     pub(crate) token: Option<String>,
     /// The advertised URLs, if the settings contain any.
@@ -20,6 +21,10 @@ pub(crate) struct Profile {
     pub(crate) client_urls: Vec<String>,
     /// The number of learners at which etcd's call `MemberAdd` refuses another one.
     pub(crate) max_learners: Option<usize>,
+    /// Whether a new node that lists only itself creates its cluster without regard to callers.
+    pub(crate) creates_at_once: bool,
+    /// Whether the data folder has other addresses for this member than its settings.
+    pub(crate) has_moved: bool,
 }
 
 impl Profile {
@@ -33,25 +38,18 @@ impl Profile {
         }
     }
 
-    /// Adds the token to the list of a node that has no cluster yet.
+    /// Whether the node joins only under a reserved id, and publishes its name and its client address at each start.
+    pub(crate) fn is_like_etcd(&self) -> bool {
+        self.mode == Mode::Etcd
+    }
+
+    /// Adds the token to the greetings of a node.
     pub(crate) fn introduce(&self, mut local: Local) -> Local {
-        if local.cluster_id.is_none() {
-            local.join.extend(token_condition(self.token.as_deref()));
-        }
+        Statement::add_all(&mut local, token_statement(self.token.as_deref()));
         local
     }
 }
 
-/// Whether an item of a `--join` list in a greeting is a condition instead of an address. Nodes create a cluster
-/// only if their lists are equal, so even a program that knows no conditions respects them.
-pub(super) fn is_condition(item: &str) -> bool {
-    item.starts_with("with ")
-}
-
-pub(super) fn token_condition(token: Option<&str>) -> Option<String> {
-    token.filter(|token| *token != DEFAULT_TOKEN).map(|token| format!("with the token {token:?}"))
-}
-
-pub(super) fn snapshot_condition(digest: &str) -> String {
-    format!("with the snapshot {digest}")
+pub(super) fn token_statement(token: Option<&str>) -> Option<Statement> {
+    token.filter(|token| *token != DEFAULT_TOKEN).map(|token| Statement::Token(format!("{token:?}")))
 }

@@ -2,14 +2,20 @@
 //! works.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kv_client::protocol::NodeStatus;
 use kv_client::{Client, NodeError, Options, Problem};
 use raft_core::lone_survivor::Report;
+use raft_core::types::NodeId;
 use raft_net::connector::Connector;
+use raft_net::{ConnectionError, Dialer, Local};
 use tokio::task::JoinSet;
+
+use crate::replica::Address;
+use crate::service::ask_status;
 
 /// The time limit for each member's answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,7 +52,7 @@ pub enum Alive {
          lost, add --others-are-lost)"
     )]
     Unclear {
-        /// The client address of the member.
+        /// The address of the member.
         address: String,
         /// Why the status is unknown.
         problem: String,
@@ -62,26 +68,69 @@ pub enum Alive {
         /// The id of the new cluster of that node.
         cluster_id: String,
     },
+    /// This node has learned earlier that another node was recovered.
+    #[error(
+        "{} records that another member was already recovered: empty this folder, and add this node to that member's \
+         cluster. (If that cluster is permanently lost, add --others-are-lost)",
+        file.display()
+    )]
+    Superseded {
+        /// The file in the data folder that records it.
+        file: PathBuf,
+    },
 }
 
-/// Requests the status of all members that the recovery would remove, in parallel, with a time
-/// limit of one second.
-pub(super) async fn ask_others(report: &Report, connector: &Arc<dyn Connector>) -> Option<Alive> {
-    let addresses = report.dropped.iter().map(|member| member.client_address.clone());
-    let mut asking: JoinSet<_> = addresses.map(|address| ask(Arc::clone(connector), address)).collect();
-    while let Some(answered) = asking.join_next().await {
-        let alive = match answered.ok()? {
-            Ok(status) => judge(&status, report),
-            Err(NodeError { problem, .. }) if is_silence(&problem) => None,
-            Err(NodeError { address, problem }) => {
-                Some(Alive::Unclear { address, problem: problem.to_string() })
-            }
-        };
-        if alive.is_some() {
-            return alive;
-        }
+/// Requests the status of all members that the recovery would remove, and of the nodes at the `listed` peer
+/// addresses, because members can have moved.
+pub(super) async fn ask_others(
+    report: &Report,
+    listed: &[Address],
+    connector: &Arc<dyn Connector>,
+) -> Result<(), Alive> {
+    let members =
+        report.dropped.iter().map(|member| (member.peer_address.clone(), member.client_address.clone()));
+    let is_new =
+        |listed: &&Address| report.dropped.iter().all(|member| member.peer_address != listed.as_str());
+    let places =
+        members.chain(listed.iter().filter(is_new).map(|address| (address.to_string(), String::new())));
+    let mut asking: JoinSet<_> =
+        places.map(|(peer, client)| ask_node(Arc::clone(connector), peer, client)).collect();
+    while let Some(Ok(answered)) = asking.join_next().await {
+        answered?.and_then(|status| judge(&status, report)).map_or(Ok(()), Err)?;
     }
-    None
+    Ok(())
+}
+
+/// Returns `None` if no program answers. The peer port needs no login, but an old program has no status there, and
+/// the settings of the command may have only the certificates for the client port.
+async fn ask_node(
+    connector: Arc<dyn Connector>,
+    peer: String,
+    client: String,
+) -> Result<Option<NodeStatus>, Alive> {
+    // The node's own id could belong to a running original of this folder.
+    let (node_id, name) = (NodeId::new(u64::MAX).expect("not zero"), "kvd recover".to_owned());
+    let (peer_address, client_address, cluster_id, join) = Default::default();
+    let local = Local { node_id, name, peer_address, client_address, cluster_id, join };
+    let problem = match Dialer::new(&*connector, &local, TIMEOUT).open_stream(&peer).await {
+        Ok(Some(stream)) => match ask_status(stream).await {
+            Some(status) => return Ok(Some(status)),
+            None => Some("it has no status".to_owned()),
+        },
+        Ok(None) => Some("its program is too old".to_owned()),
+        Err(ConnectionError::HandshakeTimeout(_) | ConnectionError::Stalled(_)) => None,
+        Err(ConnectionError::Connect { source, .. }) if !has_answered(&source) => None,
+        Err(error) => Some(error.to_string()),
+    };
+    let unclear = problem.map_or(Ok(None), |problem| Err(Alive::Unclear { address: peer, problem }));
+    if client.is_empty() {
+        return unclear;
+    }
+    match ask(connector, client).await {
+        Ok(status) => Ok(Some(status)),
+        Err(NodeError { problem, .. }) if is_silence(&problem) => unclear,
+        Err(NodeError { address, problem }) => Err(Alive::Unclear { address, problem: problem.to_string() }),
+    }
 }
 
 async fn ask(connector: Arc<dyn Connector>, address: String) -> Result<NodeStatus, NodeError> {
@@ -93,13 +142,15 @@ async fn ask(connector: Arc<dyn Connector>, address: String) -> Result<NodeStatu
 /// Whether no program answers at the address of a node.
 fn is_silence(problem: &Problem) -> bool {
     match problem {
-        // An error of the TLS handshake means that a program has answered.
-        Problem::Unreachable(error) => {
-            !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
-        }
+        Problem::Unreachable(error) => !has_answered(error),
         Problem::ConnectTimeout(_) | Problem::Silent(_) | Problem::NoReply(_) => true,
         _ => false,
     }
+}
+
+/// An error of the TLS handshake means that a program has answered.
+fn has_answered(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 /// Checks `told`, the status that another node has reported. Returns why it prevents the recovery, or `None`.
@@ -129,7 +180,7 @@ fn judge(told: &NodeStatus, report: &Report) -> Option<Alive> {
 mod tests {
     use kv_client::protocol::MemberStatus;
     use raft_core::configuration::{Member, MemberRole};
-    use raft_core::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
+    use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 
     use super::*;
 

@@ -120,6 +120,9 @@ pub(crate) enum Edit {
     Promote {
         id: NodeId,
     },
+    /// Records the addresses with which a member has started. Two members that exchange their addresses have the
+    /// same one for a moment.
+    Relocate(Applicant),
 }
 
 /// Why the leader refuses an [`Edit`].
@@ -213,6 +216,11 @@ impl Edit {
                     Member { peer_address: peer.address.clone(), ..member },
                     Details { peer: peer.clone(), ..details },
                 )
+            }
+            Self::Relocate(Applicant { id, peer, client, .. }) => {
+                let ((member, details), (peer, client)) =
+                    (existing(*id)?, (peer.address.clone(), client.address.clone()));
+                (Member { peer_address: peer, client_address: client, ..member }, details)
             }
             Self::Promote { id } => match existing(*id)? {
                 (member, _) if !is_learner(members, &member) => return Err(Denial::NotLearner),

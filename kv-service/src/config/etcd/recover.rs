@@ -1,0 +1,64 @@
+//! Recognises a command line of `kvd recover` that has the flags or the variables of etcd.
+
+use std::ffi::OsString;
+
+use super::table;
+use crate::config::settings::usual_folder;
+
+/// The flags of `kvd recover` that can stand between those of etcd, and whether they take a value.
+const OWN: [(&str, bool); 3] = [("yes", false), ("others-are-lost", false), ("bump-revision", true)];
+
+/// The flags of `kvd recover` that etcd's table has too.
+const SHARED: [&str; 3] = ["config", "help", "version"];
+
+/// If the command line is for a node of `kvd etcd`, returns its own flags and those of etcd.
+pub(in crate::config) fn split(
+    words: &[OsString],
+    variables: &[(OsString, OsString)],
+) -> Option<[Vec<OsString>; 2]> {
+    let (is_named, flags) = match words {
+        [_, first, second, flags @ ..] if first == "recover" && second == "etcd" => (true, flags),
+        [_, first, flags @ ..] if first == "recover" => (false, flags),
+        _ => return None,
+    };
+    let (mut own, mut others, mut flags) = (Vec::new(), Vec::new(), flags.iter());
+    while let Some(word) = flags.next() {
+        match OWN.iter().find(|(own, _)| Some(*own) == name(word)) {
+            Some((flag, has_value)) => {
+                own.push(word.clone());
+                own.extend(
+                    (*has_value && *word == *format!("--{flag}")).then(|| flags.next().cloned()).flatten(),
+                );
+            }
+            None => others.push(word.clone()),
+        }
+    }
+    let names = || others.iter().filter_map(name);
+    if names().any(|name| name == "h" || SHARED.contains(&name)) {
+        return None;
+    }
+    let is_set = |wanted: &[&str]| {
+        variables.iter().any(|(name, value)| wanted.iter().any(|it| name == it) && !value.is_empty())
+    };
+    // The variables of etcd count only if nothing else selects a folder.
+    let has_variables = others.is_empty()
+        && is_set(&["ETCD_DATA_DIR", "ETCD_NAME", "ETCD_CONFIG_FILE"])
+        && !is_set(&["KV_DIR", "KV_CONFIG"])
+        && !usual_folder().exists();
+    if !(is_named || has_variables || names().any(|name| table::find(name).is_some())) {
+        return None;
+    }
+    // Without a URL, only a certificate shows that the other members use TLS.
+    let has = |flag: &str| {
+        names().any(|name| name == flag) || table::find(flag).is_some_and(|flag| is_set(&[&flag.variable()]))
+    };
+    if has("peer-cert-file") && !has("listen-peer-urls") && !has("initial-advertise-peer-urls") {
+        others.push("--listen-peer-urls=https://localhost:2380".into());
+    }
+    Some([own, others])
+}
+
+/// The name of a flag, or `None` for a value.
+fn name(word: &OsString) -> Option<&str> {
+    word.to_str()?.strip_prefix('-')?.trim_start_matches('-').split('=').next()
+}

@@ -1,0 +1,140 @@
+//! The steps of a start before the consensus module runs. A failed start may have created the folder, repaired it
+//! after a crash, or recorded that its cluster has ended. It has changed nothing else in it.
+
+use std::future::pending;
+use std::path::absolute;
+
+use raft_core::fs::Fs;
+use raft_core::node::Sinks;
+use raft_core::types::{ClusterId, EntryId, NodeId};
+use raft_net::Local;
+use raft_net::connector::Listener;
+
+use super::migration::Migration;
+use super::{Ports, StartError, recovery};
+use crate::config::{Config, ExtraSettings, Url};
+use crate::membership::Profile;
+use crate::membership::newcomer::Start;
+use crate::replica::Host;
+use crate::replica::bootstrap::{self, Note};
+use crate::replica::data_folder::{DataFolder, Opened, Peers};
+use crate::replica::remedies::Mode;
+use crate::server::waiting;
+
+/// A node whose identity is settled, with its open folder.
+pub(super) struct Opening<F: Fs> {
+    pub(super) folder: DataFolder<F>,
+    pub(super) opened: Opened<F>,
+    pub(super) local: Local,
+    pub(super) profile: Profile,
+    pub(super) transport: raft_net::ExtraOptions,
+    /// The clusters that the node has left by a recovery.
+    pub(super) ancestors: Vec<ClusterId>,
+}
+
+impl<F: Fs> Opening<F> {
+    /// Can wait for other nodes without a time limit, and answers the probes on all ports meanwhile.
+    pub(super) async fn of(
+        host: &impl Host<Fs = F>,
+        config: &Config,
+        extra: &ExtraSettings,
+        (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
+        sinks: &Sinks,
+        note: &Note,
+    ) -> Result<Self, StartError> {
+        let (folder, connector, mut profile) =
+            (host.lock(&config.dir)?, ports.network.connector(), extra.profile());
+        let new_cluster = ClusterId(u128::from(host.seed()) << 64 | u128::from(host.seed()));
+        recovery::force_once(&folder, config, extra.force_new_cluster, &connector, new_cluster).await?;
+        let (log, listener) = (&config.log, &mut *ports.peer);
+        let start = Start { folder: &folder, log, profile: &profile, connector: &connector, listener, note };
+        let monitors = async {
+            let Some(listener) = metrics else { return pending().await };
+            waiting::answer(&mut **listener, &config.name, note.subscribe()).await
+        };
+        tokio::select! {
+            biased;
+            prepared = start.prepare(|id| local(config, id, None)) => prepared?,
+            never = waiting::answer(&mut *ports.client, &config.name, note.subscribe()) => match never {},
+            never = monitors => match never {},
+        }
+
+        if profile.mode == Mode::Kvd
+            && let Some((id, cluster_id)) = DataFolder::identify(folder.fs(), folder.path())?
+        {
+            bootstrap::look_ahead(&folder, local(config, id, cluster_id), profile.mode, &connector).await?;
+        }
+        let (migration, peers) =
+            (Migration::examine(&folder)?, Peers::among(&config.join, config.peer_address.as_str()));
+        let mut opened = folder.open(log, sinks, peers)?;
+        let (mut local, members) = (
+            profile.introduce(local(config, opened.node_id, opened.cluster_id())),
+            opened.configuration().cloned(),
+        );
+        let ancestors =
+            bootstrap::resume(&folder, members.as_ref(), &mut local, profile.mode, &connector).await?;
+        migration.complete(&folder)?;
+        if !folder.recoveries()?.is_empty() {
+            drop(opened);
+            recovery::complete(&folder, log)?;
+            opened = folder.open(log, sinks, peers)?;
+        }
+        announce(config, extra, &opened, &local);
+        profile.has_moved = has_moved(&opened, &local, &profile);
+        let mut transport = migration.transport();
+        transport.addresses_need_certificate = extra.listen.advertised(config).peer.is_encrypted();
+        Ok(Self { folder, opened, local, profile, transport, ancestors })
+    }
+}
+
+/// Whether the folder has other addresses for this member than its settings.
+fn has_moved(opened: &Opened<impl Fs>, local: &Local, profile: &Profile) -> bool {
+    let own = opened.configuration().and_then(|members| members.member(local.node_id));
+    // The log of a new member can end before the entry with its client address.
+    let Some(own) = own.filter(|own| !own.client_address.is_empty()) else { return false };
+    if own.peer_address != local.peer_address && profile.is_like_etcd() {
+        tracing::warn!(
+            "the cluster has the peer address {} for this node, but its flags have {}: if the node has moved, run etcdctl \
+             member update, so that new members find it",
+            own.peer_address,
+            local.peer_address
+        );
+    }
+    (&own.peer_address, &own.client_address) != (&local.peer_address, &local.client_address)
+}
+
+fn local(config: &Config, node_id: NodeId, cluster_id: Option<ClusterId>) -> Local {
+    Local {
+        node_id,
+        name: config.name.clone(),
+        peer_address: config.peer_address.to_string(),
+        client_address: config.client_address.to_string(),
+        cluster_id,
+        join: config.join.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn announce(config: &Config, extra: &ExtraSettings, opened: &Opened<impl Fs>, local: &Local) {
+    opened.findings.trace();
+    let state = opened.recovered.hard_state;
+    let cluster_id =
+        local.cluster_id.map_or_else(|| "none yet".to_owned(), |cluster_id| cluster_id.to_string());
+    let sockets = |urls: &[Url], address: &str| match urls {
+        [] => address.to_owned(),
+        urls => urls.iter().map(Url::to_string).collect::<Vec<_>>().join(","),
+    };
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        name = %local.name,
+        node_id = %local.node_id,
+        %cluster_id,
+        client = %sockets(&extra.listen.listen_client, config.client_listen.as_str()),
+        peer = %sockets(&extra.listen.listen_peer, config.peer_listen.as_str()),
+        fresh = opened.recovered.last == EntryId::ZERO,
+        term = %state.current_term,
+        last_entry = %opened.recovered.last,
+        recovered = %opened.findings,
+        "node starting, with its data in {}",
+        absolute(&config.dir).unwrap_or_else(|_| config.dir.clone()).display()
+    );
+}

@@ -1,0 +1,80 @@
+//! Completes a recovery at the next start of the node.
+//!
+//! Clients have seen revisions, fencing tokens and lease ids that the survivor has missed. So the node applies its
+//! whole log, advances the store as a restore does, and saves the result as a snapshot. The command cannot do
+//! this itself, because it also recovers folders of other state machines.
+//!
+//! Invariant (advance before serving): the file `recovered-…` is durable before the recovery, and is removed
+//! only after the snapshot is durable. After a crash in between, the store advances again, which is harmless.
+
+use raft_core::fs::Fs;
+use raft_core::snapshot::SnapshotMeta;
+use raft_core::state_machine::{ApplyError, StateMachine};
+use raft_core::types::EntryId;
+use raft_log::LogOptions;
+
+use crate::replica::StartError;
+use crate::replica::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, error_sinks};
+use crate::store::Store;
+
+/// Advances the store if the node was recovered since its last start.
+pub(in crate::daemon) fn complete<F: Fs>(
+    folder: &DataFolder<F>,
+    options: &LogOptions,
+) -> Result<(), StartError> {
+    for cluster_id in folder.recoveries()? {
+        let (sinks, errors) = error_sinks();
+        let opened = folder.open(options, &sinks, Peers::Unknown)?;
+        // An interrupted recovery has not created this cluster, or has not removed the other members.
+        let is_alone = opened.configuration().is_some_and(|configuration| configuration.members().len() == 1);
+        if opened.cluster_id() == Some(cluster_id) && is_alone {
+            let advanced = advance(folder, opened, folder.bump_of(cluster_id)?)
+                .and_then(|()| errors.try_recv().map_or(Ok(()), |error| Err(error.into())));
+            advanced.map_err(|source| StartError::Recovery { dir: folder.path().to_owned(), source })?;
+        }
+        folder.remove_recovery(cluster_id)?;
+    }
+    Ok(())
+}
+
+fn advance<F: Fs>(folder: &DataFolder<F>, opened: Opened<F>, bump: Option<u64>) -> Result<(), ApplyError> {
+    let mut store = replay(folder, opened.newest_snapshot().last)?;
+    let (applied, last) = (store.stats().applied_index, opened.recovered.last.index);
+    if applied < last {
+        return Err(
+            format!("the entries after {applied} are damaged (expected entries through {last})").into()
+        );
+    }
+    let configuration = opened.configuration().ok_or("the node has no configuration")?.clone();
+    store.start_new_cluster(configuration.cluster_version(), bump);
+    let stats = store.stats();
+    let last = EntryId::new(opened.recovered.hard_state.current_term, stats.applied_index);
+    let meta =
+        SnapshotMeta { last, configuration_index: last.index, configuration: Some(configuration.into()) };
+    tracing::info!(
+        revision = stats.revision,
+        "the recovered cluster continues after all revisions of the lost one"
+    );
+    opened.save(meta, store.freeze());
+    Ok(())
+}
+
+/// Loads the snapshot of the entry `snapshot`, and applies all later entries. The node is the only voter, so all
+/// of its entries count as committed.
+fn replay<F: Fs>(folder: &DataFolder<F>, snapshot: EntryId) -> Result<Store, ApplyError> {
+    let (fs, path, mut store) = (folder.fs(), folder.path(), Store::new());
+    let snapshots = raft_snapshot::inspect(&path.join(SNAPSHOTS), fs, raft_snapshot::Options::default())?;
+    let mut intact = snapshots.into_iter().filter_map(|snapshot| snapshot.contents.ok());
+    if let Some((_, mut state)) = intact.find(|(info, _)| info.meta.last == snapshot) {
+        store.restore(&mut state)?;
+    }
+    // The store refuses an entry that does not follow its state, so a damaged entry cannot be skipped.
+    for block in raft_log::inspect(&path.join(LOG), fs.clone())?.entries().flatten().flatten() {
+        let next = store.stats().applied_index.next();
+        if block.last_index() >= next {
+            store
+                .apply(&[block.slice(block.first_index().max(next), block.last_index())], &mut Vec::new())?;
+        }
+    }
+    Ok(store)
+}

@@ -1,0 +1,31 @@
+//! Asks a member for the id that an operator has reserved for this node. [`roster`](super::roster) has the rules with
+//! which the leader answers.
+
+use bytes::Bytes;
+use raft_net::connector::Connector;
+use raft_net::{Dialer, Local};
+
+use super::roster::{Applicant, CLAIM_TAG, ClaimAnswer, Denial};
+use crate::replica::bootstrap::{GREETING_TIMEOUT, Reservation};
+use crate::replica::calls::{Message, call_once};
+
+/// Returns `None` if the node at `address` gives no answer, or knows no members.
+pub(super) async fn claim(
+    connector: &dyn Connector,
+    local: &Local,
+    applicant: &Applicant,
+    address: &str,
+) -> Option<Reservation> {
+    let request =
+        Message { head: postcard::to_stdvec(&(CLAIM_TAG, applicant)).ok()?.into(), tail: Bytes::new() };
+    let stream = Dialer::new(connector, local, GREETING_TIMEOUT).open_stream(address).await.ok()??;
+    let answer = call_once(stream, &request, GREETING_TIMEOUT).await?;
+    Some(match postcard::from_bytes(&answer.tail).ok()? {
+        ClaimAnswer::Decided(Ok(id)) => Reservation::Granted(id),
+        ClaimAnswer::Decided(Err(Denial::NotFound)) => Reservation::Missing,
+        ClaimAnswer::Decided(Err(Denial::AddressTaken { id, name })) => Reservation::Taken { id, name },
+        ClaimAnswer::Decided(Err(denial)) => Reservation::Denied(denial.to_string()),
+        ClaimAnswer::Open { is_reserved } => Reservation::Open { is_reserved },
+        ClaimAnswer::NoCluster => return None,
+    })
+}

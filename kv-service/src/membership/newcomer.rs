@@ -1,0 +1,96 @@
+//! Settles the identity of a node without a cluster, before its consensus module starts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::fs::Fs;
+use raft_core::types::NodeId;
+use raft_log::LogOptions;
+use raft_net::connector::{Connector, Listener};
+use raft_net::{Local, answer_greetings};
+
+use super::Profile;
+use super::claim::claim;
+use super::restored::Seed;
+use crate::replica::StartError;
+use crate::replica::bootstrap::{Contacts, Decision, Facts, Folder, Herald, Introduction, Note, decide};
+use crate::replica::data_folder::{DataFolder, Peers, error_sinks};
+
+/// A starting node, with its peer port.
+pub(crate) struct Start<'a, F: Fs> {
+    pub(crate) folder: &'a DataFolder<F>,
+    pub(crate) log: &'a LogOptions,
+    pub(crate) profile: &'a Profile,
+    pub(crate) connector: &'a Arc<dyn Connector>,
+    pub(crate) listener: &'a mut dyn Listener,
+    pub(crate) note: &'a Note,
+}
+
+impl<F: Fs> Start<'_, F> {
+    /// Lets a new node adopt the id that is reserved for it, and lets a restored node meet the other restored nodes.
+    /// Both can wait for other nodes without a time limit. `local` describes the node with a given id. Cancel-safe.
+    pub(crate) async fn prepare(mut self, local: impl Fn(NodeId) -> Local) -> Result<(), StartError> {
+        let (folder, profile) = (self.folder, self.profile);
+        folder.complete_adoption(self.log)?;
+        let found = DataFolder::identify(folder.fs(), folder.path())?;
+        if let Some(seed) = Seed::read(folder)? {
+            let incomplete = || StartError::Join {
+                dir: folder.path().to_owned(),
+                reason: "the restore was interrupted: empty the folder, and restore again".to_owned(),
+            };
+            let (id, _) = found.ok_or_else(incomplete)?;
+            return seed.unite(self, local(id)).await;
+        }
+        let id = match found {
+            Some((_, Some(_))) => return Ok(()),
+            // Opening makes the id of the log durable, so the node repeats its claim with the same ticket after a crash.
+            _ => folder.open(self.log, &error_sinks().0, Peers::Listed)?.node_id,
+        };
+        let local = profile.introduce(local(id));
+        let claimant = Arc::new((Arc::clone(self.connector), local.clone(), profile.applicant(&local)));
+        let ask = move |address: String| {
+            let claimant = Arc::clone(&claimant);
+            async move { claim(&*claimant.0, &claimant.1, &claimant.2, &address).await }
+        };
+        let contacts = Contacts::claiming(
+            self.connector,
+            &local,
+            Introduction::of(&local).others().cloned().collect(),
+            ask,
+        );
+        if let Decision::Run(reserved) = self.decide(&local, Folder::Empty, contacts).await?
+            && reserved != id
+        {
+            folder.adopt(reserved, self.log)?;
+            tracing::info!(id = %reserved, "this node has adopted the id that was reserved for it");
+        }
+        Ok(())
+    }
+
+    /// Answers greetings until the decision is neither to wait nor to refuse.
+    pub(super) async fn decide(
+        &mut self,
+        local: &Local,
+        folder: Folder<'_>,
+        mut contacts: Contacts,
+    ) -> Result<Decision, StartError> {
+        let (mode, own, dir) = (self.profile.mode, &Introduction::of(local), self.folder.path());
+        let mut herald = Herald::new(self.note, mode, matches!(folder, Folder::Restored { .. }));
+        let decided = async {
+            loop {
+                match decide(Facts { mode, own, folder, answers: &contacts.answers, waited: Duration::ZERO })
+                {
+                    Decision::Wait(reason) => herald.tell(reason),
+                    Decision::Refuse(objection) => return Err(objection.into_error(dir, mode)),
+                    decision => return Ok(decision),
+                }
+                contacts.update().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            decided = decided => decided,
+            never = answer_greetings(self.listener, local) => match never {},
+        }
+    }
+}

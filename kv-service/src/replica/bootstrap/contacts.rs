@@ -1,0 +1,157 @@
+//! Collects the answers of other nodes, for the [`decision`](super::decision).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::types::NodeId;
+use raft_net::connector::Connector;
+use raft_net::handshake::Refusal;
+use raft_net::{Dialer, Local};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::introduction::Introduction;
+
+/// The time limit for connecting to a node, and again for each of its answers.
+pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before the next greeting to a node.
+pub(super) const GREETING_PAUSE: Duration = Duration::from_millis(250);
+
+/// The state of the connection to the node at an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Contact {
+    /// The node has not answered yet, or its connection broke after an answer.
+    Dialing,
+    /// The last attempt to contact the node has failed with this error.
+    Silent { why: String },
+    /// The node has answered. `objection` is its reason to refuse this node as a member.
+    Met { introduction: Introduction, objection: Option<Refusal> },
+}
+
+/// The answer of a cluster to a new node that asks for a reserved id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Reservation {
+    Granted(NodeId),
+    /// No member has the node's address.
+    Missing,
+    /// A member that has already started has the node's address.
+    Taken {
+        id: NodeId,
+        name: String,
+    },
+    /// The cluster has another reason to refuse the node.
+    Denied(String),
+    /// No leader has decided. `is_reserved` is the opinion of the node that answers.
+    Open {
+        is_reserved: bool,
+    },
+}
+
+/// What the other nodes have answered, by their addresses.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Answers {
+    pub(crate) contacts: BTreeMap<String, Contact>,
+    /// An answer counts until a node at its address gives another one.
+    pub(crate) reservations: BTreeMap<String, Reservation>,
+}
+
+impl Answers {
+    pub(super) fn met(&self) -> impl Iterator<Item = (&String, &Introduction, Option<&Refusal>)> {
+        self.contacts.iter().filter_map(|(address, contact)| match contact {
+            Contact::Met { introduction, objection } => Some((address, introduction, objection.as_ref())),
+            Contact::Dialing | Contact::Silent { .. } => None,
+        })
+    }
+
+    /// An address at which the first attempt has not ended yet.
+    pub(super) fn pending(&self) -> Option<&String> {
+        self.contacts.iter().find(|(_, contact)| **contact == Contact::Dialing).map(|(address, _)| address)
+    }
+}
+
+type News = (String, Contact, Option<Reservation>);
+
+/// Greets some nodes until it is dropped.
+pub(crate) struct Contacts {
+    pub(crate) answers: Answers,
+    news: mpsc::Receiver<News>,
+    _greeters: JoinSet<()>,
+}
+
+impl Contacts {
+    pub(crate) fn new(connector: &Arc<dyn Connector>, local: &Local, addresses: BTreeSet<String>) -> Self {
+        Self::claiming(connector, local, addresses, |_address| async { None })
+    }
+
+    /// Like [`new`](Self::new), and calls `claim` for each node whose cluster can have reserved an id for this node.
+    pub(crate) fn claiming<F: Future<Output = Option<Reservation>> + Send + 'static>(
+        connector: &Arc<dyn Connector>,
+        local: &Local,
+        addresses: BTreeSet<String>,
+        claim: impl Fn(String) -> F + Clone + Send + 'static,
+    ) -> Self {
+        let (sender, news) = mpsc::channel(addresses.len().max(1));
+        let greet = |address: &String| {
+            keep_greeting(
+                Arc::clone(connector),
+                local.clone(),
+                address.clone(),
+                claim.clone(),
+                sender.clone(),
+            )
+        };
+        let _greeters = addresses.iter().map(greet).collect();
+        let contacts = addresses.into_iter().map(|address| (address, Contact::Dialing)).collect();
+        Self { answers: Answers { contacts, ..Answers::default() }, news, _greeters }
+    }
+
+    /// Waits for the next answer, but at most for [`GREETING_PAUSE`], because decisions also depend on the time.
+    /// Cancel-safe.
+    pub(crate) async fn update(&mut self) {
+        let (address, contact, reservation) = match timeout(GREETING_PAUSE, self.news.recv()).await {
+            Ok(Some(news)) => news,
+            Ok(None) => return sleep(GREETING_PAUSE).await,
+            Err(_elapsed) => return,
+        };
+        if matches!(contact, Contact::Met { .. }) {
+            self.answers.reservations.remove(&address);
+        }
+        self.answers.reservations.extend(reservation.map(|reservation| (address.clone(), reservation)));
+        self.answers.contacts.insert(address, contact);
+    }
+}
+
+/// A node without a cluster closes the connection when its answer changes. The objection of a member can change at
+/// any time, so that node is greeted again.
+async fn keep_greeting<F: Future<Output = Option<Reservation>>>(
+    connector: Arc<dyn Connector>,
+    local: Local,
+    address: String,
+    claim: impl Fn(String) -> F,
+    news: mpsc::Sender<News>,
+) {
+    let own = Introduction::of(&local);
+    // A send fails only while the tasks end.
+    let tell = |contact, reservation| news.send((address.clone(), contact, reservation));
+    loop {
+        match Dialer::new(&*connector, &local, GREETING_TIMEOUT).greet(&address).await {
+            Ok(mut greeting) => {
+                let introduction = Introduction::said(&greeting.hello);
+                let (has_cluster, objection) = (introduction.cluster_id.is_some(), greeting.objection.take());
+                let reservation =
+                    if own.may_claim_at(&introduction) { claim(address.clone()).await } else { None };
+                let objection = objection.map(|refused| refused.refusal);
+                drop(tell(Contact::Met { introduction, objection }, reservation).await);
+                if !has_cluster {
+                    let ended = greeting.ended().await;
+                    tracing::debug!(%address, %ended, "the greeting connection ended; connecting again");
+                    drop(tell(Contact::Dialing, None).await);
+                }
+            }
+            Err(error) => drop(tell(Contact::Silent { why: error.to_string() }, None).await),
+        }
+        sleep(GREETING_PAUSE).await;
+    }
+}

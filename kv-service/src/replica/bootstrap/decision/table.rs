@@ -1,0 +1,164 @@
+//! Creates the table of docs/members.md from the decision. `KV_UPDATE_DOCS=1` writes it.
+
+use std::{env, fs};
+
+use super::tests::{met, node, silent};
+use super::*;
+use crate::replica::bootstrap::Statement;
+
+const OLD: ClusterId = ClusterId(7);
+const NEW: ClusterId = ClusterId(8);
+const START: &str = "<!-- starts: begin -->\n";
+const END: &str = "<!-- starts: end -->";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Stored {
+    Nothing,
+    Snapshot,
+    Member,
+    Superseded,
+}
+
+/// What the node n1 finds. `others` are the answers at the addresses of n2 and n3.
+struct Case {
+    stored: Stored,
+    own: Introduction,
+    others: Vec<Contact>,
+    reservation: Option<Reservation>,
+    is_called: bool,
+}
+
+fn of_cluster(number: u64, cluster_id: ClusterId) -> Introduction {
+    Introduction { cluster_id: Some(cluster_id), ..node(number) }
+}
+
+fn objecting(introduction: Introduction, holder: Option<NodeId>) -> Contact {
+    Contact::Met { introduction, objection: Some(Refusal::UnknownSender { cluster_id: OLD, holder }) }
+}
+
+fn case(stored: Stored, own: Introduction, others: impl Into<Vec<Contact>>) -> Case {
+    Case { stored, own, others: others.into(), reservation: None, is_called: false }
+}
+
+fn new_nodes() -> Vec<(&'static str, &'static str, Case)> {
+    let empty = |own, others: [Contact; 2]| case(Stored::Nothing, own, others);
+    let alone = || case(Stored::Nothing, Introduction { join: vec![node(1).peer_address], ..node(1) }, []);
+    let joiner = || Introduction { join: node(1).others().cloned().collect(), ..node(1) };
+    let members = || [objecting(of_cluster(2, OLD), None), objecting(of_cluster(3, OLD), None)];
+    let asking = |own, reservation| Case { reservation: Some(reservation), ..empty(own, members()) };
+    let (id, name) = (NodeId::new(9).unwrap(), "n1".to_owned());
+    let blue = Introduction { statements: vec![Statement::Token("\"blue\"".into())], ..node(1) };
+    let restored = |others: [Contact; 2]| case(Stored::Snapshot, node(1), others);
+    let (lists_all, joins) = ("empty, lists itself and others", "empty, only joins");
+    vec![
+        ("empty, lists only itself", "no caller for a second", alone()),
+        (
+            "empty, lists only itself",
+            "a caller expects another node here",
+            Case { is_called: true, ..alone() },
+        ),
+        (
+            lists_all,
+            "all are empty, with the same list and token",
+            empty(node(1), [met(node(2)), met(node(3))]),
+        ),
+        (lists_all, "one does not answer", empty(node(1), [met(node(2)), silent()])),
+        (lists_all, "a cluster with another token", empty(blue, members())),
+        (lists_all, "a cluster with a started member here", asking(node(1), Reservation::Taken { id, name })),
+        (joins, "a cluster with an unstarted member here", asking(joiner(), Reservation::Granted(id))),
+        (joins, "a cluster without a member here", asking(joiner(), Reservation::Missing)),
+        (joins, "a cluster without a leader", asking(joiner(), Reservation::Open { is_reserved: false })),
+        (
+            "restored for several members",
+            "all are restored from the same file",
+            restored([met(node(2)), met(node(3))]),
+        ),
+        ("restored for several members", "one does not answer", restored([met(node(2)), silent()])),
+        (
+            "restored for several members",
+            "a cluster with an earlier folder of this member",
+            restored([objecting(of_cluster(2, OLD), Some(id)), silent()]),
+        ),
+    ]
+}
+
+fn members() -> Vec<(&'static str, &'static str, Case)> {
+    let member = |others: [Contact; 2]| case(Stored::Member, of_cluster(1, OLD), others);
+    let recovered =
+        |number| Introduction { statements: vec![Statement::Ancestor(OLD)], ..of_cluster(number, NEW) };
+    let renamed = |name: &str| {
+        case(
+            Stored::Member,
+            Introduction { name: name.to_owned(), ..of_cluster(1, OLD) },
+            [silent(), silent()],
+        )
+    };
+    let own = "of this member";
+    vec![
+        (own, "none answers", member([silent(), silent()])),
+        (own, "one of three addresses has another cluster", member([met(of_cluster(2, NEW)), silent()])),
+        (own, "most other addresses have another cluster", member([2, 3].map(|n| met(of_cluster(n, NEW))))),
+        (
+            own,
+            "a member was recovered, and has its old address",
+            member([met(recovered(2)), met(of_cluster(3, OLD))]),
+        ),
+        (own, "a member was recovered, and has another address", member([met(recovered(3)), silent()])),
+        (
+            "of this member, with `superseded-ID`",
+            "any",
+            Case { stored: Stored::Superseded, ..member([silent(), silent()]) },
+        ),
+        ("of a member, under a new name", "any", renamed("new")),
+        ("of a member, under another member's name", "any", renamed("n2")),
+    ]
+}
+
+fn outcome(case: &Case, mode: Mode) -> &'static str {
+    let Case { stored, own, others, reservation, is_called } = case;
+    let addresses = || node(1).others().cloned().collect::<Vec<_>>().into_iter();
+    let reservations = addresses().filter_map(|address| Some((address, reservation.clone()?))).collect();
+    let answers = &Answers { contacts: addresses().zip(others.clone()).collect(), reservations };
+    let members =
+        Configuration::new(own.newest_version, (1..=3).map(|n| node(n).member()).collect()).unwrap();
+    let decide = |folder| decide(Facts { mode, own, folder, answers, waited: LONE_FOUNDER_WAIT });
+    let (label, expected) = (node(2).label(), node(3).id);
+    let decision = match stored {
+        Stored::Nothing => match decide(Folder::Empty) {
+            Decision::Run(id) if id == own.id => {
+                let caller = is_called.then_some((&label, OLD, expected));
+                decide(Folder::Identified { creates_at_once: false, caller })
+            }
+            decision => decision,
+        },
+        Stored::Snapshot if mode == Mode::Library => return "",
+        Stored::Snapshot => decide(Folder::Restored { version: own.newest_version }),
+        _ => decide(Folder::Member { members: Some(&members), is_superseded: *stored == Stored::Superseded }),
+    };
+    match decision {
+        Decision::Run(id) if id != own.id => "adopts its id",
+        Decision::Run(_) | Decision::Join(_) => "runs",
+        Decision::Found(_) => "creates a cluster",
+        Decision::Wait(Reason::Stranger { .. }) => "waits to be added",
+        Decision::Wait(_) => "waits",
+        Decision::Refuse(_) => "exits",
+    }
+}
+
+#[test]
+fn the_manual_has_the_decision_for_each_kind_of_start() {
+    let mut table =
+        "| data folder and flags | other nodes | `kvd run` | `kvd etcd` | `Replica` |\n".to_owned();
+    table += "|---|---|---|---|---|\n";
+    for (folder, others, case) in new_nodes().into_iter().chain(members()) {
+        let [kvd, etcd, library] = [Mode::Kvd, Mode::Etcd, Mode::Library].map(|mode| outcome(&case, mode));
+        table += &format!("| {folder} | {others} | {kvd} | {etcd} | {library} |\n");
+    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/members.md");
+    let page = fs::read_to_string(path).unwrap();
+    let (start, end) = (page.find(START).unwrap() + START.len(), page.find(END).unwrap());
+    if env::var_os("KV_UPDATE_DOCS").is_some() {
+        return fs::write(path, format!("{}{table}{}", &page[..start], &page[end..])).unwrap();
+    }
+    assert_eq!(page[start..end], table, "if the change is intended, run this test with KV_UPDATE_DOCS=1");
+}

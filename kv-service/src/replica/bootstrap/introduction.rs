@@ -1,0 +1,159 @@
+//! What a node says about itself in a greeting.
+//!
+//! The list of addresses in a greeting also carries [`Statement`]s, as texts that start with `with `. Nodes create a
+//! cluster only if their lists are equal, so even a program that does not know a statement respects it.
+
+use std::fmt;
+
+use raft_core::configuration::{Member, MemberRole};
+use raft_core::types::{ClusterId, NodeId};
+use raft_net::Local;
+use raft_net::handshake::{Hello, NodeLabel};
+
+use crate::CLUSTER_VERSION;
+
+/// A fact about a node beside its addresses. The texts are part of the peer protocol.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Statement {
+    /// The cluster token, in quotes. A node with the default token states none.
+    Token(String),
+    /// The digest of the file from which the node was restored.
+    Snapshot(String),
+    /// The node is the survivor of a recovery of this cluster.
+    Ancestor(ClusterId),
+    /// The statement of a later program.
+    Other(String),
+}
+
+impl Statement {
+    /// Returns `None` for an address.
+    fn parse(item: &str) -> Option<Self> {
+        let text = item.strip_prefix("with ")?;
+        let after = |start| text.strip_prefix(start).map(str::to_owned);
+        let ancestor = after("the ancestor ").and_then(|id| u128::from_str_radix(&id, 16).ok());
+        let known =
+            after("the token ").map(Self::Token).or_else(|| after("the snapshot ").map(Self::Snapshot));
+        Some(
+            known
+                .or(ancestor.map(|id| Self::Ancestor(ClusterId(id))))
+                .unwrap_or_else(|| Self::Other(text.to_owned())),
+        )
+    }
+
+    /// Adds statements to the greetings of a node.
+    pub(crate) fn add_all(local: &mut Local, statements: impl IntoIterator<Item = Self>) {
+        local.join.extend(statements.into_iter().map(|statement| statement.to_string()));
+    }
+}
+
+impl fmt::Display for Statement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Token(token) => write!(f, "with the token {token}"),
+            Self::Snapshot(digest) => write!(f, "with the snapshot {digest}"),
+            Self::Ancestor(id) => write!(f, "with the ancestor {id}"),
+            Self::Other(text) => write!(f, "with {text}"),
+        }
+    }
+}
+
+/// The description of itself that a node sends to other nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Introduction {
+    pub(crate) id: NodeId,
+    /// The newest cluster version that the node is known to support.
+    pub(crate) newest_version: u32,
+    pub(crate) name: String,
+    pub(crate) peer_address: String,
+    pub(crate) client_address: String,
+    /// The listed peer addresses, in sorted order. The list contains the node's own address only if the node can
+    /// create a cluster.
+    pub(crate) join: Vec<String>,
+    pub(crate) statements: Vec<Statement>,
+    pub(crate) cluster_id: Option<ClusterId>,
+}
+
+impl Introduction {
+    pub(crate) fn of(local: &Local) -> Self {
+        let hello = local.hello(raft_net::handshake::Lane::Greeting, None);
+        Self { newest_version: CLUSTER_VERSION, ..Self::said(&hello) }
+    }
+
+    pub(crate) fn said(Hello { opening, body }: &Hello) -> Self {
+        let mut join: Vec<_> =
+            body.join.iter().filter(|item| Statement::parse(item).is_none()).cloned().collect();
+        join.sort();
+        Self {
+            id: opening.node.id,
+            // Each cluster version up to 3 came with that peer protocol. A member reports later ones, see `upgrade`.
+            newest_version: opening.protocol.newest.min(3).into(),
+            name: opening.node.name.clone(),
+            peer_address: body.peer_address.clone(),
+            client_address: body.client_address.clone(),
+            join,
+            statements: body.join.iter().filter_map(|item| Statement::parse(item)).collect(),
+            cluster_id: body.cluster_id,
+        }
+    }
+
+    /// The addresses of the other listed nodes.
+    pub(crate) fn others(&self) -> impl Iterator<Item = &String> {
+        self.join.iter().filter(|address| **address != self.peer_address)
+    }
+
+    /// Whether the node may create a cluster.
+    pub(crate) fn lists_itself(&self) -> bool {
+        self.join.contains(&self.peer_address)
+    }
+
+    pub(crate) fn lists_only_itself(&self) -> bool {
+        self.lists_itself() && self.others().next().is_none()
+    }
+
+    /// Whether the cluster of `peer` can have reserved an id for this node. A node that may create a cluster means
+    /// one with its own token. A node that only joins has no token, because `etcdctl member add` prints none.
+    pub(crate) fn may_claim_at(&self, peer: &Self) -> bool {
+        peer.cluster_id.is_some() && (!self.lists_itself() || self.token() == peer.token())
+    }
+
+    fn token(&self) -> Option<&Statement> {
+        self.statements.iter().find(|statement| matches!(statement, Statement::Token(_)))
+    }
+
+    pub(crate) fn has_left(&self, cluster_id: ClusterId) -> bool {
+        self.statements.contains(&Statement::Ancestor(cluster_id))
+    }
+
+    pub(super) fn label(&self) -> NodeLabel {
+        NodeLabel { id: self.id, name: self.name.clone() }
+    }
+
+    pub(super) fn member(&self) -> Member {
+        Member {
+            id: self.id,
+            role: MemberRole::Voter,
+            newest_version: self.newest_version,
+            name: self.name.clone(),
+            peer_address: self.peer_address.clone(),
+            client_address: self.client_address.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statements_keep_their_texts() {
+        for (text, statement) in [
+            ("with the token \"a b\"", Statement::Token("\"a b\"".into())),
+            ("with the snapshot 12 of version 3", Statement::Snapshot("12 of version 3".into())),
+            ("with the ancestor 000000000000000000000000000000a7", Statement::Ancestor(ClusterId(0xa7))),
+            ("with more", Statement::Other("more".into())),
+        ] {
+            assert_eq!((statement.to_string(), Statement::parse(text)), (text.to_owned(), Some(statement)));
+        }
+        assert_eq!(Statement::parse("with:1"), None);
+    }
+}

@@ -1,0 +1,281 @@
+//! The reasons why a node waits or refuses to start, with remedies in the words that its operator uses.
+
+use std::path::Path;
+
+use raft_core::configuration::ConfigurationError;
+use raft_core::types::{ClusterId, NodeId};
+use raft_net::handshake::NodeLabel;
+
+use super::introduction::Statement;
+use crate::replica::StartError;
+use crate::replica::data_folder::superseded_file;
+use crate::replica::remedies::{Mode, PUT_BACK};
+
+/// Why a node does not serve yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    Asking {
+        address: String,
+    },
+    Silent {
+        address: String,
+        why: String,
+    },
+    /// The node lists only itself, and waits for callers that expect another node at its address.
+    Listening,
+    Called {
+        caller: NodeLabel,
+        cluster_id: ClusterId,
+        expected: NodeId,
+    },
+    /// No leader has answered the claim of a reserved id.
+    NoReservation {
+        address: String,
+        why: String,
+    },
+    Stranger {
+        peer: NodeLabel,
+        address: String,
+        cluster_id: ClusterId,
+        objection: String,
+    },
+    Expected {
+        peer: NodeLabel,
+        address: String,
+        cluster_id: ClusterId,
+    },
+    OtherToken {
+        peer: NodeLabel,
+        address: String,
+        cluster_id: ClusterId,
+    },
+    JoinsExisting,
+    OtherList {
+        peer: NodeLabel,
+        address: String,
+        found: Vec<String>,
+        expected: Vec<String>,
+    },
+    OtherAddress {
+        peer: NodeLabel,
+        address: String,
+        found: String,
+    },
+    OtherStatements {
+        peer: NodeLabel,
+        address: String,
+        found: Vec<Statement>,
+        expected: Vec<Statement>,
+    },
+    NotRestored {
+        address: String,
+    },
+    SameNode {
+        id: NodeId,
+        first: String,
+        second: String,
+    },
+    Members {
+        source: ConfigurationError,
+    },
+    Founder {
+        founder: String,
+    },
+}
+
+impl Reason {
+    /// Whether the wait can end without an action of the operator.
+    pub(super) const fn is_usual(&self) -> bool {
+        matches!(self, Self::Expected { .. } | Self::Asking { .. } | Self::Listening | Self::Founder { .. })
+    }
+
+    /// A restored node has its list from the restore, and not from the flags of its start.
+    pub(super) fn explain(&self, mode: Mode, is_restored: bool) -> String {
+        let words = mode.words();
+        let correct = match is_restored {
+            true => "empty the folders, and restore all members again with a corrected --initial-cluster"
+                .to_owned(),
+            false => format!("correct {} on every node", words.list),
+        };
+        match self {
+            Self::Asking { address } => format!("the node listed as {address} has not answered yet"),
+            Self::Silent { address, why } => {
+                format!("the node listed as {address} does not answer ({why}): start it, or {correct}")
+            }
+            Self::JoinsExisting => format!(
+                "this node {}, but none of the listed nodes that answer belongs to a cluster: it serves no requests \
+                 until it is added with {}",
+                words.only_joins, words.add
+            ),
+            Self::OtherList { peer, address, found, expected } => format!(
+                "{peer} at {address} has another {}: {} (this node: {}): {correct}",
+                words.list_noun,
+                found.join(", "),
+                expected.join(", ")
+            ),
+            Self::OtherAddress { peer, address, found } => format!(
+                "{peer} answers at {address}, but reports {found} as its address: correct its {}, or {correct}",
+                words.address
+            ),
+            Self::OtherStatements { peer, address, found, expected } => format!(
+                "{peer} at {address} starts {}, but this node starts {}: use the same cluster token on every node, and \
+                 restore the same file with the same options on all of them or on none",
+                listed(found),
+                listed(expected)
+            ),
+            Self::SameNode { id, first, second } => {
+                format!("{first} and {second} are addresses of the same node, {id}: {correct}")
+            }
+            Self::Members { source } => {
+                format!("the listed nodes cannot form a cluster: {source}; correct their {}", words.name)
+            }
+            Self::Founder { founder } => format!(
+                "the node at {founder} creates the cluster, because its address is the first in sorted order"
+            ),
+            other => other.explain_existing_cluster(mode),
+        }
+    }
+
+    fn explain_existing_cluster(&self, mode: Mode) -> String {
+        let words = mode.words();
+        match self {
+            Self::Called { caller, cluster_id, expected } => format!(
+                "{caller} of cluster {cluster_id} expects its member {expected} at the address of this node, so this \
+                 node creates no cluster of its own. If it has lost its data folder, {PUT_BACK} list the other members \
+                 in {}, and {}. If that cluster has ended, restart this node. To create an empty cluster \
+                 nevertheless, {}",
+                words.list, words.replace, words.create_at_once
+            ),
+            Self::NoReservation { address, why } => format!(
+                "the node listed as {address} cannot tell this node its reserved id ({why}): start a majority of its \
+                 cluster, or correct {}. To create a new cluster, start all listed nodes with empty data folders",
+                words.list
+            ),
+            Self::Stranger { peer, address, cluster_id, objection } => format!(
+                "{peer} at {address} belongs to cluster {cluster_id}, but this node is not a member of it. It serves no \
+                 requests until it is added. If it is new, {}. If it is a member that has lost its data folder, \
+                 {PUT_BACK} {}. The reason from that node: {objection}",
+                words.add_new, words.replace
+            ),
+            Self::Expected { peer, address, cluster_id } => format!(
+                "{peer} at {address} belongs to cluster {cluster_id}, which lists this node: waiting for the leader to \
+                 connect"
+            ),
+            Self::OtherToken { peer, address, cluster_id } => format!(
+                "{peer} at {address} belongs to cluster {cluster_id}, and has another cluster token. To create a new \
+                 cluster, start that node with an empty data folder and the token of this node. To join its cluster, {}",
+                words.add_new
+            ),
+            Self::NotRestored { address } => format!(
+                "the node at {address} belongs to a cluster that does not list this restored node. If that lasts, stop \
+                 and restore all members, or empty this node's data folder and add it as a new member"
+            ),
+            _ => "this node lists only itself, and checks whether a cluster expects a member at its address"
+                .to_owned(),
+        }
+    }
+}
+
+fn listed(statements: &[Statement]) -> String {
+    let texts: Vec<_> = statements.iter().map(Statement::to_string).collect();
+    if texts.is_empty() { "without a token or a snapshot".to_owned() } else { texts.join(" and ") }
+}
+
+/// A member that answers as the only voter of a recovered cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Survivor {
+    pub(super) peer: NodeLabel,
+    pub(super) address: String,
+    pub(super) cluster_id: ClusterId,
+}
+
+/// Why a node must not run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Objection {
+    NotAdded {
+        address: String,
+    },
+    Bootstrapped {
+        id: NodeId,
+        name: String,
+    },
+    RestoredAgain {
+        address: String,
+        cluster_id: ClusterId,
+        id: NodeId,
+    },
+    Denied(String),
+    TooOld {
+        found: u32,
+        needed: u32,
+    },
+    OtherMember {
+        id: NodeId,
+        found: String,
+        expected: String,
+    },
+    OtherCluster {
+        found: ClusterId,
+        peer: NodeLabel,
+        address: String,
+        expected: ClusterId,
+    },
+    /// The cluster `own` was recovered without this node. Without a survivor, the folder says so.
+    Superseded {
+        own: ClusterId,
+        by: Option<Survivor>,
+    },
+}
+
+impl Objection {
+    pub(crate) fn into_error(self, dir: &Path, mode: Mode) -> StartError {
+        let (dir, words) = (dir.to_owned(), mode.words());
+        let reason = match self {
+            Self::TooOld { found, needed } => return StartError::TooOld { dir, found, needed },
+            Self::OtherMember { id, found, expected } => {
+                return StartError::OtherMember { dir, id, found, expected };
+            }
+            Self::OtherCluster { found, peer, address, expected } => {
+                return StartError::OtherCluster { dir, found, peer: peer.to_string(), address, expected };
+            }
+            Self::Superseded { own, by } => {
+                return StartError::Superseded { reason: superseded(&dir, mode, own, by.as_ref()), dir };
+            }
+            Self::NotAdded { address } => format!(
+                "the cluster has no member with the peer address {address}: run etcdctl member add first, and start \
+                 this node with the variables that it prints"
+            ),
+            Self::Bootstrapped { id, name } => format!(
+                "member {name} ({id}) at this peer address has already been bootstrapped, with another data folder. \
+                 This node lacks that member's votes and writes, so it cannot take its place. Put back that folder in \
+                 its latest state, never an older copy. Otherwise, {}",
+                words.replace
+            ),
+            Self::RestoredAgain { address, cluster_id, id } => format!(
+                "the node at {address} runs cluster {cluster_id}, whose member {id} has this node's name, and has \
+                 already been bootstrapped. A restored folder lacks that member's votes and writes. To go back to the \
+                 snapshot, stop and restore all members. To replace only this member: {}",
+                words.replace
+            ),
+            Self::Denied(denial) => format!("{denial}; correct that, and start this node again"),
+        };
+        StartError::Join { dir, reason }
+    }
+}
+
+/// Tells the operator of a node that its cluster `own` has ended.
+pub(super) fn superseded(dir: &Path, mode: Mode, own: ClusterId, by: Option<&Survivor>) -> String {
+    let recovered = by.map_or_else(
+        || "another member was recovered as a new cluster".to_owned(),
+        |Survivor { peer, address, cluster_id }| {
+            format!("{peer} at {address} was recovered as cluster {cluster_id}")
+        },
+    );
+    format!(
+        "this node's cluster has ended: {recovered}, so cluster {own} must not serve. The folder keeps its data. To \
+         join the new cluster, {}. To continue the old cluster instead, stop the recovered node, and remove the file {} \
+         on each old member",
+        mode.words().rejoin,
+        dir.join(superseded_file(own)).display()
+    )
+}

@@ -1,0 +1,84 @@
+//! What a folder knows about recoveries. Each fact is an empty file, whose name contains the id of a cluster. Such a
+//! file appears atomically, and older programs ignore it.
+
+use raft_core::fs::Fs;
+use raft_core::types::ClusterId;
+
+use super::{DataFolder, FolderError};
+
+const ANCESTOR: &str = "ancestor-";
+const RECOVERED: &str = "recovered-";
+const FORCED: &str = "forced";
+
+/// The name of the file that keeps a member of this cluster from starting.
+pub(crate) fn superseded_file(cluster_id: ClusterId) -> String {
+    format!("superseded-{cluster_id}")
+}
+
+/// The start of the name of the file with the number by which a recovery advances the revision.
+fn bump_file(cluster_id: ClusterId) -> String {
+    format!("bump-{cluster_id}-")
+}
+
+impl<F: Fs> DataFolder<F> {
+    /// The clusters that this node has left by a recovery.
+    pub(crate) fn ancestors(&self) -> Result<Vec<ClusterId>, FolderError> {
+        self.clusters(ANCESTOR)
+    }
+
+    /// Durably records that this node belonged to an earlier cluster.
+    pub(crate) fn add_ancestor(&self, cluster_id: ClusterId) -> Result<(), FolderError> {
+        self.add_empty_file(&format!("{ANCESTOR}{cluster_id}"))
+    }
+
+    /// The clusters that a recovery has begun to create since the last start of the node.
+    pub(crate) fn recoveries(&self) -> Result<Vec<ClusterId>, FolderError> {
+        self.clusters(RECOVERED)
+    }
+
+    /// `bump` is the number by which the revision must advance, if the operator has chosen one.
+    pub(crate) fn add_recovery(&self, cluster_id: ClusterId, bump: Option<u64>) -> Result<(), FolderError> {
+        if let Some(bump) = bump {
+            self.add_empty_file(&format!("{}{bump}", bump_file(cluster_id)))?;
+        }
+        self.add_empty_file(&format!("{RECOVERED}{cluster_id}"))
+    }
+
+    pub(crate) fn bump_of(&self, cluster_id: ClusterId) -> Result<Option<u64>, FolderError> {
+        let start = bump_file(cluster_id);
+        Ok(self.list(&self.path)?.iter().find_map(|name| name.strip_prefix(&start)?.parse().ok()))
+    }
+
+    pub(crate) fn remove_recovery(&self, cluster_id: ClusterId) -> Result<(), FolderError> {
+        self.remove(&self.path, &format!("{RECOVERED}{cluster_id}"))?;
+        let bump = self.bump_of(cluster_id)?;
+        bump.map_or(Ok(()), |bump| self.remove(&self.path, &format!("{}{bump}", bump_file(cluster_id))))
+    }
+
+    /// Whether the last start of the node had `--force-new-cluster`.
+    pub(crate) fn was_forced(&self) -> Result<bool, FolderError> {
+        self.has_file(FORCED)
+    }
+
+    pub(crate) fn set_forced(&self, is_forced: bool) -> Result<(), FolderError> {
+        if is_forced { self.add_empty_file(FORCED) } else { self.remove(&self.path, FORCED) }
+    }
+
+    /// Whether this node has learned that its cluster was recovered without it.
+    pub(crate) fn is_superseded(&self, cluster_id: ClusterId) -> Result<bool, FolderError> {
+        self.has_file(&superseded_file(cluster_id))
+    }
+
+    pub(crate) fn add_superseded(&self, cluster_id: ClusterId) -> Result<(), FolderError> {
+        self.add_empty_file(&superseded_file(cluster_id))
+    }
+
+    fn has_file(&self, name: &str) -> Result<bool, FolderError> {
+        Ok(self.list(&self.path)?.iter().any(|found| found == name))
+    }
+
+    fn clusters(&self, prefix: &str) -> Result<Vec<ClusterId>, FolderError> {
+        let id = |name: &String| u128::from_str_radix(name.strip_prefix(prefix)?, 16).ok().map(ClusterId);
+        Ok(self.list(&self.path)?.iter().filter_map(id).collect())
+    }
+}

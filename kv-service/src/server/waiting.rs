@@ -1,0 +1,106 @@
+//! Answers the clients of a node that waits for other nodes before its consensus module starts. The node is alive,
+//! because a restart would not help. All other requests get the reason of the wait.
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use hyper::{Method, Request, Response, StatusCode};
+use kv_client::FRAME_LIMITS;
+use kv_client::protocol::{HelloRefusal, PREAMBLE, ServerHello, encode_head};
+use raft_net::connector::{Accepted, Listener};
+use raft_net::frame::WriteBuffer;
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::close::close_gracefully;
+use super::error::ConnectionError;
+use super::handshake::{Protocol, recognise};
+use super::rpc::body::Incoming;
+use super::rpc::framing::Encoding;
+use super::rpc::responses::{Outgoing, text};
+use super::rpc::status::{Code, Status};
+use super::{http, pause_after};
+use crate::limits::{MAX_CONNECTIONS_WHILE_WAITING, QUIET_START_TIME, RESTRICTED_CONNECTION_TIMEOUT};
+use crate::service::Budget;
+
+/// Serves one port of the node `name`. Dropping the future closes the connections, and leaves the listener.
+pub(crate) async fn answer(
+    listener: &mut dyn Listener,
+    name: &str,
+    note: watch::Receiver<Option<String>>,
+) -> Infallible {
+    sleep(QUIET_START_TIME).await;
+    let (budget, mut tasks) = (Budget::new(0), JoinSet::new());
+    loop {
+        while tasks.try_join_next().is_some() {}
+        if tasks.len() >= MAX_CONNECTIONS_WHILE_WAITING {
+            // Idle connections must not make a probe fail.
+            tasks.shutdown().await;
+        }
+        match listener.accept().await {
+            Ok(accepted) => {
+                let served = serve(accepted, Arc::clone(&budget), name.to_owned(), note.clone());
+                tasks.spawn(timeout(RESTRICTED_CONNECTION_TIMEOUT, served));
+            }
+            Err(error) => pause_after(error).await,
+        }
+    }
+}
+
+async fn serve(
+    Accepted { mut stream, access, .. }: Accepted,
+    budget: Arc<Budget>,
+    name: String,
+    note: watch::Receiver<Option<String>>,
+) -> Result<(), ConnectionError> {
+    let mut first = [0; PREAMBLE.len()];
+    stream.read_exact(&mut first).await?;
+    let reason = move || match note.borrow().as_ref().filter(|_| access.is_granted()) {
+        Some(reason) => format!("the node has not started yet: {reason}"),
+        None => "the node has not started yet".to_owned(),
+    };
+    if let Protocol::Http(version) =
+        recognise(first).ok_or(ConnectionError::OtherProtocol { found: first })?
+    {
+        let ((_running, stopping), first) = (watch::channel(false), BytesMut::from(&first[..]));
+        let answer = move |request| ready(respond(&request, reason()));
+        return http::serve_with(
+            stream,
+            first,
+            version,
+            budget.open_account(),
+            Arc::default(),
+            stopping,
+            answer,
+        )
+        .await;
+    }
+    let mut out = WriteBuffer::new(FRAME_LIMITS);
+    out.push_raw(&PREAMBLE);
+    out.push(&encode_head(&ServerHello::Refused(HelloRefusal::NotReady { name, reason: reason() })), [])?;
+    stream.write_all_buf(&mut out).await?;
+    close_gracefully(stream).await;
+    Ok(())
+}
+
+fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {
+    let is_serializable =
+        request.uri().query().is_some_and(|query| query.split('&').any(|it| it == "serializable=true"));
+    let health = |is_healthy: bool, reason: &str| {
+        Encoding::Json.whole(json!({ "health": is_healthy.to_string(), "reason": reason }).to_string().into())
+    };
+    let mut response = match request.uri().path() {
+        "/livez" | "/livez/serializable_read" => return text(StatusCode::OK, "ok\n"),
+        "/health" if is_serializable => return health(true, ""),
+        "/health" => health(false, &reason),
+        _ if request.method() == Method::GET => Response::new(Outgoing::Text(format!("{reason}\n").into())),
+        _ => return Encoding::of(request.headers()).failed(&Status::new(Code::Unavailable, reason)),
+    };
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response
+}

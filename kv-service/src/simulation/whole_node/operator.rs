@@ -1,0 +1,284 @@
+//! A random operator, who changes a cluster between the other faults. [`steps`] has the changes.
+//!
+//! Recoveries and restores create new clusters, so the ledger does not follow the log here. The checks are:
+//!
+//! * `NodeRuns`: a node stops only if its cluster was recovered without it, or if it has no cluster.
+//! * `OneCluster`: a node with the evidence of a recovery or a wipe serves no second history.
+//! * `Progress`: after the faults, each running member completes a put, and the others read it.
+//! * `Readiness`: a node that stays ready completes a put.
+
+mod calls;
+mod steps;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raft_core::types::ClusterId;
+
+use super::ledger::{Violation, require};
+use super::network::NODES;
+use super::world::World;
+use crate::daemon::{RunError, StartError};
+
+/// The number of changes in one run.
+const ROUNDS: usize = 3;
+/// The length of the faults beside each change.
+const FAULTS_FOR: Duration = Duration::from_secs(4);
+/// The time limit of each goal of the operator. Lookups can take seconds.
+const TIMEOUT: Duration = Duration::from_mins(1);
+/// A node must not be ready for this long without completing a put. Each fault of a disk ends sooner.
+const LONGEST_FALSE_READINESS: Duration = Duration::from_secs(8);
+
+type Done<T = ()> = Result<T, Violation>;
+
+/// How the nodes are deployed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Site {
+    pub(super) like_etcd: bool,
+    /// Whether members know each other by host names, instead of IP addresses.
+    pub(super) has_names: bool,
+}
+
+struct Operator<'a> {
+    world: &'a mut World,
+    site: Site,
+    /// The machines of the cluster that the operator runs, and its id.
+    members: Vec<usize>,
+    cluster: Option<ClusterId>,
+    /// The clusters of which a member was recovered in its place.
+    recovered: BTreeSet<ClusterId>,
+    /// The time of the next fault, and the end of all faults.
+    fault_at: Duration,
+    calm_at: Duration,
+    /// The time at which the names of all machines become right.
+    names_at: Option<Duration>,
+    /// Makes addresses and keys unique.
+    last_number: u64,
+}
+
+pub(super) fn run(world: &mut World, site: Site) -> Done {
+    let (members, cluster, recovered, fault_at, calm_at, names_at, last_number) = Default::default();
+    let mut operator =
+        Operator { world, site, members, cluster, recovered, fault_at, calm_at, names_at, last_number };
+    for machine in 0..NODES {
+        operator.world.nodes[machine].extra.etcd_membership = site.like_etcd;
+        let place = operator.new_place();
+        operator.place(machine, place);
+    }
+    operator.publish_names();
+    operator.members = (0..3).collect();
+    (0..3).for_each(|machine| operator.start_listing(machine, &[0, 1, 2]));
+    operator.await_new_cluster()?;
+    operator.verify(&[0, 1, 2])?;
+    for _ in 0..ROUNDS {
+        operator.change()?;
+        operator.verify_with_a_minority_off()?;
+    }
+    Ok(())
+}
+
+impl Operator<'_> {
+    /// Advances the time by one tick, with the faults and the checks.
+    fn step(&mut self) -> Done {
+        let now = self.world.now;
+        if now >= self.calm_at {
+            self.world.active.iter_mut().for_each(|active| active.ends_at = now);
+        } else if now >= self.fault_at {
+            self.world.begin_fault();
+            self.fault_at = now + self.world.dice.between(Duration::from_millis(300), Duration::from_secs(2));
+        }
+        if self.names_at.is_some_and(|at| at <= now) {
+            self.publish_names();
+        }
+        self.world.step()?;
+        (0..NODES).for_each(|machine| self.judge_failure(machine));
+        self.world.ledger.borrow().result()
+    }
+
+    fn judge_failure(&mut self, machine: usize) {
+        let Some(failure) = self.world.nodes[machine].failure.take() else { return };
+        let (_, cluster) = self.world.nodes[machine].identity();
+        let was_recovered = cluster.is_some_and(|cluster| self.recovered.contains(&cluster));
+        let is_right = match &failure {
+            RunError::Superseded { .. } => was_recovered,
+            RunError::Start(error) => match **error {
+                StartError::Superseded { .. } => was_recovered,
+                StartError::Join { .. } => cluster.is_none(),
+                StartError::OtherCluster { .. } => !self.members.contains(&machine),
+                _ => false,
+            },
+            _ => false,
+        };
+        require!(self.world.ledger.borrow(), is_right, "NodeRuns", "node {machine} has stopped: {failure}");
+    }
+
+    fn begin_faults(&mut self) {
+        if self.world.dice.chance(700) {
+            (self.fault_at, self.calm_at) = (self.world.now, self.world.now + FAULTS_FOR);
+        }
+    }
+
+    /// Waits until the faults have ended, and the names are right.
+    fn await_calm(&mut self) -> Done {
+        self.until("the faults end", |all| {
+            Ok(all.world.now >= all.calm_at && all.world.active.is_empty() && all.names_at.is_none())
+        })
+    }
+
+    fn wait(&mut self, time: Duration) -> Done {
+        let end = self.world.now + time;
+        self.until("the time passes", |all| Ok(all.world.now >= end))
+    }
+
+    fn pause(&mut self, most_millis: u64) -> Done {
+        let time = Duration::from_millis(self.world.dice.below(most_millis));
+        self.wait(time)
+    }
+
+    fn until(&mut self, goal: &str, mut is_reached: impl FnMut(&mut Self) -> Done<bool>) -> Done {
+        let deadline = self.world.now + TIMEOUT;
+        while !is_reached(self)? {
+            let is_in_time = self.world.now < deadline;
+            require!(
+                self.world.ledger.borrow(),
+                is_in_time,
+                "Progress",
+                "expected that {goal} within {TIMEOUT:?}"
+            );
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    fn count(&self, what: &'static str) {
+        self.world.ledger.borrow_mut().count(what);
+    }
+
+    fn number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn new_place(&mut self) -> String {
+        format!("10.0.0.{}:7201", self.number())
+    }
+
+    fn place_of(&self, machine: usize) -> String {
+        self.world.nodes[machine].config.peer_listen.to_string()
+    }
+
+    /// Gives a machine an IP address, from its next start on. Its name does not follow yet.
+    fn place(&mut self, machine: usize, place: String) {
+        let config = &mut self.world.nodes[machine].config;
+        config.peer_listen = place.parse().unwrap();
+        config.peer_address = if self.site.has_names { name(machine) } else { place }.parse().unwrap();
+    }
+
+    fn publish_names(&mut self) {
+        self.names_at = None;
+        (0..NODES)
+            .for_each(|machine| self.world.network.set_name(name(machine), vec![self.place_of(machine)]));
+    }
+
+    fn start(&mut self, machine: usize) {
+        let (seed, node) = (self.world.dice.next_u64(), &mut self.world.nodes[machine]);
+        node.is_off = false;
+        tracing::info!(machine, place = %node.config.peer_listen, now = ?self.world.now, "the operator starts a node");
+        node.start(&self.world.network, seed, self.world.now);
+    }
+
+    /// Starts a node with the current addresses of these machines in its list.
+    fn start_listing(&mut self, machine: usize, listed: &[usize]) {
+        let mut join: Vec<_> =
+            listed.iter().map(|other| self.world.nodes[*other].config.peer_address.clone()).collect();
+        join.sort();
+        self.world.nodes[machine].config.join = join;
+        self.start(machine);
+    }
+
+    fn stop(&mut self, machine: usize) {
+        tracing::info!(machine, now = ?self.world.now, "the operator stops a node");
+        self.world.nodes[machine].is_off = true;
+        self.world.nodes[machine].kill();
+    }
+
+    /// Stops a node, and replaces its disk by an empty one. Its flags stay.
+    fn wipe(&mut self, machine: usize) {
+        self.stop(machine);
+        let (seed, node) = (self.world.dice.next_u64(), &mut self.world.nodes[machine]);
+        let join = node.config.join.clone();
+        node.wipe(seed);
+        node.config.join = join;
+    }
+
+    /// Waits until all members belong to one new cluster. Starts a node again that has refused to start.
+    fn await_new_cluster(&mut self) -> Done {
+        self.until("the cluster forms", |all| {
+            for machine in all.members.clone() {
+                if !all.world.nodes[machine].is_running() && all.world.active.is_empty() {
+                    all.start(machine);
+                }
+            }
+            let cluster = |machine: &usize| {
+                let seen = all.world.nodes[*machine].handle()?.observe().borrow().clone();
+                // Until the first configuration is committed, the cluster depends on its founder.
+                let id = all.world.nodes[*machine].identity().0;
+                let is_listed = seen.configuration.is_some_and(|members| members.member(id).is_some());
+                seen.cluster_id.filter(|_| seen.leader.is_some() && seen.configuration_committed && is_listed)
+            };
+            let clusters: Option<BTreeSet<_>> = all.members.iter().map(cluster).collect();
+            all.cluster =
+                clusters.filter(|clusters| clusters.len() == 1).and_then(|mut only| only.pop_first());
+            Ok(all.cluster.is_some())
+        })
+    }
+
+    fn verify_with_a_minority_off(&mut self) -> Done {
+        let members = self.members.clone();
+        if members.len() >= 3 && self.world.dice.chance(400) {
+            let absent = self.world.dice.pick(&members);
+            self.stop(absent);
+            self.verify(&Vec::from_iter(members.iter().copied().filter(|machine| *machine != absent)))?;
+            self.start(absent);
+        }
+        self.verify(&members)?;
+        self.world.network.set_lookup_time(Duration::ZERO);
+        Ok(())
+    }
+
+    /// Checks that each of these members completes a put, and that the next one reads it.
+    fn verify(&mut self, members: &[usize]) -> Done {
+        for (at, &machine) in members.iter().enumerate() {
+            let (key, reader) = (format!("key {}", self.number()), members[(at + 1) % members.len()]);
+            let mut ready_since = None;
+            self.until(&format!("node {machine} completes a put"), |all| {
+                ready_since = all.is_ready(machine)?.then(|| ready_since.unwrap_or(all.world.now));
+                let is_true = ready_since.is_none_or(|since| all.world.now - since < LONGEST_FALSE_READINESS);
+                require!(
+                    all.world.ledger.borrow(),
+                    is_true,
+                    "Readiness",
+                    "node {machine} is ready, but its puts fail"
+                );
+                all.put(machine, &key)
+            })?;
+            let mut found = None;
+            self.until(&format!("node {reader} completes a read"), |all| {
+                found = all.has(reader, &key)?;
+                Ok(found.is_some())
+            })?;
+            let is_one = found == Some(true) && self.world.nodes[machine].identity().1 == self.cluster;
+            require!(
+                self.world.ledger.borrow(),
+                is_one,
+                "OneCluster",
+                "node {reader} lacks a put of node {machine}"
+            );
+        }
+        self.await_calm()
+    }
+}
+
+fn name(machine: usize) -> String {
+    format!("n{machine}.test:7201")
+}

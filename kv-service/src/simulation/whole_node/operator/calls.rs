@@ -1,0 +1,83 @@
+//! The calls of the operator's tools. Each one advances the simulation until it has ended.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use kv_client::etcd::etcdserverpb::*;
+use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{sleep, timeout};
+
+use super::{Done, Operator};
+use crate::simulation::testkit::etcd_client::{Endpoint, calls::Attempt};
+use crate::simulation::whole_node::network::{NODES, client_address};
+
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The pause after a failed call.
+const PAUSE: Duration = Duration::from_millis(200);
+
+impl Operator<'_> {
+    fn complete<T: 'static>(&mut self, task: impl Future<Output = Option<T>> + 'static) -> Done<Option<T>> {
+        let task = self.world.clients.spawn(async move {
+            let result = task.await;
+            if result.is_none() {
+                sleep(PAUSE).await;
+            }
+            result
+        });
+        self.until("a call ends", |_| Ok(task.is_finished()))?;
+        Ok(task.now_or_never().unwrap().unwrap())
+    }
+
+    fn call<A: Message + Default + 'static>(
+        &mut self,
+        machine: usize,
+        path: &'static str,
+        request: impl Message + 'static,
+    ) -> Done<Option<A>> {
+        let endpoint = Endpoint::new(self.world.network.connector(NODES), client_address(machine));
+        self.complete(async move {
+            Attempt { endpoint: &endpoint, needs_leader: false, patience: PATIENCE }
+                .call(path, &request)
+                .await
+                .ok()
+        })
+    }
+
+    /// Calls any member.
+    pub(super) fn ask<A: Message + Default + 'static>(
+        &mut self,
+        path: &'static str,
+        request: impl Message + 'static,
+    ) -> Done<Option<A>> {
+        let machine = self.world.dice.pick(&self.members);
+        self.call(machine, path, request)
+    }
+
+    pub(super) fn list_members(&mut self) -> Done<Option<Vec<Member>>> {
+        let request = MemberListRequest { linearizable: true };
+        Ok(self.ask("etcdserverpb.Cluster/MemberList", request)?.map(|list: MemberListResponse| list.members))
+    }
+
+    pub(super) fn put(&mut self, machine: usize, key: &str) -> Done<bool> {
+        let request = PutRequest { key: Bytes::from(key.to_owned()), ..PutRequest::default() };
+        Ok(self.call::<PutResponse>(machine, "etcdserverpb.KV/Put", request)?.is_some())
+    }
+
+    pub(super) fn has(&mut self, machine: usize, key: &str) -> Done<Option<bool>> {
+        let request = RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() };
+        Ok(self.call(machine, "etcdserverpb.KV/Range", request)?.map(|found: RangeResponse| found.count == 1))
+    }
+
+    pub(super) fn is_ready(&mut self, machine: usize) -> Done<bool> {
+        let connector = self.world.network.connector(NODES);
+        let probe = async move {
+            let (mut stream, mut status) = (connector.connect(&client_address(machine)).await.ok()?, [0; 12]);
+            stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: node\r\n\r\n").await.ok()?;
+            stream.read_exact(&mut status).await.ok()?;
+            status.ends_with(b" 200").then_some(())
+        };
+        Ok(self.complete(async { timeout(PATIENCE, probe).await.ok()? })?.is_some())
+    }
+}

@@ -1,0 +1,386 @@
+//! The changes of the operator. Each one starts and ends with a cluster whose members all run and vote.
+
+use std::time::Duration;
+
+use kv_client::etcd::etcdserverpb::*;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::NodeId;
+
+use super::{Done, Operator, name};
+use crate::CLUSTER_VERSION;
+use crate::membership::restored::{Seed, write_state};
+use crate::replica::data_folder::{DataFolder, FORMAT};
+use crate::simulation::whole_node::ledger::require;
+use crate::simulation::whole_node::network::NODES;
+use crate::store::Store;
+
+/// The time within which a node stops that reaches the survivor of its cluster. docs/backup.md states it.
+const EVIDENCE_TIME: Duration = Duration::from_secs(10);
+
+type Step<O> = fn(&mut O) -> Done;
+
+impl Operator<'_> {
+    pub(super) fn change(&mut self) -> Done {
+        let steps: [(&str, Step<Self>); 10] = [
+            ("add", Self::grow),
+            ("remove", Self::shrink),
+            ("move", Self::relocate),
+            ("move", Self::relocate),
+            ("mistype", Self::mistype),
+            ("wipe", Self::lose_disk),
+            ("recover", Self::recover),
+            ("rehearse", Self::rehearse),
+            ("restore", Self::restore),
+            ("start over", Self::start_over),
+        ];
+        let (what, step) = match self.members.len() {
+            ..3 => steps[0],
+            NODES => steps[1],
+            _ => self.world.dice.pick(&steps),
+        };
+        tracing::info!(what, members = ?self.members, now = ?self.world.now, "the operator begins a change");
+        step(self)
+    }
+
+    fn any_member(&mut self) -> usize {
+        self.world.dice.pick(&self.members)
+    }
+
+    fn members_but(&self, machine: usize) -> Vec<usize> {
+        self.members.iter().copied().filter(|member| *member != machine).collect()
+    }
+
+    fn spare(&mut self) -> usize {
+        let spares: Vec<_> = (0..NODES).filter(|machine| !self.members.contains(machine)).collect();
+        self.world.dice.pick(&spares)
+    }
+
+    fn url_of(&self, machine: usize) -> Vec<String> {
+        vec![format!("http://{}", self.world.nodes[machine].config.peer_address)]
+    }
+
+    /// Takes the IP address of a stopped machine away. Some networks then refuse connections, and some drop them.
+    fn vacate(&mut self, machine: usize) {
+        if self.world.dice.chance(500) {
+            self.world.network.vacate(self.place_of(machine));
+        }
+    }
+
+    fn grow(&mut self) -> Done {
+        self.begin_faults();
+        let spare = self.spare();
+        self.add(spare)
+    }
+
+    /// Adds a machine with an empty disk, in etcd's order.
+    fn add(&mut self, machine: usize) -> Done {
+        self.wipe(machine);
+        let place = self.new_place();
+        self.place(machine, place);
+        self.world.network.set_name(name(machine), vec![self.place_of(machine)]);
+        let peer_ur_ls = self.url_of(machine);
+        self.until("a member is added", |all| {
+            let request = MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: false };
+            all.ask::<MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", request)?;
+            Ok(all
+                .list_members()?
+                .is_some_and(|list| list.iter().any(|member| member.peer_ur_ls == peer_ur_ls)))
+        })?;
+        self.start_listing(machine, &self.members.clone());
+        let mut started_at = self.world.now;
+        self.until("the new member votes", |all| {
+            let node = &all.world.nodes[machine];
+            let seen = node.handle().map(|handle| handle.observe().borrow().clone());
+            // `kvd run` starts under its own id if no member answers. The manual says to restart it then.
+            let is_outside =
+                !all.site.like_etcd && seen.as_ref().is_some_and(|seen| seen.cluster_id.is_none());
+            let members =
+                seen.filter(|seen| seen.configuration_committed).and_then(|seen| seen.configuration);
+            let votes = members
+                .is_some_and(|members| !members.is_joint() && members.quorum().contains(node.identity().0));
+            if is_outside && all.world.now > started_at + Duration::from_secs(10) {
+                all.start(machine);
+                started_at = all.world.now;
+            }
+            Ok(votes)
+        })?;
+        self.members.push(machine);
+        Ok(())
+    }
+
+    fn shrink(&mut self) -> Done {
+        self.begin_faults();
+        let machine = self.any_member();
+        self.remove(machine, self.world.nodes[machine].identity().0)?;
+        if self.world.dice.chance(500) {
+            self.stop(machine);
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, machine: usize, id: NodeId) -> Done {
+        self.members = self.members_but(machine);
+        self.until("a member is removed", |all| {
+            all.ask::<MemberRemoveResponse>(
+                "etcdserverpb.Cluster/MemberRemove",
+                MemberRemoveRequest { id: id.get() },
+            )?;
+            Ok(all.list_members()?.is_some_and(|list| list.iter().all(|member| member.id != id.get())))
+        })
+    }
+
+    /// Tries once to change the peer URL of a member.
+    fn update(&mut self, machine: usize, peer_ur_ls: Vec<String>) -> Done {
+        let request = MemberUpdateRequest { id: self.world.nodes[machine].identity().0.get(), peer_ur_ls };
+        self.ask::<MemberUpdateResponse>("etcdserverpb.Cluster/MemberUpdate", request).map(drop)
+    }
+
+    /// Moves one member or all of them to new IP addresses, or lets all exchange theirs.
+    fn relocate(&mut self) -> Done {
+        self.count("moves");
+        self.begin_faults();
+        let movers = if self.world.dice.chance(400) { vec![self.any_member()] } else { self.members.clone() };
+        let old: Vec<_> = movers.iter().map(|machine| self.place_of(*machine)).collect();
+        let swaps = movers.len() > 1 && self.world.dice.chance(600);
+        let new: Vec<_> = (0..movers.len())
+            .map(|at| if swaps { old[(at + 1) % old.len()].clone() } else { self.new_place() })
+            .collect();
+        let updates_first = !self.site.has_names && self.world.dice.chance(300);
+        for (&machine, place) in movers.iter().zip(&new).filter(|_| updates_first) {
+            self.update(machine, vec![format!("http://{place}")])?;
+        }
+        for (at, &machine) in movers.iter().enumerate() {
+            self.stop(machine);
+            self.vacate(machine);
+            self.place(machine, new[at].clone());
+            if self.world.dice.chance(300) {
+                self.world.network.set_name(name(machine), vec![old[at].clone(), new[at].clone()]);
+            }
+        }
+        self.names_at = Some(self.world.now + Duration::from_millis(self.world.dice.below(6000)));
+        if self.world.dice.chance(200) {
+            self.world.network.set_lookup_time(Duration::from_secs(5));
+        }
+        for &machine in &movers {
+            self.start_listing(machine, &self.members.clone());
+            self.pause(500)?;
+        }
+        let updates_later = !self.site.has_names && self.world.dice.chance(300);
+        movers
+            .iter()
+            .filter(|_| updates_later)
+            .try_for_each(|&machine| self.update(machine, self.url_of(machine)))
+    }
+
+    /// Gives members wrong URLs, and starts an empty node with the addresses of members.
+    fn mistype(&mut self) -> Done {
+        self.begin_faults();
+        for machine in self.members.clone() {
+            if self.world.dice.chance(600) {
+                let wrong = self.new_place();
+                self.update(machine, vec![format!("http://{wrong}")])?;
+            }
+        }
+        let (spare, member) = (self.spare(), self.any_member());
+        self.wipe(spare);
+        self.start_listing(spare, &[spare, member]);
+        for machine in self.members.clone() {
+            if self.world.dice.chance(500) {
+                self.start(machine);
+            }
+        }
+        self.pause(3000)?;
+        self.require_no_cluster(spare);
+        self.stop(spare);
+        Ok(())
+    }
+
+    fn require_no_cluster(&self, machine: usize) {
+        let (_, cluster) = self.world.nodes[machine].identity();
+        require!(
+            self.world.ledger.borrow(),
+            cluster.is_none(),
+            "OneCluster",
+            "the empty node {machine} has a cluster"
+        );
+    }
+
+    /// A member starts with an empty disk and its old flags, or with those of the first member of kubeadm.
+    fn lose_disk(&mut self) -> Done {
+        let (machine, is_alone) = (self.any_member(), self.world.dice.chance(600));
+        let (id, _) = self.world.nodes[machine].identity();
+        // The calls of the other members are the only evidence, so they must know where the node is.
+        self.wait(EVIDENCE_TIME / 2)?;
+        self.wipe(machine);
+        self.pause(3000)?;
+        if is_alone {
+            self.count("wiped lone founders");
+            self.start_listing(machine, &[machine]);
+            self.wait(Duration::from_secs(2))?;
+        } else {
+            self.begin_faults();
+            self.start(machine);
+        }
+        self.pause(2000)?;
+        self.remove(machine, id)?;
+        self.pause(3000)?;
+        self.require_no_cluster(machine);
+        self.add(machine)
+    }
+
+    fn separate(&self, machine: usize, is_separated: bool) {
+        let links: Vec<_> = (0..NODES).flat_map(|other| [(machine, other), (other, machine)]).collect();
+        self.world.network.block(&links, is_separated);
+    }
+
+    /// Starts a node with `--force-new-cluster`, and forgets to remove the flag.
+    fn force(&mut self, machine: usize) -> Done {
+        let (_, old) = self.world.nodes[machine].identity();
+        for is_forced in [false, true] {
+            self.world.nodes[machine].extra.force_new_cluster = is_forced;
+            self.start(machine);
+            self.until("the node starts", |all| Ok(all.world.nodes[machine].handle().is_some()))?;
+        }
+        let is_new = self.world.nodes[machine].identity().1 != old;
+        require!(self.world.ledger.borrow(), is_new, "Progress", "node {machine} is not recovered");
+        Ok(())
+    }
+
+    /// Recovers one member, while the others are off or out of reach. They then return.
+    fn recover(&mut self) -> Done {
+        self.count("recoveries");
+        self.begin_faults();
+        let (survivor, are_off) = (self.any_member(), self.world.dice.chance(500));
+        let (lost, (id, _)) = (self.members_but(survivor), self.world.nodes[survivor].identity());
+        lost.iter().filter(|_| are_off).for_each(|machine| self.stop(*machine));
+        self.recovered.extend(self.cluster);
+        self.separate(survivor, true);
+        self.force(survivor)?;
+        self.separate(survivor, false);
+        (self.members, self.cluster) = (vec![survivor], self.world.nodes[survivor].identity().1);
+        lost.iter().filter(|_| are_off).for_each(|machine| self.start(*machine));
+        self.await_calm()?;
+        self.wait(EVIDENCE_TIME)?;
+        let address = self.world.nodes[survivor].config.peer_address.to_string();
+        let (running, stopped): (Vec<usize>, Vec<_>) =
+            lost.iter().partition(|machine| self.world.nodes[**machine].is_running());
+        for machine in running {
+            let members = self.world.nodes[machine]
+                .handle()
+                .and_then(|node| node.observe().borrow().configuration.clone());
+            let knows = members
+                .is_some_and(|all| all.member(id).is_some_and(|member| member.peer_address == address));
+            require!(
+                self.world.ledger.borrow(),
+                !knows,
+                "OneCluster",
+                "node {machine} runs beside the survivor"
+            );
+        }
+        self.stop(survivor);
+        stopped.iter().for_each(|machine| self.start(*machine));
+        self.wait(Duration::from_secs(2))?;
+        for machine in stopped {
+            self.count("superseded nodes");
+            let runs = self.world.nodes[machine].is_running();
+            require!(
+                self.world.ledger.borrow(),
+                !runs,
+                "OneCluster",
+                "node {machine} has forgotten the survivor"
+            );
+        }
+        self.start(survivor);
+        lost.into_iter().take(2).try_for_each(|machine| self.add(machine))?;
+        self.start(survivor);
+        Ok(())
+    }
+
+    /// Recovers a copy of a member on another machine, which can get the IP address of a stopped member.
+    fn rehearse(&mut self) -> Done {
+        self.count("rehearsals");
+        self.begin_faults();
+        let (original, spare) = (self.any_member(), self.spare());
+        let others = self.members_but(original);
+        let absent = Some(self.world.dice.pick(&others)).filter(|_| self.world.dice.chance(700));
+        // The address of the original in any configuration would make the copy its survivor.
+        let id = self.world.nodes[original].identity().0;
+        let was_there = |machine: &usize| {
+            let seen = self
+                .world
+                .nodes
+                .iter()
+                .filter_map(|node| node.handle()?.observe().borrow().configuration.clone());
+            seen.into_iter()
+                .any(|all| all.member(id).is_some_and(|it| it.peer_address == self.place_of(*machine)))
+        };
+        let absent = absent.filter(|machine| !was_there(machine));
+        let (own, disk) = (self.world.nodes[spare].config.clone(), self.world.nodes[original].copy_disk());
+        absent.into_iter().chain([spare]).for_each(|machine| self.stop(machine));
+        let place = absent.map_or_else(|| own.peer_listen.to_string(), |machine| self.place_of(machine));
+        self.place(spare, place);
+        self.world.nodes[spare].config.name = self.world.nodes[original].config.name.clone();
+        self.world.nodes[spare].config.join = self.world.nodes[original].config.join.clone();
+        self.world.nodes[spare].insert_disk(disk);
+        self.separate(spare, true);
+        self.force(spare)?;
+        self.separate(spare, false);
+        let member = self.any_member();
+        if Some(member) != absent {
+            self.start(member);
+        }
+        self.wait(Duration::from_secs(3))?;
+        self.wipe(spare);
+        self.world.nodes[spare].config = own;
+        absent.into_iter().for_each(|machine| self.start(machine));
+        Ok(())
+    }
+
+    /// Restores one file on all members, or on all but one, which keeps running.
+    fn restore(&mut self) -> Done {
+        self.count("restores");
+        self.begin_faults();
+        if self.world.dice.chance(500) {
+            let forgotten = self.any_member();
+            self.members = self.members_but(forgotten);
+        }
+        let address = |machine: &usize| self.world.nodes[*machine].config.peer_address.to_string();
+        let (members, join): (_, Vec<_>) = (self.members.clone(), self.members.iter().map(address).collect());
+        let mut store = Store::new();
+        store.continue_in_new_cluster(CLUSTER_VERSION, 0);
+        members.iter().for_each(|machine| self.wipe(*machine));
+        for &machine in &members {
+            let node = &self.world.nodes[machine];
+            let folder = DataFolder::lock_on(node.fs.clone(), &node.config.dir).unwrap();
+            write_state(&folder, &node.config.log, store.stats().applied_index, store.freeze()).unwrap();
+            let peer_address = node.config.peer_address.to_string();
+            Seed { digest: "file".to_owned(), token: None, peer_address, join: join.clone() }
+                .write(&folder)
+                .unwrap();
+            folder.add_format(FORMAT).unwrap();
+            drop(folder);
+            self.start_listing(machine, &members);
+            self.pause(1000)?;
+        }
+        self.await_new_cluster()
+    }
+
+    /// After the loss of a majority, starts all members with empty disks. One old member runs for a while.
+    fn start_over(&mut self) -> Done {
+        let (last, members) = (self.any_member(), self.members.clone());
+        let (first, token) =
+            (self.members_but(last), self.world.dice.chance(400).then(|| self.number().to_string()));
+        first.iter().for_each(|machine| self.wipe(*machine));
+        self.wait(Duration::from_secs(3))?;
+        for machine in first.into_iter().chain([last]) {
+            if machine == last {
+                self.wait(Duration::from_secs(3))?;
+                self.wipe(last);
+            }
+            self.world.nodes[machine].extra.cluster_token.clone_from(&token);
+            self.start_listing(machine, &members);
+        }
+        self.begin_faults();
+        self.await_new_cluster()
+    }
+}
