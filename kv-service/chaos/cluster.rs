@@ -107,6 +107,20 @@ impl Cluster {
         self.processes.nodes[node].spawn(command.args(self.is_new[node].then_some("--join-existing")))
     }
 
+    /// Gives stopped members other peer ports. From its next start on, each node lists the members' new addresses.
+    pub(crate) fn move_peers(&mut self, movers: &[usize]) {
+        for &node in movers {
+            let (host, port) = self.processes.nodes[node].peer.rsplit_once(':').expect("HOST:PORT");
+            let port = port.parse::<u16>().expect("a port") + 1;
+            self.processes.nodes[node].peer = format!("{host}:{port}");
+        }
+        for node in 0..NODES {
+            let listed = (0..NODES).filter(|other| *other == node || self.members.contains(other));
+            self.processes.nodes[node].join =
+                listed.map(|other| self.peer_address(other)).collect::<Vec<_>>().join(",");
+        }
+    }
+
     pub(crate) fn process(&self, node: usize) -> Option<Pid> {
         self.processes.nodes[node].process()
     }

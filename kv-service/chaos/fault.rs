@@ -43,6 +43,8 @@ static GROUPS: [Group; 5] = [
             fault("late-transfer", "Move leadership to a frozen member", Nemesis::transfer_late),
             fault("members", "Add a member, and remove one", |all| all.change_members(false)),
             fault("members-kill", "Kill a member during a member change", |all| all.change_members(true)),
+            fault("move", "Restart a member with another peer address", |all| all.move_members(false)),
+            fault("move-all", "Restart all members with other peer addresses", |all| all.move_members(true)),
             fault("replace", "Delete the data of a member, and replace it", Nemesis::lose_data),
             fault("rot", "Flip a bit in a file of a stopped member", Nemesis::flip_bit),
         ],

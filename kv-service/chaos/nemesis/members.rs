@@ -61,6 +61,18 @@ impl Nemesis {
         Ok(())
     }
 
+    /// Restarts one member, or all at once, with other peer addresses. No command tells the cluster.
+    pub(crate) fn move_members(&mut self, all: bool) -> Result<()> {
+        let (node, name) = self.choose(Target::Any)?;
+        let (movers, name) =
+            if all { (self.cluster.members.clone(), "all members".to_owned()) } else { (vec![node], name) };
+        self.cluster.say(format!("move {name} to other peer addresses"));
+        self.cluster.kill(&movers);
+        self.cluster.move_peers(&movers);
+        self.wait_between(0, 1500)?;
+        movers.into_iter().try_for_each(|node| self.cluster.start(node))
+    }
+
     pub(crate) fn lose_data(&mut self) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
         self.cluster.say(format!("delete the data of {name}"));
