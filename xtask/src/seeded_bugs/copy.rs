@@ -118,6 +118,11 @@ fn copy_workspace(crates: &[&str], bugs: &[Planted], folder: &Path) -> Result<()
     let mut links = vec!["README.md".to_owned(), "docs".to_owned()];
     for name in workspace::metadata(root)?.packages.into_iter().map(|package| package.name) {
         if crates.contains(&name.as_str()) {
+            // An earlier copy can have a link here, through which the bugs would reach the original.
+            if folder.join(&name).is_symlink() {
+                fs::remove_file(folder.join(&name))
+                    .with_context(|| format!("cannot unlink {name} in {}", folder.display()))?;
+            }
             copy_crate(&name, &root.join(&name), &folder.join(&name), &edits_by_file(&name, bugs))?;
             write(&folder.join(&name).join("src/seeded.rs"), &chooser(bugs))?;
             links.push(format!("{name}/tests"));
