@@ -1,6 +1,6 @@
 //! Runs a node: starts and stops its storage, its network, the consensus module and the server for clients.
 //!
-//! A starting node first binds its ports. [`opening`] then locks the data folder, settles the identity of the node,
+//! A starting node first binds its ports. `opening` then locks the data folder, settles the identity of the node,
 //! and opens the folder. Threads and tasks start last.
 //!
 //! The consensus thread runs Raft, the connections to other nodes and short applies. Workers serve the

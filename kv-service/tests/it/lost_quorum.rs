@@ -23,6 +23,12 @@ fn recovering(node: &Node, flags: &[&str]) -> Command {
     command
 }
 
+fn entries(node: &Node) -> Vec<u8> {
+    let listed = kvd().args(["inspect", "log", "--entries"]).arg(&node.dir).output().expect("kvd starts");
+    assert!(listed.status.success() && !listed.stdout.is_empty(), "{listed:?}");
+    listed.stdout
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders() {
     let mut cluster = Cluster::start(3);
@@ -74,18 +80,12 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders()
 
     // With its old data folder, a lost member must refuse to start, and print the commands with which it can
     // join the new cluster.
-    let stale = others[0];
-    let entries = |node: &Node| {
-        let listed = kvd().args(["inspect", "log", "--entries"]).arg(&node.dir).output().unwrap();
-        assert!(listed.status.success() && !listed.stdout.is_empty(), "{listed:?}");
-        listed.stdout
-    };
-    let expected = entries(&cluster.nodes[stale]);
-    cluster.nodes[stale].start();
-    assert_eq!(cluster.nodes[stale].ended().await.code(), Some(1));
-    assert!(entries(&cluster.nodes[stale]) == expected, "the log has changed");
-    says(&refused(&cluster.nodes[stale]), &["this node's cluster has ended"]);
-    let said = cluster.nodes[stale].log().lines().last().unwrap().to_owned();
+    let stale = &mut cluster.nodes[others[0]];
+    let expected = entries(stale);
+    stale.start();
+    assert_eq!((stale.ended().await.code(), entries(stale)), (Some(1), expected));
+    says(&refused(stale), &["this node's cluster has ended"]);
+    let said = stale.log().lines().last().unwrap().to_owned();
     says(
         &said,
         &[before.cluster_id.as_ref().unwrap(), after.cluster_id.as_ref().unwrap(), "kvctl member add"],

@@ -111,7 +111,7 @@ impl Scope {
 fn is_program(path: &str) -> bool {
     let inside = path.split_once('/').map_or(path, |(_, inside)| inside);
     path.starts_with("xtask/")
-        || ["src/bin/", "src/main.rs", "examples/", "chaos/", "build.rs"]
+        || ["src/bin/", "src/main.rs", "examples/", "chaos/", "testkit/", "build.rs"]
             .iter()
             .any(|program| inside.starts_with(program))
 }

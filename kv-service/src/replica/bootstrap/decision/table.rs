@@ -96,7 +96,7 @@ fn members() -> Vec<(&'static str, &'static str, Case)> {
     let own = "of this member";
     vec![
         (own, "none answers", member([silent(), silent()])),
-        (own, "one of three addresses has another cluster", member([met(of_cluster(2, NEW)), silent()])),
+        (own, "one of two other addresses has another cluster", member([met(of_cluster(2, NEW)), silent()])),
         (own, "most other addresses have another cluster", member([2, 3].map(|n| met(of_cluster(n, NEW))))),
         (
             own,
