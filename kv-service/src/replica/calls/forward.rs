@@ -58,7 +58,8 @@ impl Forwarder {
     /// Sends a request to the leader, and waits for the answer until `deadline`.
     pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
         let (mut observed, mut pause) = (self.observed.clone(), FIRST_PAUSE);
-        while Instant::now() < deadline {
+        // The last observation of a stopped node can name a leader, and no wait on it pauses.
+        while Instant::now() < deadline && observed.has_changed().is_ok() {
             let known = observed.wait_for(|seen| seen.leader.is_some());
             let Ok(Ok(seen)) = timeout_at(deadline, async { known.await.map(|seen| seen.clone()) }).await
             else {

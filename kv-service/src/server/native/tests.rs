@@ -40,7 +40,7 @@ use crate::limits::{
     REQUEST_FRAME_LIMITS, STALL_TIMEOUT,
 };
 use crate::replica::calls::Calls;
-use crate::replica::calls::forward::Forwarder;
+use crate::replica::calls::forward::{Forwarded, Forwarder, Repeat};
 use crate::server::*;
 use crate::service::upgrade::report;
 use crate::service::{Budget, Parts, Shared};
@@ -135,6 +135,17 @@ fn consensus(
     node::start(parts, events).expect("the options work").0
 }
 
+fn forwarder(id: NodeId, observed: watch::Receiver<node::Observation>) -> Forwarder {
+    Forwarder {
+        peers: Default::default(),
+        id,
+        calls: Calls::new(Default::default()),
+        observed,
+        inbox: tokio::sync::mpsc::channel(1).0,
+        election_timeout: Duration::from_millis(500),
+    }
+}
+
 impl Node {
     async fn start() -> Self {
         let id = NodeId::new(1).expect("1 is not 0");
@@ -154,16 +165,8 @@ impl Node {
             cluster_id: None,
             join: Vec::new(),
         };
-        let forwarder = Forwarder {
-            peers: Default::default(),
-            id,
-            calls: Calls::new(Default::default()),
-            observed: node.observe(),
-            inbox: tokio::sync::mpsc::channel(1).0,
-            election_timeout: Duration::from_millis(500),
-        };
         let service = Service::new(Parts {
-            forwarder,
+            forwarder: forwarder(id, node.observe()),
             seed: 1,
             node,
             local,
@@ -476,4 +479,18 @@ async fn commands_of_a_newer_version_are_refused_until_all_members_support_it() 
         node.context.service.observe().borrow().configuration.clone().expect("it was founded");
     assert_eq!(configuration.cluster_version(), 2);
     assert!(write().await.is_ok());
+}
+
+#[tokio::test]
+async fn a_stopped_node_forwards_nothing_to_its_last_leader() {
+    let id = NodeId::new(1).unwrap();
+    let mut last = consensus(id, Nothing, node::channels()).observe().borrow().clone();
+    last.leader = NodeId::new(2);
+    let forwarder = forwarder(id, watch::channel(last).1);
+    let (request, deadline) = (
+        crate::replica::calls::Message { head: Bytes::new(), tail: Bytes::new() },
+        Instant::now() + Duration::from_secs(20),
+    );
+    let forwarded = forwarder.forward(request, Repeat::IsHarmless, deadline).await;
+    assert!(matches!(forwarded, Forwarded::NotApplied) && Instant::now() < deadline);
 }
