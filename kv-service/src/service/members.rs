@@ -19,7 +19,6 @@ use raft_core::types::{EntryId, NodeId};
 use tokio::time::{Instant, timeout_at};
 
 use super::Service;
-use super::forward::margin_before;
 use super::reply::{Answered, Reply};
 use crate::replica::reconfiguration::{self, Unchanged};
 use crate::store::Rights;
@@ -43,33 +42,24 @@ impl Service {
     ) {
         let service = Arc::clone(self);
         spawn(async move {
-            if let Ok(answered) =
-                timeout_at(deadline, service.perform_member_request(request, user, deadline)).await
-            {
+            if let Ok(answered) = timeout_at(deadline, service.perform_member_request(request, user)).await {
                 reply.send(answered);
             }
         });
     }
 
-    async fn perform_member_request(
-        &self,
-        request: MemberRequest,
-        user: UserId,
-        deadline: Instant,
-    ) -> Answered {
+    async fn perform_member_request(&self, request: MemberRequest, user: UserId) -> Answered {
         if let Err(refusal) = self.check_operator(user).await {
             return self.refused(refusal);
         }
         match request {
-            MemberRequest::Members { changes, force } => {
-                match self.change_members(changes, force, deadline).await {
-                    Ok(EntryId { term, index }) => {
-                        let done = self.answered(Ok(Answer::MembersChanged), Bytes::new());
-                        Answered { term: term.0, index: index.0, ..done }
-                    }
-                    Err(refusal) => self.refused(refusal),
+            MemberRequest::Members { changes, force } => match self.change_members(changes, force).await {
+                Ok(EntryId { term, index }) => {
+                    let done = self.answered(Ok(Answer::MembersChanged), Bytes::new());
+                    Answered { term: term.0, index: index.0, ..done }
                 }
-            }
+                Err(refusal) => self.refused(refusal),
+            },
             MemberRequest::Leader { to } => self.answered(self.move_leader(to).await, Bytes::new()),
         }
     }
@@ -88,7 +78,6 @@ impl Service {
         &self,
         changes: Vec<protocol::MemberChange>,
         force: bool,
-        deadline: Instant,
     ) -> Result<EntryId, Refusal> {
         let (role, leader) = {
             let observation = self.observed.borrow();
@@ -102,8 +91,8 @@ impl Service {
         tracing::info!(?changes, force, "a client requests a change of the members");
         let silence = (!force).then_some(self.parts.election_timeout);
         let plan = |_: &_| Ok::<_, Infallible>((changes.clone(), BTreeMap::new()));
-        let changed =
-            reconfiguration::change_members(&self.parts.node, silence, margin_before(deadline), plan).await;
+        // The client repeats an early change itself. A wait here would make the outcome unknown at its deadline.
+        let changed = reconfiguration::change_members(&self.parts.node, silence, Instant::now(), plan).await;
         let id = changed.map_err(|error| self.change_refusal(error))?;
         tracing::info!(entry = %id, "the members have changed");
         Ok(id)
