@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::bad_starts::{refused, says};
-use crate::cluster::{Cluster, Node, eventually, kvd};
+use crate::cluster::{Cluster, Node, kvd};
 use crate::load::Load;
 use crate::operator::Said;
 
@@ -143,12 +143,10 @@ async fn a_recovery_is_refused_while_the_cluster_has_a_leader_unless_forced() {
     let away = cluster.follower().await;
     let learner = cluster.add();
     cluster.admit(learner, &["--learner"]).await.succeeds();
-    let count = cluster.nodes.len();
+    cluster.client().put("key", "value").await.unwrap();
     for at in [away, learner] {
-        eventually("that it knows all members", async || {
-            (cluster.nodes[at].status().await?.members.len() == count).then_some(())
-        })
-        .await;
+        // A node applies only durable entries, so its folder has all members.
+        cluster.nodes[at].has_applied("key", b"value").await;
         cluster.nodes[at].kill();
         let before = cluster.leader().await;
         let refused = recover(&cluster.nodes[at], &["--yes"]);

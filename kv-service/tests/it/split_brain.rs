@@ -179,6 +179,7 @@ async fn empty_nodes_that_have_met_an_old_node_answer_probes_and_form_a_cluster_
 async fn lease_ids_repeat_neither_after_an_empty_start_nor_after_two_restores() {
     let (mut cluster, mut ids) = (Cluster::start(1), BTreeSet::new());
     let backup = cluster.scratch().join("backup");
+    cluster.leader().await;
     cluster.kvctl(&["snapshot", "save", backup.to_str().unwrap()]).await.succeeds();
     let node = &mut cluster.nodes[0];
     for is_restored in [false, false, true, true] {

@@ -8,12 +8,13 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::protocol::{Body, ChangeRefusal, MemberChange, Refusal};
 use raft_core::configuration;
 use raft_core::types::NodeId;
+use tokio::time::{Instant, sleep};
 
-use crate::limits::MAX_PEER_URLS_BYTES;
+use crate::limits::{MAX_PEER_URLS_BYTES, MEMBER_CHANGE_BACKOFF};
 use crate::membership::roster::{Applicant, Denial, Details, Edit, IdSource, Port, is_learner};
 use crate::membership::url::{Url, Urls};
 use crate::server::rpc::call::Call;
-use crate::server::rpc::errors::{failed, invalid, refused};
+use crate::server::rpc::errors::{change_in_progress, failed, invalid, refused};
 use crate::server::rpc::status::{Code, Status};
 use crate::service::Service;
 
@@ -63,7 +64,13 @@ pub(crate) async fn remove(
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
     let changes = vec![MemberChange::Remove { id: request.id }];
-    call.ask(Body::ChangeMembers { changes, force: false }).await?;
+    // Nodes change the members by themselves, for example to publish their URLs. etcd's clients do not retry.
+    while let Err(status) = call.ask(Body::ChangeMembers { changes: changes.clone(), force: false }).await {
+        if status != change_in_progress() || Instant::now() + MEMBER_CHANGE_BACKOFF >= call.deadline {
+            return Err(status);
+        }
+        sleep(MEMBER_CHANGE_BACKOFF).await;
+    }
     // A node that has removed itself gets no further entries, so it cannot catch up.
     if request.id != call.api.service.local().node_id.get() {
         call.catch_up().await?;

@@ -54,7 +54,7 @@ pub(crate) fn is_temporary(status: &Status) -> bool {
 }
 
 /// The error for a change of the members that must wait for an earlier entry.
-fn change_in_progress() -> Status {
+pub(crate) fn change_in_progress() -> Status {
     Status::new(Code::Unavailable, "the leader has not committed an earlier change yet: try again")
 }
 

@@ -69,7 +69,7 @@ async fn one_snapshot_of_etcd_gives_one_cluster_with_its_history_and_passwords()
     let mut password = "hers";
     for node in &cluster.nodes {
         // A node closes the connections that it has accepted while it waited for the other nodes.
-        node.serves().await;
+        node.says("node starting").await;
         let grpc = Grpc::connect(&node.client).await;
         let root = eventually("a login", async || log_in(&grpc, "root", "secret").await.ok()).await;
         let read = async |grpc: &Grpc, key: &'static str| {
