@@ -91,7 +91,7 @@ impl Location {
         let path = dir.join("lock");
         let file = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
         match file.try_lock() {
-            Ok(()) => Ok(Lock { dir, _file: file }),
+            Ok(()) => Ok(Lock { dir, file }),
             Err(TryLockError::WouldBlock) => {
                 bail!("another xtask is changing the cluster in {}: wait until it has finished", shown(&dir))
             }
@@ -106,7 +106,14 @@ impl Location {
 #[derive(Debug)]
 pub(crate) struct Lock {
     dir: PathBuf,
-    _file: File,
+    file: File,
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that another thread has just forked has a copy of the descriptor.
+        drop(self.file.unlock());
+    }
 }
 
 impl Lock {
