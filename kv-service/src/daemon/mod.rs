@@ -28,7 +28,6 @@ use raft_core::fs::{Fs, StdFs};
 use raft_core::node::{self, Consistency, NodeHandle, NodeTask};
 use raft_net::connector::Listener;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 pub use crate::replica::StartError;
@@ -118,8 +117,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     mode: Mode,
     /// The background tasks, which run while [`serve`](Self::serve) polls them.
     background: Pin<Box<dyn Future<Output = Ended> + Send>>,
-    /// Serves the calls of other nodes until the node has stopped.
-    _peers: JoinSet<()>,
+    peers: calls::Server,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     folder: DataFolder<F>,
 }
@@ -185,11 +183,11 @@ impl<F: Fs> Daemon<F> {
         }));
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
         let server = settings::server(context, ports.client, metrics, limits, extra);
-        let _peers = JoinSet::from_iter([calls::serve(streams, Arc::clone(&service))]);
+        let peers = calls::Server::start(streams, Arc::clone(&service));
         let background =
             Box::pin(background::run(service, folder.fs().clone(), config.limits, log_reserve, note));
         let mut daemon =
-            Self { node, task, server, stopping, election_timeout, mode, background, _peers, folder };
+            Self { node, task, server, stopping, election_timeout, mode, background, peers, folder };
         if founds_alone {
             daemon.await_foundation().await?;
         }
@@ -224,6 +222,7 @@ impl<F: Fs> Daemon<F> {
         self.stopping.send_replace(true);
         let mut clients = accepting.await.unwrap_or_default();
         clients.drain(DRAIN_TIMEOUT).await;
+        self.peers.close().await;
         self.node.shutdown().await;
         let ended = self.task.await;
         clients.drain(CLOSE_TIMEOUT).await;

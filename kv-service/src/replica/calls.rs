@@ -6,6 +6,9 @@
 //! ```
 //! A node has one stream to each peer that it calls, and many calls share this stream. The transport finds the peer and
 //! checks its id. The call id 0 is a ping, with which the caller detects a dead connection.
+//!
+//! A node that stops ends each stream with a [`GOODBYE`]. Its head is the id of the last request that the node has
+//! started (8 bytes, little-endian), so the caller can repeat all later requests at another node.
 
 mod caller;
 pub(crate) mod forward;
@@ -19,9 +22,12 @@ use raft_core::types::{ClusterId, EntryId};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use caller::{CallError, Calls, call_once};
-pub(crate) use server::{Handler, Origin, Responder, serve};
+pub(crate) use server::{Handler, Origin, Responder, Server};
 
 const PING: u64 = 0;
+
+/// The start of the last frame of a stream. Older programs ignore it, as they ignore each answer to a ping.
+const GOODBYE: AnswerStart = (PING, Verdict::Unknown);
 
 /// A request or an answer of the application.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -111,7 +111,9 @@ pub struct Replica<M: StateMachine> {
     waiting: watch::Receiver<Option<String>>,
     log_stats: Arc<LogStats>,
     traffic: Arc<Statistics>,
-    /// The tasks that join the cluster, check the disk and serve other replicas. They end when this field is dropped.
+    /// Serves the calls of other replicas.
+    callers: calls::Server,
+    /// The tasks that join the cluster and check the disk. They end when this field is dropped.
     _tasks: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     _folder: Arc<DataFolder>,
@@ -214,10 +216,10 @@ impl<M: StateMachine> Replica<M> {
         let mut tasks = JoinSet::new();
         tasks.spawn(disk_space::run(StdFs, dir, node.clone(), log_reserve));
         let (admissions, election_timeout) = (Admissions::default(), forwarder.election_timeout);
-        tasks.spawn(calls::serve(
+        let callers = calls::Server::start(
             streams,
             Arc::new(Requests { node: node.clone(), admissions, election_timeout }),
-        ));
+        );
         let ((note, waiting), folder) = (watch::channel(None), Arc::new(folder));
         let newcomer = Newcomer {
             mode: Mode::Library,
@@ -237,6 +239,7 @@ impl<M: StateMachine> Replica<M> {
             waiting,
             log_stats,
             traffic,
+            callers,
             _tasks: tasks,
             _folder: folder,
         };
@@ -318,6 +321,7 @@ impl<M: StateMachine> Replica<M> {
     /// If the task of the node has panicked, for example in the state machine.
     pub async fn stop(mut self) -> Result<(), Halt> {
         wiring::transfer_leadership(self.node(), self.proposer.forwarder.election_timeout).await;
+        self.callers.close().await;
         self.node().shutdown().await;
         match (&mut self.task).await {
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),

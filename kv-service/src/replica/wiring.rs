@@ -42,11 +42,11 @@ pub(crate) struct Wired<M: StateMachine> {
     pub(crate) log_reserve: Reserve,
     pub(crate) traffic: Arc<Statistics>,
     pub(crate) forwarder: Forwarder,
-    /// The streams on which other nodes call this one, see `calls::serve`.
+    /// The streams on which other nodes call this one, see `calls::Server`.
     pub(crate) streams: mpsc::Receiver<PeerStream>,
 }
 
-/// The maximum number of accepted streams that wait for `calls::serve`.
+/// The maximum number of accepted streams that wait for `calls::Server`.
 const WAITING_STREAMS: usize = 64;
 
 impl<F: Fs> Connected<F> {

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 
 use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Wire};
-use super::{Answer, AnswerStart, Message, PING};
+use super::{Answer, AnswerStart, GOODBYE, Message, PING};
 
 /// The interval at which a stream checks that the other node sends bytes.
 const CHECK: Duration = Duration::from_millis(500);
@@ -29,10 +29,14 @@ const MOST_IDLE: u32 = 1200;
 /// The time until the next attempt to open a stream to a node whose program was too old.
 const OLD_FOR: Duration = Duration::from_secs(1);
 
+/// The time until the next attempt to open a stream to a node that stops. Its port is open until its process ends, and a
+/// request that arrives at that moment has an unknown outcome.
+const STOPPED_FOR: Duration = Duration::from_millis(250);
+
 /// Why a call has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallError {
-    /// The request was not sent.
+    /// The request was not sent, or the other node has stopped without starting it.
     NotSent,
     /// The request may have arrived.
     Lost,
@@ -128,20 +132,33 @@ async fn run(peers: Peers, to: NodeId, mut requests: mpsc::UnboundedReceiver<Req
         Ok(Some(PeerStream { stream, .. })) => {
             let wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
             let mut link = Link { wire, waiting: BTreeMap::new(), last_id: PING };
-            if let Err(error) = link.run(&mut requests).await {
-                tracing::debug!(%to, %error, "the stream for calls to a peer failed");
+            match link.run(&mut requests).await {
+                Ok(End::Idle) => {}
+                Ok(End::Goodbye) => {
+                    drop(link);
+                    refuse(&mut requests, CallError::NotSent, STOPPED_FOR).await;
+                }
+                Err(error) => tracing::debug!(%to, %error, "the stream for calls to a peer failed"),
             }
         }
-        Ok(None) => {
-            let until = Instant::now() + OLD_FOR;
-            while Instant::now() < until
-                && let Ok(Some(request)) = timeout_at(until, requests.recv()).await
-            {
-                drop(request.done.send(Err(CallError::OldPeer)));
-            }
-        }
+        Ok(None) => refuse(&mut requests, CallError::OldPeer, OLD_FOR).await,
         Err(error) => tracing::debug!(%to, %error, "cannot open a stream for calls to a peer"),
     }
+}
+
+async fn refuse(requests: &mut mpsc::UnboundedReceiver<Request>, error: CallError, time: Duration) {
+    let until = Instant::now() + time;
+    while Instant::now() < until
+        && let Ok(Some(request)) = timeout_at(until, requests.recv()).await
+    {
+        drop(request.done.send(Err(error)));
+    }
+}
+
+/// Why a stream has ended without an error.
+enum End {
+    Idle,
+    Goodbye,
 }
 
 /// An open stream.
@@ -152,7 +169,7 @@ struct Link {
 }
 
 impl Link {
-    async fn run(&mut self, requests: &mut mpsc::UnboundedReceiver<Request>) -> io::Result<()> {
+    async fn run(&mut self, requests: &mut mpsc::UnboundedReceiver<Request>) -> io::Result<End> {
         let mut checks = interval_at(Instant::now() + CHECK, CHECK);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The checks since the last bytes arrived, and those among them at which the peer owed an answer.
@@ -167,7 +184,9 @@ impl Link {
                 transferred = self.wire.transfer() => {
                     transferred?;
                     (idle, silent) = (0, 0);
-                    self.answer_callers()?;
+                    if let Some(end) = self.answer_callers()? {
+                        return Ok(end);
+                    }
                 }
                 _ = checks.tick() => {
                     idle += 1;
@@ -182,7 +201,7 @@ impl Link {
                 }
             }
         }
-        Ok(())
+        Ok(End::Idle)
     }
 
     fn send(&mut self, Request { cluster, message, is_claimed, done }: Request) -> io::Result<()> {
@@ -194,13 +213,21 @@ impl Link {
         self.wire.push(&(self.last_id, cluster), &message)
     }
 
-    fn answer_callers(&mut self) -> io::Result<()> {
+    fn answer_callers(&mut self) -> io::Result<Option<End>> {
         while let Some(((id, verdict), message)) = self.wire.pop::<AnswerStart>()? {
+            if (id, verdict) == GOODBYE
+                && let Some(last_started) = message.head.first_chunk().copied().map(u64::from_le_bytes)
+            {
+                for (_, done) in self.waiting.extract_if(.., |id, _| *id > last_started) {
+                    drop(done.send(Err(CallError::NotSent)));
+                }
+                return Ok(Some(End::Goodbye));
+            }
             if let Some(done) = self.waiting.remove(&id) {
                 // The send fails if the caller has stopped waiting, which is harmless.
                 drop(done.send(Ok(Answer { verdict, message })));
             }
         }
-        Ok(())
+        Ok(None)
     }
 }

@@ -1,22 +1,27 @@
 //! Serves the calls of other nodes.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft_core::node::{Observation, Submitted};
 use raft_core::types::{ClusterId, NodeId};
 use raft_net::PeerStream;
 use raft_net::connector::BoxStream;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
 
 use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Wire};
-use super::{AnswerStart, Message, PING, RequestStart, Verdict};
+use super::{AnswerStart, GOODBYE, Message, PING, RequestStart, Verdict};
 
 /// The maximum number of streams. At the limit, a new stream replaces the oldest one.
 const MOST_STREAMS: usize = 64;
+
+/// The longest time for which a node that stops waits for the answers to running requests.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The node that sends a request.
 #[derive(Clone, Copy, Debug)]
@@ -61,11 +66,48 @@ impl Responder {
     }
 }
 
-/// Serves the streams that the transport accepts, until the transport ends. A node needs only one stream to
-/// this peer, so its new stream replaces its old one. A stream for any node replaces only another such stream.
-pub(crate) async fn serve(mut streams: mpsc::Receiver<PeerStream>, handler: Arc<impl Handler>) {
+/// Serves the streams that the transport accepts, until it is closed or dropped.
+pub(crate) struct Server {
+    closing: watch::Sender<bool>,
+    task: JoinSet<()>,
+}
+
+impl Server {
+    pub(crate) fn start(streams: mpsc::Receiver<PeerStream>, handler: Arc<impl Handler>) -> Self {
+        let (closing, closes) = watch::channel(false);
+        Self { closing, task: JoinSet::from_iter([serve(streams, handler, closes)]) }
+    }
+
+    /// Starts no more requests, and waits until the running ones are answered. The callers then know the outcome of
+    /// each request. The consensus module must still run.
+    pub(crate) async fn close(&mut self) {
+        self.closing.send_replace(true);
+        _ = timeout(CLOSE_TIMEOUT, self.task.join_next()).await;
+    }
+}
+
+async fn closed(closing: &mut watch::Receiver<bool>) {
+    drop(closing.wait_for(|closes| *closes).await);
+}
+
+/// A node needs only one stream to this peer, so its new stream replaces its old one. A stream for any node replaces only
+/// another such stream.
+async fn serve(
+    mut streams: mpsc::Receiver<PeerStream>,
+    handler: Arc<impl Handler>,
+    mut closing: watch::Receiver<bool>,
+) {
     let (mut tasks, mut callers) = (JoinSet::new(), VecDeque::<(_, AbortHandle)>::new());
-    while let Some(PeerStream { peer, stream, .. }) = streams.recv().await {
+    loop {
+        let all_ended = async {
+            closed(&mut closing).await;
+            while tasks.join_next().await.is_some() {}
+        };
+        let PeerStream { peer, stream, .. } = tokio::select! {
+            biased;
+            Some(stream) = streams.recv() => stream,
+            () = all_ended => return,
+        };
         while tasks.try_join_next().is_some() {}
         callers.retain(|(_, task)| !task.is_finished());
         let (caller, handler) = (peer.opening.node, Arc::clone(&handler));
@@ -76,10 +118,11 @@ pub(crate) async fn serve(mut streams: mpsc::Receiver<PeerStream>, handler: Arc<
         {
             task.abort();
         }
-        let id = caller.id;
+        let (id, closing) = (caller.id, closing.clone());
         let task = tasks.spawn(async move {
-            let Err(error) = serve_stream(id, stream, &handler).await;
-            tracing::debug!(%caller, %error, "the stream of a peer's calls ended");
+            if let Err(error) = serve_stream(id, stream, &handler, closing).await {
+                tracing::debug!(%caller, %error, "the stream of a peer's calls ended");
+            }
         });
         callers.push_back((key, task));
     }
@@ -89,21 +132,33 @@ async fn serve_stream(
     node: NodeId,
     stream: BoxStream,
     handler: &Arc<impl Handler>,
-) -> io::Result<Infallible> {
+    mut closing: watch::Receiver<bool>,
+) -> io::Result<()> {
     let mut wire = Wire::new(stream, REQUEST_LIMITS, ANSWER_LIMITS);
     let (sender, mut answers) = mpsc::unbounded_channel();
+    // Without this sender, the channel ends when the running requests have ended.
+    let (mut sender, mut last_started) = (Some(sender), PING);
+    let mut closed = pin!(closed(&mut closing));
     loop {
         tokio::select! {
             biased;
-            Some((start, message)) = answers.recv() => wire.push(&start, &message)?,
+            answer = answers.recv() => match answer {
+                Some((start, message)) => wire.push(&start, &message)?,
+                None => break,
+            },
+            () = &mut closed, if sender.is_some() => sender = None,
             transferred = wire.transfer() => transferred?,
         }
         while let Some(((id, cluster), request)) = wire.pop::<RequestStart>()? {
-            let responder = Responder { id, answers: sender.clone() };
-            match id {
-                PING => responder.send(Verdict::Retry, Message::default()),
-                _ => handler.call(Origin { node, cluster }, request, responder).await,
+            match sender.clone().filter(|_| id != PING) {
+                Some(answers) => {
+                    last_started = id;
+                    handler.call(Origin { node, cluster }, request, Responder { id, answers }).await;
+                }
+                None => wire.push(&(id, Verdict::Retry), &Message::default())?,
             }
         }
     }
+    wire.push(&GOODBYE, &Message { head: last_started.to_le_bytes().to_vec().into(), ..Message::default() })?;
+    wire.flush().await
 }

@@ -85,14 +85,14 @@ fn connect() -> ([NetTransport; 2], mpsc::Receiver<raft_net::PeerStream>, Calls)
 #[tokio::test(start_paused = true)]
 async fn a_node_at_the_address_of_another_member_gets_no_request() {
     let (_transports, streams, calls) = connect();
-    tokio::spawn(serve(streams, Arc::<Echo>::default()));
+    let _server = Server::start(streams, Arc::<Echo>::default());
     assert_eq!(calls.call(MOVED, None, message("a"), pending()).await.unwrap_err(), CallError::NotSent);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_call_delays_no_other_call_and_does_not_end_the_stream() {
     let ((_transport, streams, calls), echo) = (connect(), Arc::<Echo>::default());
-    tokio::spawn(serve(streams, Arc::clone(&echo)));
+    let _server = Server::start(streams, Arc::clone(&echo));
     let others = async {
         assert_eq!(calls.call(N2, None, message("a"), pending()).await.unwrap().message, message("a"));
         sleep(Duration::from_secs(60)).await;
@@ -100,6 +100,41 @@ async fn a_slow_call_delays_no_other_call_and_does_not_end_the_stream() {
     };
     let (held, ()) = tokio::join!(calls.call(N2, None, message("hold"), pending()), others);
     assert_eq!(held.unwrap().verdict, Verdict::Unknown);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_closes_answers_the_running_calls_and_starts_no_others() {
+    let ((_transport, streams, calls), echo) = (connect(), Arc::<Echo>::default());
+    let mut server = Server::start(streams, Arc::clone(&echo));
+    let others = async {
+        calls.call(N2, None, message("a"), pending()).await.unwrap();
+        let during = async {
+            let refused = calls.call(N2, None, message("a"), pending()).await;
+            assert_eq!(refused.unwrap().verdict, Verdict::Retry);
+            echo.0.lock().unwrap().remove(0).send(Verdict::Done { committed: None }, Message::default());
+            echo.0.lock().unwrap().clear();
+        };
+        tokio::join!(biased; server.close(), during);
+    };
+    let hold = || calls.call(N2, None, message("hold"), pending());
+    let (answered, dropped, ()) = tokio::join!(biased; hold(), hold(), others);
+    assert_eq!(answered.unwrap().verdict, Verdict::Done { committed: None });
+    assert_eq!(dropped.unwrap_err(), CallError::Lost, "the node has started this request");
+    assert_eq!(hold().await.unwrap_err(), CallError::NotSent);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_crosses_the_goodbye_has_no_effect() {
+    let (_transport, mut streams, calls) = connect();
+    let stopping = async {
+        let stream = streams.recv().await.unwrap().stream;
+        let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::ANSWER_LIMITS);
+        wire.transfer().await.unwrap();
+        wire.push(&GOODBYE, &Message { head: vec![0; 8].into(), ..Message::default() }).unwrap();
+        wire.flush().await.unwrap();
+    };
+    let (crossed, ()) = tokio::join!(calls.call(N2, None, message("a"), pending()), stopping);
+    assert_eq!(crossed.unwrap_err(), CallError::NotSent);
 }
 
 #[tokio::test(start_paused = true)]

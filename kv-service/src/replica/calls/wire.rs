@@ -49,13 +49,20 @@ impl Wire {
             tokio::select! {
                 biased;
                 written = write_some(&mut self.writer, &mut self.outbox), if self.is_writing => {
-                    self.is_writing = written?;
+                    // The read reports a failed connection, after the last answers that have arrived.
+                    self.is_writing = written.unwrap_or(false);
                 }
                 read = self.reader.read_buf(&mut self.inbox) => {
                     return if read? == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) };
                 }
             }
         }
+    }
+
+    /// Sends the queued frames, and reads nothing.
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        while write_some(&mut self.writer, &mut self.outbox).await? {}
+        Ok(())
     }
 
     /// Returns the next frame that has arrived completely.
