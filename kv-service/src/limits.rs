@@ -69,8 +69,8 @@ pub(crate) const HTTP2_CALL_COST_BYTES: usize = 2 << 10;
 /// The state of a gzip decoder.
 pub(crate) const GZIP_DECODER_COST_BYTES: usize = 80 << 10;
 
-/// The JSON text of events needs at most about this many times the memory of their Protobuf encoding.
-pub(crate) const JSON_COST_PER_EVENT_BYTE: usize = 8;
+/// The names and the numbers in the JSON text of an event.
+pub(crate) const JSON_EVENT_COST_BYTES: usize = 200;
 
 /// Decoded events need about this many times the memory of their records.
 pub(crate) const DECODED_COST_PER_RECORD_BYTE: usize = 3;
@@ -116,20 +116,16 @@ const _: () = assert!(STREAM_COST_BYTES + WATCH_COST_BYTES < GUARANTEED_CONNECTI
 
 // --- Unread answers ---
 
-/// While a connection has more unread answers than this, the node starts no read for it. A native read that
-/// already runs gets `Busy` instead of a long answer.
-pub(crate) const MAX_UNREAD_BYTES: usize = 4 << 20;
+/// While a stream has more unread bytes than this, it produces no further answer. A stream is a call of the etcd API, or
+/// a native connection. The limit is low, so that the changes for many slow watches wait in the history.
+pub(crate) const MAX_UNREAD_BYTES: usize = 64 << 10;
 
-/// The same for one stream. It is lower, so that an unread stream leaves memory for the other streams.
-pub(crate) const MAX_STREAM_UNREAD_BYTES: usize = MAX_UNREAD_BYTES / 8;
+/// A connection that lacks memory ends those of its own streams that have not read [`MAX_UNREAD_BYTES`] in this time.
+pub(crate) const STALLED_STREAM_TIME: Duration = Duration::from_secs(3);
 
-/// No write that returns values starts while the unread answers and the expected results have this many
-/// bytes.
-pub(crate) const MAX_UNREAD_AND_RESERVED_BYTES: usize = 24 << 20;
-
-/// While a native connection has more unread answers than this, the answers of transactions omit long
-/// results.
-pub(crate) const MAX_OUTBOX_BYTES: usize = 32 << 20;
+/// No write that returns values starts while the running ones of its connection expect this many bytes. Their real
+/// results can be longer, so the budget alone would admit too many.
+pub(crate) const MAX_EXPECTED_RESULT_BYTES: usize = 24 << 20;
 
 /// The memory that the first write of a connection reserves for its results.
 pub(crate) const INITIAL_RESULT_RESERVATION_BYTES: usize = 1 << 20;
@@ -140,20 +136,14 @@ pub(crate) const MIN_RESULT_RESERVATION_BYTES: usize = 128 << 10;
 /// A write reserves no more than the longest results of the native protocol.
 pub(crate) const MAX_RESULT_RESERVATION_BYTES: usize = MAX_RESULT_BYTES;
 
-/// The maximum number of reads that a connection repeats at the same time.
-pub(crate) const MAX_READ_RETRIES_PER_CONNECTION: usize = 8;
+/// The maximum number of requests that a connection repeats at the same time after `Busy`.
+pub(crate) const MAX_RETRIES_PER_CONNECTION: usize = 8;
 
-/// The longest pause before the node repeats a read for whose answer the client has no memory.
-pub(crate) const MAX_READ_BACKOFF: Duration = Duration::from_millis(200);
+/// The longest pause before the node repeats a request that had no effect.
+pub(crate) const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// How long a call that holds old versions of keys waits for a client that has stopped reading.
 pub(crate) const UNREAD_ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-
-// The reads of a connection wait before its writes do.
-const _: () = assert!(MAX_UNREAD_BYTES + MAX_RESULT_BYTES < MAX_UNREAD_AND_RESERVED_BYTES);
-
-// Writes wait before they lose results, as long as the results fit their reservations.
-const _: () = assert!(MAX_UNREAD_AND_RESERVED_BYTES + MAX_RESULT_RESERVATION_BYTES <= MAX_OUTBOX_BYTES);
 
 // `clamp` panics otherwise.
 const _: () = assert!(MIN_RESULT_RESERVATION_BYTES <= MAX_RESULT_RESERVATION_BYTES);
@@ -170,7 +160,7 @@ pub(crate) const RESTRICTED_CONNECTION_TIMEOUT: Duration = Duration::from_secs(5
 /// The time limit for the client's hello message.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The node closes a connection if a partly received frame or a pending write makes no progress for this
+/// The node closes a native connection if a partly received frame or a pending write makes no progress for this
 /// long.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -214,10 +204,9 @@ pub(crate) const MAX_IDLE_WRITE_BUFFER_BYTES: usize = 16 << 10;
 /// The maximum length of the headers of an HTTP request.
 pub(crate) const MAX_HTTP_HEADER_BYTES: usize = 16 << 10;
 
-/// The maximum number of concurrent calls on one connection. The client delays further calls. The limit is
-/// high because some clients use one connection for everything, and open a call for each watch and each
-/// waiting lock.
-pub(crate) const MAX_CALLS_PER_CONNECTION: usize = 1 << 14;
+/// The default of `--max-concurrent-streams`. It is high because some clients use one connection for everything,
+/// and open a call for each watch and each waiting lock.
+pub(crate) const DEFAULT_CALLS_PER_CONNECTION: usize = 1 << 14;
 
 /// The maximum number of calls that run before the connection lets other tasks run.
 pub(crate) const MAX_CALLS_PER_TURN: usize = 256;
@@ -241,6 +230,13 @@ pub(crate) const MAX_HTTP2_OUTPUT_BYTES: usize = 64 << 10;
 /// After a whole interval without bytes from the client, the node sends a ping. After a second one, it closes
 /// the connection.
 pub(crate) const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(20);
+
+/// A ping follows this much data unless the client sends something. A ping waits behind the data in the buffers of the
+/// kernel, so a slow reader must find pings between the data to show that it is alive.
+pub(crate) const MAX_UNCONFIRMED_BYTES: usize = 128 << 10;
+
+/// The maximum number of answered calls of a connection whose requests the node lets finish.
+pub(crate) const MAX_DISCARDED_REQUESTS_PER_CONNECTION: usize = 1024;
 
 /// How long a closing connection waits until the client has got the last frames.
 pub(crate) const HTTP2_LINGER_TIMEOUT: Duration = Duration::from_millis(200);

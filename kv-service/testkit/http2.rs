@@ -30,6 +30,8 @@ pub(super) enum Mode {
     Fast,
     /// Sends all headers as text, and reopens its windows after each frame. An idle connection needs little memory.
     Plain,
+    /// Like `Plain`, with the small windows of a proxy.
+    Proxy,
     /// Like `Plain`, but does not reopen its windows, so the answers stay on the server.
     Unread,
 }
@@ -40,7 +42,7 @@ impl Mode {
         match self {
             Self::Fast => 16 << 20,
             Self::Plain => 4 << 20,
-            Self::Unread => DEFAULT_WINDOW,
+            Self::Proxy | Self::Unread => DEFAULT_WINDOW,
         }
     }
 }
@@ -73,6 +75,7 @@ pub(crate) struct Connection<T = ()> {
 struct Call<T> {
     tag: T,
     unary: bool,
+    is_stalled: bool,
     received: BytesMut,
     flow: Flow,
 }
@@ -92,10 +95,25 @@ impl<T: Copy> Connection<T> {
         Self::start(Socket::connect(address).await?, Mode::Fast).await
     }
 
+    /// Opens a connection that many clients share, as a proxy does.
+    pub(crate) async fn shared(address: &str) -> Result<Self> {
+        Self::start(Socket::connect(address).await?, Mode::Proxy).await
+    }
+
+    /// The number of open calls that the node allows.
+    pub(crate) const fn max_calls(&self) -> usize {
+        self.max_calls
+    }
+
+    /// Leaves the answers of the newest call unread. The window of the connection stays open.
+    pub(crate) fn stall(&mut self) {
+        self.calls.get_mut(&(self.next_id - 2)).expect("a call is open").is_stalled = true;
+    }
+
     /// Sends the preface, and waits for the settings of the node.
     pub(super) async fn start(socket: Socket, mode: Mode) -> Result<Self> {
         let mut output = BytesMut::from(PREFACE);
-        if mode == Mode::Unread {
+        if mode.window() == DEFAULT_WINDOW {
             frame(&mut output, SETTINGS, 0, 0, &[]);
         } else {
             let setting = [&INITIAL_WINDOW_SIZE.to_be_bytes()[..], &mode.window().to_be_bytes()].concat();
@@ -157,10 +175,13 @@ impl<T: Copy> Connection<T> {
     fn begin(&mut self, tag: T, path: &'static str, unary: bool) -> u32 {
         let id = self.next_id;
         self.next_id += 2;
-        self.calls.insert(id, Call { tag, unary, received: BytesMut::new(), flow: Flow::default() });
+        self.calls.insert(
+            id,
+            Call { tag, unary, is_stalled: false, received: BytesMut::new(), flow: Flow::default() },
+        );
         match self.mode {
             Mode::Fast => self.indexed_headers(id, path),
-            Mode::Plain | Mode::Unread => self.literal_headers(id, path),
+            Mode::Plain | Mode::Proxy | Mode::Unread => self.literal_headers(id, path),
         }
         id
     }
@@ -229,7 +250,7 @@ impl<T: Copy> Connection<T> {
             match self.mode {
                 _ if is_done(self) => return Ok(()),
                 Mode::Unread => timeout(STALL, self.read()).await??,
-                Mode::Fast | Mode::Plain => self.read().await?,
+                Mode::Fast | Mode::Plain | Mode::Proxy => self.read().await?,
             }
         }
     }
@@ -280,7 +301,9 @@ impl<T: Copy> Connection<T> {
                     return Err(Error::other(format!("a DATA frame has the flags {flags}, expected 0")));
                 }
                 self.flow.consume(self.mode, 0, payload.len(), &mut self.output);
-                let Some(call) = self.calls.get_mut(&id) else { return Ok(()) };
+                let Some(call) = self.calls.get_mut(&id).filter(|call| !call.is_stalled) else {
+                    return Ok(());
+                };
                 call.flow.consume(self.mode, id, payload.len(), &mut self.output);
                 call.received.put_slice(payload);
                 while !call.unary

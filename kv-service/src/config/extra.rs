@@ -27,6 +27,10 @@ pub struct ExtraSettings {
     /// [default: the limits of kvctl]
     #[arg(long, env = "KV_MAX_TXN_OPS", value_name = "COUNT")]
     pub max_txn_ops: Option<u32>,
+    /// Maximum number of open calls on one connection of the etcd API. The client delays further calls. 0 means the
+    /// default [default: 16384]
+    #[arg(long, env = "KV_MAX_CONCURRENT_STREAMS", value_name = "COUNT")]
+    pub max_concurrent_streams: Option<u32>,
     /// Number of revisions that the history keeps. The leader removes older ones every 5 minutes
     /// [default: unlimited]
     #[arg(long, env = "KV_HISTORY_REVISIONS", value_name = "COUNT")]

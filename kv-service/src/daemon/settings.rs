@@ -1,5 +1,7 @@
 //! Passes the further settings to the service and to the server.
 
+use std::num::NonZeroU32;
+
 use raft_net::connector::Listener;
 
 use super::descriptors::Connections;
@@ -26,6 +28,7 @@ pub(super) fn server(
         has_certificate_users: extra.listen.client_cert_users,
         has_json_gateway: !extra.listen.no_json_gateway,
         has_open_metrics: extra.listen.metrics_without_login,
+        max_streams: extra.max_concurrent_streams.and_then(NonZeroU32::new),
         hosts: extra.listen.allowed_hosts.clone(),
         origins: extra.listen.allowed_origins.clone(),
     };

@@ -30,18 +30,15 @@ fn sizing_page() -> String {
 #[test]
 fn each_row_of_the_table_in_the_manual_has_the_value_of_its_limit() {
     let expected = [
-        ("unread answers of a stream of events or renewals", size(MAX_STREAM_UNREAD_BYTES)),
-        ("unread answers of a connection", size(MAX_UNREAD_BYTES)),
-        ("unread answers and expected results of a connection", size(MAX_UNREAD_AND_RESERVED_BYTES)),
-        ("unread answers of a native connection", size(MAX_OUTBOX_BYTES)),
+        ("unread answers of a stream", size(MAX_UNREAD_BYTES)),
+        ("expected results of the running writes of a connection", size(MAX_EXPECTED_RESULT_BYTES)),
         ("unanswered requests of a native connection", count(MAX_REQUESTS_PER_CONNECTION as u64)),
-        ("open calls of an HTTP/2 connection", count(MAX_CALLS_PER_CONNECTION as u64)),
         ("headers of an HTTP request", size(MAX_HTTP_HEADER_BYTES)),
         ("long requests of all clients that must still log in", size(MAX_ANONYMOUS_REQUEST_BYTES)),
         ("backups that a node sends at once", count(MAX_BACKUPS_PER_NODE as u64)),
         ("arrival of a request", time(REQUEST_ARRIVAL_TIMEOUT)),
         ("arrival of a gRPC message after its length", time(PARTIAL_MESSAGE_TIMEOUT)),
-        ("no progress of a native frame or an HTTP/1 answer", time(STALL_TIMEOUT)),
+        ("no progress of a native frame", time(STALL_TIMEOUT)),
         ("unread long range or backup of the etcd API", time(UNREAD_ANSWER_TIMEOUT)),
         ("silence of an HTTP/2 client", time(HTTP2_PING_INTERVAL)),
     ];
@@ -64,6 +61,8 @@ fn the_text_of_the_manual_has_the_values_of_the_limits() {
         format!("{0} for calls and {0} for streams", size(GUARANTEED_CONNECTION_BYTES)),
         format!("watches (about {})", size(WATCH_COST_BYTES)),
         format!("held much more for {}", time(EVICTION_INTERVAL)),
+        format!("less than {} in {}", size(MAX_UNREAD_BYTES), time(STALLED_STREAM_TIME)),
+        format!("`--max-concurrent-streams` ({})", count(DEFAULT_CALLS_PER_CONNECTION as u64)),
         format!("visit more than {} keys", count(MAX_VISITS_PER_WRITE)),
     ] {
         assert!(page.contains(&phrase), "docs/sizing.md does not say {phrase:?}; update it");

@@ -9,3 +9,4 @@ mod routes;
 mod ui;
 
 pub(super) use connection::{Version, serve, serve_with};
+pub(crate) use http2::Resources;

@@ -4,10 +4,10 @@
 //!  exchange: requests ─► handler ─► call ─► Service
 //!            responses ◄───┘
 //! ```
-//! Invariant (bounded memory): requests, answers, streams and watches count towards the memory of the [`Client`]. [`Backpressure`]
-//! limits the size of the answers that a client has not read. A watch does not queue changes in memory. It
-//! reads the next changes from the history of the store when its client has read enough of the earlier
-//! changes.
+//! Invariant (bounded memory): requests, answers, streams and watches count towards the memory of the [`Client`]. Each
+//! stream has its own [`Backpressure`](crate::service::Backpressure), so an unread one delays no other call. A watch does
+//! not queue changes in memory. It reads the next changes from the history of the store when its client has read enough
+//! of the earlier changes.
 
 pub(super) mod body;
 pub(super) mod call;
@@ -30,8 +30,8 @@ use tokio::sync::{Semaphore, watch};
 use kv_client::command::UserId;
 use raft_net::connector::Access;
 
-use crate::limits::MAX_READ_RETRIES_PER_CONNECTION;
-use crate::service::{Backpressure, Client, Service, Share, Use};
+use crate::limits::MAX_RETRIES_PER_CONNECTION;
+use crate::service::{Client, Service, Share, Use};
 use policy::Policy;
 use status::{Code, Status};
 use tokens::InUse;
@@ -83,13 +83,8 @@ pub(crate) struct Api {
     pub(super) client: Arc<Client>,
     /// How the memory of a partly received request counts.
     arriving: Use,
-    /// The reads that were refused for their long answers take turns, so that they do not all run again at once.
+    /// The requests that were refused with `Busy` take turns, so that they do not all run again at once.
     retries: Arc<Semaphore>,
-    /// Counts the bytes of answers that the client has not read. Watch events are counted separately.
-    pub(super) backpressure: Backpressure,
-    /// Counts the bytes of watch events that the client has not read. Watches have their own
-    /// counter, so that unread events do not delay other calls.
-    pub(super) watch_backpressure: Backpressure,
     /// Becomes `true` when the node begins to stop.
     pub(super) stopping: watch::Receiver<bool>,
 }
@@ -103,7 +98,6 @@ impl Api {
         connection: Access,
         stopping: watch::Receiver<bool>,
     ) -> Self {
-        let [backpressure, watch_backpressure] = [(); 2].map(|()| Backpressure::new(Arc::clone(&client)));
         Self {
             service,
             user: UserId::NONE,
@@ -114,9 +108,7 @@ impl Api {
             _token: None,
             client,
             arriving: Use::Arriving,
-            retries: Arc::new(Semaphore::new(MAX_READ_RETRIES_PER_CONNECTION)),
-            backpressure,
-            watch_backpressure,
+            retries: Arc::new(Semaphore::new(MAX_RETRIES_PER_CONNECTION)),
             stopping,
         }
     }

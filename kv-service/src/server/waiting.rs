@@ -69,16 +69,8 @@ async fn serve(
     {
         let ((_running, stopping), first) = (watch::channel(false), BytesMut::from(&first[..]));
         let answer = move |request| ready(respond(&request, reason()));
-        return http::serve_with(
-            stream,
-            first,
-            version,
-            budget.open_account(),
-            Arc::default(),
-            stopping,
-            answer,
-        )
-        .await;
+        let resources = http::Resources::of(budget.open_account());
+        return http::serve_with(stream, first, version, resources, stopping, answer).await;
     }
     let mut out = WriteBuffer::new(FRAME_LIMITS);
     out.push_raw(&PREAMBLE);

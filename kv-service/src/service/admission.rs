@@ -12,7 +12,7 @@ use tokio::time::timeout_at;
 use super::Service;
 use super::budget::Share;
 use super::fairness::{Permit, Work};
-use super::reply::{Demand, Reply};
+use super::reply::Reply;
 use super::request::{Effect, Request};
 use crate::limits::{MAX_SHORT_WRITE_BYTES, MAX_VISITS_PER_WRITE};
 use crate::store::Store;
@@ -52,7 +52,7 @@ impl Service {
                 .await
                 .unwrap_or(late)
             {
-                Ok(_) if reply.demand(0) == Demand::Over => {}
+                Ok(_) if !reply.is_awaited() => {}
                 Ok(admitted) => service.execute(request, reply.holding(admitted)).await,
                 Err(refusal) => reply.send(service.refused(refusal)),
             }
@@ -83,9 +83,9 @@ impl Service {
         self.check(request)?;
         let (mut admitted, client, caller) = (Admitted::default(), reply.client(), request.context.caller);
         if self.reserves_results(request, reply) {
-            let reserve = || match reply.demand(0) {
-                Demand::Over => Some(Err(Refusal::Busy)),
-                Demand::Wanted | Demand::Full => client.try_reserve_results().map(Ok),
+            let reserve = || match reply.is_awaited() {
+                true => client.try_reserve_results().map(Ok),
+                false => Some(Err(Refusal::Busy)),
             };
             admitted.results = Some(client.memory.poll_until(reserve).await?);
         }
@@ -108,13 +108,13 @@ impl Service {
         Ok(admitted)
     }
 
-    /// Waits until a write with results of any length may start. A client that does not read holds no permit.
+    /// Waits until a write with results of any length may start. A client without memory holds no permit.
     async fn permit_long_results(&self, reply: &Reply) -> Permit {
-        let is_reading = || reply.demand(MAX_RESULT_BYTES) != Demand::Full;
+        let has_memory = || reply.has_memory(MAX_RESULT_BYTES);
         loop {
-            reply.client().memory.poll_until(|| is_reading().then_some(())).await;
+            reply.client().memory.poll_until(|| has_memory().then_some(())).await;
             let permit = self.permit(reply.client(), Work::LongResults).await;
-            if is_reading() {
+            if has_memory() {
                 return permit;
             }
         }

@@ -20,11 +20,11 @@ use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
-use eviction::Lack;
+use eviction::{Lack, Stalled};
 
 use crate::limits::{
     BUDGET_RESERVE_BYTES, GUARANTEED_CONNECTION_BYTES, INITIAL_MEMORY_BACKOFF, MAX_ANONYMOUS_REQUEST_BYTES,
-    MAX_MEMORY_BACKOFF, MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES,
+    MAX_MEMORY_BACKOFF, MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES, MIN_CHARGED_ANSWER_BYTES,
 };
 
 /// What memory is used for.
@@ -100,6 +100,7 @@ pub(crate) struct Account {
     /// Only one task of a connection polls often for memory, and the others wait here in their order.
     polling: Semaphore,
     evicted: Notify,
+    stalled: Stalled,
 }
 
 /// Memory of an [`Account`]. Dropping the share releases it.
@@ -135,7 +136,7 @@ impl Budget {
         bytes + bytes / 4
     }
 
-    /// The number of connections that were closed because they held memory that others needed.
+    /// The number of connections and streams that were closed because they held memory that others needed.
     pub(crate) fn evictions(&self) -> u64 {
         self.evictions.load(Relaxed)
     }
@@ -150,6 +151,7 @@ impl Budget {
             lacks_for_open: Lack::default(),
             polling: Semaphore::new(1),
             evicted: Notify::new(),
+            stalled: Stalled::default(),
         });
         self.accounts().insert(account.id, Arc::downgrade(&account));
         account
@@ -253,9 +255,18 @@ impl Account {
         .await
     }
 
-    /// Returns when the connection must close, because it holds memory that others need.
-    pub(crate) async fn evicted(&self) {
-        self.evicted.notified().await;
+    /// Counts a complete answer until the last slice of it is dropped. Ignores short answers.
+    pub(crate) fn unread(self: &Arc<Self>, answer: impl Into<Bytes>) -> Bytes {
+        let answer = answer.into();
+        match answer.len() {
+            ..MIN_CHARGED_ANSWER_BYTES => answer,
+            bytes => self.charge(Use::Answers, bytes).attach(answer),
+        }
+    }
+
+    /// Whether three quarters of the budget are free, so that the node can spend memory that it does not need.
+    pub(crate) fn has_spare_memory(&self) -> bool {
+        self.budget.used() <= self.budget.total() / 4
     }
 
     pub(super) fn add(&self, purpose: Use, bytes: usize) {

@@ -6,15 +6,14 @@ use kv_client::protocol::Refusal;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::backpressure::Backpressure;
-use super::reply::{Answered, CallId, Demand, Outlet, Reply};
+use super::reply::{Answered, CallId, Outlet, Reply};
 use super::request::Request;
 use super::{Client, Service};
 
 /// Receives the answer to a single request.
 struct Call {
     state: Mutex<State>,
-    backpressure: Backpressure,
+    client: Arc<Client>,
 }
 
 struct State {
@@ -31,20 +30,15 @@ impl Call {
 
 impl Outlet for Call {
     fn client(&self) -> &Client {
-        self.backpressure.client()
+        &self.client
     }
 
-    fn demand(&self, _call: CallId) -> Demand {
-        let is_over = self.state().answer.as_ref().is_none_or(oneshot::Sender::is_closed);
-        match () {
-            () if is_over => Demand::Over,
-            () if self.backpressure.is_ready() => Demand::Wanted,
-            () => Demand::Full,
-        }
+    fn is_awaited(&self, _call: CallId) -> bool {
+        self.state().answer.as_ref().is_some_and(|answer| !answer.is_closed())
     }
 
     fn answer(&self, _call: CallId, mut answered: Answered) {
-        answered.data = self.backpressure.count(answered.data);
+        answered.data = self.client.memory.unread(answered.data);
         if let Some(answer) = self.state().answer.take() {
             // The send fails if the caller has stopped waiting, which is harmless.
             drop(answer.send(answered));
@@ -58,18 +52,17 @@ impl Outlet for Call {
 
 impl Service {
     /// Executes a request. The returned future waits for the answer until the time limit of the request.
-    /// `backpressure` counts the bytes of the answer until the client has read them. If `backpressure` is above its
-    /// limit, the service refuses reads with [`Refusal::Busy`].
+    /// If `client` has no memory for the answer to a read, the service refuses the read with [`Refusal::Busy`].
     pub(crate) fn call(
         self: &Arc<Self>,
         request: Request,
-        backpressure: &Backpressure,
+        client: &Arc<Client>,
     ) -> impl Future<Output = Answered> + use<> {
         let (answer, answered) = oneshot::channel();
         let (deadline, late_refusal) = (request.context.deadline, request.late_refusal());
         let call = Arc::new(Call {
             state: Mutex::new(State { answer: Some(answer), late_refusal }),
-            backpressure: backpressure.clone(),
+            client: Arc::clone(client),
         });
         let submitted = self.perform(request, Reply::new(Arc::clone(&call) as _, CallId(0)));
         let service = Arc::clone(self);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::budget::{Account, Budget, Share, Use};
 use super::fairness::Permits;
 use crate::limits::{
-    INITIAL_RESULT_RESERVATION_BYTES, MAX_RESULT_RESERVATION_BYTES, MAX_UNREAD_AND_RESERVED_BYTES,
+    INITIAL_RESULT_RESERVATION_BYTES, MAX_EXPECTED_RESULT_BYTES, MAX_RESULT_RESERVATION_BYTES,
     MIN_RESULT_RESERVATION_BYTES,
 };
 
@@ -37,8 +37,8 @@ impl Client {
     /// Reserves memory for the results of a write that returns values.
     pub(super) fn try_reserve_results(&self) -> Option<Share> {
         let bytes = self.expected_results.load(Ordering::Relaxed);
-        let is_reading = self.memory.held(&[Use::Answers, Use::Results]) < MAX_UNREAD_AND_RESERVED_BYTES;
-        is_reading.then(|| self.memory.try_take(Use::Results, bytes))?
+        let may_start = self.memory.held(&[Use::Results]) < MAX_EXPECTED_RESULT_BYTES;
+        may_start.then(|| self.memory.try_take(Use::Results, bytes))?
     }
 
     /// Adapts the next reservation to results of this length.

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 pub(super) use old_leader::OldLeader;
 
 use super::peers::{PeerRequest, decode_answer, has_entry};
-use super::reply::{Answered, Demand, Reply};
+use super::reply::{Answered, Reply};
 use super::request::{Caller, Request};
 use super::{AFTER_ALL_KEYS, Service, Work};
 use crate::limits::MAX_FORWARD_MARGIN_TIME;
@@ -73,7 +73,7 @@ impl Service {
                     Route::OldLeader => {
                         service.forward_to_old_leader(user, &request.body, &request.command, deadline).await
                     }
-                    Route::Here if reply.demand(0) == Demand::Over => return,
+                    Route::Here if !reply.is_awaited() => return,
                     Route::Here => return service.execute(request, reply).await,
                 };
             let waits = has_entry(&request.body) && answered.result.is_ok();

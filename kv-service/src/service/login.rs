@@ -20,7 +20,7 @@ use ring::hmac;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::reply::{Demand, Reply};
+use super::reply::Reply;
 use super::{Caller, Service, Work};
 use crate::limits::{
     ACCESS_CATCH_UP_TIMEOUT, ACCESS_CHECK_INTERVAL, ACCESS_SAVE_INTERVAL, LOGIN_WARNING_INTERVAL,
@@ -295,7 +295,7 @@ impl Service {
             };
             // Without this, each request would release its permit before the next one asks for it.
             yield_now().await;
-            if reply.demand(0) != Demand::Wanted {
+            if !reply.is_awaited() {
                 return reply.send(service.refused(Refusal::Busy));
             }
             reply.send(match service.access().list(user) {

@@ -76,7 +76,7 @@ pub(crate) use metrics::{GrpcCall, GrpcCalls};
 pub(crate) use peers::ask_status;
 use reads::{Read, Subject};
 pub(crate) use renewals::Renewed;
-pub(crate) use reply::{Answered, CallId, Demand, Outlet, Reply};
+pub(crate) use reply::{Answered, CallId, Outlet, Reply};
 use request::Effect;
 pub(crate) use request::{Caller, Request, RequestContext, RequestLimits};
 pub(crate) use settings::Settings;
@@ -220,15 +220,11 @@ impl Service {
         self.permits.acquire(&client.permits, work, 1).await
     }
 
-    /// Waits for the permit of a read, and refuses the read if its client cannot take the answer then. The wait ends at
-    /// the deadline, because an expired read would delay the later ones of its connection.
+    /// Waits for the permit of a read. The wait ends at the deadline, because an expired
+    /// read would delay the later ones of its connection.
     async fn permit_for_read(&self, reply: &Reply, work: Work, deadline: Instant) -> Result<Permit, Refusal> {
         let permit = timeout_at(deadline, self.permit(reply.client(), work)).await;
-        match (permit, reply.demand(0)) {
-            (Ok(permit), Demand::Wanted) => Ok(permit),
-            (Ok(_), Demand::Full) => Err(Refusal::Busy),
-            (Err(_), _) | (_, Demand::Over) => Err(Refusal::NotApplied(Reason::DeadlinePassed)),
-        }
+        permit.ok().filter(|_| reply.is_awaited()).ok_or(Refusal::NotApplied(Reason::DeadlinePassed))
     }
 
     fn try_permit(&self, client: &Client, work: Work) -> Option<Permit> {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::reply::{Answered, CallId, Demand, Outlet, Reply};
+use super::reply::{Answered, CallId, Outlet, Reply};
 use super::{Caller, Request, RequestContext, Service, Use, own_credentials};
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
@@ -82,12 +82,8 @@ impl Outlet for Peer {
         &self.client
     }
 
-    fn demand(&self, _: CallId) -> Demand {
-        if self.responder.is_closed() || self.deadline <= Instant::now() {
-            Demand::Over
-        } else {
-            Demand::Wanted
-        }
+    fn is_awaited(&self, _: CallId) -> bool {
+        !self.responder.is_closed() && Instant::now() < self.deadline
     }
 
     fn answer(&self, _: CallId, Answered { revision, term, index, result, data }: Answered) {

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Service;
 use super::budget::{Share, Use};
 use super::fairness::{Permit, Work};
-use super::reply::{Answered, Demand, Reply};
+use super::reply::{Answered, Reply};
 use super::request::Caller;
 use crate::limits::{
     INITIAL_WHOLE_RESULT_BYTES, MAX_INLINE_COMMAND_BYTES, MAX_VISITS_PER_WRITE, MAX_WHOLE_RESULT_BYTES,
@@ -201,7 +201,7 @@ impl Service {
         store: &Store,
         transaction: &Transaction<'_>,
     ) -> Result<store::Applied, Refusal> {
-        let is_wanted = || read.reply.demand(0) != Demand::Over;
+        let is_wanted = || read.reply.is_awaited();
         let run = |limit| {
             let done = store.read_while(transaction, limit, &is_wanted);
             is_wanted().then_some(done).ok_or(Refusal::NotApplied(Reason::DeadlinePassed))
@@ -287,11 +287,10 @@ impl Service {
     ) -> Option<(&'a Store, EntryId)> {
         let refusal = match state {
             Err(error) => self.read_refusal(error),
-            Ok((store, applied)) => match (self.nothing_to_read(applied.index), reply.demand(0)) {
-                (Some(reason), _) => Refusal::NotApplied(reason),
-                (None, Demand::Full) => Refusal::Busy,
-                (None, Demand::Over) => return None,
-                (None, Demand::Wanted) => {
+            Ok((store, applied)) => match self.nothing_to_read(applied.index) {
+                Some(reason) => Refusal::NotApplied(reason),
+                None if !reply.is_awaited() => return None,
+                None => {
                     self.seen.note(store.stats().revision, applied.index);
                     return Some((store, applied));
                 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{KEPT_RESULT_BYTES, Outcome};
+use kv_client::command::{KEPT_RESULT_BYTES, MAX_RESULT_BYTES, Outcome};
 use kv_client::protocol::{Answer, Refusal};
 use tokio::time::Instant;
 
@@ -28,17 +28,6 @@ pub(crate) struct Answered {
     pub(crate) data: Bytes,
 }
 
-/// Whether a read should still be executed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Demand {
-    /// The read should be executed.
-    Wanted,
-    /// The client has too many unread answers, or no memory for another one. So the service refuses its reads.
-    Full,
-    /// The time limit of the read has passed, or the client has closed the connection.
-    Over,
-}
-
 /// Identifies a request of an [`Outlet`]. No two requests of the same outlet have the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CallId(pub(crate) u64);
@@ -48,8 +37,8 @@ pub(crate) trait Outlet: Send + Sync + 'static {
     /// The connection of the requests.
     fn client(&self) -> &Client;
 
-    /// Whether a read should still be executed.
-    fn demand(&self, call: CallId) -> Demand;
+    /// Whether the client still waits for the answer.
+    fn is_awaited(&self, call: CallId) -> bool;
 
     /// Answers a request. Does nothing if the request is already answered, or if its time limit has
     /// passed.
@@ -100,19 +89,20 @@ impl Reply {
         self.outlet.client()
     }
 
-    /// Whether the client can take an answer with `bytes` bytes of data. The share of a request covers short data.
-    pub(super) fn demand(&self, bytes: usize) -> Demand {
-        let lacks_memory = || !self.client().memory.admits(Use::Answers, bytes);
-        match self.outlet.demand(self.call) {
-            Demand::Wanted if bytes > KEPT_RESULT_BYTES && lacks_memory() => Demand::Full,
-            demand => demand,
-        }
+    /// See [`Outlet::is_awaited`].
+    pub(super) fn is_awaited(&self) -> bool {
+        self.outlet.is_awaited(self.call)
+    }
+
+    /// Whether the client has memory for an answer with `bytes` bytes of data. The share of a request covers short data.
+    pub(super) fn has_memory(&self, bytes: usize) -> bool {
+        bytes <= KEPT_RESULT_BYTES || self.client().memory.admits(Use::Answers, bytes)
     }
 
     /// Removes long data for which the client has no memory.
     fn fit(&self, answered: &mut Answered) {
         let (client, bytes) = (self.client(), answered.data.len());
-        if self.is_read && bytes > KEPT_RESULT_BYTES && self.demand(bytes) == Demand::Full {
+        if self.is_read && self.is_awaited() && !self.has_memory(bytes) {
             (answered.result, answered.data) = (Err(Refusal::Busy), Bytes::new());
         }
         let Some(reserved) = self.admitted.as_ref().and_then(|admitted| admitted.results.as_ref()) else {
@@ -123,7 +113,7 @@ impl Reply {
         // outcome without the results.
         if bytes > reserved.bytes()
             && client.memory.is_overdrawn()
-            && self.outlet.demand(self.call) == Demand::Full
+            && client.memory.held(&[Use::Answers]) > MAX_RESULT_BYTES
             && let Ok(Answer::Applied(Outcome::Ran { dropped, .. })) = &mut answered.result
         {
             (*dropped, answered.data) = (true, Bytes::new());

@@ -17,7 +17,7 @@ use raft_core::node::Observation;
 use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::{Backpressure, Caller, Request, RequestContext, Service, Share};
+use super::{Caller, Request, RequestContext, Service, Share};
 use crate::limits::VERSION_REPORT_BACKOFF;
 
 /// Records `newest_version` for this node in the configuration. Returns when the configuration
@@ -41,8 +41,7 @@ pub(crate) async fn report(service: Arc<Service>, id: NodeId, newest_version: u3
         };
         let request =
             Request::new(body, Bytes::new(), context).expect("a change of the members has no command");
-        let backpressure = Backpressure::new(Arc::clone(&service.peers));
-        match service.call(request, &backpressure).await.result {
+        match service.call(request, &service.peers).await.result {
             Ok(_) => tracing::info!(newest_version, "reported the newest cluster version of this program"),
             Err(refusal) => {
                 tracing::debug!(%refusal, "cannot report the version of this program yet; retrying")

@@ -13,7 +13,7 @@ use super::Service;
 use super::availability::Condition;
 use super::budget::{Share, Use};
 use super::fairness::Work;
-use super::reply::{Answered, Demand, Reply};
+use super::reply::{Answered, Reply};
 use crate::limits::{MAX_WATCH_BACKOFF, MAX_WATCH_POLL_TIMEOUT, MIN_WATCH_BACKOFF, WATCH_POLL_COST_BYTES};
 use crate::store::{Changed, Feed, Position, Store};
 use crate::tasks::notifier::{Inbox, Notifier, Registration};
@@ -22,7 +22,7 @@ use crate::tasks::notifier::{Inbox, Notifier, Registration};
 enum Look {
     /// The request is already answered, or its client is no longer connected.
     Over,
-    /// The watch must wait, because the client has too many unread answers.
+    /// The watch must wait, because the client has no memory for the answer.
     Full,
     /// No change before this position matches the watch. If the position is the end of the history, the watch
     /// is registered there.
@@ -165,10 +165,8 @@ let _until_answered = share;
         if query.revision == 0 {
             return Ok(Look::Nothing(Position { revision: newest + 1, after: Vec::new() }, None));
         }
-        match reply.demand(0) {
-            Demand::Over => return Ok(Look::Over),
-            Demand::Full => return Ok(Look::Full),
-            Demand::Wanted => {}
+        if !reply.is_awaited() {
+            return Ok(Look::Over);
         }
         let Some(Changed { records, count, next }) = feed.changes(query) else {
             return Err(Refusal::Compacted { wanted: query.revision, oldest: feed.oldest_watchable() });
@@ -181,7 +179,7 @@ let _until_answered = share;
                 registration.filter(|watch| watch.wait_from(next.revision)),
             ));
         }
-        if reply.demand(records.len()) == Demand::Full {
+        if !reply.has_memory(records.len()) {
             return Ok(Look::Full);
         }
         let Position { revision: next, after } = next;

@@ -6,6 +6,7 @@ mod alarms;
 mod client;
 mod cluster;
 mod compaction;
+mod connections;
 mod forwarding;
 mod gateway;
 mod leases;

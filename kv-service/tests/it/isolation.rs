@@ -2,6 +2,7 @@
 
 mod connections;
 mod memory;
+mod shared;
 mod waiting;
 mod work;
 

@@ -111,6 +111,9 @@ async fn a_client_that_does_not_read_its_answers_does_not_delay_others() {
     for _ in 0..100 {
         other.put(b"other", b"value", 5000).unwrap();
     }
+    // The connection gets half of the budget. All answers together have 500 MiB.
+    let memory = cluster.nodes[0].memory("VmHWM");
+    assert!(memory < 250 << 20, "{memory} bytes");
     let (mut pages, mut refused) = (0, 0);
     for _ in 0..500 {
         match greedy.reply().0.result {
@@ -119,7 +122,7 @@ async fn a_client_that_does_not_read_its_answers_does_not_delay_others() {
             result => panic!("{result:?}"),
         }
     }
-    assert!(pages > 0 && refused > 0, "{pages} pages, {refused} refused");
+    assert!(pages > 0, "{pages} pages, {refused} refused");
 }
 
 #[tokio::test]

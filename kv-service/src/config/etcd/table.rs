@@ -281,7 +281,7 @@ const TABLE: &[Group] = &[
         &[("downgrade-check-time", Time), ("experimental-downgrade-check-time", Time)],
         Ignored("kvd has no downgrades"),
     ),
-    (&[("max-concurrent-streams", Number)], Ignored("the memory budget for clients limits the streams")),
+    (&[("max-concurrent-streams", Number)], Same("max-concurrent-streams")),
     (
         &[
             ("grpc-keepalive-min-time", Time),

@@ -88,9 +88,9 @@ pub(crate) async fn file(api: &Api) -> Response<Outgoing> {
         Err(status) => return Encoding::Json.failed(&status),
     };
     let length = download.length;
-    let mut response = Encoding::Json.stream(api.backpressure.clone(), |answers| {
+    let mut response = Encoding::Json.stream(&api.client.memory, |answers| {
         in_task(api.service.workers(), async move {
-            download.pass_on(&answers, |part, _left| answers.send_part(&part)).await
+            download.pass_on(&answers, |part, _left| answers.send_part(part)).await
         })
     });
     let headers = response.headers_mut();

@@ -15,15 +15,14 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use raft_net::connector::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
-use tokio::time::{Sleep, sleep};
 
-use super::{http2, routes};
-use crate::limits::{MAX_HTTP_HEADER_BYTES, STALL_TIMEOUT};
+use super::http2::{self, Resources};
+use super::routes;
+use crate::limits::{DEFAULT_CALLS_PER_CONNECTION, MAX_HTTP_HEADER_BYTES};
 use crate::server::error::ConnectionError;
 use crate::server::rpc::Api;
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::responses::Outgoing;
-use crate::service::{Account, GrpcCalls};
 
 /// The HTTP version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,9 +43,11 @@ pub(crate) async fn serve(
     api: Api,
 ) -> Result<(), ConnectionError> {
     let (stopping, calls) = (api.stopping.clone(), Arc::clone(api.service.grpc_calls()));
-    let (account, api) = (Arc::clone(&api.client.memory), Arc::new(api));
+    let max_streams = api.policy.max_streams.map_or(DEFAULT_CALLS_PER_CONNECTION, |most| most.get() as usize);
+    let (resources, api) =
+        (Resources { account: Arc::clone(&api.client.memory), calls, max_streams }, Arc::new(api));
     let answer = move |request| routes::answer(Arc::clone(&api), version, request);
-    serve_with(stream, first, version, account, calls, stopping, answer).await
+    serve_with(stream, first, version, resources, stopping, answer).await
 }
 
 /// Like [`serve`], with any handler.
@@ -54,17 +55,16 @@ pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
     stream: BoxStream,
     first: BytesMut,
     version: Version,
-    account: Arc<Account>,
-    calls: Arc<GrpcCalls>,
+    resources: Resources,
     mut stopping: watch::Receiver<bool>,
     answer: impl Fn(Request<Incoming>) -> F,
 ) -> Result<(), ConnectionError> {
-    let stream = Sniffed { first, stream, stall: None };
+    let stream = Sniffed { first, stream };
     if version == Version::Http2 {
-        return Ok(Box::pin(http2::serve(Box::new(stream), account, calls, stopping, answer)).await?);
+        return Ok(Box::pin(http2::serve(Box::new(stream), resources, stopping, answer)).await?);
     }
-    let answer = service_fn(move |request: Request<_>| {
-        let response = answer(request.map(Incoming::Http1));
+    let answer = service_fn(move |request: Request<hyper::body::Incoming>| {
+        let response = answer(request.map(Incoming::from));
         async { Ok::<_, Infallible>(response.await) }
     });
     let mut http = http1::Builder::new();
@@ -77,28 +77,10 @@ pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
     Ok(connection.await?)
 }
 
-/// A connection whose first bytes the node has already read, to detect the protocol. A write fails
-/// if the client reads nothing for [`STALL_TIMEOUT`].
+/// A connection whose first bytes the node has already read, to detect the protocol.
 struct Sniffed {
     first: BytesMut,
     stream: BoxStream,
-    /// The timer for a blocked write, or `None` if no write is blocked.
-    stall: Option<Pin<Box<Sleep>>>,
-}
-
-impl Sniffed {
-    fn check_stall(
-        &mut self,
-        written: Poll<io::Result<usize>>,
-        context: &mut Context<'_>,
-    ) -> Poll<io::Result<usize>> {
-        if written.is_ready() {
-            self.stall = None;
-            return written;
-        }
-        let stall = self.stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
-        stall.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
-    }
 }
 
 impl AsyncRead for Sniffed {
@@ -123,8 +105,7 @@ impl AsyncWrite for Sniffed {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.check_stall(written, context)
+        Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -140,8 +121,7 @@ impl AsyncWrite for Sniffed {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
-        self.check_stall(written, context)
+        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -3,6 +3,7 @@
 //! One task reads the frames, runs the handlers of all calls, and writes their responses with one system call. Each
 //! call and each waiting byte counts towards the memory budget. ADR 0026 states why the node uses no library for this.
 
+mod discarded;
 mod frames;
 mod hpack;
 mod huffman;
@@ -34,8 +35,9 @@ use crate::limits::{
 use crate::server::close::close_gracefully;
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::responses::Outgoing;
-use crate::service::{Account, GrpcCalls, Share, Use};
+use crate::service::{Share, Use};
 use frames::Violation;
+pub(crate) use session::Resources;
 use session::Session;
 
 /// Serves a client until it closes the connection. If the node stops, returns after all open calls were answered.
@@ -44,16 +46,16 @@ use session::Session;
 /// The connection has failed, or the client has violated the protocol.
 pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     socket: BoxStream,
-    account: Arc<Account>,
-    calls: Arc<GrpcCalls>,
+    resources: Resources,
     mut stopping: watch::Receiver<bool>,
     answer: impl Fn(Request<Incoming>) -> F,
 ) -> io::Result<()> {
+    let account = Arc::clone(&resources.account);
     let mut connection = Connection {
         socket,
         input: BytesMut::new(),
         buffers: account.charge(Use::Answers, 0),
-        session: Session::new(account, calls, answer),
+        session: Session::new(resources, answer),
         needs_input: true,
         is_writing: false,
         silent_intervals: 0,
@@ -61,6 +63,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     };
     let (mut interval, mut stop, mut stops) =
         (pin!(sleep(HTTP2_PING_INTERVAL)), pin!(stopping.changed()), false);
+    let mut needed = pin!(account.memory_is_needed());
     let ended = loop {
         tokio::select! {
             biased;
@@ -71,6 +74,11 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
             () = &mut interval => {
                 interval.set(sleep(HTTP2_PING_INTERVAL));
                 connection.check_silence()?;
+                connection.session.discarded.expire(&mut connection.session.out);
+            }
+            () = &mut needed => {
+                needed.set(account.memory_is_needed());
+                account.end_stalled_streams(|time| connection.session.end_stalled(time));
             }
             // A step limits its own work. tokio's limit would make the later calls of each step wait without progress.
             step = unconstrained(poll_fn(|context| connection.step(context))) => match step? {
@@ -169,7 +177,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
             if std::task::ready!(pin!(self.socket.read_buf(&mut self.input)).poll(context))? == 0 {
                 return Poll::Ready(Ok(false));
             }
-            self.silent_intervals = 0;
+            (self.silent_intervals, self.session.out.unconfirmed) = (0, 0);
         }
         Poll::Ready(Ok(true))
     }
@@ -189,8 +197,10 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
     fn check_silence(&mut self) -> io::Result<()> {
         self.silent_intervals += 1;
         match self.silent_intervals {
+            // The kernel accepts more bytes only after the client has read a third of its buffer, which can take minutes.
+            ..=1 if self.is_writing => self.session.note_progress(),
             ..=1 => {}
-            2 => self.session.out.frame(frames::PING, 0, 0, &[0; 8]),
+            2 => self.session.out.ping(),
             _ => return Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not answer a ping")),
         }
         Ok(())

@@ -36,7 +36,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
             Encoding::Json.whole(versions.to_string().into())
         }
         "/metrics" => match api.service.metrics().await {
-            Some(page) => metrics(api.backpressure.count(page.into_bytes())),
+            Some(page) => metrics(api.client.memory.unread(page)),
             None => text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"),
         },
         "/snapshot" => snapshot::file(&api).await,

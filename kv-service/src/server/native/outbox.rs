@@ -5,24 +5,22 @@
 //! the connection's task runs only once for each iteration, and writes all answers with one system
 //! call.
 //!
-//! Invariant (bounded-outbox): if more than [`MAX_UNREAD_BYTES`] wait for a client that does not read, the
-//! node refuses that client's read requests with `Busy`. Writes are still applied and return their results,
-//! until [`MAX_OUTBOX_BYTES`] wait. All other answers are small, and the number of waiting requests is
-//! limited.
+//! Invariant (bounded-outbox): while more than [`MAX_UNREAD_BYTES`] wait for the client, the connection takes no
+//! requests. The memory budget limits the answers to the requests that already run.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
 use kv_client::FRAME_LIMITS;
-use kv_client::command::{CommandError, Field, KEPT_RESULT_BYTES, Outcome};
+use kv_client::command::{CommandError, Field};
 use kv_client::protocol::{Answer, BadRequest, Refusal, Reply};
 use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::waiting::{Waiter, Waiting};
-use crate::limits::{MAX_OUTBOX_BYTES, MAX_UNREAD_BYTES};
-use crate::service::{Answered, CallId, Client, Demand, Outlet, Share, Use};
+use crate::limits::MAX_UNREAD_BYTES;
+use crate::service::{Answered, CallId, Client, Outlet, Share, Use};
 
 /// The waiting requests and the unsent answers of one connection.
 #[derive(Debug)]
@@ -122,13 +120,8 @@ impl Outlet for Outbox {
         &self.client
     }
 
-    fn demand(&self, call: CallId) -> Demand {
-        let mut state = self.state();
-        match state.waiting.get_mut(call).is_some() {
-            false => Demand::Over,
-            true if state.is_full() => Demand::Full,
-            true => Demand::Wanted,
-        }
+    fn is_awaited(&self, call: CallId) -> bool {
+        self.state().waiting.get_mut(call).is_some()
     }
 
     fn answer(&self, call: CallId, answered: Answered) {
@@ -156,22 +149,6 @@ impl State {
         let Answered { revision, term, index, mut result, mut data } = answered;
         if let Some(error) = result.as_ref().ok().and_then(|answer| excess(answer, &data)) {
             (result, data) = (Err(Refusal::BadRequest(BadRequest::Command(error))), Bytes::new());
-        }
-        // A full outbox drops only long data. Short answers use bounded memory, because the number
-        // of requests in flight is limited.
-        let most = if matches!(result, Ok(Answer::Applied(Outcome::Ran { .. }))) {
-            MAX_OUTBOX_BYTES
-        } else {
-            MAX_UNREAD_BYTES
-        };
-        if data.len() > KEPT_RESULT_BYTES && self.frames.remaining() > most {
-            data = Bytes::new();
-            match &mut result {
-                // `Busy` would tell the client that its write was not applied. So the answer keeps
-                // the outcome, and omits only the results.
-                Ok(Answer::Applied(Outcome::Ran { dropped, .. })) => *dropped = true,
-                other => *other = Err(Refusal::Busy),
-            }
         }
         self.head.clear();
         postcard::to_io(&Reply { id, revision, term, index, result }, &mut self.head)
@@ -241,31 +218,21 @@ mod tests {
         assert!(taken(&outbox) > 0);
         for call in [first, second] {
             outbox.answer(call, answered(0));
-            assert_eq!(outbox.demand(call), Demand::Over);
+            assert!(!outbox.is_awaited(call));
         }
         assert_eq!((taken(&outbox), outbox.view().waiting), (0, 0));
     }
 
     #[test]
-    fn values_are_refused_while_a_client_does_not_read() {
+    fn a_full_outbox_stops_new_requests_and_keeps_the_answers_of_running_ones() {
         let outbox = outbox();
         let calls = [1, 2, 3].map(|id| outbox.add(request(id, 60_000)));
-        for call in &calls[..2] {
-            assert_eq!(outbox.demand(*call), Demand::Wanted);
-            outbox.answer(*call, answered(MAX_UNREAD_BYTES / 2 + 1));
+        for (call, is_full) in calls.into_iter().zip([false, false, true]) {
+            assert_eq!((outbox.view().full, outbox.is_awaited(call)), (is_full, true));
+            outbox.answer(call, answered(MAX_UNREAD_BYTES / 2 + 1));
         }
-        assert_eq!(outbox.demand(calls[2]), Demand::Full);
-        assert!(taken(&outbox) > MAX_UNREAD_BYTES);
-        assert_eq!(outbox.demand(calls[2]), Demand::Wanted);
-    }
-
-    #[test]
-    fn short_results_are_sent_after_long_values() {
-        let outbox = outbox();
-        for length in [MAX_UNREAD_BYTES / 2, MAX_UNREAD_BYTES / 2, KEPT_RESULT_BYTES] {
-            outbox.answer_now(1, answered(length));
-        }
-        assert!(taken(&outbox) > MAX_UNREAD_BYTES + KEPT_RESULT_BYTES);
+        assert!(taken(&outbox) > 3 * MAX_UNREAD_BYTES / 2);
+        assert!(!outbox.view().full);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The body of an HTTP request.
 
+use std::future::poll_fn;
 use std::mem;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,14 +8,16 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use hyper::body::Body;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
 
 use super::errors::too_many_requests;
 use super::status::{Code, Status};
-use crate::limits::{MAX_UNCHARGED_REQUEST_BYTES, MIN_WINDOW_UPDATE_BYTES};
+use crate::limits::{MAX_UNCHARGED_REQUEST_BYTES, MIN_WINDOW_UPDATE_BYTES, REQUEST_ARRIVAL_TIMEOUT};
 use crate::service::{Account, Share, Use};
 
 pub(crate) enum Incoming {
-    Http1(hyper::body::Incoming),
+    Http1(Http1Body),
     Http2(Arc<Pipe>),
 }
 
@@ -22,12 +25,7 @@ impl Incoming {
     /// Returns the next bytes, or `None` at the end of the body.
     pub(crate) fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         match self {
-            Self::Http1(body) => Poll::Ready(match ready!(Pin::new(body).poll_frame(context)).transpose() {
-                Ok(frame) => Ok(frame.and_then(|frame| frame.into_data().ok())),
-                Err(error) => {
-                    Err(Status::new(Code::Unavailable, format!("the request cannot be read: {error}")))
-                }
-            }),
+            Self::Http1(body) => body.poll_data(context),
             Self::Http2(pipe) => pipe.poll_data(context),
         }
     }
@@ -35,8 +33,51 @@ impl Incoming {
     /// The length that the client has announced.
     pub(super) fn length(&self) -> Option<u64> {
         match self {
-            Self::Http1(body) => body.size_hint().exact(),
+            Self::Http1(body) => body.0.as_ref()?.size_hint().exact(),
             Self::Http2(_) => None,
+        }
+    }
+}
+
+/// The body of an HTTP/1 request, until its end.
+pub(crate) struct Http1Body(Option<hyper::body::Incoming>);
+
+impl From<hyper::body::Incoming> for Incoming {
+    fn from(body: hyper::body::Incoming) -> Self {
+        Self::Http1(Http1Body(Some(body)))
+    }
+}
+
+impl Http1Body {
+    fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        let Some(body) = &mut self.0 else { return Poll::Ready(Ok(None)) };
+        let frame = ready!(Pin::new(body).poll_frame(context)).transpose();
+        let data = frame.map(|frame| frame.and_then(|frame| frame.into_data().ok()));
+        if !matches!(data, Ok(Some(_))) {
+            self.0 = None;
+        }
+        Poll::Ready(
+            data.map_err(|error| {
+                Status::new(Code::Unavailable, format!("the request cannot be read: {error}"))
+            }),
+        )
+    }
+}
+
+impl Drop for Http1Body {
+    /// Discards the rest of a request that the node has answered early. Closing the connection instead would make the
+    /// client's write fail, and the client would not read the answer.
+    fn drop(&mut self) {
+        if let Some(mut body) = self.0.take().filter(|body| !body.is_end_stream())
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(async move {
+                let discard = async {
+                    while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
+                    }
+                };
+                _ = timeout(REQUEST_ARRIVAL_TIMEOUT, discard).await;
+            });
         }
     }
 }

@@ -9,11 +9,11 @@ use kv_client::command::{
 };
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use kv_client::protocol::{Answer, Body, Consistency, Reason, Refusal};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::status::{Code, Status};
 use super::{Api, errors};
-use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_ANSWER_BYTES, MAX_READ_BACKOFF};
+use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_ANSWER_BYTES, MAX_RETRY_BACKOFF};
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Use};
 use crate::store::{AlarmKind, ExtraCommand};
@@ -21,8 +21,10 @@ use crate::store::{AlarmKind, ExtraCommand};
 /// A call of an etcd client, with its time limit and the memory reserved for its request.
 pub(crate) struct Call {
     pub(crate) api: Arc<Api>,
-    /// The time at which the call expires.
+    /// The time limit for the service.
     pub(crate) deadline: Instant,
+    /// The end of the client's `grpc-timeout`. It also ends a call that can otherwise stay open indefinitely.
+    pub(crate) expires: Option<Instant>,
     /// The reserved memory of the client's request.
     pub(crate) share: Share,
     /// Whether the call must fail if the node has no leader.
@@ -53,6 +55,7 @@ impl Call {
         Self {
             api: Arc::clone(api),
             deadline: Instant::now() + api.service.time_limit(0),
+            expires: None,
             share: Share::none(),
             needs_leader: false,
         }
@@ -76,20 +79,18 @@ impl Call {
             let wide = api.service.parts().request_limits.wide();
             let request = Request::within(&Limits::WIDE, &wide, body.clone(), command.clone(), context)
                 .map_err(|error| errors::command(&error))?;
-            Ok((
-                request.is_change() || matches!(body, Body::Watch(_)),
-                api.service.call(request, &api.backpressure),
-            ))
+            Ok((request.is_change(), api.service.call(request, &api.client)))
         };
         let bytes = self.share.bytes();
-        let (is_final, answered) = send(mem::replace(&mut self.share, Share::none()))?;
+        let (is_change, answered) = send(mem::replace(&mut self.share, Share::none()))?;
         let mut answered = answered.await;
-        if !is_final && answered.result == Err(Refusal::Busy) {
+        // The caller of a watch repeats it. Its long wait must not occupy a turn.
+        if !matches!(body, Body::Watch(_)) && must_repeat(&answered, is_change) {
             let _request = api.client.memory.charge(Use::Running, bytes);
-            let repeated =
-                Box::pin(timeout_at(deadline, api.repeat_read(|| Ok(send(Share::none())?.1)))).await;
-            answered = repeated
-                .map_err(|_elapsed| errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed)))??;
+            let repeated = api.repeat(answered, is_change, || Ok(send(Share::none())?.1));
+            let repeated = Box::pin(timeout_at(deadline, repeated)).await;
+            answered =
+                repeated.map_err(|_elapsed| errors::refused(&Refusal::Unknown(Reason::DeadlinePassed)))??;
         }
         if answered.data.len() > MAX_INLINE_ANSWER_BYTES {
             leave_consensus_thread().await;
@@ -220,21 +221,23 @@ pub(crate) struct Needs {
 }
 
 impl Api {
-    /// Repeats a read that the service has refused, each time when the client has read its earlier answers.
-    async fn repeat_read<F: Future<Output = Answered>>(
+    /// Repeats a request until it gets an answer for the client.
+    async fn repeat<F: Future<Output = Answered>>(
         &self,
+        mut answered: Answered,
+        is_change: bool,
         send: impl Fn() -> Result<F, Status>,
     ) -> Result<Answered, Status> {
-        let (_turn, mut pause) = (self.retries.acquire().await, INITIAL_MEMORY_BACKOFF);
-        loop {
-            self.backpressure.ready(0).await;
-            let answered = send()?.await;
-            if answered.result != Err(Refusal::Busy) {
-                return Ok(answered);
+        let (mut turn, mut pause) = (None, INITIAL_MEMORY_BACKOFF);
+        while must_repeat(&answered, is_change) {
+            if answered.result == Err(Refusal::Busy) && turn.is_none() {
+                turn = self.retries.acquire().await.ok();
             }
             sleep(pause).await;
-            pause = MAX_READ_BACKOFF.min(2 * pause);
+            pause = MAX_RETRY_BACKOFF.min(2 * pause);
+            answered = send()?.await;
         }
+        Ok(answered)
     }
 
     /// Runs `call` until it ends, or until the node cannot serve it. The error makes the client use another node.
@@ -263,6 +266,35 @@ impl Api {
         let cluster_id = self.service.cluster_id().map_or(0, |cluster_id| cluster_id.0 as u64);
         let member_id = self.service.local().node_id.get();
         ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term: term }
+    }
+}
+
+/// Whether a request had no effect, and can succeed at this node a little later. Clients of etcd do not repeat a write,
+/// because no error tells them that it had no effect. A repeated write waits for the next leader.
+const fn must_repeat(answered: &Answered, is_change: bool) -> bool {
+    match answered.result {
+        Err(Refusal::NoLeader) => is_change,
+        Err(
+            Refusal::Busy
+            | Refusal::NotLeader { .. }
+            | Refusal::NotApplied(Reason::LeadershipLost | Reason::Transferring),
+        ) => true,
+        _ => false,
+    }
+}
+
+/// Runs `call` until it ends or [`expires`](Call::expires).
+pub(crate) async fn until<T>(
+    expires: Option<Instant>,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    // The timer comes first, so that a call whose task runs late cannot succeed after its time limit.
+    tokio::select! {
+        biased;
+        Some(()) = async { sleep_until(expires?).await; Some(()) } => {
+            Err(Status::new(Code::DeadlineExceeded, "context deadline exceeded"))
+        }
+        result = call => result,
     }
 }
 

@@ -13,14 +13,14 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use super::body::Incoming;
-use super::call::{Call, Needs};
+use super::call::{Call, Needs, until};
 use super::framing::Encoding;
 use super::requests::{Requests, decode};
 use super::responses::{Answers, Outgoing, Stream, in_task};
 use super::status::{Status, add_result};
 use super::{Api, errors, json};
 use crate::limits::STREAM_COST_BYTES;
-use crate::service::{Backpressure, Use};
+use crate::service::{Account, Backpressure, Use};
 
 /// A call that the node has not answered yet.
 pub(crate) struct Exchange {
@@ -29,7 +29,10 @@ pub(crate) struct Exchange {
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
     needs_leader: bool,
+    /// The time limit for the service, which is at most a minute.
     deadline: Instant,
+    /// See [`Call::expires`].
+    pub(crate) expires: Option<Instant>,
     body: Incoming,
 }
 
@@ -41,8 +44,10 @@ impl Exchange {
         let is_set = |name: &str| headers.get(name).is_some_and(|value| value == "true");
         let needs_leader =
             is_set("hasleader") || encoding == Encoding::Json && is_set("grpc-metadata-hasleader");
-        let deadline = Instant::now() + service.time_limit(millis);
-        Self { api, encoding, needs_leader, deadline, body: request.into_body() }
+        let now = Instant::now();
+        let (deadline, expires) =
+            (now + service.time_limit(millis), limit.and_then(|limit| now.checked_add(limit)));
+        Self { api, encoding, needs_leader, deadline, expires, body: request.into_body() }
     }
 
     /// Answers a call that has one request and one answer.
@@ -62,7 +67,7 @@ impl Exchange {
             Ok(answer) => {
                 let mut bytes = Vec::new();
                 encoding.write(&answer, &mut bytes);
-                encoding.whole(api.backpressure.count(bytes))
+                encoding.whole(api.client.memory.unread(bytes))
             }
             Err(status) => encoding.failed(&status),
         }
@@ -84,7 +89,8 @@ impl Exchange {
         }
         let requests = Requests::new(self.body, self.encoding, &self.api);
         let (request, share) = requests.only_encoded().await?;
-        Ok((Call { api: self.api, deadline: self.deadline, share, needs_leader: self.needs_leader }, request))
+        let Self { api, deadline, expires, needs_leader, .. } = self;
+        Ok((Call { api, deadline, expires, share, needs_leader }, request))
     }
 
     /// Answers a call with a stream of answers. The handler runs [in a task](in_task), so it must wait for
@@ -98,18 +104,13 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        // Streams of changes share one limit. Each other stream has its own, so that renewals pass unread ranges.
-        let whole = match changes {
-            true => self.api.watch_backpressure.clone(),
-            false => Backpressure::new(Arc::clone(&self.api.client)),
-        };
-        let (backpressure, needs) = (whole.part(), Needs { leader: self.needs_leader, changes });
-        self.encoding.stream(backpressure, |answers| {
+        let needs = Needs { leader: self.needs_leader, changes };
+        self.encoding.stream(&Arc::clone(&self.api.client.memory), |answers| {
             let handler = Box::pin(handler(Arc::clone(&self.api), requests, answers));
             let memory = self.api.client.memory.charge(Use::Open, size_of::<F>());
             in_task(&self.api.service.workers().clone(), async move {
                 let _until_done = memory;
-                self.api.while_serving(needs, handler).await
+                self.api.while_serving(needs, until(self.expires, handler)).await
             })
         })
     }
@@ -161,18 +162,16 @@ impl Encoding {
     /// Creates a response to which the handler adds answers.
     pub(crate) fn stream<F>(
         self,
-        backpressure: Backpressure,
+        account: &Arc<Account>,
         handler: impl FnOnce(Answers) -> F,
     ) -> Response<Outgoing>
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let Some(memory) =
-            backpressure.client().memory.try_take(Use::Open, STREAM_COST_BYTES + size_of::<F>())
-        else {
+        let Some(memory) = account.try_take(Use::Open, STREAM_COST_BYTES + size_of::<F>()) else {
             return self.failed(&errors::too_many_requests());
         };
-        let answers = Answers::new(self, backpressure);
+        let answers = Answers::new(self, Backpressure::new(Arc::clone(account)));
         let handler = Box::pin(handler(answers.clone()));
         self.response(Outgoing::Stream(Box::new(Stream::new(handler, answers, memory))))
     }

@@ -1,5 +1,7 @@
 //! The operator's rules for the requests of all clients.
 
+use std::num::NonZeroU32;
+
 use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
 use raft_net::connector::Access;
 
@@ -15,6 +17,8 @@ pub(crate) struct Policy {
     pub(crate) has_certificate_users: bool,
     pub(crate) has_json_gateway: bool,
     pub(crate) has_open_metrics: bool,
+    /// The maximum number of open calls of an HTTP/2 connection, unless it is the default.
+    pub(crate) max_streams: Option<NonZeroU32>,
     /// An empty list allows all hosts.
     pub(crate) hosts: Vec<String>,
     /// An empty list allows no origin.

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::framing::Encoding;
 use super::status::{Code, Status, add_result};
-use crate::limits::UNREAD_ANSWER_TIMEOUT;
+use crate::limits::{MAX_UNREAD_BYTES, UNREAD_ANSWER_TIMEOUT};
 use crate::service::{Backpressure, Share};
 use crate::tasks::workers::Workers;
 
@@ -64,6 +64,8 @@ struct State {
     ready: Bytes,
     /// Whether the answers are lines of JSON.
     has_lines: bool,
+    /// Grows while the client reads.
+    progress: u64,
     reader: Option<Waker>,
 }
 
@@ -113,8 +115,11 @@ impl Answers {
     }
 
     /// Adds an encoded part of a message to the stream.
-    pub(crate) fn send_part(&self, part: &[u8]) {
-        self.add(|state| state.bytes.extend_from_slice(part));
+    pub(crate) fn send_part(&self, part: impl Into<Vec<u8>>) {
+        let mut part = part.into();
+        self.add(
+            |State { bytes, .. }| if bytes.is_empty() { *bytes = part } else { bytes.append(&mut part) },
+        );
     }
 
     /// Waits until the client can take an answer of this length. See [`Backpressure::ready`].
@@ -125,8 +130,15 @@ impl Answers {
     /// Like [`ready`](Self::ready), but fails if the client reads nothing for a minute. The handler then ends,
     /// and releases the copy of the store from which it was answering.
     pub(crate) async fn ready_or_stalled(&self, bytes: usize) -> Result<(), Status> {
-        let late = |_elapsed| Status::new(Code::DeadlineExceeded, "the client does not read the answer");
-        timeout(UNREAD_ANSWER_TIMEOUT, self.ready(bytes)).await.map_err(late)
+        loop {
+            let before = self.state().progress;
+            if timeout(UNREAD_ANSWER_TIMEOUT, self.ready(bytes)).await.is_ok() {
+                return Ok(());
+            }
+            if self.state().progress == before {
+                return Err(Status::new(Code::DeadlineExceeded, "the client does not read the answer"));
+            }
+        }
     }
 
     fn add(&self, write: impl FnOnce(&mut State)) {
@@ -157,20 +169,22 @@ impl Answers {
         Poll::Pending
     }
 
-    /// Removes and returns all collected answers, or only the next line of a JSON stream. Lines are returned
-    /// one at a time, because clients such as etcd3gw parse each HTTP chunk as one message.
+    /// Removes and returns the next piece. Short pieces show the progress of a slow client. In a JSON stream, each
+    /// piece is a line, because clients such as etcd3gw parse each HTTP chunk as one message.
     fn take(&self) -> Option<Bytes> {
         let mut state = self.state();
         if state.ready.is_empty() && !state.bytes.is_empty() {
             state.ready = self.0.backpressure.counted(mem::take(&mut state.bytes));
         }
-        if state.has_lines
-            && let Some(end) = state.ready.iter().position(|byte| *byte == b'\n')
-            && end + 1 < state.ready.len()
-        {
-            return Some(state.ready.split_to(end + 1));
-        }
-        Some(mem::take(&mut state.ready)).filter(|rest| !rest.is_empty())
+        let end = match state.has_lines {
+            true => state.ready.iter().position(|byte| *byte == b'\n').map_or(usize::MAX, |at| at + 1),
+            false => MAX_UNREAD_BYTES,
+        };
+        // An empty rest would hold the memory.
+        let piece =
+            if end < state.ready.len() { state.ready.split_to(end) } else { mem::take(&mut state.ready) };
+        state.progress += u64::from(!piece.is_empty());
+        Some(piece).filter(|piece| !piece.is_empty())
     }
 }
 
@@ -200,6 +214,16 @@ impl Stream {
         Poll::Ready(())
     }
 
+    /// Records that the client reads, although the stream cannot send yet.
+    pub(crate) fn note_progress(&self) {
+        self.answers.state().progress += 1;
+    }
+
+    /// The bytes that the client has not read.
+    pub(crate) fn unread(&self) -> usize {
+        self.answers.backpressure().unread()
+    }
+
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
         ready!(self.poll_answer(context));
         Poll::Ready(
@@ -214,7 +238,7 @@ impl Stream {
                 add_result(&mut trailers, result.as_ref().copied());
                 self.trailers = Some(trailers);
             }
-            (Encoding::Json, Err(status)) => self.answers.send_part(&super::json::stream_error(&status)),
+            (Encoding::Json, Err(status)) => self.answers.send_part(super::json::stream_error(&status)),
             (Encoding::Json, Ok(())) => {}
         }
     }
@@ -273,12 +297,26 @@ mod tests {
         let stream = in_task(&Workers::default(), async move {
             loop {
                 answers.ready_or_stalled(0).await?;
-                answers.send_part(&*data);
+                answers.send_part(&data[..]);
             }
         });
         tokio::time::sleep(2 * UNREAD_ANSWER_TIMEOUT).await;
         assert_eq!(kept.strong_count(), 0);
         assert_eq!(stream.await.unwrap_err().code, Code::DeadlineExceeded);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_needs_longer_than_the_timeout_for_one_page_is_not_stalled() {
+        let answers = Answers::new(Encoding::Grpc, Backpressure::default());
+        answers.send_part(vec![0; 1 << 20]);
+        let reading = async {
+            while let Some(_piece) = answers.take() {
+                tokio::time::sleep(UNREAD_ANSWER_TIMEOUT / 2).await;
+            }
+        };
+        let began = tokio::time::Instant::now();
+        assert!(tokio::join!(answers.ready_or_stalled(0), reading).0.is_ok());
+        assert!(began.elapsed() > 4 * UNREAD_ANSWER_TIMEOUT);
     }
 
     #[test]

@@ -3,16 +3,23 @@
 //! A connection *hoards* the bytes that wait for its client during a whole [`EVICTION_INTERVAL`]: unread
 //! answers and incomplete requests. The bytes that the client sends and reads meanwhile are subtracted. Open
 //! streams and watches count only if they fill half of the budget.
+//!
+//! A proxy puts many clients on one connection. So a connection with streams first ends those that hoard, and closes
+//! only if that releases too little.
 
 use std::cmp::Reverse;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::{Account, Budget, Use};
-use crate::limits::{EVICTION_INTERVAL, GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES};
+use crate::limits::{
+    EVICTION_INTERVAL, GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES, STALLED_STREAM_TIME,
+};
 
 /// The refusals of an account since the last search for hoarders. Each one states how many bytes the hoarders must hold
 /// together to be its cause: as many as the account lacks, and as many as it holds itself. The smallest number counts.
@@ -35,6 +42,65 @@ impl Lack {
 impl Default for Lack {
     fn default() -> Self {
         Self(AtomicUsize::new(Self::NONE))
+    }
+}
+
+/// Asks a connection to end its stalled streams.
+#[derive(Debug, Default)]
+pub(super) struct Stalled {
+    has_streams: AtomicBool,
+    /// The hoarded bytes that other connections need, or 0 if only this connection lacks memory.
+    hoarded: AtomicUsize,
+    must_end: Notify,
+}
+
+impl Account {
+    /// Returns when the connection must close, because it holds memory that others need.
+    pub(crate) async fn evicted(&self) {
+        self.evicted.notified().await;
+    }
+
+    /// Returns when the connection must call [`end_stalled_streams`](Self::end_stalled_streams). After the first call
+    /// of this method, the budget no longer closes the connection for unread answers without asking it.
+    pub(crate) async fn memory_is_needed(&self) {
+        self.stalled.has_streams.store(true, Relaxed);
+        self.stalled.must_end.notified().await;
+    }
+
+    /// Calls `end` with the time after which a stream counts as stalled. It returns the unread bytes of each stream that
+    /// it has ended.
+    pub(crate) fn end_stalled_streams(&self, end: impl FnOnce(Duration) -> Vec<usize>) {
+        let hoarded = self.stalled.hoarded.swap(0, Relaxed);
+        // A stream stalls a little later than its answer begins to count.
+        let ended = end(if hoarded == 0 { STALLED_STREAM_TIME } else { EVICTION_INTERVAL / 2 });
+        let (streams, bytes) = (ended.len(), ended.iter().sum::<usize>());
+        if bytes < hoarded / 2 {
+            self.evict();
+        } else if streams > 0 {
+            self.budget.evictions.fetch_add(streams as u64, Relaxed);
+            tracing::warn!(
+                streams,
+                bytes,
+                "memory is short, so a connection ends its calls with unread answers"
+            );
+        }
+    }
+
+    fn ask_to_end_streams(&self, hoarded: usize) {
+        self.stalled.hoarded.fetch_max(hoarded, Relaxed);
+        self.stalled.must_end.notify_one();
+    }
+
+    fn evict(&self) {
+        if self.budget.accounts().remove(&self.id).is_some() {
+            self.budget.evictions.fetch_add(1, Relaxed);
+            self.evicted.notify_one();
+        }
+    }
+
+    /// Releases `hoarded` bytes of unread answers and incomplete requests.
+    fn release(&self, hoarded: usize) {
+        if self.stalled.has_streams.load(Relaxed) { self.ask_to_end_streams(hoarded) } else { self.evict() }
     }
 }
 
@@ -66,17 +132,17 @@ impl Budget {
                     held.saturating_sub(account.transferred.load(Relaxed).wrapping_sub(transferred));
                 let for_open = account.lacks_for_open.take();
                 let lack = account.lacks_for_calls.take().into_iter().chain(for_open).min();
+                if lack.is_some() && held > MAX_SMALL_CONNECTION_BYTES {
+                    account.ask_to_end_streams(0);
+                }
                 calls.push(Usage { account: Arc::clone(&account), hoarded, lack });
                 open.push(Usage { hoarded: account.held(&[Use::Open]), account, lack: for_open });
             }
             let [left_for_calls, left_for_open] = self.left_lacking.each_ref().map(Lack::take);
-            self.evict(
-                calls,
-                GUARANTEED_CONNECTION_BYTES,
-                left_for_calls.into_iter().chain(left_for_open).min(),
-            );
+            let left = left_for_calls.into_iter().chain(left_for_open).min();
+            self.evict(calls, GUARANTEED_CONNECTION_BYTES, left, Account::release);
             if is_mostly_open {
-                self.evict(open, MAX_SMALL_CONNECTION_BYTES, left_for_open);
+                self.evict(open, MAX_SMALL_CONNECTION_BYTES, left_for_open, |account, _| account.evict());
             }
         }
     }
@@ -89,7 +155,13 @@ impl Budget {
 
     /// Closes the largest hoarders, until a quarter of the budget is released. A connection is closed only for another
     /// one that hoards less than half as much, or that has left after a refusal.
-    fn evict(&self, mut all: Vec<Usage>, tolerated: usize, lack_of_closed: Option<usize>) {
+    fn evict(
+        &self,
+        mut all: Vec<Usage>,
+        tolerated: usize,
+        lack_of_closed: Option<usize>,
+        release: fn(&Account, usize),
+    ) {
         let lacking = all.iter().filter(|usage| usage.lack.is_some()).map(|usage| usage.hoarded);
         let Some(least) = lacking.chain(lack_of_closed.map(|_| 0)).min() else { return };
         let least_lack = all.iter().filter_map(|usage| usage.lack).chain(lack_of_closed).min();
@@ -100,18 +172,17 @@ impl Budget {
         all.sort_by_key(|usage| Reverse(usage.hoarded));
         let (mut connections, mut bytes) = (0, 0);
         for Usage { account, hoarded, .. } in all {
-            if bytes < self.total() / 4 && self.accounts().remove(&account.id).is_some() {
-                account.evicted.notify_one();
+            if bytes < self.total() / 4 {
+                release(&account, hoarded);
                 (connections, bytes) = (connections + 1, bytes + hoarded);
             }
         }
         if connections > 0 {
-            self.evictions.fetch_add(connections, Relaxed);
             tracing::warn!(
                 connections,
                 bytes,
-                "the memory for clients is used up, so the node closes the connections that hold the most in unread \
-                 answers, incomplete requests or open streams: repair these clients, or raise --request-memory"
+                "the memory for clients is used up, so the node closes the connections or calls that hold the most in \
+                 unread answers, incomplete requests or open streams: repair these clients, or raise --request-memory"
             );
         }
     }

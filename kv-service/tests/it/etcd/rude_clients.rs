@@ -50,8 +50,9 @@ async fn unread_changes_need_little_memory_and_delay_no_other_call() {
 
 #[tokio::test]
 async fn many_unread_reads_need_little_memory() {
-    let (cluster, grpc) = start().await;
+    let cluster = Cluster::start_with(3, &["--request-memory", "16MiB"]);
     let at = cluster.follower().await;
+    let grpc = Grpc::connect(&cluster.nodes[at].client).await;
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
     let rude = Grpc::connect(&cluster.nodes[at].client).await;
     let before = cluster.nodes[at].memory("VmRSS");

@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 
 use super::{key_value, operation};
 use crate::limits::MAX_RANGE_KEYS_PER_TURN;
-use crate::server::rpc::call::{Call, Served, unexpected};
+use crate::server::rpc::call::{Call, Served, unexpected, until};
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, prefix};
 use crate::server::rpc::responses::{Answers, Outgoing, in_task};
@@ -58,19 +58,15 @@ enum Found {
 
 /// Answers a `Range` call.
 pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
-    let (api, encoding) = (Arc::clone(&exchange.api), exchange.encoding);
-    let found = match exchange.only::<RangeRequest>().await {
-        Ok((call, request)) => read(call, request).await,
-        Err(status) => Err(status),
-    };
-    match found {
+    let (api, encoding, expires) = (Arc::clone(&exchange.api), exchange.encoding, exchange.expires);
+    match find(exchange).await {
         Ok(Found::Whole(response)) => {
             let mut bytes = Vec::new();
             encoding.write(&response, &mut bytes);
-            encoding.whole(api.backpressure.count(bytes))
+            encoding.whole(api.client.memory.unread(bytes))
         }
-        Ok(Found::Long(long)) => encoding.stream(api.backpressure.clone(), |answers| {
-            in_task(api.service.workers(), long.send(encoding, answers))
+        Ok(Found::Long(long)) => encoding.stream(&api.client.memory, |answers| {
+            in_task(api.service.workers(), until(expires, long.send(encoding, answers)))
         }),
         Err(status) => encoding.failed(&status),
     }
@@ -78,18 +74,19 @@ pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
 
 /// Answers a `RangeStream` call. Its messages, if merged, equal the response of `Range`.
 pub(crate) async fn stream(exchange: Exchange) -> Response<Outgoing> {
-    let (api, encoding) = (Arc::clone(&exchange.api), exchange.encoding);
-    let found = match exchange.only::<RangeRequest>().await {
-        Ok((call, request)) => read(call, request).await,
-        Err(status) => Err(status),
-    };
-    match found {
-        Ok(Found::Whole(response)) => encoding.whole(api.backpressure.count(chunk(response))),
-        Ok(Found::Long(long)) => encoding.stream(api.backpressure.clone(), |answers| {
-            in_task(api.service.workers(), long.send_chunks(answers))
+    let (api, encoding, expires) = (Arc::clone(&exchange.api), exchange.encoding, exchange.expires);
+    match find(exchange).await {
+        Ok(Found::Whole(response)) => encoding.whole(api.client.memory.unread(chunk(response))),
+        Ok(Found::Long(long)) => encoding.stream(&api.client.memory, |answers| {
+            in_task(api.service.workers(), until(expires, long.send_chunks(answers)))
         }),
         Err(status) => encoding.failed(&status),
     }
+}
+
+async fn find(exchange: Exchange) -> Result<Found, Status> {
+    let (call, request) = exchange.only().await?;
+    read(call, request).await
 }
 
 /// Encodes one message of `RangeStream`.
@@ -190,7 +187,7 @@ impl Long {
             chunk(part(kvs))
         };
         let more = pages?.send(&answers, encode).await?;
-        answers.send_part(&chunk(RangeResponse { more, count: total.unwrap_or(count), ..head }));
+        answers.send_part(chunk(RangeResponse { more, count: total.unwrap_or(count), ..head }));
         Ok(())
     }
 
@@ -218,8 +215,8 @@ impl Long {
         }
         // The head and the pages can be encoded separately, because Protobuf decodes concatenated
         // messages as one merged message.
-        answers.send_part(&prefix(length));
-        answers.send_part(&head.encode_to_vec());
+        answers.send_part(prefix(length));
+        answers.send_part(head.encode_to_vec());
         pages.send(&answers, |kvs| part(kvs).encode_to_vec()).await.map(drop)
     }
 }
@@ -244,7 +241,7 @@ async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Res
         mem::take(&mut text)
     };
     pages.send(answers, encode).await?;
-    answers.send_part(b"]}");
+    answers.send_part("]}");
     Ok(())
 }
 
@@ -308,7 +305,7 @@ impl Pages {
                     .map_err(|_panicked| unexpected())?;
                 let (kvs, follows) = page?.unwrap_or_default();
                 more = follows;
-                answers.send_part(&encode(kvs));
+                answers.send_part(encode(kvs));
             }
         }
         Ok(more)

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{is_repeatable, next_changes, oldest, prefix};
 use crate::limits::{CANDIDATE_COST_BYTES, DEFAULT_CANDIDATE_TTL_MS, FAILED_STEP_BACKOFF};
-use crate::server::rpc::call::{Call, Needs, unexpected};
+use crate::server::rpc::call::{Call, Needs, unexpected, until};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Use};
@@ -75,7 +75,7 @@ pub(super) async fn win(
             }
         }
     };
-    let result = call.api.while_serving(needs, waiting).await;
+    let result = call.api.while_serving(needs, until(call.expires, waiting)).await;
     // After `Unavailable`, the client repeats its call with the same lease, and finds its place again.
     let keeps_key =
         result.as_ref().err().is_none_or(|status| status.code == Code::Unavailable && own_lease != 0);

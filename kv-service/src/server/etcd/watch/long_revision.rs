@@ -16,7 +16,7 @@ use prost::Message;
 use tokio::task::yield_now;
 
 use super::events::{events, revision};
-use crate::limits::{DECODED_COST_PER_RECORD_BYTE, JSON_COST_PER_EVENT_BYTE, MAX_DECODED_PART_BYTES};
+use crate::limits::{DECODED_COST_PER_RECORD_BYTE, JSON_EVENT_COST_BYTES, MAX_DECODED_PART_BYTES};
 use crate::server::rpc::Api;
 use crate::server::rpc::call::unexpected;
 use crate::server::rpc::framing::{Encoding, prefix};
@@ -43,8 +43,10 @@ struct Parts<'a> {
     api: &'a Api,
     /// The number of changes before the next part, or `None` after the last part.
     visited: Option<u64>,
-    /// The memory for all parts together. Without it, each part waits for its own.
-    reserved: Option<Share>,
+    /// The stream whose client must have read the earlier parts, if the parts are sent one by one.
+    answers: Option<&'a Answers>,
+    /// Whether the caller has reserved memory. Otherwise each part waits for its own.
+    is_reserved: bool,
 }
 
 impl Parts<'_> {
@@ -52,12 +54,15 @@ impl Parts<'_> {
     async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
         let account = &self.api.client.memory;
         while let Some(visited) = self.visited {
+            if let Some(answers) = self.answers {
+                wait_for_client(answers).await?;
+            }
             let (records, following) = self.read(visited).await?;
             let bytes = records.len()
                 + (DECODED_COST_PER_RECORD_BYTE - 1) * records.len().min(MAX_DECODED_PART_BYTES);
-            let memory = match self.reserved {
-                Some(_) => Some(Share::none()),
-                None => account.try_take(Use::Answers, bytes),
+            let memory = match self.is_reserved {
+                true => Some(Share::none()),
+                false => account.try_take(Use::Answers, bytes),
             };
             let Some(memory) = memory else {
                 drop(records);
@@ -104,8 +109,8 @@ impl Parts<'_> {
 }
 
 impl LongRevision {
-    fn parts<'a>(&'a self, api: &'a Api) -> Parts<'a> {
-        Parts { long: self, api, visited: Some(0), reserved: None }
+    fn parts<'a>(&'a self, api: &'a Api, answers: Option<&'a Answers>) -> Parts<'a> {
+        Parts { long: self, api, visited: Some(0), answers, is_reserved: false }
     }
 
     /// Sends the events in responses like `head`. Returns whether the revision has any events for the watch.
@@ -116,27 +121,29 @@ impl LongRevision {
         head: WatchResponse,
         accepts_fragments: bool,
     ) -> Result<bool, Status> {
-        let length = if accepts_fragments { usize::MAX } else { self.measure(api).await? };
+        wait_for_client(answers).await?;
+        let (length, events) = if accepts_fragments { (usize::MAX, 0) } else { self.measure(api).await? };
         match answers.encoding() {
             _ if length == 0 => return Ok(false),
             _ if length > MAX_UNFRAGMENTED_BYTES => return self.send_fragments(api, answers, head).await,
             Encoding::Grpc => self.send_grpc(api, answers, &head, length).await?,
             Encoding::Json => {
-                // Clients such as etcd3gw need each response in one HTTP chunk. They get it while memory is free.
-                let memory = api.client.memory.try_take(Use::Answers, length * JSON_COST_PER_EVENT_BYTE);
-                self.send_json(api, answers, &head, memory).await?;
+                // Base64 adds a third.
+                let estimate = length + length / 3 + events * JSON_EVENT_COST_BYTES;
+                self.send_json(api, answers, &head, estimate).await?;
             }
         }
         Ok(true)
     }
 
-    /// The length of all events in a Protobuf response, in bytes.
-    async fn measure(&self, api: &Api) -> Result<usize, Status> {
-        let (mut parts, mut length) = (self.parts(api), 0);
+    /// The length of all events in a Protobuf response in bytes, and their number.
+    async fn measure(&self, api: &Api) -> Result<(usize, usize), Status> {
+        let (mut parts, mut length, mut count) = (self.parts(api, None), 0, 0);
         while let Some(events) = parts.next().await? {
+            count += events.len();
             length += WatchResponse { events, ..Default::default() }.encoded_len();
         }
-        Ok(length)
+        Ok((length, count))
     }
 
     async fn send_fragments(
@@ -145,9 +152,8 @@ impl LongRevision {
         answers: &Answers,
         head: WatchResponse,
     ) -> Result<bool, Status> {
-        let mut parts = self.parts(api);
+        let mut parts = self.parts(api, Some(answers));
         loop {
-            wait_for_client(answers).await?;
             let Some(events) = parts.next().await? else { return Ok(false) };
             let fragment = parts.has_next().await?;
             answers.send(&WatchResponse { events, fragment, ..head.clone() });
@@ -165,12 +171,11 @@ impl LongRevision {
         length: usize,
     ) -> Result<(), Status> {
         // Protobuf decodes concatenated messages as one merged message.
-        answers.send_part(&prefix(head.encoded_len() + length));
-        answers.send_part(&head.encode_to_vec());
-        let mut parts = self.parts(api);
+        answers.send_part(prefix(head.encoded_len() + length));
+        answers.send_part(head.encode_to_vec());
+        let mut parts = self.parts(api, Some(answers));
         while let Some(events) = parts.next().await? {
-            answers.send_part(&WatchResponse { events, ..Default::default() }.encode_to_vec());
-            wait_for_client(answers).await?;
+            answers.send_part(WatchResponse { events, ..Default::default() }.encode_to_vec());
         }
         Ok(())
     }
@@ -180,29 +185,37 @@ impl LongRevision {
         api: &Api,
         answers: &Answers,
         head: &WatchResponse,
-        reserved: Option<Share>,
+        estimate: usize,
     ) -> Result<(), Status> {
-        let (mut text, mut parts, mut is_first) =
-            (br#"{"result":"#.to_vec(), Parts { reserved, ..self.parts(api) }, true);
+        let (mut text, mut parts) = (br#"{"result":"#.to_vec(), self.parts(api, Some(answers)));
         Encoding::Json.write(head, &mut text);
         text.pop();
         text.extend_from_slice(br#","events":["#);
+        // Clients such as etcd3gw need each response in one HTTP chunk. Such a response stays in memory until it is read,
+        // so it gets only spare memory. The other watches of the revision must not run out of memory for their parts.
+        let memory = &api.client.memory;
+        let whole = memory.has_spare_memory().then(|| memory.try_take(Use::Answers, estimate)).flatten();
+        if whole.is_some() {
+            (parts.answers, parts.is_reserved) = (None, true);
+            text.reserve_exact(estimate);
+        }
         while let Some(events) = parts.next().await? {
             for event in events {
-                if !mem::take(&mut is_first) {
-                    text.push(b',');
-                }
                 Encoding::Json.write(&event, &mut text);
+                text.push(b',');
             }
-            if parts.reserved.is_none() {
-                answers.send_part(&mem::take(&mut text));
-                wait_for_client(answers).await?;
+            if whole.is_none() {
+                // The comma remains, because the end of the response replaces the last one.
+                let comma = text.split_off(text.len() - 1);
+                text.shrink_to_fit();
+                answers.send_part(mem::replace(&mut text, comma));
             }
         }
+        text.pop();
         text.extend_from_slice(b"]}}\n");
-        answers.send_part(&mem::take(&mut text));
-        drop(parts);
-        wait_for_client(answers).await
+        text.shrink_to_fit();
+        answers.send_part(text);
+        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@ use bytes::{BufMut, BytesMut};
 use hyper::{HeaderMap, StatusCode};
 
 use super::hpack;
-use crate::limits::{CONNECTION_WINDOW_BYTES, READ_BUFFER_BYTES, STREAM_WINDOW_BYTES};
+use crate::limits::{CONNECTION_WINDOW_BYTES, MAX_UNCONFIRMED_BYTES, READ_BUFFER_BYTES, STREAM_WINDOW_BYTES};
 
 /// The bytes with which a client starts.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -32,9 +32,9 @@ const _: () = assert!(FIRST_WINDOW as usize <= STREAM_WINDOW_BYTES && STREAM_WIN
 // The kinds of frames.
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
+pub(super) const PRIORITY_FRAME: u8 = 2;
 pub(super) const RST_STREAM: u8 = 3;
 pub(super) const SETTINGS: u8 = 4;
-pub(super) const PUSH_PROMISE: u8 = 5;
 pub(super) const PING: u8 = 6;
 pub(super) const GOAWAY: u8 = 7;
 pub(super) const WINDOW_UPDATE: u8 = 8;
@@ -49,8 +49,10 @@ pub(super) const PRIORITY: u8 = 0x20;
 
 // The settings.
 pub(super) const HEADER_TABLE_SIZE: u16 = 1;
+pub(super) const ENABLE_PUSH: u16 = 2;
 pub(super) const MAX_CONCURRENT_STREAMS: u16 = 3;
 pub(super) const INITIAL_WINDOW_SIZE: u16 = 4;
+pub(super) const MAX_FRAME_SIZE: u16 = 5;
 pub(super) const MAX_HEADER_LIST_SIZE: u16 = 6;
 
 /// Why a stream or a connection ends. `[RFC 9113 §7]`
@@ -58,6 +60,7 @@ pub(super) const MAX_HEADER_LIST_SIZE: u16 = 6;
 pub(super) enum Code {
     NoError = 0,
     Protocol = 1,
+    Internal = 2,
     FlowControl = 3,
     StreamClosed = 5,
     FrameSize = 6,
@@ -111,6 +114,20 @@ impl<'a> Frame<'a> {
         content.ok_or(Violation(Code::Protocol, "a frame is shorter than its padding"))
     }
 
+    /// Refuses a priority that names the stream of the frame. `[RFC 7540 §5.3.1]`
+    pub(super) fn check_priority(&self) -> Result<(), Violation> {
+        let priority = match self.kind {
+            PRIORITY_FRAME => self.fixed::<5>().map(|_| self.payload)?,
+            _ if self.has(PRIORITY) => self.payload.get(usize::from(self.has(PADDED))..).unwrap_or_default(),
+            _ => &[],
+        };
+        match priority.first_chunk().is_some_and(|parent| u32::from_be_bytes(*parent) & MAX_31 == self.stream)
+        {
+            true => Err(Violation(Code::Protocol, "a stream depends on itself")),
+            false => Ok(()),
+        }
+    }
+
     /// The payload of a frame that has a fixed length.
     pub(super) fn fixed<const N: usize>(&self) -> Result<[u8; N], Violation> {
         self.payload
@@ -125,6 +142,8 @@ pub(super) struct Output {
     pub(super) bytes: BytesMut,
     /// Whether the next headers must confirm that the client has changed the size of its table. `[RFC 7541 §4.2]`
     pub(super) confirms_table_size: bool,
+    /// The data since the last ping, or since the last bytes of the client.
+    pub(super) unconfirmed: usize,
 }
 
 impl Output {
@@ -133,6 +152,19 @@ impl Output {
         self.bytes.reserve((HEAD_BYTES + payload.len()).max(1024));
         self.bytes.extend_from_slice(&[a, b, c, kind, flags, d, e, f, g]);
         self.bytes.extend_from_slice(payload);
+    }
+
+    pub(super) fn data(&mut self, stream: u32, data: &[u8]) {
+        self.frame(DATA, 0, stream, data);
+        self.unconfirmed += data.len();
+        if self.unconfirmed >= MAX_UNCONFIRMED_BYTES {
+            self.ping();
+        }
+    }
+
+    pub(super) fn ping(&mut self) {
+        self.frame(PING, 0, 0, &[0; 8]);
+        self.unconfirmed = 0;
     }
 
     /// Adds headers, or trailers if there is no status. Those of the node always fit into one frame.

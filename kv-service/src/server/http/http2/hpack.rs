@@ -49,6 +49,10 @@ enum Field {
     Method(Option<Method>),
     Path(Option<Uri>),
     Header(HeaderName, Option<HeaderValue>),
+    Scheme,
+    Authority,
+    /// The header `te`, and whether it has the only allowed value.
+    Te(bool),
     Ignored,
     InvalidName,
 }
@@ -59,7 +63,14 @@ impl Field {
             b":method" => Self::Method(None),
             b":path" => Self::Path(None),
             // Old clients of etcd send a URL as the authority, which is invalid. etcd ignores it too.
-            b":authority" | b":scheme" | b"te" | b"user-agent" | b"accept-encoding" => Self::Ignored,
+            b":authority" => Self::Authority,
+            b":scheme" => Self::Scheme,
+            b"te" => Self::Te(false),
+            b"user-agent" | b"accept-encoding" => Self::Ignored,
+            // HTTP/2 has no headers about the connection. `[RFC 9113 §8.2.2]`
+            b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => {
+                Self::InvalidName
+            }
             _ => HeaderName::from_lowercase(name).map_or(Self::InvalidName, |name| Self::Header(name, None)),
         }
     }
@@ -77,6 +88,7 @@ impl Entry {
             Field::Method(_) => Field::Method(Method::from_bytes(value).ok()),
             Field::Path(_) => Field::Path(Uri::try_from(value).ok()),
             Field::Header(name, _) => Field::Header(name, HeaderValue::from_bytes(value).ok()),
+            Field::Te(_) => Field::Te(value.eq_ignore_ascii_case(b"trailers")),
             other => other,
         };
         Self { field, name_bytes, bytes: ENTRY_BYTES + name_bytes + value.len() }
@@ -90,20 +102,32 @@ pub(super) struct Head {
     path: Option<Uri>,
     headers: HeaderMap,
     pub(super) bytes: usize,
+    has_scheme: bool,
+    has_plain_headers: bool,
     is_invalid: bool,
 }
 
 impl Head {
     fn add(&mut self, entry: &Entry) {
         self.bytes += entry.bytes;
+        // The pseudo-headers come first. `[RFC 9113 §8.3]`
+        let is_pseudo =
+            matches!(entry.field, Field::Method(_) | Field::Path(_) | Field::Scheme | Field::Authority);
+        self.is_invalid |= is_pseudo && self.has_plain_headers;
+        self.has_plain_headers |= !is_pseudo;
         match &entry.field {
             _ if self.bytes > MAX_HTTP_HEADER_BYTES => {}
             Field::Method(Some(method)) if self.method.is_none() => self.method = Some(method.clone()),
             Field::Path(Some(path)) if self.path.is_none() => self.path = Some(path.clone()),
             Field::Header(name, Some(value)) => _ = self.headers.append(name, value.clone()),
-            Field::Ignored => {}
+            Field::Scheme if !self.has_scheme => self.has_scheme = true,
+            Field::Authority | Field::Te(true) | Field::Ignored => {}
             _ => self.is_invalid = true,
         }
+    }
+
+    pub(super) const fn has_pseudo_headers(&self) -> bool {
+        self.method.is_some() || self.path.is_some() || self.has_scheme
     }
 
     /// Returns the request, or the status with which the node refuses it.
@@ -111,8 +135,11 @@ impl Head {
         if self.bytes > MAX_HTTP_HEADER_BYTES {
             return Err(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
         }
-        let (method, path) =
-            self.method.zip(self.path).filter(|_| !self.is_invalid).ok_or(StatusCode::BAD_REQUEST)?;
+        let (method, path) = self
+            .method
+            .zip(self.path)
+            .filter(|_| self.has_scheme && !self.is_invalid)
+            .ok_or(StatusCode::BAD_REQUEST)?;
         let mut request = Request::new(());
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method, path, self.headers);
         Ok(request)
@@ -144,6 +171,8 @@ impl Decoder {
                     self.bytes += entry.bytes;
                     self.table.push_front(entry);
                 }
+                // A new size of the table comes before all headers. `[RFC 7541 §4.2]`
+                0x20.. if head.bytes > 0 => return None,
                 0x20.. => self.most_bytes = number(&mut block, 5).filter(|bytes| *bytes <= TABLE_BYTES)?,
                 _ => head.add(&self.literal(&mut block, 4)?),
             }

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::Duration;
 
-use hyper::{HeaderMap, Request, Response};
+use hyper::{HeaderMap, Request, Response, StatusCode};
 
+use super::discarded::Discarded;
 use super::frames::{
     self, ACK, Code, END_HEADERS, END_STREAM, FIRST_WINDOW, Frame, MAX_31, Output, Violation,
 };
@@ -14,7 +16,7 @@ use super::hpack::{Decoder, Head};
 use super::stream::{Progress, Stream, Windows};
 use super::wakers::Woken;
 use crate::limits::{
-    CONNECTION_WINDOW_BYTES, MAX_CALLS_PER_CONNECTION, MAX_CALLS_PER_TURN, MAX_HTTP_HEADER_BYTES,
+    CONNECTION_WINDOW_BYTES, DEFAULT_CALLS_PER_CONNECTION, MAX_CALLS_PER_TURN, MAX_HTTP_HEADER_BYTES,
     MAX_HTTP2_OUTPUT_BYTES, STREAM_WINDOW_BYTES,
 };
 use crate::server::http::calls::count_start;
@@ -26,13 +28,29 @@ use crate::service::{Account, GrpcCalls, Use};
 
 const LAST_PING: &[u8] = b"stopping";
 
+const INVALID_SETTING: Violation = Violation(Code::Protocol, "the value of a setting is not allowed");
+
+/// What the calls of a connection may use, and where they are counted.
+pub(crate) struct Resources {
+    pub(crate) account: Arc<Account>,
+    pub(crate) calls: Arc<GrpcCalls>,
+    pub(crate) max_streams: usize,
+}
+
+impl Resources {
+    /// The default limit of streams, and no metrics.
+    pub(crate) fn of(account: Arc<Account>) -> Self {
+        Self { account, calls: Arc::default(), max_streams: DEFAULT_CALLS_PER_CONNECTION }
+    }
+}
+
 pub(super) struct Session<A, F> {
     answer: A,
-    account: Arc<Account>,
-    calls: Arc<GrpcCalls>,
+    resources: Resources,
     pub(super) out: Output,
     decoder: Decoder,
     streams: BTreeMap<u32, Box<Stream<F>>>,
+    pub(super) discarded: Discarded,
     woken: Arc<Woken>,
     ready: VecDeque<u32>,
     /// The streams that are [`Progress::Blocked`]. They take turns.
@@ -50,9 +68,9 @@ pub(super) struct Session<A, F> {
 }
 
 impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Session<A, F> {
-    pub(super) fn new(account: Arc<Account>, calls: Arc<GrpcCalls>, answer: A) -> Self {
+    pub(super) fn new(resources: Resources, answer: A) -> Self {
         let settings = [
-            (frames::MAX_CONCURRENT_STREAMS, MAX_CALLS_PER_CONNECTION),
+            (frames::MAX_CONCURRENT_STREAMS, resources.max_streams),
             (frames::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
             (frames::MAX_HEADER_LIST_SIZE, MAX_HTTP_HEADER_BYTES),
         ];
@@ -63,11 +81,11 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         out.window_update(0, CONNECTION_WINDOW_BYTES - FIRST_WINDOW);
         Self {
             answer,
-            account,
-            calls,
+            resources,
             out,
             decoder: Decoder::new(),
             streams: BTreeMap::new(),
+            discarded: Discarded::default(),
             woken: Arc::default(),
             ready: VecDeque::new(),
             blocked: VecDeque::new(),
@@ -114,26 +132,22 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         match frame.kind {
             frames::DATA if is_known => self.on_data(frame)?,
             frames::HEADERS if frame.stream % 2 == 1 => {
-                self.on_headers(frame, frame.has(END_STREAM), frame.content()?)?
+                frame.check_priority()?;
+                self.on_headers(frame, frame.has(END_STREAM), frame.content()?)?;
             }
+            frames::PRIORITY_FRAME if frame.stream != 0 => frame.check_priority()?,
             frames::RST_STREAM if is_known => frame.fixed::<4>().map(|_code| self.remove(frame.stream))?,
             frames::WINDOW_UPDATE if is_known || frame.stream == 0 => self.on_window_update(frame)?,
             frames::PING if frame.has(ACK) && frame.payload == LAST_PING => self.close(Code::NoError, ""),
-            frames::SETTINGS | frames::PING if frame.stream == 0 && frame.has(ACK) => {}
+            frames::PING if frame.stream == 0 && frame.has(ACK) => frame.fixed::<8>().map(drop)?,
+            frames::SETTINGS if frame.stream == 0 && frame.has(ACK) => frame.fixed::<0>().map(drop)?,
             frames::SETTINGS if frame.stream == 0 => self.on_settings(frame.payload)?,
             frames::PING if frame.stream == 0 => self.out.frame(frames::PING, ACK, 0, &frame.fixed::<8>()?),
-            frames::GOAWAY => self.close(Code::NoError, ""),
-            frames::DATA
-            | frames::HEADERS
-            | frames::RST_STREAM
-            | frames::WINDOW_UPDATE
-            | frames::SETTINGS
-            | frames::PING
-            | frames::PUSH_PROMISE
-            | frames::CONTINUATION => {
+            frames::GOAWAY if frame.stream == 0 => self.close(Code::NoError, ""),
+            ..=frames::CONTINUATION => {
                 return Err(Violation(Code::Protocol, "a frame is not allowed on its stream"));
             }
-            // Priorities and extensions have no effect. `[RFC 9113 §5.5]`
+            // Extensions have no effect. `[RFC 9113 §5.5]`
             _ => {}
         }
         Ok(())
@@ -148,16 +162,49 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
 
     /// Passes a part of a request to its stream. A stream may have ended while the part was on its way.
     fn pass(&mut self, id: u32, data: &[u8], padding: usize, is_last: bool) {
-        if let Some(Err(code)) =
-            self.streams.get_mut(&id).map(|stream| stream.receive(data, padding, is_last))
-        {
-            self.out.reset(id, code);
-            self.remove(id);
+        let received = match self.streams.get_mut(&id) {
+            Some(stream) => stream.receive(data, padding, is_last),
+            None if self.discarded.receive(id, data.len() + padding, is_last, &mut self.out) => Ok(()),
+            None => Err(Code::StreamClosed),
+        };
+        if let Err(code) = received {
+            self.reset(id, code);
         }
     }
 
+    fn reset(&mut self, id: u32, code: Code) {
+        self.out.reset(id, code);
+        self.remove(id);
+    }
+
+    /// Removes a stream whose response is complete.
+    fn finish(&mut self, id: u32, unfinished_request: Option<usize>) {
+        self.remove(id);
+        if let Some(received) = unfinished_request {
+            self.discarded.add(id, received, &mut self.out);
+        }
+    }
+
+    /// Tells the streams that wait for the socket that the client reads.
+    pub(super) fn note_progress(&self) {
+        self.streams.values().filter(|stream| stream.is_blocked).for_each(|stream| stream.note_progress());
+    }
+
+    /// Ends the streams that have stalled for `time`. Returns the unread bytes of each.
+    pub(super) fn end_stalled(&mut self, time: Duration) -> Vec<usize> {
+        let ended: Vec<_> = (self.streams.iter_mut())
+            .filter_map(|(id, stream)| {
+                Some((*id, stream.end_if_stalled(time, &mut self.out)?, stream.unfinished_request()))
+            })
+            .collect();
+        ended.iter().for_each(|&(id, _, request)| self.finish(id, request));
+        ended.into_iter().map(|(_, unread, _)| unread).collect()
+    }
+
     fn remove(&mut self, id: u32) {
-        self.streams.remove(&id);
+        if self.streams.remove(&id).is_none() {
+            self.discarded.remove(id);
+        }
         // A client that cancels blocked calls must not make their queue grow without a limit.
         if self.blocked.len() > 2 * self.streams.len() + MAX_CALLS_PER_TURN {
             self.blocked.retain(|id| self.streams.contains_key(id));
@@ -183,11 +230,17 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             .ok_or(Violation(Code::Compression, "the headers cannot be decoded"))?;
         if frame.stream > self.last_stream {
             self.last_stream = frame.stream;
-            if let Err(code) = self.open(frame.stream, head)
-                && (code != Code::NoError || !is_last)
-            {
-                self.out.reset(frame.stream, code);
+            match self.open(frame.stream, head) {
+                Ok(()) => {}
+                Err(Code::NoError) => self.finish(frame.stream, Some(0)),
+                Err(code) => {
+                    self.out.reset(frame.stream, code);
+                    return Ok(());
+                }
             }
+        } else if !is_last || head.has_pseudo_headers() {
+            // Only trailers can follow the headers of a call, and no call can reuse an id. `[RFC 9113 §5.1.1, §8.1]`
+            return Err(Violation(Code::Protocol, "the headers of a call are on a stream that is not new"));
         }
         if is_last {
             self.pass(frame.stream, &[], 0, true);
@@ -197,17 +250,17 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
 
     /// Starts a call. The error is [`Code::NoError`] if the call is refused with a response.
     fn open(&mut self, id: u32, head: Head) -> Result<(), Code> {
-        if self.is_closing || self.streams.len() >= MAX_CALLS_PER_CONNECTION {
+        if self.is_closing || self.streams.len() >= self.resources.max_streams {
             return Err(Code::RefusedStream);
         }
         let bytes = Stream::<F>::BYTES + head.bytes;
         let mut refuse = |status, headers: &HeaderMap| {
             self.out.headers(id, Some(status), headers, true);
-            Code::NoError
+            if status == StatusCode::BAD_REQUEST { Code::Protocol } else { Code::NoError }
         };
         let request = head.into_request().map_err(|status| refuse(status, &HeaderMap::new()))?;
-        let counted = count_start(&self.calls, request.uri().path());
-        let Some(memory) = self.account.try_take(Use::Arriving, bytes) else {
+        let counted = count_start(&self.resources.calls, request.uri().path());
+        let Some(memory) = self.resources.account.try_take(Use::Arriving, bytes) else {
             let status = errors::too_many_requests();
             if let Some(call) = counted {
                 call.end(status.code as usize);
@@ -215,7 +268,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             let response = Encoding::of(request.headers()).failed(&status);
             return Err(refuse(response.status(), response.headers()));
         };
-        let stream = Stream::new((id, request), (&self.account, memory), counted, &self.woken, &self.answer);
+        let stream =
+            Stream::new((id, request), (&self.resources.account, memory), counted, &self.woken, &self.answer);
         self.streams.insert(id, Box::new(stream));
         self.ready.push_back(id);
         Ok(())
@@ -223,16 +277,21 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
 
     fn on_window_update(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
         let bytes = i64::from(u32::from_be_bytes(frame.fixed()?) & MAX_31);
-        let window = if frame.stream == 0 {
+        if bytes == 0 {
+            return Err(Violation(Code::Protocol, "a window update is empty"));
+        }
+        if frame.stream == 0 {
             self.windows.connection += bytes;
-            self.windows.connection
-        } else {
-            let Some(stream) = self.streams.get_mut(&frame.stream) else { return Ok(()) };
+            return check_window(self.windows.connection);
+        }
+        if let Some(stream) = self.streams.get_mut(&frame.stream) {
             stream.credit += bytes;
             stream.waker.wake_by_ref();
-            self.windows.initial + stream.credit
-        };
-        check_window(window)
+            if let Err(Violation(code, _)) = check_window(self.windows.initial + stream.credit) {
+                self.reset(frame.stream, code);
+            }
+        }
+        Ok(())
     }
 
     fn on_settings(&mut self, payload: &[u8]) -> Result<(), Violation> {
@@ -246,6 +305,10 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
                 frames::INITIAL_WINDOW_SIZE => {
                     check_window(value)?;
                     self.has_larger_windows |= mem::replace(&mut self.windows.initial, value) < value;
+                }
+                frames::ENABLE_PUSH if value > 1 => return Err(INVALID_SETTING),
+                frames::MAX_FRAME_SIZE if !(1 << 14..1 << 24).contains(&value) => {
+                    return Err(INVALID_SETTING);
                 }
                 _ => {}
             }
@@ -270,7 +333,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             let Some(id) = self.ready.pop_front() else { break };
             self.advance(id, false);
         }
-        if self.owes_window() && !self.account.is_saturated() {
+        if self.owes_window() && !self.resources.account.is_saturated() {
             self.out.window_update(0, mem::take(&mut self.received));
         }
     }
@@ -301,7 +364,10 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         match stream.advance(&mut self.out, &mut self.windows) {
             Progress::Blocked if !mem::replace(&mut stream.is_blocked, true) => self.blocked.push_back(id),
             Progress::Blocked | Progress::Waits => {}
-            Progress::Done => self.remove(id),
+            Progress::Done => {
+                let request = stream.unfinished_request();
+                self.finish(id, request);
+            }
         }
     }
 

@@ -3,18 +3,20 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use hyper::body::Body;
 use hyper::{HeaderMap, Method, Request, Response};
+use tokio::time::Instant;
 
 use super::frames::{Code, DATA, END_STREAM, Output, PAYLOAD_BYTES};
 use super::wakers::{StreamWaker, Woken};
-use crate::limits::{HTTP2_CALL_COST_BYTES, MAX_HTTP2_OUTPUT_BYTES, STREAM_WINDOW_BYTES};
+use crate::limits::{HTTP2_CALL_COST_BYTES, MAX_HTTP2_OUTPUT_BYTES, MAX_UNREAD_BYTES, STREAM_WINDOW_BYTES};
 use crate::server::http::calls::running_use;
 use crate::server::rpc::body::{Incoming, Pipe};
 use crate::server::rpc::responses::Outgoing;
-use crate::server::rpc::status::result_code;
+use crate::server::rpc::status::{self, Status, add_result, result_code};
 use crate::service::{Account, GrpcCall, Share, Use};
 
 pub(super) struct Stream<F> {
@@ -29,6 +31,8 @@ pub(super) struct Stream<F> {
     received: usize,
     has_whole_request: bool,
     omits_body: bool,
+    /// Since when the stream waits for its own window, and the bytes that it has sent since then.
+    waiting: Option<(Instant, usize)>,
     /// Whether the stream is in the queue for the connection's window.
     pub(super) is_blocked: bool,
     memory: Share,
@@ -86,6 +90,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
             received: 0,
             has_whole_request: false,
             omits_body,
+            waiting: None,
             is_blocked: false,
             memory,
             running,
@@ -117,21 +122,51 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
     pub(super) fn advance(&mut self, out: &mut Output, windows: &mut Windows) -> Progress {
         self.queued.dequeue();
         let progress = self.respond(out, windows);
-        match progress {
-            _ if self.has_whole_request => {}
-            // The client can stop sending. `[RFC 9113 §8.1]`
-            Progress::Done => out.reset(self.id, Code::NoError),
-            Progress::Waits | Progress::Blocked => {
-                if let Some(bytes) = self.pipe.window_update() {
-                    self.received -= bytes;
-                    out.window_update(self.id, bytes as u32);
-                }
-            }
+        if progress != Progress::Done
+            && !self.has_whole_request
+            && let Some(bytes) = self.pipe.window_update()
+        {
+            self.received -= bytes;
+            out.window_update(self.id, bytes as u32);
         }
         if progress != Progress::Done && matches!(self.state, State::Sending(..)) {
             self.memory.use_for(Use::Answers);
         }
         progress
+    }
+
+    /// The used part of the request's window, or `None` if the request is complete.
+    pub(super) fn unfinished_request(&self) -> Option<usize> {
+        (!self.has_whole_request).then_some(self.received)
+    }
+
+    pub(super) fn note_progress(&self) {
+        if let State::Sending(Outgoing::Stream(stream), _) = &self.state {
+            stream.note_progress();
+        }
+    }
+
+    /// Ends the response if the client has read less than [`MAX_UNREAD_BYTES`] in `time`, although the connection
+    /// could have sent more. Returns the unread bytes.
+    pub(super) fn end_if_stalled(&mut self, time: Duration, out: &mut Output) -> Option<usize> {
+        self.waiting.filter(|(since, _)| since.elapsed() >= time)?;
+        let unread = match &self.state {
+            State::Sending(Outgoing::Stream(stream), _) => stream.unread(),
+            State::Sending(_, data) => data.len(),
+            State::Running(_) => return None,
+        };
+        if self.counted.is_some() {
+            let text = "the client does not read the answer, and the node needs its memory";
+            let mut trailers = HeaderMap::new();
+            add_result(&mut trailers, Err(&Status::new(status::Code::Unavailable, text)));
+            out.headers(self.id, None, &trailers, true);
+            self.end(&trailers);
+        } else {
+            // JSON has no trailers, so only a reset shows that the response is incomplete.
+            out.reset(self.id, Code::Internal);
+            self.has_whole_request = true;
+        }
+        Some(unread)
     }
 
     /// Counts the result, which is in the last headers of the response.
@@ -163,13 +198,17 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                 }
                 State::Sending(_, data) if !data.is_empty() => {
                     let Ok(own @ 1..) = usize::try_from(windows.initial + self.credit) else {
+                        self.waiting.get_or_insert_with(|| (Instant::now(), 0));
                         return Progress::Waits;
                     };
                     if windows.connection == 0 || out.bytes.len() >= MAX_HTTP2_OUTPUT_BYTES {
+                        self.waiting = None;
                         return Progress::Blocked;
                     }
                     let length = data.len().min(PAYLOAD_BYTES).min(own).min(windows.connection as usize);
-                    out.frame(DATA, 0, self.id, &data[..length]);
+                    out.data(self.id, &data[..length]);
+                    self.waiting = self.waiting.map(|(since, sent)| (since, sent + length));
+                    self.waiting.take_if(|(_, sent)| *sent >= MAX_UNREAD_BYTES);
                     data.advance(length);
                     if let Some(call) = &self.counted {
                         call.sent(length);
@@ -181,6 +220,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                     // An empty slice still holds its memory, for which the handler may wait.
                     *data = Bytes::new();
                     let Poll::Ready(frame) = Pin::new(body).poll_frame(&mut context) else {
+                        self.waiting = None;
                         return Progress::Waits;
                     };
                     let Some(Ok(frame)) = frame else {

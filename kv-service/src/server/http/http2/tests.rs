@@ -5,7 +5,7 @@ use tokio::io::duplex;
 
 use super::frames::*;
 use super::*;
-use crate::limits::STREAM_WINDOW_BYTES;
+use crate::limits::{MAX_DISCARDED_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEOUT, STREAM_WINDOW_BYTES};
 use crate::service::Budget;
 
 type Answer = Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
@@ -13,9 +13,12 @@ type Answer = Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
 /// The headers `:method: POST`, `:scheme: http` and `:path: /`.
 const POST: &[u8] = &[0x83, 0x86, 0x84];
 
-/// Answers with the header `token` and the body of the request.
+/// Answers with the header `token` and the body of the request. With the header `early`, reads no body.
 fn echo(mut request: Request<Incoming>) -> Answer {
     Box::pin(async move {
+        if request.headers().contains_key("early") {
+            return Response::new(Outgoing::Message("refused".into()));
+        }
         let mut body = request.headers().get("token").map_or(Vec::new(), |token| token.as_bytes().to_vec());
         while let Ok(Some(data)) = poll_fn(|context| request.body_mut().poll_data(context)).await {
             body.extend_from_slice(&data);
@@ -32,7 +35,7 @@ struct Peer {
 impl Peer {
     fn new() -> Self {
         let budget = Budget::new(8 << 20);
-        let mut session = Session::new(budget.open_account(), Arc::default(), echo as _);
+        let mut session = Session::new(Resources::of(budget.open_account()), echo as _);
         session.receive(&mut &*PREFACE).unwrap();
         session.out.bytes.clear();
         Self { session, budget }
@@ -131,11 +134,113 @@ fn a_closing_connection_answers_open_calls_and_refuses_new_ones() {
     assert_eq!((peer.take(DATA), peer.session.is_closed()), (b"late".to_vec(), true));
 }
 
+#[test]
+fn a_client_can_finish_a_request_that_the_node_has_answered_early() {
+    let mut peer = Peer::new();
+    peer.send(HEADERS, END_HEADERS, 1, &[POST, b"\0\x05early\0"].concat());
+    peer.send(DATA, 0, 1, &[0; 1000]);
+    assert_eq!(peer.take(WINDOW_UPDATE), 1000_u32.to_be_bytes());
+    peer.send(DATA, 0, 1, &[0; 2000]);
+    assert_eq!(peer.take(WINDOW_UPDATE), 2000_u32.to_be_bytes());
+    peer.send(HEADERS, END_HEADERS, 3, &[POST, b"\0\x05early\0"].concat());
+    peer.send(DATA, END_STREAM, 1, &[0; 1000]);
+    assert_eq!((peer.take(RST_STREAM), peer.budget.used()), (Vec::new(), 0));
+    peer.send(DATA, 0, 1, b"after the end");
+    assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::StreamClosed as u8]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_requests_after_early_answers_are_limited_in_number_and_in_time() {
+    let mut peer = Peer::new();
+    let mut resets = 0;
+    for stream in (1..).step_by(2).take(MAX_DISCARDED_REQUESTS_PER_CONNECTION + 5) {
+        peer.send(HEADERS, END_HEADERS, stream, &[POST, b"\0\x05early\0"].concat());
+        resets += peer.take(RST_STREAM).len() / 4;
+    }
+    assert_eq!(resets, 5);
+    sleep(REQUEST_ARRIVAL_TIMEOUT).await;
+    peer.session.discarded.expire(&mut peer.session.out);
+    assert_eq!(peer.take(RST_STREAM).len() / 4, MAX_DISCARDED_REQUESTS_PER_CONNECTION);
+}
+
+#[test]
+fn invalid_frames_end_the_connection() {
+    for (kind, flags, stream, payload, code) in [
+        (PRIORITY_FRAME, 0, 0, &[0, 0, 0, 1, 0][..], Code::Protocol),
+        (PRIORITY_FRAME, 0, 5, &[0, 0, 0, 5, 0], Code::Protocol),
+        (PRIORITY_FRAME, 0, 5, &[0; 4], Code::FrameSize),
+        (HEADERS, END_HEADERS | PRIORITY, 5, &[0, 0, 0, 5, 0, 0x83], Code::Protocol),
+        (HEADERS, END_HEADERS | END_STREAM, 1, POST, Code::Protocol),
+        (HEADERS, END_HEADERS, 3, b"\0\x01a\x01b", Code::Protocol),
+        (HEADERS, END_HEADERS, 5, &[0x83, 0x20], Code::Compression),
+        (SETTINGS, ACK, 0, &[0], Code::FrameSize),
+        (SETTINGS, 0, 0, &[0, 2, 0, 0, 0, 2], Code::Protocol),
+        (SETTINGS, 0, 0, &[0, 5, 0, 0, 0x3f, 0xff], Code::Protocol),
+        (SETTINGS, 0, 0, &[0, 5, 1, 0, 0, 0], Code::Protocol),
+        (PING, ACK, 0, &[0; 7], Code::FrameSize),
+        (GOAWAY, 0, 3, &[0; 8], Code::Protocol),
+        (WINDOW_UPDATE, 0, 3, &[0; 4], Code::Protocol),
+    ] {
+        let mut peer = Peer::new();
+        peer.send(HEADERS, END_HEADERS, 3, POST);
+        assert_eq!(
+            peer.try_send(kind, flags, stream, payload).map_err(|error| error.0),
+            Err(code),
+            "{kind} {payload:?}"
+        );
+    }
+}
+
+#[test]
+fn malformed_headers_reset_their_call() {
+    let mut peer = Peer::new();
+    let malformed: [&[u8]; 5] = [
+        &[0x83, 0x84],
+        &[POST, &[0x86]].concat(),
+        &[b"\0\x01a\x01b", POST].concat(),
+        &[POST, b"\0\x0aconnection\x05close"].concat(),
+        &[POST, b"\0\x02te\x04gzip"].concat(),
+    ];
+    for (stream, headers) in (1..).step_by(2).zip(malformed) {
+        peer.send(HEADERS, END_HEADERS | END_STREAM, stream, headers);
+        assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::Protocol as u8], "{headers:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_client_that_sends_no_window_updates_gets_its_whole_answer() {
+    const BYTES: usize = 12 << 20;
+    // The pipe holds as much as the buffers of the kernel.
+    let ((mut client, socket), (_stop, stopping)) = (duplex(8 << 20), watch::channel(false));
+    let answer = |_| std::future::ready(Response::new(Outgoing::Text(vec![0; BYTES].into())));
+    tokio::spawn(serve(Box::new(socket), Resources::of(Budget::new(0).open_account()), stopping, answer));
+    let mut out = Output::default();
+    out.frame(SETTINGS, 0, 0, &[0, 4, 0x7f, 0, 0, 0]);
+    out.window_update(0, 1 << 30);
+    out.frame(HEADERS, END_HEADERS | END_STREAM, 1, POST);
+    client.write_all(&[PREFACE, &out.bytes.split()].concat()).await.unwrap();
+    let (mut input, mut received) = (BytesMut::new(), 0);
+    while received < BYTES {
+        sleep(std::time::Duration::from_secs(1)).await;
+        assert_ne!((&mut client).take(10_000).read_buf(&mut input).await.unwrap(), 0);
+        let mut rest = &input[..];
+        while let Some(frame) = Frame::split(&mut rest).unwrap() {
+            match frame.kind {
+                DATA => received += frame.payload.len(),
+                PING => out.frame(PING, ACK, 0, frame.payload),
+                _ => {}
+            }
+        }
+        input = rest.into();
+        client.write_all_buf(&mut out.bytes).await.expect("the connection stays open");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_client_that_sends_pings_without_reading_needs_little_memory_and_is_disconnected() {
     let ((mut client, socket), budget) = (duplex(4096), Budget::new(8 << 20));
     let (_stop, stopping) = watch::channel(false);
-    let served = tokio::spawn(serve(Box::new(socket), budget.open_account(), Arc::default(), stopping, echo));
+    let served = tokio::spawn(serve(Box::new(socket), Resources::of(budget.open_account()), stopping, echo));
     let mut pings = Output::default();
     (0..100_000).for_each(|_| pings.frame(PING, 0, 0, &[0; 8]));
     assert!(timeout(HTTP2_PING_INTERVAL, client.write_all(&[PREFACE, &pings.bytes].concat())).await.is_err());

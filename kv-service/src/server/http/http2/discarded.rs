@@ -1,0 +1,51 @@
+//! Lets a client finish a request that the node has already answered, for example with an error.
+//!
+//! RFC 9113 §8.1 allows a reset instead. But some proxies then drop the answer, and their client does not learn that it
+//! must log in again.
+
+use std::collections::BTreeMap;
+
+use tokio::time::Instant;
+
+use super::frames::{Code, Output};
+use crate::limits::{MAX_DISCARDED_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEOUT};
+
+/// The streams whose requests the node discards, each with the time of its answer.
+#[derive(Default)]
+pub(super) struct Discarded(BTreeMap<u32, Instant>);
+
+impl Discarded {
+    /// Adds a stream that has used `received` bytes of its window.
+    pub(super) fn add(&mut self, id: u32, received: usize, out: &mut Output) {
+        if self.0.len() == MAX_DISCARDED_REQUESTS_PER_CONNECTION
+            && let Some((oldest, _)) = self.0.pop_first()
+        {
+            out.reset(oldest, Code::NoError);
+        }
+        self.0.insert(id, Instant::now());
+        self.receive(id, received, false, out);
+    }
+
+    /// Discards `bytes` of a request. Returns `false` if the stream is not one of these.
+    pub(super) fn receive(&mut self, id: u32, bytes: usize, is_last: bool, out: &mut Output) -> bool {
+        if is_last {
+            return self.remove(id);
+        }
+        let is_known = self.0.contains_key(&id);
+        if is_known && bytes > 0 {
+            out.window_update(id, bytes as u32);
+        }
+        is_known
+    }
+
+    pub(super) fn remove(&mut self, id: u32) -> bool {
+        self.0.remove(&id).is_some()
+    }
+
+    /// Resets the streams whose requests have not ended in time.
+    pub(super) fn expire(&mut self, out: &mut Output) {
+        for (id, _) in self.0.extract_if(.., |_, answered| answered.elapsed() >= REQUEST_ARRIVAL_TIMEOUT) {
+            out.reset(id, Code::NoError);
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Tests calls that share a connection, as they do behind a proxy, and watches that share a change.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv_client::etcd::etcdserverpb::request_op::Request as Step;
+use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
+use kv_client::etcd::etcdserverpb::{LeaseKeepAliveRequest, RangeResponse, WatchRequest, WatchResponse};
+use prost::Message;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpSocket;
+use tokio::time::{sleep, timeout};
+
+use super::{SMALL_BUDGET, metric, start};
+use crate::cluster::{PATIENCE, eventually};
+use crate::http;
+use crate::testkit::http2::{Connection, encode};
+use crate::testkit::noise::requests::{LARGE, LARGE_BYTES, watch};
+use crate::testkit::requests::{KEEP_ALIVE, RANGE, TXN, WATCH, get, list, put, transaction};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Client {
+    Stalled,
+    Reads,
+}
+
+fn watch_from_start(prefix: &str) -> WatchRequest {
+    let mut request = watch(prefix);
+    let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union else { unreachable!() };
+    create.start_revision = 1;
+    request
+}
+
+async fn answer<A: Message + Default>(proxy: &mut Connection<Client>) -> A {
+    let (client, answer) =
+        timeout(PATIENCE, proxy.next()).await.expect("an answer in time").expect("the connection stays open");
+    assert_eq!(client, Client::Reads, "a stalled call has ended");
+    A::decode(answer.expect("the call succeeds")).expect("a valid answer")
+}
+
+#[tokio::test]
+async fn unread_calls_of_each_kind_delay_no_call_of_their_connection() {
+    let (cluster, writer) = start(&[]).await;
+    writer.fill("k/", 0..30, 50_000, 0).await.unwrap();
+    writer.fill("k/", 30..60, 50_000, 0).await.unwrap();
+    let mut proxy = Connection::shared(&cluster.nodes[0].client).await.unwrap();
+    let write = transaction([Step::RequestPut(put("n", "1")), Step::RequestRange(get(LARGE))]);
+    let calls = [(RANGE, encode(&list("k/"))), (RANGE, encode(&get(LARGE))), (TXN, encode(&write))];
+    for _ in 0..15 {
+        for (path, request) in calls.clone() {
+            proxy.call(Client::Stalled, path, request);
+            proxy.stall();
+        }
+        proxy.stream(Client::Stalled, WATCH, [encode(&watch_from_start("k/"))]);
+        proxy.stall();
+        for (path, request) in calls.clone() {
+            proxy.call(Client::Reads, path, request);
+            answer::<()>(&mut proxy).await;
+        }
+    }
+    proxy.stream(Client::Reads, KEEP_ALIVE, [encode(&LeaseKeepAliveRequest { id: 1 })]);
+    answer::<()>(&mut proxy).await;
+    proxy.stream(Client::Reads, WATCH, [encode(&watch_from_start("k/"))]);
+    let mut events = 0;
+    while events < 60 {
+        events += answer::<WatchResponse>(&mut proxy).await.events.len();
+    }
+}
+
+/// Starts `count` gets of the large value, which stay unread.
+async fn stalled_gets(address: &str, count: usize) -> Connection<Client> {
+    let mut proxy = Connection::shared(address).await.expect("the node listens");
+    for _ in 0..count {
+        proxy.call(Client::Stalled, RANGE, encode(&get(LARGE)));
+        proxy.stall();
+    }
+    proxy
+}
+
+/// Gets the large value. Ignores the stalled calls that end meanwhile, and repeats its own after a timeout.
+async fn get_large(proxy: &mut Connection<Client>) {
+    proxy.call(Client::Reads, RANGE, encode(&get(LARGE)));
+    loop {
+        match proxy.next().await.expect("the connection stays open") {
+            (Client::Stalled, answer) => assert_eq!(answer, None),
+            (Client::Reads, None) => proxy.call(Client::Reads, RANGE, encode(&get(LARGE))),
+            (Client::Reads, Some(answer)) => {
+                return assert_eq!(
+                    RangeResponse::decode(answer).expect("a valid answer").kvs[0].value.len(),
+                    LARGE_BYTES
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_connection_without_memory_ends_its_stalled_calls_and_serves_the_others() {
+    let (cluster, _) = start(&SMALL_BUDGET).await;
+    let mut proxy = stalled_gets(&cluster.nodes[0].client, 40).await;
+    timeout(2 * PATIENCE, get_large(&mut proxy)).await.unwrap();
+    assert!(metric(&cluster.nodes[0], "kv_client_evictions_total").await > 1.0);
+}
+
+#[tokio::test]
+async fn a_shared_connection_stays_open_when_others_need_the_memory_of_its_stalled_calls() {
+    let (cluster, _) = start(&SMALL_BUDGET).await;
+    let node = &cluster.nodes[0];
+    // Each connection gets less than the one before it, so the last ones lack memory.
+    let mut proxies = Vec::new();
+    for _ in 0..12 {
+        let mut proxy = stalled_gets(&node.client, 6).await;
+        proxy.flush().await.unwrap();
+        proxies.push(proxy);
+    }
+    let evicted = eventually("ended calls", async || {
+        (metric(node, "kv_client_evictions_total").await > 0.0).then_some(())
+    });
+    let reading = join_all(proxies.iter_mut().map(async |proxy| {
+        loop {
+            proxy.next().await.expect("the connection stays open");
+        }
+    }));
+    tokio::select! {
+        () = evicted => {}
+        _ = reading => {}
+    }
+    timeout(2 * PATIENCE, join_all(proxies.iter_mut().map(get_large))).await.unwrap();
+}
+
+#[tokio::test]
+async fn slow_json_watches_of_one_large_change_wait_in_the_history() {
+    const KEYS: usize = 5000;
+    let (cluster, writer) = start(&SMALL_BUDGET).await;
+    let node = &cluster.nodes[0];
+    writer.fill("k/", 0..KEYS, 1000, 0).await.unwrap();
+    let request = br#"{"create_request": {"key": "ay8=", "range_end": "azA=", "prev_kv": true}}"#;
+    let mut watches = Vec::new();
+    for _ in 0..16 {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(64 << 10).unwrap();
+        let mut stream = BufReader::new(socket.connect(node.client.parse().unwrap()).await.unwrap());
+        stream.write_all(&http::request("POST", "/v3/watch", b"", request)).await.unwrap();
+        let mut line = String::new();
+        while line != "\r\n" {
+            line.clear();
+            stream.read_line(&mut line).await.unwrap();
+        }
+        assert_eq!(next_line(&mut stream).await["result"]["created"], true);
+        watches.push(stream);
+    }
+    writer.large_delete("k/").await.unwrap();
+    // The responses together exceed the budget. The clients are slower than the search for hoarders.
+    sleep(Duration::from_secs(3)).await;
+    for mut stream in watches {
+        assert_eq!(next_line(&mut stream).await["result"]["events"].as_array().unwrap().len(), KEYS);
+    }
+    assert_eq!(metric(node, "kv_client_evictions_total").await, 0.0);
+}
+
+/// Joins the chunks of one line.
+async fn next_line(stream: &mut (impl AsyncBufReadExt + Unpin)) -> Value {
+    let mut line = Vec::new();
+    while line.last() != Some(&b'\n') {
+        let mut size = String::new();
+        timeout(PATIENCE, stream.read_line(&mut size))
+            .await
+            .expect("an answer in time")
+            .expect("the watch continues");
+        let mut chunk = vec![0; usize::from_str_radix(size.trim(), 16).expect("the watch continues") + 2];
+        stream.read_exact(&mut chunk).await.expect("the watch continues");
+        line.extend_from_slice(&chunk[..chunk.len() - 2]);
+    }
+    serde_json::from_slice(&line).expect("valid JSON")
+}
