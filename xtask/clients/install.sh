@@ -36,6 +36,17 @@ etcd_3_4_server() { unpack "$1" bookworm etcd-client etcd-server; }
 etcd_3_5() { unpack "$1" trixie etcd-client etcd-server; }
 etcd_newest() { unpack "$1" sid etcd-server; }
 
+proxies() {
+    mkdir -p "$1/usr/bin"
+    unpack "$1" bookworm haproxy nghttp2-proxy libc-ares2 libev4 libjemalloc2 liblua5.3-0 libnghttp2-14 \
+        libopentracing-c-wrapper0 libopentracing1
+    for program in haproxy nghttpx; do
+        printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "$PWD"/usr/lib/*-linux-gnu "$PWD/usr/sbin/$program" > "bin/$program"
+        chmod +x "bin/$program"
+        "bin/$program" -v
+    done
+}
+
 python() {
     python3 -m venv "$1"
     "$1/bin/pip" install --quiet --requirement "$here/requirements.txt"
@@ -74,6 +85,7 @@ provide etcd-3.4-server etcd_3_4_server
 provide etcd-3.5 etcd_3_5
 provide python python
 provide grpc grpc
+provide proxies proxies
 provide postgresql postgresql
 provide kubernetes kubernetes
 provide rust rust

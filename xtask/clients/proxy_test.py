@@ -1,0 +1,189 @@
+"""Runs gRPC clients through proxies that put all calls on one connection. Then restarts the leader under load.
+
+nghttpx stops a stream whose client does not read, so the node sees a stalled stream. HAProxy would stop reading the whole
+connection, with etcd too. It therefore gets buffers that hold the unread answers.
+"""
+
+import contextlib
+import os
+import pathlib
+import subprocess
+import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import nodes
+from etcd_grpc import method
+from etcd_json import LIMIT, until
+
+KEYS = 100
+VALUE = b"v" * 100_000
+ALL = {"key": b"big/", "range_end": b"big0"}
+HAPROXY = """
+global
+    nbthread 1
+    maxconn 50
+    tune.bufsize 16000000
+defaults
+    mode http
+    timeout connect 20s
+    timeout client 5m
+    timeout server 5m
+listen etcd
+    bind {front} proto h2
+    http-reuse always
+    server node {back} proto h2
+"""
+
+
+class Client:
+    """A client with its own connection, whose windows do not grow."""
+
+    def __init__(self, address):
+        options = {
+            "grpc.enable_http_proxy": 0,
+            "grpc.use_local_subchannel_pool": 1,
+            "grpc.max_receive_message_length": -1,
+            "grpc.http2.bdp_probe": 0,
+            "grpc.enable_retries": 0,
+        }
+        self.channel = grpc.insecure_channel(address, options=list(options.items()))
+
+    def call(self, path, request, **options):
+        return self.channel.unary_unary(*method(path))(request, timeout=LIMIT, **options)
+
+    def open(self, path, *requests):
+        """Starts a call. The library reads an answer only when the caller asks for it."""
+        return self.channel.stream_stream(*method(path))(iter(requests), timeout=3 * LIMIT)
+
+
+def connections(process, address):
+    """The number of connections that a process has to `address`."""
+    sockets = set()
+    for descriptor in pathlib.Path(f"/proc/{process.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            sockets.add(os.readlink(descriptor))
+    rows = [line.split() for line in pathlib.Path("/proc/net/tcp").read_text().splitlines()]
+    port = f":{int(address.split(':')[1]):04X}"
+    return sum(row[2].endswith(port) and f"socket:[{row[9]}]" in sockets for row in rows)
+
+
+def haproxy(folder, front, back):
+    file = pathlib.Path(folder, "haproxy.cfg")
+    file.write_text(HAPROXY.format(front=front, back=back))
+    return ["haproxy", "-db", "-f", file]
+
+
+def nghttpx(folder, front, back):
+    file = pathlib.Path(folder, "nghttpx.conf")
+    file.write_text(
+        f"frontend={front.replace(':', ',')};no-tls\nbackend={back.replace(':', ',')};;proto=h2\n"
+    )
+    return ["nghttpx", f"--conf={file}", "--single-process", "--single-thread"]
+
+
+def watches(client):
+    stream = client.open("watch", {"create_request": ALL | {"start_revision": 1}})
+    events = 0
+    while events < KEYS:
+        events += len(next(stream).get("events", []))
+    stream.cancel()
+    stream = client.open("watch", {"create_request": {"key": b"live"}})
+    assert next(stream)["created"]
+    for _ in range(20):
+        revision = client.call("kv/put", {"key": b"live"})["header"]["revision"]
+        assert next(stream)["events"][0]["kv"]["mod_revision"] == revision
+    stream.cancel()
+
+
+def leases(client):
+    lease = client.call("lease/grant", {"TTL": 60})["ID"]
+    renewals = client.open("lease/keepalive", *[{"ID": lease}] * 200)
+    assert [answer["TTL"] for answer in renewals] == ["60"] * 200
+    client.call("lease/revoke", {"ID": lease})
+
+
+def ranges(client):
+    for _ in range(2):
+        assert len(client.call("kv/range", ALL)["kvs"]) == KEYS
+
+
+def early_errors(client):
+    """The node refuses these calls before their requests have arrived. The client must get the node's error."""
+    for _ in range(10):
+        try:
+            client.call("kv/put", {"key": b"k", "value": bytes(20_000_000)})
+        except grpc.RpcError as error:
+            assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED, error
+        else:
+            raise AssertionError("the node has accepted the value")
+
+
+def share_a_connection(proxy, front, back):
+    Client(front).call("kv/range", {"key": b"?"}, wait_for_ready=True)
+    stalled = [Client(front).open("kv/range", ALL)]
+    stalled += [
+        Client(front).open("watch", {"create_request": ALL | {"start_revision": 1}}) for _ in range(10)
+    ]
+    for call in stalled:
+        call.initial_metadata()
+    with ThreadPoolExecutor() as pool:
+        for done in [pool.submit(work, Client(front)) for work in (watches, leases, ranges, early_errors)]:
+            done.result()
+    assert connections(proxy, back) == 1, "the clients did not share one connection"
+    # The stalled calls have lost nothing.
+    assert len(next(stalled[0])["kvs"]) == KEYS
+    events = 0
+    while events < KEYS:
+        events += len(next(stalled[1]).get("events", []))
+    for call in stalled:
+        call.cancel()
+
+
+def restart_the_leader():
+    """Returns the number of puts that the other nodes have served meanwhile. A failed put raises its error."""
+    leader, is_over, puts = nodes.leader(), threading.Event(), []
+    clients = [Client(address) for index, address in enumerate(nodes.ADDRESSES) if index != leader]
+
+    def write(client):
+        while not is_over.is_set():
+            puts.append(client.call("kv/put", {"key": b"counter"}))
+
+    def wait_for_puts():
+        before = len(puts)
+        until("more puts", lambda: len(puts) > before + 100 or any(writer.done() for writer in writers))
+
+    with ThreadPoolExecutor(16) as pool:
+        writers = [pool.submit(write, client) for client in clients * 8]
+        try:
+            wait_for_puts()
+            nodes.restart(leader)
+            wait_for_puts()
+        finally:
+            is_over.set()
+    for writer in writers:
+        writer.result()
+    return len(puts)
+
+
+def main():
+    back = nodes.ADDRESSES[nodes.leader() - 1]
+    writer = Client(back)
+    for number in range(KEYS):
+        writer.call("kv/put", {"key": b"big/%03d" % number, "value": VALUE})
+    for command in haproxy, nghttpx:
+        front = nodes.free_address()
+        with tempfile.TemporaryDirectory() as folder, subprocess.Popen(command(folder, front, back)) as proxy:
+            try:
+                share_a_connection(proxy, front, back)
+            finally:
+                proxy.kill()
+        print(f"{command.__name__}: all clients were served on one connection")
+    puts = sum(restart_the_leader() for _ in range(10))
+    [counter] = Client(nodes.ADDRESSES[nodes.leader()]).call("kv/range", {"key": b"counter"})["kvs"]
+    assert int(counter["version"]) == puts, f"{puts} puts, but the key has the version {counter['version']}"
+    print(f"{puts} puts during ten restarts of the leader, each applied once")
+
+
+main()
