@@ -14,6 +14,7 @@ use raft_net::tls::{Identity, Servers, Tls, TlsConnector, TlsError, TlsListener}
 
 use super::StartError;
 use crate::config::listen::{Plan, Port};
+use crate::config::port_zero::Socket;
 use crate::replica::address::Address;
 use crate::replica::network::Network;
 
@@ -26,11 +27,12 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    /// Also returns the listener for metrics and probes, if the node has one.
+    /// Also returns the listener for metrics and probes, if the node has one, and the addresses of all sockets.
     pub(super) async fn bind(
         plan: Plan,
         socket_mode: Option<u32>,
-    ) -> Result<(Self, Option<Box<dyn Listener>>), StartError> {
+    ) -> Result<(Self, Option<Box<dyn Listener>>, Vec<Socket>), StartError> {
+        let mut sockets = Vec::new();
         let Plan { client, peer, metrics, dials_with_tls } = plan;
         let (client_tls, peer_tls) = (load(&client)?, load(&peer)?);
         warn_of_plain_urls(&client);
@@ -43,15 +45,15 @@ impl Ports {
         }
         let connector = connector(peer_tls.as_ref().filter(|_| dials_with_tls));
         let ports = Self {
-            client: listen(&client, client_tls.as_ref(), socket_mode).await?,
-            peer: listen(&peer, peer_tls.as_ref(), socket_mode).await?,
+            client: listen(&client, client_tls.as_ref(), socket_mode, &mut sockets).await?,
+            peer: listen(&peer, peer_tls.as_ref(), socket_mode, &mut sockets).await?,
             network: Network::with_certificates(connector, peer_tls, client_tls.clone()),
         };
         if metrics.is_empty() {
-            return Ok((ports, None));
+            return Ok((ports, None, sockets));
         }
         let metrics = Port { name: "metrics", urls: metrics, has_own_urls: true, ..client };
-        Ok((ports, Some(listen(&metrics, client_tls.as_ref(), socket_mode).await?)))
+        Ok((ports, Some(listen(&metrics, client_tls.as_ref(), socket_mode, &mut sockets).await?), sockets))
     }
 
     /// The connector with which a node of this plan reaches the other nodes.
@@ -119,6 +121,7 @@ async fn listen(
     port: &Port,
     tls: Option<&Arc<Tls>>,
     socket_mode: Option<u32>,
+    sockets: &mut Vec<Socket>,
 ) -> Result<Box<dyn Listener>, StartError> {
     let (mut listeners, mut bound) = (Vec::new(), Vec::new());
     for url in &port.urls {
@@ -133,8 +136,9 @@ async fn listen(
         }
         bound.push(socket);
         let listener = bind(port, &address, socket_mode).await;
-        let mut listener =
+        let (mut listener, local) =
             listener.map_err(|source| StartError::Listen { port: port.name, address, source })?;
+        sockets.push(Socket { port: port.name, url: url.clone(), local });
         if url.is_encrypted() {
             let tls = tls.expect("a port with an encrypted URL has certificates");
             listener = Box::new(TlsListener::new(listener, Arc::clone(tls), port.callers));
@@ -144,13 +148,17 @@ async fn listen(
     Ok(Box::new(Listeners(listeners)))
 }
 
-async fn bind(port: &Port, address: &Address, socket_mode: Option<u32>) -> io::Result<Box<dyn Listener>> {
+async fn bind(
+    port: &Port,
+    address: &Address,
+    socket_mode: Option<u32>,
+) -> io::Result<(Box<dyn Listener>, Option<SocketAddr>)> {
     if let Some(path) = address.socket_path() {
         let listener = UnixListener::bind(path.as_ref()).await?;
         if let Some(mode) = socket_mode {
             set_permissions(path, Permissions::from_mode(mode))?;
         }
-        return Ok(Box::new(listener));
+        return Ok((Box::new(listener), None));
     }
     let listener = match address.as_str().parse::<SocketAddr>() {
         Ok(any) if any.ip().is_unspecified() && port.has_own_urls => {
@@ -158,7 +166,8 @@ async fn bind(port: &Port, address: &Address, socket_mode: Option<u32>) -> io::R
         }
         _ => TcpListener::bind(address.as_str()).await?,
     };
-    Ok(Box::new(if port.name == "peer" { listener.for_peers() } else { listener }))
+    let local = listener.local_addr()?;
+    Ok((Box::new(if port.name == "peer" { listener.for_peers() } else { listener }), Some(local)))
 }
 
 /// The sockets of one port. There is at least one.
