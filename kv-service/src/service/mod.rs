@@ -165,6 +165,7 @@ pub(crate) struct Shared {
     pub(crate) health: Health,
     pub(crate) access: SharedAccess,
     pub(crate) alarms: SharedAlarms,
+    pub(crate) activity: Arc<store::Activity>,
     pub(crate) workers: Workers,
 }
 

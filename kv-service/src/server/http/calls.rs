@@ -38,7 +38,7 @@ static CALLS: &[Row] = &[
     row("/etcdserverpb.Maintenance/HashKV", &["maintenance/hashkv"], |call| boxed(call.unary(maintenance::hash_kv))),
     row("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |call| answered(call.stream(false, snapshot::stream))).server_stream(),
     row("/etcdserverpb.Maintenance/MoveLeader", &["maintenance/transfer-leadership"], |call| boxed(call.unary(maintenance::move_leader))),
-    row("/etcdserverpb.Maintenance/Downgrade", &["maintenance/downgrade"], |call| unknown(call.encoding, "/etcdserverpb.Maintenance/Downgrade")),
+    row("/etcdserverpb.Maintenance/Downgrade", &["maintenance/downgrade"], |call| boxed(call.unary(maintenance::downgrade))),
     row("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call| boxed(call.unary(auth::status))),
     row("/etcdserverpb.Auth/AuthEnable", &["auth/enable"], |call| boxed(call.unary(auth::enable))),
     row("/etcdserverpb.Auth/AuthDisable", &["auth/disable"], |call| boxed(call.unary(auth::disable))),
