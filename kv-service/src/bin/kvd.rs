@@ -62,7 +62,7 @@ fn main() -> ExitCode {
 }
 
 fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
-    if let Err(error) = logging::start(&settings.log, settings.log_format) {
+    if let Err(error) = logging::start_with(&settings.log, settings.log_format, &invocation.extra) {
         usage(&format!("--log: {error}"));
     }
     for warning in invocation.warnings() {

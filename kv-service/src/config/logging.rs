@@ -6,11 +6,16 @@ use std::io::{self, IsTerminal, Write, stderr};
 use clap::ValueEnum;
 use kv_client::escape::{printable, printable_json};
 use kv_client::input::arguments::items;
+use serde_json::{Value, json};
+use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
-use tracing_subscriber::fmt::FormatFields;
-use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::format::{DefaultFields, Format, Json, Writer};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::registry::LookupSpan;
+
+use super::ExtraSettings;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -26,15 +31,67 @@ pub enum LogFormat {
 /// # Errors
 /// Fails if `filter` is invalid.
 pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
+    start_with(filter, format, &ExtraSettings::default())
+}
+
+/// Like [`start`], with further settings.
+///
+/// # Errors
+/// The errors of [`start`].
+pub fn start_with(filter: &str, format: LogFormat, extra: &ExtraSettings) -> Result<(), ParseError> {
     let filter = EnvFilter::try_new(with_current_targets(filter))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
     match format {
         LogFormat::Human => {
             builder.fmt_fields(PrintableFields).with_writer(stderr).with_ansi(stderr().is_terminal()).init()
         }
-        LogFormat::Json => builder.json().flatten_event(true).with_writer(|| PrintableJson).init(),
+        LogFormat::Json => {
+            let builder = builder.json().flatten_event(true).with_writer(|| PrintableJson);
+            match extra.etcd_membership {
+                true => builder.map_event_format(|own| EtcdFields(own.with_level(false))).init(),
+                false => builder.init(),
+            }
+        }
     }
     Ok(())
+}
+
+/// Puts the fields of etcd's log before those of `kvd`, in etcd's order.
+struct EtcdFields(Format<Json>);
+
+impl<S, N> FormatEvent<S, N> for EtcdFields
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut out: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let mut line = String::new();
+        self.0.format_event(context, Writer::new(&mut line), event)?;
+        let own: Value = serde_json::from_str(&line).map_err(|_invalid| fmt::Error)?;
+        let (source, message) = (event.metadata(), own["message"].as_str().unwrap_or_default());
+        write!(out, r#"{{"level":"{}","ts":{},"#, etcd_level(*source.level()), own["timestamp"])?;
+        // An event about another node has its own `caller`.
+        if own.get("caller").is_none() {
+            let file = source.file().unwrap_or_else(|| source.target());
+            write!(out, r#""caller":{},"#, json!(format!("{file}:{}", source.line().unwrap_or(0))))?;
+        }
+        write!(out, r#""msg":{},{}"#, json!(message), line.strip_prefix('{').ok_or(fmt::Error)?)
+    }
+}
+
+/// etcd has no level below `debug`.
+const fn etcd_level(level: Level) -> &'static str {
+    match level {
+        Level::ERROR => "error",
+        Level::WARN => "warn",
+        Level::INFO => "info",
+        _ => "debug",
+    }
 }
 
 /// The targets of released programs, after `kv_service::`, with the modules that write their messages.

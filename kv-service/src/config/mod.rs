@@ -15,6 +15,7 @@ mod file;
 pub(crate) mod listen;
 pub(crate) mod logging;
 mod plausibility;
+pub(crate) mod port_zero;
 mod settings;
 mod size;
 mod sources;
@@ -274,6 +275,13 @@ impl TryFrom<Settings> for Config {
     type Error = ConfigError;
 
     fn try_from(settings: Settings) -> Result<Self, ConfigError> {
+        Self::checked(settings, false)
+    }
+}
+
+impl Config {
+    /// With `allows_port_0`, an advertised port 0 stands for the port that the node gets at its start.
+    fn checked(settings: Settings, allows_port_0: bool) -> Result<Self, ConfigError> {
         if settings.name.is_empty() {
             return Err(ConfigError::EmptyName);
         }
@@ -292,8 +300,10 @@ impl TryFrom<Settings> for Config {
         }
         let (joins_existing, encryption) = (settings.join_existing, settings.tls.encryption()?);
         let mut config = Self { encryption, ..Self::unchecked(settings) };
-        check_reachable("client", &config.client_address)?;
-        check_reachable("peer", &config.peer_address)?;
+        check_reachable("client", &config.client_address, allows_port_0)?;
+        // The other nodes of the list would not learn the port.
+        let is_alone = config.join.iter().all(|address| *address == config.peer_address);
+        check_reachable("peer", &config.peer_address, allows_port_0 && is_alone)?;
         config.join = join_list(config.join, &config.peer_address, joins_existing)?;
         config.raft.validate()?;
         Ok(config)
@@ -301,8 +311,9 @@ impl TryFrom<Settings> for Config {
 }
 
 /// Checks that other machines can connect to an advertised address.
-fn check_reachable(port: &'static str, address: &Address) -> Result<(), ConfigError> {
-    if address.is_unspecified() {
+fn check_reachable(port: &'static str, address: &Address, allows_port_0: bool) -> Result<(), ConfigError> {
+    let with_a_port = port_zero::replaced(address, 1).filter(|_| allows_port_0);
+    if with_a_port.as_ref().unwrap_or(address).is_unspecified() {
         let advertised = if port == "client" { "the client address" } else { "the peer address" };
         return Err(ConfigError::Unreachable { advertised, port, address: address.clone() });
     }

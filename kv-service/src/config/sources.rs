@@ -177,7 +177,8 @@ impl Invocation {
         if self.extra.max_request_bytes.is_some() && found.bytes() < least as u64 {
             return Err(ConfigError::RequestMemory { found, least }.to_string());
         }
-        let config = Config::try_from(settings).map_err(|error| error.to_string())?;
+        let config =
+            Config::checked(settings, self.extra.etcd_membership).map_err(|error| error.to_string())?;
         self.extra.listen.check(&config).map_err(|error| error.to_string())?;
         Ok(config)
     }

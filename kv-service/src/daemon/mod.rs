@@ -10,6 +10,7 @@ mod background;
 mod descriptors;
 pub(crate) mod embedded;
 mod error;
+mod etcd_lines;
 mod migration;
 mod notify;
 mod opening;
@@ -35,7 +36,7 @@ pub use crate::replica::StartError;
 pub use crate::replica::data_folder::FolderError;
 pub use error::RunError;
 
-use crate::config::{Config, ExtraSettings};
+use crate::config::{Config, ExtraSettings, port_zero};
 use crate::limits::{FAILED_STEP_BACKOFF, QUIET_START_TIME};
 use crate::replica::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
 use crate::replica::data_folder::DataFolder;
@@ -71,11 +72,16 @@ pub fn run(config: Config) -> Result<(), RunError> {
 ///
 /// # Errors
 /// The errors of [`run`].
-pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
+pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
     threads::block_on(extra, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
         descriptors::raise_limit();
-        let (ports, metrics) = Ports::bind(extra.listen.plan(&config)?, extra.socket_mode).await?;
+        let (ports, metrics, sockets) = Ports::bind(extra.listen.plan(&config)?, extra.socket_mode).await?;
+        let extra = &mut extra.clone();
+        port_zero::resolve(&mut config, extra, &sockets);
+        if extra.etcd_membership {
+            etcd_lines::listening(&sockets);
+        }
         // A new node can wait for its peers without a time limit.
         let daemon = tokio::select! {
             started = Daemon::start(&Os, config, extra, ports, metrics, workers) => started?,
@@ -94,9 +100,12 @@ pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
             tracing::info!("{signal}: stopping; a second signal ends the node at once");
         };
         let supervised = async {
-            // As with etcd, a rolling restart continues only after this member has caught up.
-            while extra.etcd_membership && node.read(Consistency::Linearizable, |_| ()).await.is_err() {
-                sleep(FAILED_STEP_BACKOFF).await;
+            if extra.etcd_membership {
+                // As with etcd, a rolling restart continues only after this member has caught up.
+                while node.read(Consistency::Linearizable, |_| ()).await.is_err() {
+                    sleep(FAILED_STEP_BACKOFF).await;
+                }
+                etcd_lines::ready(&sockets);
             }
             supervisor.report(State::Ready);
             supervisor.run_watchdog(async || node.status().await.is_some()).await
@@ -106,6 +115,14 @@ pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
             never = supervised => match never {},
         }
     })
+}
+
+/// Creates an empty store that publishes its state in `shared`.
+fn shared_store(shared: &Shared) -> Store {
+    Store::sharing(shared.access.clone())
+        .with_backlog(shared.watches.backlog())
+        .with_alarms(shared.alarms.clone())
+        .with_activity(Arc::clone(&shared.activity))
 }
 
 /// A running node.
@@ -152,9 +169,9 @@ impl<F: Fs> Daemon<F> {
             raft: config.raft,
             snapshots: config.snapshots,
         };
-        let store = Store::sharing(shared.access.clone()).with_backlog(shared.watches.backlog());
+        let store = shared_store(&shared);
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
-            connected.start(host, store.with_alarms(shared.alarms.clone()), node::ExtraParts::default())?;
+            connected.start(host, store, node::ExtraParts::default())?;
 
         let (stopping, stop) = watch::channel(false);
         let (mode, founds_alone) =

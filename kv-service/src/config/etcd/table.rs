@@ -2,7 +2,7 @@
 //!
 //! Invariant (restrictions hold): a flag that restricts access is honoured or refused, and never ignored.
 
-use Treatment::{Converted, Ignored, Refused, RefusedAtFirst, Same};
+use Treatment::{Converted, Ignored, IgnoredIfOn, Refused, RefusedAtFirst, Same};
 
 use super::syntax::Kind::{self, Choice, Number, Obsolete, Signed, Switch, Text, Time};
 
@@ -14,6 +14,8 @@ pub(super) enum Treatment {
     Converted(&'static str),
     /// The node logs the reason, and starts.
     Ignored(&'static str),
+    /// Like `Ignored`, for a missing feature. The value `false` causes no line in the log.
+    IgnoredIfOn(&'static str),
     /// The node does not start, unless the value is `false` or `off`.
     Refused(&'static str),
     /// The node does not start with an empty data folder. Later, the flag has no effect in etcd either.
@@ -26,7 +28,7 @@ impl Treatment {
         match self {
             Same(setting) => ("honoured", format!("sets `--{setting}`")),
             Converted(effect) => ("honoured", effect.into()),
-            Ignored(reason) => ("ignored", reason.into()),
+            Ignored(reason) | IgnoredIfOn(reason) => ("ignored", reason.into()),
             Refused(reason) => ("refused", reason.into()),
             RefusedAtFirst(reason) => ("refused with an empty data folder", reason.into()),
         }
@@ -166,15 +168,17 @@ const TABLE: &[Group] = &[
     ),
     (
         &[("log-format", Choice(&["json", "console"]))],
-        Converted("sets `--log-format`; default `json`. The messages are those of kvd"),
+        Converted(
+            "sets `--log-format`; default `json`, with the fields of etcd. Most messages are those of kvd",
+        ),
     ),
     (&[("force-new-cluster", Switch)], Same("force-new-cluster")),
     (
-        &[
-            ("enable-v2", Switch),
-            ("experimental-enable-v2v3", Text),
-            ("proxy", Choice(&["off", "on", "readonly"])),
-        ],
+        &[("enable-v2", Switch), ("experimental-enable-v2v3", Text)],
+        IgnoredIfOn("kvd serves only the v3 API, and answers requests to /v2 with an error"),
+    ),
+    (
+        &[("proxy", Choice(&["off", "on", "readonly"]))],
         Refused("kvd has neither the v2 API nor its proxy; switch the setting off"),
     ),
     (

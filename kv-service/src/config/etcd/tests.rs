@@ -106,6 +106,8 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
         ("--initial-cluster=default=http://127.0.0.1:2380", "advertise-peer = 127.0.0.1:2380"),
         ("--listen-client-http-urls=http://a:1 --enable-grpc-gateway=0", "listen-metrics = [http://a:1]"),
         ("--client-cert-auth", "does not protect http://localhost:2379"),
+        ("ETCD_ENABLE_V2=true", "kvd serves only the v3 API"),
+        ("--experimental-enable-v2v3=/v2", "ignoring flag --experimental-enable-v2v3"),
         ("--proxy=off --enable-v2=false --max-wals=1", "ignoring flag --max-wals"),
     ] {
         gives(line, &[setting]);
@@ -120,7 +122,8 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
 #[test]
 fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
     for (line, reason) in [
-        ("ETCD_ENABLE_V2=true", "ETCD_ENABLE_V2 is refused"),
+        ("ETCD_PROXY=on", "ETCD_PROXY is refused"),
+        ("--initial-advertise-peer-urls=http://a:0 --initial-cluster=default=http://a:0,b=http://b:1", "a:0"),
         ("--proxy=readonly", "v2"),
         ("--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls has no value"),
         ("--listen-peer-urls=127.0.0.1:1", "flag --listen-peer-urls"),

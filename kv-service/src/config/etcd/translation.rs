@@ -103,7 +103,10 @@ impl Translation {
                 Treatment::Same(setting) if flag.kind != Kind::Switch => self.set(setting, text, origin),
                 Treatment::Same(setting) if text == "true" => self.enable(setting, origin),
                 Treatment::Same(_) | Treatment::Converted(_) => {}
-                Treatment::Ignored(reason) => self.notes.push(format!("ignoring {origin}: {reason}")),
+                Treatment::IgnoredIfOn(_) if text == "false" => {}
+                Treatment::Ignored(reason) | Treatment::IgnoredIfOn(reason) => {
+                    self.notes.push(format!("ignoring {origin}: {reason}"))
+                }
                 Treatment::Refused(_) if flag.kind != Kind::Text && matches!(text, "false" | "off") => {}
                 Treatment::RefusedAtFirst(_) if is_initialised => {
                     self.notes.push(format!("ignoring {origin}: the data folder lists the members"));

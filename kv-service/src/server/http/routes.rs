@@ -7,9 +7,11 @@ use hyper::header::{
     VARY,
 };
 use hyper::{Method, Request, Response, StatusCode};
+use serde_json::json;
 
 use super::calls::{Route, Row, answered, boxed, json_call, unknown};
 use super::{Version, health, pages};
+use crate::server::etcd::lock;
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::Encoding;
@@ -69,6 +71,7 @@ fn select(api: Arc<Api>, request: Request<Incoming>) -> Route {
         _ if health::is_probe(path) => boxed(health::answer(api, request)),
         _ if api.scope == Scope::Monitoring => boxed(pages::answer(api, request)),
         "/metrics" if api.policy.has_open_metrics => boxed(pages::answer(api.for_monitoring(), request)),
+        _ if path == "/v2" || path.starts_with("/v2/") => answered(no_v2()),
         _ if is_json && !api.policy.has_json_gateway => not_found(),
         _ if matches!(*request.method(), Method::GET | Method::HEAD) && !is_json => {
             boxed(pages::answer(api, request))
@@ -100,6 +103,17 @@ fn not_found() -> Route {
     answered(text(StatusCode::NOT_FOUND, "Not Found\n"))
 }
 
+/// Answers a client of etcd's v2 API, which shows `message` and `cause`. The status is that of an etcd without this API.
+fn no_v2() -> Response<Outgoing> {
+    let error = json!({
+        "message": "kvd does not serve the v2 API of etcd",
+        "cause": "use a client of the v3 API, for example etcdctl with ETCDCTL_API=3",
+    });
+    let mut response = Encoding::Json.whole(format!("{error}\n").into());
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response
+}
+
 /// Identifies the user of a call, and selects the handler. Refuses the call if the client must log in first.
 fn call(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
@@ -116,6 +130,7 @@ fn call(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let grpc_path = (encoding == Encoding::Grpc).then_some(path);
     let api = match api.identified(row.is_none_or(|row| row.needs_login), grpc_path, request.headers()) {
         Ok(api) => api,
+        Err(status) if lock::serves(path) => return answered(encoding.failed(&lock::as_in_etcd(status))),
         Err(status) => return answered(encoding.failed(&status)),
     };
     match (encoding, row) {

@@ -1,0 +1,93 @@
+//! Replaces port 0 in the settings by the ports that the operating system has chosen.
+
+use std::net::SocketAddr;
+
+use super::{Address, Config, ExtraSettings, Url};
+
+/// A socket on which the node listens.
+#[derive(Clone, Debug)]
+pub(crate) struct Socket {
+    /// "client", "peer" or "metrics".
+    pub(crate) port: &'static str,
+    /// The URL in the settings.
+    pub(crate) url: Url,
+    /// `None` for a Unix socket.
+    pub(crate) local: Option<SocketAddr>,
+}
+
+/// Returns `address` with the port `number`, or `None` if its port is not 0.
+pub(super) fn replaced(address: &Address, number: u16) -> Option<Address> {
+    let (host, port) = address.as_str().rsplit_once(':').filter(|_| address.socket_path().is_none())?;
+    (port.parse() == Ok(0_u16)).then(|| Address(format!("{host}:{number}")))
+}
+
+/// Gives each address with port 0 the port of the socket that fits it best.
+pub(crate) fn resolve(config: &mut Config, extra: &mut ExtraSettings, sockets: &[Socket]) {
+    let listen = &mut extra.listen;
+    // The stored address must stay equal to that of its URL, so it takes the scheme of this URL.
+    let stored = |port, address: &Address, urls: &[Url]| {
+        let url = urls.iter().find(|url| url.address() == address).cloned();
+        resolved(sockets, port, &url.unwrap_or_else(|| Url::new(address.clone(), false))).address().clone()
+    };
+    let peer = stored("peer", &config.peer_address, &listen.peer_urls);
+    for own in config.join.iter_mut().filter(|address| **address == config.peer_address) {
+        own.clone_from(&peer);
+    }
+    config.peer_address = peer;
+    config.peer_listen = stored("peer", &config.peer_listen, &listen.listen_peer);
+    config.client_address = stored("client", &config.client_address, &listen.client_urls);
+    config.client_listen = stored("client", &config.client_listen, &listen.listen_client);
+    for (port, urls) in [
+        ("client", &mut listen.listen_client),
+        ("client", &mut listen.client_urls),
+        ("peer", &mut listen.listen_peer),
+        ("peer", &mut listen.peer_urls),
+        ("metrics", &mut listen.listen_metrics),
+    ] {
+        for url in urls {
+            *url = resolved(sockets, port, url);
+        }
+    }
+}
+
+/// Prefers the socket with the same URL, then one with the same scheme, and then one that has asked for port 0.
+pub(crate) fn resolved(sockets: &[Socket], port: &str, url: &Url) -> Url {
+    let distance = |socket: &&Socket| {
+        let has_fixed_port = replaced(socket.url.address(), 0).is_none();
+        (socket.url != *url, socket.url.is_encrypted() != url.is_encrypted(), has_fixed_port)
+    };
+    let best =
+        sockets.iter().filter(|socket| socket.port == port && socket.local.is_some()).min_by_key(distance);
+    let address = best.and_then(|socket| replaced(url.address(), socket.local?.port()));
+    address.map_or_else(|| url.clone(), |address| Url::new(address, url.is_encrypted()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_advertised_port_0_becomes_the_port_of_the_closest_socket() {
+        let socket = |port, url: &str, number| Socket {
+            port,
+            url: url.parse().unwrap(),
+            local: Some(SocketAddr::from(([127, 0, 0, 1], number))),
+        };
+        let sockets = [
+            socket("peer", "http://a:0", 1),
+            socket("client", "http://a:2", 2),
+            socket("client", "https://a:0", 3),
+            socket("client", "http://0.0.0.0:0", 4),
+            socket("client", "http://[::1]:0", 5),
+        ];
+        for (given, expected) in [
+            ("http://a:0", "http://a:4"),
+            ("https://b:00", "https://b:3"),
+            ("http://[::1]:0", "http://[::1]:5"),
+            ("http://a:10", "http://a:10"),
+            ("unix://a:0", "unix://a:0"),
+        ] {
+            assert_eq!(resolved(&sockets, "client", &given.parse().unwrap()).to_string(), expected);
+        }
+    }
+}
