@@ -4,6 +4,7 @@
 //! `raft-net` and `raft-core`. If etcd has an equivalent metric, the page repeats the value under
 //! etcd's name, so that dashboards for etcd work without changes.
 
+mod etcd;
 mod grpc;
 mod page;
 mod process;
@@ -20,6 +21,7 @@ pub(crate) use grpc::{GrpcCall, GrpcCalls};
 pub(crate) use page::Page;
 pub(crate) use process::Usage;
 
+use super::Service;
 use crate::store::Store;
 
 /// The kind of a request, as a label of the metrics.
@@ -83,6 +85,10 @@ pub(crate) struct Requests {
     refused: [Counter; REASONS.len()],
     /// The writes that have failed for lack of a leader or of a majority.
     failed_writes: Counter,
+    /// The reads that have failed for the same reasons.
+    failed_reads: Counter,
+    passed_probes: Counter,
+    failed_probes: Counter,
 }
 
 impl Requests {
@@ -97,12 +103,21 @@ impl Requests {
         self.durations[kind as usize].record(duration);
         if let Some(refusal) = refusal {
             self.refused[reason(refusal)].add(1);
-            if kind == Kind::Write
-                && matches!(refusal, Refusal::NoLeader | Refusal::NotApplied(_) | Refusal::Unknown(_))
-            {
-                self.failed_writes.add(1);
+            let lacks_leader =
+                matches!(refusal, Refusal::NoLeader | Refusal::NotApplied(_) | Refusal::Unknown(_));
+            match kind {
+                Kind::Write if lacks_leader => self.failed_writes.add(1),
+                Kind::Read if lacks_leader => self.failed_reads.add(1),
+                _ => {}
             }
         }
+    }
+}
+
+impl Service {
+    /// Counts an answer of `/health`.
+    pub(crate) fn count_probe(&self, passes: bool) {
+        (if passes { &self.requests.passed_probes } else { &self.requests.failed_probes }).add(1);
     }
 }
 

@@ -152,6 +152,9 @@ impl Service {
             Answered { revision, term, index, result: Ok(answer), data }
         };
         if read.permit.is_none() {
+            if read.user != UserId::CLUSTER && matches!(read.subject, Subject::Query(_)) {
+                self.parts.shared.activity.ranges.add(1);
+            }
             if let Some(found) = read.subject.look_up(store, None) {
                 return read.reply.send(answered(found));
             }

@@ -137,6 +137,8 @@ impl Service {
                 .map_err(|_elapsed| Refusal::Unknown(Reason::DeadlinePassed))??;
             attempts += 1;
         }
+        let renewed = results.iter().filter(|result| matches!(result, Renewed::Done { .. }));
+        self.parts.shared.activity.renewed_leases.add(renewed.count() as u64);
         // The answers for all leases have waited for the slowest one, and their client could not renew them meanwhile.
         if attempts > 1
             && let Ok(term) = self.own_term()

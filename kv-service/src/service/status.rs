@@ -37,10 +37,14 @@ impl Service {
         }
     }
 
-    /// Returns the metrics of the node in the text format of OpenMetrics, or `None` if the node has
-    /// stopped.
-    pub(crate) async fn metrics(&self) -> Option<String> {
+    /// Returns the metrics of the node, or `None` if the node has stopped.
+    pub(crate) async fn metrics(&self, etcd_version: &'static str, is_open_metrics: bool) -> Option<String> {
+        let (peers, links) = (self.parts.forwarder.peers.all(), self.parts.forwarder.calls.peers());
         let page = Page {
+            etcd_version,
+            connected: peers.iter().map(|(id, _)| *id).filter(|id| links.is_connected(*id)).collect(),
+            activity: Arc::clone(&self.parts.shared.activity),
+            access_revision: self.access().etcd_revision(),
             status: self.status().await?,
             node: self.parts.node.clone(),
             requests: Arc::clone(&self.requests),
@@ -49,12 +53,12 @@ impl Service {
             log: Arc::clone(&self.parts.log),
             budget: Arc::clone(&self.parts.budget),
             traffic: Arc::clone(&self.parts.traffic),
-            peers: self.parts.forwarder.peers.all(),
+            peers,
             certificate_ends: self.parts.tls.iter().filter_map(|tls| tls.expires_at()).min(),
             has_foreign_callers: self.foreign_callers().is_some(),
             has_diverged: self.has_diverged.load(Ordering::Relaxed),
         };
-        Some(page.text())
+        Some(if is_open_metrics { page.open_metrics() } else { page.prometheus_text() })
     }
 
     /// The size of the store as the quota counts it, or 0 while the store is not available.

@@ -26,6 +26,7 @@
 //! diverge.
 
 mod access;
+mod activity;
 mod alarms;
 mod backlog;
 pub(crate) mod backup;
@@ -51,6 +52,7 @@ mod watch;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
@@ -62,6 +64,7 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
+pub(crate) use activity::Activity;
 pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
 pub(crate) use backlog::Backlog;
 pub(crate) use builder::Builder;
@@ -196,6 +199,12 @@ impl Store {
     /// Makes the store publish its alarms in `alarms`.
     pub(crate) fn with_alarms(self, alarms: SharedAlarms) -> Self {
         Self { alarms, ..self }
+    }
+
+    /// Makes the store count its operations in `activity`.
+    pub(crate) fn with_activity(mut self, activity: Arc<Activity>) -> Self {
+        self.state.activity = activity;
+        self
     }
 
     /// The users and roles.
@@ -336,7 +345,8 @@ impl Store {
         let rules =
             Rules { is_wanted, ..Rules::new(whole_bytes.map_or(LongResults::Dropped, LongResults::Whole)) };
         debug_assert!(transaction.is_read_only(), "a change needs a log entry");
-        let (outcome, results) = transaction::run(&mut self.state.keys.clone(), transaction, &rules);
+        let (outcome, results) =
+            transaction::run(&mut self.state.keys.clone(), transaction, &rules, &self.state.activity);
         Applied { outcome, results: results.into(), revision: self.state.keys.revision() }
     }
 
@@ -467,6 +477,14 @@ fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
     if let Operation::Put(put) = transaction.then.first()? { Some(put.key) } else { None }
 }
 
+/// Reads a snapshot of any format.
+fn read_state(reader: &mut dyn io::Read) -> Result<State, ApplyError> {
+    let mut records = snapshot::Records::new(reader);
+    let first = records.next()?;
+    let read = if format_0::is_header(&first) { format_0::read } else { snapshot::read };
+    Ok(read(&first, records)?)
+}
+
 impl StateMachine for Store {
     type Reply = Applied;
 
@@ -504,14 +522,16 @@ impl StateMachine for Store {
     }
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
+        let activity = Arc::clone(&self.state.activity);
+        activity.is_restoring.store(true, Ordering::Relaxed);
         // The old state is released first, so that memory never contains both states.
         *self = Self::sharing(self.shared.clone())
             .with_backlog(self.backlog.clone())
-            .with_alarms(self.alarms.clone());
-        let mut records = snapshot::Records::new(reader);
-        let first = records.next()?;
-        let read = if format_0::is_header(&first) { format_0::read } else { snapshot::read };
-        self.state = read(&first, records)?;
+            .with_alarms(self.alarms.clone())
+            .with_activity(Arc::clone(&activity));
+        let restored = read_state(reader);
+        activity.is_restoring.store(false, Ordering::Relaxed);
+        self.state = State { activity, ..restored? };
         self.alarms.set(&self.state.alarms);
         self.shared.set(&self.state.access);
         Ok(())

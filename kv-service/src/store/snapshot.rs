@@ -18,6 +18,7 @@
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::mem;
+use std::time::Instant;
 
 use arrayvec::ArrayVec;
 use bytes::Bytes;
@@ -41,7 +42,7 @@ pub(super) struct View(pub(super) State);
 
 impl SnapshotView for View {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        let (state, keys) = (&self.0, &self.0.keys);
+        let (state, keys, began) = (&self.0, &self.0.keys, Instant::now());
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
         out.write_all(&state.header())?;
         if state.access.revision() > 0 {
@@ -61,7 +62,7 @@ impl SnapshotView for View {
         }
         let counts = [base, changes, keys.leases.len(), state.sessions.len(), replies];
         out.write_all(&record::end(counts, state.hash()))?;
-        out.flush()
+        out.flush().inspect(|()| state.activity.saves.record(began.elapsed()))
     }
 }
 

@@ -14,7 +14,7 @@ use super::hash::HashSum;
 use super::keys::{Draft, Horizon, Keys};
 use super::sessions::{Admission, Sessions};
 use super::transaction::{LongResults, MAX_WHOLE_BYTES, Rules};
-use super::{Applied, ExtraCommand, Lease, Stats, record, transaction};
+use super::{Activity, Applied, ExtraCommand, Lease, Stats, record, transaction};
 
 /// The state after the entry `applied`. A clone takes constant time.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +31,8 @@ pub(super) struct State {
     /// The hash of the encoded `access` field, or 0 if there was never a user.
     pub(super) access_sum: HashSum,
     pub(super) alarms: Alarms,
+    /// Neither snapshots nor the hash contain these counts.
+    pub(super) activity: Arc<Activity>,
 }
 
 /// The content of an entry, or the reason why it cannot be decoded.
@@ -112,7 +114,7 @@ impl State {
     ) -> Applied {
         let outcome = match command {
             Command::Transaction(transaction) => {
-                let (outcome, results) = transaction::run(&mut self.keys, transaction, rules);
+                let (outcome, results) = transaction::run(&mut self.keys, transaction, rules, &self.activity);
                 return Applied { outcome, results: results.into(), revision: self.keys.revision() };
             }
             Command::Compact { revision } => self.compact(*revision, user),
@@ -123,7 +125,7 @@ impl State {
                 Outcome::LeaseUnknown { lease: *lease }
             }
             Command::RevokeLease { lease } => {
-                self.keys.end_leases(&[*lease]);
+                self.end_leases(&[*lease]);
                 Outcome::Done
             }
             Command::ExpireLeases { term: decided, leases } => {
@@ -131,7 +133,8 @@ impl State {
                     let granted = |id| self.keys.leases.get(id).map(|lease| lease.granted);
                     let same = leases.iter().filter(|(lease, entry)| granted(*lease) == Some(*entry));
                     let same: Vec<_> = same.map(|(lease, _)| *lease).collect();
-                    self.keys.end_leases(&same);
+                    let expired = self.end_leases(&same);
+                    self.activity.expired_leases.add(expired);
                 }
                 Outcome::Done
             }
@@ -172,6 +175,16 @@ impl State {
         self.access.is_enabled().then_some(user)
     }
 
+    /// Returns the number of leases that have ended.
+    fn end_leases(&mut self, leases: &[u64]) -> u64 {
+        let (keys_before, leases_before) = (self.keys.len(), self.keys.leases.len());
+        self.keys.end_leases(leases);
+        let ended = leases_before - self.keys.leases.len();
+        self.activity.deletes.add(keys_before - self.keys.len());
+        self.activity.ended_leases.add(ended);
+        ended
+    }
+
     fn set_deadlines(&mut self, deadlines: &[Deadline]) {
         for &Deadline { lease, granted, at } in deadlines {
             self.keys.leases.set_deadline(lease, granted, at);
@@ -190,6 +203,7 @@ impl State {
                 self.keys.leases.iter_from(lease).zip(lease..).take_while(|(found, id)| found.id == *id);
             lease += taken.count() as u64;
         }
+        self.activity.granted_leases.add(1);
         Outcome::LeaseGranted { lease }
     }
 

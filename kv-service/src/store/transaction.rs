@@ -20,6 +20,7 @@ use kv_client::command::{
 };
 use smallvec::SmallVec;
 
+use super::Activity;
 use super::keys::{Draft, Keys, Version};
 
 /// The maximum length of the results of a write with [`LongResults::Whole`], in bytes. Each node encodes them.
@@ -76,7 +77,12 @@ enum Step<'t> {
 type Plan<'t> = SmallVec<[Step<'t>; 2]>;
 
 /// Runs a transaction. Returns its outcome and the encoded results.
-pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>, rules: &Rules<'_>) -> (Outcome, Vec<u8>) {
+pub(super) fn run(
+    keys: &mut Keys,
+    transaction: &Transaction<'_>,
+    rules: &Rules<'_>,
+    activity: &Activity,
+) -> (Outcome, Vec<u8>) {
     let (mut steps, long, mut copied) = (Plan::new(), rules.long, 0);
     let succeeded = plan(keys, transaction, rules, &mut steps);
     let mut check = |keys: &Keys, operation: &Operation<'_>| {
@@ -120,17 +126,16 @@ pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>, rules: &Rules<
     }
     keys.commit(draft);
     let results = results.into_bytes();
-    match before {
-        _ if results.len() <= long.most_bytes() => (Outcome::Ran { succeeded, dropped: false }, results),
-        None => (Outcome::Ran { succeeded, dropped: true }, Vec::new()),
-        Some(before) => {
-            *keys = before;
-            (
-                Outcome::CopiesTooMuch { bytes: results.len() as u64, most: long.most_bytes() as u64 },
-                Vec::new(),
-            )
-        }
+    let dropped = results.len() > long.most_bytes();
+    if dropped && let Some(before) = before {
+        *keys = before;
+        return (
+            Outcome::CopiesTooMuch { bytes: results.len() as u64, most: long.most_bytes() as u64 },
+            Vec::new(),
+        );
     }
+    activity.count(transaction.compare.len(), operations(&steps));
+    (Outcome::Ran { succeeded, dropped }, if dropped { Vec::new() } else { results })
 }
 
 fn operations<'t>(steps: &Plan<'t>) -> impl Iterator<Item = &'t Operation<'t>> {

@@ -97,7 +97,7 @@ fn metric_rows(page: &str) -> BTreeMap<String, String> {
         }
         labels.remove("le");
         let describe = |(label, values): (&str, BTreeSet<&str>)| match label {
-            "peer" | "version" | "To" => format!("`{label}`"),
+            "peer" | "version" | "To" | "Local" | "Remote" | "server_id" => format!("`{label}`"),
             _ => format!("`{label}`: {}", Vec::from_iter(values).join(", ")),
         };
         let labels: Vec<_> = labels.into_iter().map(describe).collect();
@@ -131,7 +131,9 @@ async fn the_reference_lists_each_metric() {
         text += &format!("\n## {title}\n\n| name | type | labels | meaning |\n|---|---|---|---|\n");
         text.extend(
             rows.iter()
-                .filter(|(name, _)| (name.starts_with("etcd_") || name.starts_with("grpc_")) == is_etcd)
+                .filter(|(name, _)| {
+                    ["etcd_", "grpc_", "os_"].iter().any(|start| name.starts_with(start)) == is_etcd
+                })
                 .map(|(_, row)| row.as_str()),
         );
     }

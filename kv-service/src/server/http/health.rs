@@ -75,6 +75,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
     if path == "/health" {
         let result = health(&mut call, query).await;
         let is_healthy = result.is_ok();
+        api.service.count_probe(is_healthy);
         let body = json!({ "health": is_healthy.to_string(), "reason": result.err().unwrap_or_default() });
         return with_status(is_healthy, Encoding::Json.whole(body.to_string().into()));
     }

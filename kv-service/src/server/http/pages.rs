@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::{Request, Response, StatusCode};
 use serde_json::json;
 
@@ -35,19 +34,73 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
             let versions = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION });
             Encoding::Json.whole(versions.to_string().into())
         }
-        "/metrics" => match api.service.metrics().await {
-            Some(page) => metrics(api.backpressure.count(page.into_bytes())),
-            None => text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"),
-        },
+        "/metrics" => metrics(&api, request.headers()).await,
         "/snapshot" => snapshot::file(&api).await,
         path if path == "/ui" || path.starts_with("/ui/") => ui::answer(&api, path).await,
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }
 
-fn metrics(page: Bytes) -> Response<Outgoing> {
-    let mut response = Response::new(Outgoing::Text(page));
-    let openmetrics = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(openmetrics));
+async fn metrics(api: &Api, headers: &HeaderMap) -> Response<Outgoing> {
+    let is_open_metrics =
+        prefers_open_metrics(headers).unwrap_or(!api.service.parts().profile.is_like_etcd());
+    let Some(page) = api.service.metrics(ETCD_VERSION, is_open_metrics).await else {
+        return text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n");
+    };
+    let format = match is_open_metrics {
+        true => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+        false => "text/plain; version=0.0.4; charset=utf-8",
+    };
+    let mut response = Response::new(Outgoing::Text(api.backpressure.count(page.into_bytes())));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(format));
     response
+}
+
+/// Whether the client prefers OpenMetrics to plain text, or `None` if it has no preference. `[RFC 9110 §12.5.1]`
+fn prefers_open_metrics(headers: &HeaderMap) -> Option<bool> {
+    let ranges = || {
+        let values = headers.get_all(ACCEPT).into_iter().filter_map(|value| value.to_str().ok());
+        values.flat_map(|value| value.split(',')).map(|range| range.split(';').map(str::trim))
+    };
+    let weight_of = |name: &str| {
+        let matching =
+            ranges().filter_map(|mut parts| parts.next()?.eq_ignore_ascii_case(name).then_some(parts));
+        let weights = matching.map(|mut parts| parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()));
+        weights.map(|weight| weight.unwrap_or(1.0)).reduce(f32::max)
+    };
+    // The most specific range decides. Of two equal weights, the more specific one wins.
+    let rank = |names: [&str; 3]| {
+        let found =
+            names.into_iter().zip([2, 1, 0]).find_map(|(name, detail)| Some((weight_of(name)?, detail)));
+        found.filter(|(weight, _)| *weight > 0.0)
+    };
+    let open = rank(["application/openmetrics-text", "application/*", "*/*"]);
+    let plain = rank(["text/plain", "text/*", "*/*"]);
+    (open != plain).then_some(open > plain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_weights_of_a_scraper_select_the_format() {
+        for (accepted, expected) in [
+            ("*/*", None),
+            ("application/json", None),
+            ("text/plain;version=0.0.4", Some(false)),
+            ("TEXT/*", Some(false)),
+            ("text/plain, */*", Some(false)),
+            (
+                "application/vnd.google.protobuf;encoding=delimited;q=0.7,text/plain;version=0.0.4;q=0.3",
+                Some(false),
+            ),
+            ("application/openmetrics-text; q=0.2, text/plain; q=0.5", Some(false)),
+            ("application/openmetrics-text;q=0, */*", Some(false)),
+            ("application/openmetrics-text;version=1.0.0;q=0.5,text/plain;q=0.3,*/*;q=0.1", Some(true)),
+        ] {
+            let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accepted))]);
+            assert_eq!(prefers_open_metrics(&headers), expected, "{accepted}");
+        }
+    }
 }

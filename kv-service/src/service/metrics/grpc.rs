@@ -91,10 +91,26 @@ impl GrpcCalls {
         let help = "The duration of gRPC calls, by grpc_method, grpc_service and grpc_type";
         let durations = methods().map(|method| (method.labels, &method.durations));
         to.histograms("grpc_server_handling_seconds", help, durations)?;
+        let started = |is_unary| {
+            let chosen = methods().filter(|method| (method.labels[2].1 == "unary") == is_unary);
+            chosen.map(|method| method.started.get()).sum()
+        };
+        let by_type = [([("type", "unary")], started(true)), ([("type", "stream")], started(false))];
+        to.counters("etcd_server_client_requests", "Started gRPC calls", by_type)?;
+        let watches = methods().filter(|method| method.labels[1].1 == "etcdserverpb.Watch");
+        let open: u64 = watches.map(|method| method.open()).sum();
+        to.gauge("etcd_debugging_mvcc_watch_stream_total", "Open gRPC streams of watches", open)?;
         let received: u64 = methods().map(|method| method.received_bytes.get()).sum();
         to.counter("etcd_network_client_grpc_received_bytes", "Bytes of gRPC requests", received)?;
         let sent: u64 = methods().map(|method| method.sent_bytes.get()).sum();
         to.counter("etcd_network_client_grpc_sent_bytes", "Bytes of gRPC responses", sent)
+    }
+}
+
+impl Method {
+    fn open(&self) -> u64 {
+        let ended = self.handled.iter().map(Counter::get).sum();
+        self.started.get().saturating_sub(ended)
     }
 }
 

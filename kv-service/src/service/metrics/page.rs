@@ -11,17 +11,26 @@ use prometheus_client::registry::Registry;
 use raft_core::types::NodeId;
 use raft_log::LogStats;
 use raft_net::{PeerStatistics, Statistics};
+use rustix::process::{Resource, getrlimit};
 
 use super::process::Usage;
-use super::writer::Writer;
+use super::writer::{Writer, to_prometheus_text};
 use super::{GrpcCalls, Kind, Node, REASONS, Requests};
 use crate::service::Budget;
+use crate::store::Activity;
 
 /// The data from which the page `/metrics` is created.
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) status: NodeStatus,
     pub(crate) node: Node,
+    /// The version that the etcd API reports.
+    pub(crate) etcd_version: &'static str,
+    pub(crate) activity: Arc<Activity>,
+    /// The revision of the users and roles, as the etcd API reports it.
+    pub(crate) access_revision: u64,
+    /// The nodes to which this node has a connection.
+    pub(crate) connected: Vec<NodeId>,
     pub(crate) requests: Arc<Requests>,
     pub(crate) grpc_calls: Arc<GrpcCalls>,
     /// The size of the store as the quota counts it.
@@ -40,12 +49,17 @@ pub(crate) struct Page {
 
 impl Page {
     /// Writes the page in the text format of OpenMetrics.
-    pub(crate) fn text(self) -> String {
+    pub(crate) fn open_metrics(self) -> String {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(self));
         let mut page = String::new();
         text::encode(&mut page, &registry).expect("writing to memory cannot fail");
         page
+    }
+
+    /// Writes the page in the text format 0.0.4 of Prometheus.
+    pub(crate) fn prometheus_text(self) -> String {
+        to_prometheus_text(&self.open_metrics())
     }
 
     fn consensus(&self, to: &mut Writer<'_>) -> fmt::Result {
@@ -226,7 +240,17 @@ impl Page {
         let help = "The processor time of the process";
         to.counter("process_cpu_seconds", help, usage.cpu.as_secs_f64())?;
         to.gauge("process_resident_memory_bytes", "The memory of the process", usage.memory_bytes)?;
-        to.gauge("process_open_fds", "The open files and connections of the process", usage.open_files)
+        to.gauge("process_virtual_memory_bytes", "The address space of the process", usage.virtual_bytes)?;
+        to.gauge(
+            "process_start_time_seconds",
+            "The Unix time at which the process has started",
+            usage.started,
+        )?;
+        let most_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        to.gauge("process_open_fds", "The open files and connections of the process", usage.open_files)?;
+        to.gauge("process_max_fds", "The limit of process_open_fds", most_files)?;
+        to.gauge("os_fd_used", "The same as process_open_fds", usage.open_files)?;
+        to.gauge("os_fd_limit", "The same as process_max_fds", most_files)
     }
 }
 
@@ -241,6 +265,9 @@ impl Collector for Page {
         self.network(to)?;
         self.links(to)?;
         self.grpc_calls.write(to)?;
+        self.identity(to)?;
+        self.operations(to)?;
+        self.troubles(to)?;
         self.process(to)
     }
 }

@@ -14,7 +14,10 @@ pub(crate) struct Usage {
     pub(crate) cpu: Duration,
     /// The resident memory in bytes.
     pub(crate) memory_bytes: u64,
+    pub(crate) virtual_bytes: u64,
     pub(crate) open_files: u64,
+    /// The time from 1970 until the start of the process.
+    pub(crate) started: Duration,
 }
 
 impl Usage {
@@ -24,6 +27,8 @@ impl Usage {
         Self {
             cpu: cpu(&stat).unwrap_or_default(),
             memory_bytes: Self::resident_bytes(),
+            virtual_bytes: field(&stat, 23).unwrap_or(0),
+            started: started(&stat).unwrap_or_default(),
             open_files: fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64),
         }
     }
@@ -49,15 +54,30 @@ impl Usage {
     }
 }
 
-/// Adds the fields `utime` and `stime` of `/proc/self/stat`. The second field contains the
+/// Returns the field of `/proc/self/stat` with this number in `proc(5)`. The second field contains the
 /// program's name in parentheses. The name can contain spaces, so the parser starts after it.
 #[cfg(target_os = "linux")]
+fn field(stat: &str, number: usize) -> Option<u64> {
+    stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(number - 3)?.parse().ok()
+}
+
+#[cfg(target_os = "linux")]
+fn ticks(count: u64) -> Duration {
+    Duration::from_secs_f64(count as f64 / clock_ticks_per_second() as f64)
+}
+
+/// Adds the fields `utime` and `stime`.
+#[cfg(target_os = "linux")]
 fn cpu(stat: &str) -> Option<Duration> {
-    let (_, fields) = stat.rsplit_once(')')?;
-    let mut times = fields.split_ascii_whitespace().skip(11);
-    let mut next = || times.next()?.parse::<u64>().ok();
-    let ticks = next()? + next()?;
-    Some(Duration::from_secs_f64(ticks as f64 / clock_ticks_per_second() as f64))
+    Some(ticks(field(stat, 14)? + field(stat, 15)?))
+}
+
+/// The field `starttime` counts from the boot of the machine.
+#[cfg(target_os = "linux")]
+fn started(stat: &str) -> Option<Duration> {
+    let system = fs::read_to_string("/proc/stat").ok()?;
+    let boot = system.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+    Some(Duration::from_secs(boot) + ticks(field(stat, 22)?))
 }
 
 #[cfg(test)]

@@ -34,6 +34,17 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Writes the gauge 1 for each set of labels.
+    pub(super) fn facts<'a, const N: usize>(
+        &mut self,
+        name: &str,
+        help: &str,
+        labels: impl IntoIterator<Item = [(&'a str, &'a str); N]>,
+    ) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        labels.into_iter().try_for_each(|labels| metric.encode_family(&labels)?.encode_gauge(&1.0))
+    }
+
     /// Writes a number that only increases while the process runs.
     pub(super) fn counter(&mut self, name: &str, help: &str, value: impl EncodeCounterValue) -> fmt::Result {
         count(&mut self.0.encode_descriptor(name, help, None, MetricType::Counter)?, value)
@@ -72,6 +83,24 @@ impl Writer<'_> {
         }
         Ok(())
     }
+}
+
+/// Converts a page to the older text format of Prometheus. There, the description of a counter has the name of its
+/// samples. Whole numbers lose their fraction, as on etcd's page, because scripts parse them as integers.
+pub(super) fn to_prometheus_text(open_metrics: &str) -> String {
+    let mut page = String::with_capacity(open_metrics.len());
+    let mut lines = open_metrics.lines().filter(|line| *line != "# EOF");
+    while let Some(line) = lines.next() {
+        let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ')) else {
+            page.extend([line.strip_suffix(".0").unwrap_or(line), "\n"]);
+            continue;
+        };
+        let (_, kind) =
+            lines.next().and_then(|line| line.rsplit_once(' ')).expect("the type follows the help");
+        let suffix = if kind == "counter" { "_total" } else { "" };
+        page.extend(["# HELP ", name, suffix, " ", help, "\n# TYPE ", name, suffix, " ", kind, "\n"]);
+    }
+    page
 }
 
 fn count(metric: &mut MetricEncoder<'_>, value: impl EncodeCounterValue) -> fmt::Result {

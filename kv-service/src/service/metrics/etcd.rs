@@ -1,0 +1,124 @@
+//! The metrics that exist only under the names of etcd.
+
+use std::fmt;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raft_core::metrics::Histogram;
+
+use super::writer::Writer;
+use super::{Kind, Page};
+
+impl Page {
+    pub(super) fn identity(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let (version, own) = (self.etcd_version, hexadecimal(&self.status.node_id));
+        to.facts(
+            "etcd_server_version",
+            "The version that the etcd API reports",
+            [[("server_version", version)]],
+        )?;
+        let minor = version.rsplit_once('.').map_or(version, |(minor, _patch)| minor);
+        to.facts(
+            "etcd_cluster_version",
+            "The same version without its last number",
+            [[("cluster_version", minor)]],
+        )?;
+        to.facts("etcd_server_id", "The id of the node", [[("server_id", own)]])?;
+        let members = self.status.members.iter().map(|member| hexadecimal(&member.node_id));
+        let pair = |remote| [("Local", own), ("Remote", remote)];
+        to.facts("etcd_network_known_peers", "The members, including this node", members.map(pair))?;
+        let connected: Vec<_> = self.connected.iter().map(|id| format!("{:x}", id.get())).collect();
+        let connected = connected.iter().map(|remote| [("Local", own), ("Remote", remote.as_str())]);
+        to.facts("etcd_network_active_peers", "The members to which the node has a connection", connected)?;
+        to.gauge("etcd_debugging_auth_revision", "The revision of the users and roles", self.access_revision)
+    }
+
+    pub(super) fn operations(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let activity = &self.activity;
+        for (kind, help, count) in [
+            ("put", "Puts, appends and increments that the node has applied", &activity.puts),
+            ("delete", "Deletes that the node has applied, and keys of ended leases", &activity.deletes),
+            ("range", "Reads and comparisons on this node", &activity.ranges),
+            ("txn", "Transactions with more than one comparison or operation", &activity.transactions),
+        ] {
+            to.counter(&format!("etcd_mvcc_{kind}"), help, count.get())?;
+            let help = format!("The same as etcd_mvcc_{kind}_total");
+            to.counter(&format!("etcd_debugging_mvcc_{kind}"), &help, count.get())?;
+        }
+        for (name, help, count) in [
+            ("etcd_debugging_lease_granted", "Leases that were granted", &activity.granted_leases),
+            ("etcd_debugging_lease_renewed", "Renewals of leases by this leader", &activity.renewed_leases),
+            (
+                "etcd_debugging_lease_revoked",
+                "Leases that were revoked or have expired",
+                &activity.ended_leases,
+            ),
+            ("etcd_debugging_server_lease_expired", "Leases that have expired", &activity.expired_leases),
+        ] {
+            to.counter(name, help, count.get())?;
+        }
+        let help = "The size of the keys and values in all puts since the node started";
+        to.gauge("etcd_debugging_mvcc_total_put_size_in_bytes", help, activity.put_bytes.get())?;
+        let help = "The same as etcd_mvcc_db_total_size_in_bytes";
+        to.gauge("etcd_debugging_mvcc_db_total_size_in_bytes", help, self.used_bytes)?;
+        let help = "The same as kv_log_written_bytes_total";
+        to.gauge("etcd_disk_wal_write_bytes_total", help, self.log.bytes_written.get())?;
+        let help = "The time to write the store, for a snapshot or a backup";
+        to.histogram("etcd_debugging_snap_save_total_duration_seconds", help, &activity.saves)?;
+        let is_restoring = activity.is_restoring.load(Ordering::Relaxed);
+        to.gauge(
+            "etcd_server_snapshot_apply_in_progress_total",
+            "1 while the node loads a snapshot",
+            is_restoring,
+        )
+    }
+
+    pub(super) fn troubles(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let (requests, node) = (&self.requests, self.node.metrics());
+        // OpenMetrics allows no counter without the suffix `_total`.
+        to.gauge(
+            "etcd_server_health_success",
+            "Requests to /health that passed",
+            requests.passed_probes.get(),
+        )?;
+        to.gauge(
+            "etcd_server_health_failures",
+            "Requests to /health that failed",
+            requests.failed_probes.get(),
+        )?;
+        let help = "Reads that have failed for lack of a leader or of a majority";
+        to.counter("etcd_server_read_indexes_failed", help, requests.failed_reads.get())?;
+        let slow_reads = longer_than(&requests.durations[Kind::Read as usize], 500);
+        to.counter("etcd_server_slow_read_indexes", "Reads that took more than 524 ms", slow_reads)?;
+        let help = "Writes of this leader whose stage apply took more than 131 ms";
+        to.counter("etcd_server_slow_apply", help, longer_than(&node.apply, 100))?;
+        let help = "How often the task that sends heartbeats ran more than 131 ms late";
+        to.counter("etcd_server_heartbeat_send_failures", help, longer_than(&node.delay, 100))
+    }
+}
+
+/// Formats an id as etcd does.
+fn hexadecimal(id: &str) -> &str {
+    id.trim_start_matches('0')
+}
+
+/// Counts the durations above the first bound of a bucket that is at least `millis`.
+fn longer_than(histogram: &Histogram, millis: u64) -> u64 {
+    let (durations, limit) = (histogram.read(), Duration::from_millis(millis));
+    let from_limit = durations.buckets().skip_while(|(bound, _)| bound.is_some_and(|bound| bound < limit));
+    from_limit.skip(1).map(|(_, count)| count).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_events_count_from_the_bounds_that_their_descriptions_name() {
+        let histogram = Histogram::default();
+        for millis in [1, 131, 132, 524, 525, 60_000] {
+            histogram.record(Duration::from_millis(millis));
+        }
+        assert_eq!([100, 500].map(|millis| longer_than(&histogram, millis)), [4, 2]);
+    }
+}

@@ -1,0 +1,57 @@
+//! Counts what this node has done with its store since its start. The counts are not part of the replicated state.
+
+use std::sync::atomic::AtomicBool;
+
+use kv_client::command::{Operation, Put};
+use raft_core::metrics::{Counter, Histogram};
+
+/// All copies of a store share these counts.
+#[derive(Debug, Default)]
+pub(crate) struct Activity {
+    /// Puts, appends and increments.
+    pub(crate) puts: Counter,
+    /// The keys and values in these operations.
+    pub(crate) put_bytes: Counter,
+    /// Delete operations, and the keys that have ended with their lease.
+    pub(crate) deletes: Counter,
+    /// Reads and comparisons.
+    pub(crate) ranges: Counter,
+    /// Transactions with more than one comparison or operation.
+    pub(crate) transactions: Counter,
+    pub(crate) granted_leases: Counter,
+    pub(crate) renewed_leases: Counter,
+    /// Leases that were revoked or have expired.
+    pub(crate) ended_leases: Counter,
+    pub(crate) expired_leases: Counter,
+    /// The time to write the state, for a snapshot or a backup.
+    pub(crate) saves: Histogram,
+    pub(crate) is_restoring: AtomicBool,
+}
+
+impl Activity {
+    /// Counts a transaction that has run.
+    pub(super) fn count<'t>(&self, comparisons: usize, operations: impl Iterator<Item = &'t Operation<'t>>) {
+        let put = |bytes: usize| {
+            self.puts.add(1);
+            self.put_bytes.add(bytes as u64);
+        };
+        let mut parts = comparisons;
+        for operation in operations {
+            parts += 1;
+            match operation {
+                Operation::Put(Put { key, value, .. }) => put(key.len() + value.map_or(0, <[u8]>::len)),
+                Operation::Append { key, value } => put(key.len() + value.len()),
+                Operation::Increment { key, .. } => put(key.len()),
+                Operation::Delete(_) => self.deletes.add(1),
+                Operation::Read(_) => self.ranges.add(1),
+                Operation::Transaction(_) => {}
+            }
+        }
+        if parts > 1 {
+            self.transactions.add(1);
+        }
+        if comparisons > 0 {
+            self.ranges.add(comparisons as u64);
+        }
+    }
+}
