@@ -150,11 +150,8 @@ impl Service {
         Ok(())
     }
 
-    /// Returns the new password in a request of the etcd API. `hashed` has priority unless it is empty.
-    pub(crate) async fn password_of(&self, plain: String, hashed: &str) -> Result<Secret, &'static str> {
-        if hashed.is_empty() {
-            return Ok(Secret(plain));
-        }
+    /// Converts the field `hashedPassword` of the etcd API to a new password.
+    pub(crate) async fn hashed_password(&self, hashed: &str) -> Result<Secret, &'static str> {
         // A node that has just started may not know the cluster version yet.
         drop(self.sure_access().await);
         if self.cluster_version() < Some(VERSION_3) {

@@ -3,6 +3,7 @@
 //! The store checks the permissions of a user when it applies a command, and again for each read.
 //! So on every node, a revocation takes effect exactly at its log entry.
 
+mod lookup;
 mod restore;
 
 use std::cell::RefCell;

@@ -2,6 +2,7 @@
 //! every call.
 
 mod access;
+mod administration;
 mod alarms;
 mod client;
 mod cluster;
@@ -19,6 +20,7 @@ mod rude_clients;
 mod snapshots;
 mod store;
 mod streams;
+mod tools;
 mod watches;
 mod wide;
 

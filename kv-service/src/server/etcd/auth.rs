@@ -1,8 +1,13 @@
 //! Calls for users, roles and tokens.
+//!
+//! etcd checks the caller, then the arguments, and then the names, and it ignores some repeated changes. The store has
+//! other rules, which its log entries fix. So each handler applies etcd's rules before it proposes a change. The store
+//! still checks the change, because another one can overtake it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use kv_client::command::{AccessChange, AccessList, Permission, ROOT, Secret};
+use kv_client::command::{AccessChange, AccessError, AccessList, Permission, ROOT, Secret};
 use kv_client::etcd::authpb;
 use kv_client::etcd::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
@@ -25,6 +30,7 @@ use crate::limits::FAILED_STEP_BACKOFF;
 use crate::server::rpc::call::{Call, unexpected};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
+use crate::store::{Access, Rights};
 
 pub(crate) async fn authenticate(
     mut call: Call,
@@ -42,6 +48,10 @@ pub(crate) async fn authenticate(
         }
     };
     if !access.is_enabled() {
+        // This node may not have applied the entry that enables access control. Without a leader, its own state counts.
+        drop(call.catch_up().await);
+    }
+    if !service.access().is_enabled() {
         return Err(Status::new(Code::FailedPrecondition, "etcdserver: authentication is not enabled"));
     }
     let credentials = Credentials::Password { user: request.name, password: Secret(request.password) };
@@ -53,94 +63,157 @@ pub(crate) async fn authenticate(
     Ok(AuthenticateResponse { header: Some(call.header().await?), token })
 }
 
-pub(crate) async fn status(mut call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
-    let (header, list) = list(&mut call).await?;
-    // etcd counts the revisions of users and roles from 1, and the store counts them from 0.
-    Ok(AuthStatusResponse { header, enabled: list.enabled, auth_revision: list.revision + 1 })
+/// Returns the users and roles after all changes that were acknowledged before this call, if the caller has the role `root`.
+async fn administer(call: &mut Call) -> Result<Arc<Access>, Status> {
+    // Like the change itself, this read waits for a leader, because etcd's clients do not repeat these calls.
+    while let Err(status) = call.catch_up().await {
+        if !errors::is_temporary(&status) || Instant::now() + FAILED_STEP_BACKOFF >= call.deadline {
+            return Err(status);
+        }
+        sleep(FAILED_STEP_BACKOFF).await;
+    }
+    let access = call.api.service.access();
+    access.rights(call.api.user).and_then(Rights::everything).map_err(errors::access)?;
+    Ok(access)
 }
 
+fn require(holds: bool, otherwise: AccessError) -> Result<(), Status> {
+    if holds { Ok(()) } else { Err(errors::access(otherwise)) }
+}
+
+fn roles_of<'a>(access: &'a Access, user: &str) -> Result<&'a BTreeSet<String>, Status> {
+    access.roles_of(user).ok_or_else(|| errors::access(AccessError::UserUnknown))
+}
+
+fn permissions_of<'a>(access: &'a Access, role: &str) -> Result<&'a [Permission], Status> {
+    access.permissions_of(role).ok_or_else(|| errors::access(AccessError::RoleUnknown))
+}
+
+/// Returns the users and roles that the caller may see. An ordinary user sees only itself and its roles.
 async fn list(call: &mut Call) -> Result<(Option<ResponseHeader>, AccessList), Status> {
-    let served = call.ask(Body::Access).await?;
-    Ok((Some(served.header), decode_head(&served.data).map_err(|_undecodable| unexpected())?))
+    let data = call.ask(Body::Access).await?.data;
+    let list = decode_head(&data).map_err(|_undecodable| unexpected())?;
+    // The list counts as unread, so it would delay the read of the header.
+    drop(data);
+    Ok((Some(call.header().await?), list))
 }
 
-async fn change(mut call: Call, change: AccessChange) -> Result<Option<ResponseHeader>, Status> {
-    Ok(Some(call.ask(Body::ChangeAccess(change)).await?.header))
+async fn change(call: Call, change: AccessChange) -> Result<Option<ResponseHeader>, Status> {
+    change_unless(false, call, change).await
 }
 
-pub(crate) async fn enable(call: Call, _: AuthEnableRequest) -> Result<AuthEnableResponse, Status> {
-    Ok(AuthEnableResponse { header: change(call, AccessChange::Enable).await? })
+async fn change_unless(
+    is_done: bool,
+    mut call: Call,
+    change: AccessChange,
+) -> Result<Option<ResponseHeader>, Status> {
+    Ok(Some(if is_done { call.header().await? } else { call.ask(Body::ChangeAccess(change)).await?.header }))
 }
 
-pub(crate) async fn disable(call: Call, _: AuthDisableRequest) -> Result<AuthDisableResponse, Status> {
-    Ok(AuthDisableResponse { header: change(call, AccessChange::Disable).await? })
+pub(crate) async fn status(mut call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
+    let access = administer(&mut call).await?;
+    let (enabled, auth_revision) = (access.is_enabled(), access.etcd_revision());
+    Ok(AuthStatusResponse { header: Some(call.header().await?), enabled, auth_revision })
 }
 
-pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> Result<AuthUserAddResponse, Status> {
-    let has_password = !request.options.is_some_and(|options| options.no_password);
-    let password = match has_password {
-        true => Some(password_of(&call.api, request.password, &request.hashed_password).await?),
-        false => None,
+/// A repeated call must not reach the store, where it would end all logins.
+pub(crate) async fn enable(mut call: Call, _: AuthEnableRequest) -> Result<AuthEnableResponse, Status> {
+    let is_done = administer(&mut call).await?.is_enabled();
+    Ok(AuthEnableResponse { header: change_unless(is_done, call, AccessChange::Enable).await? })
+}
+
+pub(crate) async fn disable(mut call: Call, _: AuthDisableRequest) -> Result<AuthDisableResponse, Status> {
+    let is_done = !administer(&mut call).await?.is_enabled();
+    Ok(AuthDisableResponse { header: change_unless(is_done, call, AccessChange::Disable).await? })
+}
+
+pub(crate) async fn add_user(
+    mut call: Call,
+    request: AuthUserAddRequest,
+) -> Result<AuthUserAddResponse, Status> {
+    let AuthUserAddRequest { name, password, hashed_password, options } = request;
+    let is_new = administer(&mut call).await?.roles_of(&name).is_none();
+    require(!name.is_empty(), AccessError::NoUser)?;
+    require(is_new, AccessError::UserExists)?;
+    let password = match options.is_some_and(|options| options.no_password) {
+        true => None,
+        false => Some(password_of(&call.api, &name, password, &hashed_password).await?),
     };
-    let added = AccessChange::AddUser { name: user_name(request.name)?, password };
-    Ok(AuthUserAddResponse { header: change(call, added).await? })
+    Ok(AuthUserAddResponse { header: change(call, AccessChange::AddUser { name, password }).await? })
 }
 
 pub(crate) async fn change_password(
-    call: Call,
+    mut call: Call,
     request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse, Status> {
-    let password = password_of(&call.api, request.password, &request.hashed_password).await?;
-    let changed = AccessChange::SetPassword { name: request.name, password };
-    Ok(AuthUserChangePasswordResponse { header: change(call, changed).await? })
+    let AuthUserChangePasswordRequest { name, password, hashed_password } = request;
+    roles_of(&*administer(&mut call).await?, &name)?;
+    let password = password_of(&call.api, &name, password, &hashed_password).await?;
+    Ok(AuthUserChangePasswordResponse {
+        header: change(call, AccessChange::SetPassword { name, password }).await?,
+    })
 }
 
-async fn password_of(api: &Api, password: String, hashed: &str) -> Result<Secret, Status> {
-    api.service.password_of(password, hashed).await.map_err(errors::invalid)
-}
-
-fn user_name(name: String) -> Result<String, Status> {
-    if name.is_empty() { Err(errors::no_user()) } else { Ok(name) }
+/// A plain password has priority over a hashed one. Without both, the user gets a random password, and so cannot log
+/// in. That must not happen to `root`, so the service refuses its empty password.
+async fn password_of(api: &Api, user: &str, plain: String, hashed: &str) -> Result<Secret, Status> {
+    match (plain.is_empty(), hashed.is_empty()) {
+        (true, false) => api.service.hashed_password(hashed).await.map_err(errors::invalid),
+        (true, true) if user != ROOT => Ok(Secret(format!("{:x}", rand::random::<u128>()))),
+        _ => Ok(Secret(plain)),
+    }
 }
 
 pub(crate) async fn user(mut call: Call, request: AuthUserGetRequest) -> Result<AuthUserGetResponse, Status> {
     let (header, list) = list(&mut call).await?;
-    let found = list.users.into_iter().find(|(name, _)| *name == request.name);
-    let (_, roles) = found.ok_or_else(|| errors::failed("etcdserver: user name not found"))?;
+    let Some((_, roles)) = list.users.into_iter().find(|(name, _)| *name == request.name) else {
+        call.api.check_operator().await?;
+        return Err(errors::access(AccessError::UserUnknown));
+    };
     Ok(AuthUserGetResponse { header, roles })
 }
 
 pub(crate) async fn users(mut call: Call, _: AuthUserListRequest) -> Result<AuthUserListResponse, Status> {
     let (header, list) = list(&mut call).await?;
+    call.api.check_operator().await?;
     Ok(AuthUserListResponse { header, users: list.users.into_iter().map(|(name, _)| name).collect() })
 }
 
 pub(crate) async fn remove_user(
-    call: Call,
-    request: AuthUserDeleteRequest,
+    mut call: Call,
+    AuthUserDeleteRequest { name }: AuthUserDeleteRequest,
 ) -> Result<AuthUserDeleteResponse, Status> {
-    Ok(AuthUserDeleteResponse {
-        header: change(call, AccessChange::RemoveUser { name: request.name }).await?,
-    })
+    roles_of(&*administer(&mut call).await?, &name)?;
+    Ok(AuthUserDeleteResponse { header: change(call, AccessChange::RemoveUser { name }).await? })
 }
 
 pub(crate) async fn grant_role(
-    call: Call,
-    request: AuthUserGrantRoleRequest,
+    mut call: Call,
+    AuthUserGrantRoleRequest { user, role }: AuthUserGrantRoleRequest,
 ) -> Result<AuthUserGrantRoleResponse, Status> {
-    let granted = AccessChange::GrantRole { user: request.user, role: request.role };
-    Ok(AuthUserGrantRoleResponse { header: change(call, granted).await? })
+    let access = administer(&mut call).await?;
+    let is_done = roles_of(&access, &user)?.contains(&role);
+    if role != ROOT {
+        permissions_of(&access, &role)?;
+    }
+    Ok(AuthUserGrantRoleResponse {
+        header: change_unless(is_done, call, AccessChange::GrantRole { user, role }).await?,
+    })
 }
 
 pub(crate) async fn revoke_role(
-    call: Call,
-    request: AuthUserRevokeRoleRequest,
+    mut call: Call,
+    AuthUserRevokeRoleRequest { name: user, role }: AuthUserRevokeRoleRequest,
 ) -> Result<AuthUserRevokeRoleResponse, Status> {
-    let revoked = AccessChange::RevokeRole { user: request.name, role: request.role };
-    Ok(AuthUserRevokeRoleResponse { header: change(call, revoked).await? })
+    require(roles_of(&*administer(&mut call).await?, &user)?.contains(&role), AccessError::RoleNotGranted)?;
+    Ok(AuthUserRevokeRoleResponse { header: change(call, AccessChange::RevokeRole { user, role }).await? })
 }
 
-pub(crate) async fn add_role(call: Call, request: AuthRoleAddRequest) -> Result<AuthRoleAddResponse, Status> {
+pub(crate) async fn add_role(
+    mut call: Call,
+    request: AuthRoleAddRequest,
+) -> Result<AuthRoleAddResponse, Status> {
+    administer(&mut call).await?;
     if request.name.is_empty() {
         return Err(errors::invalid("etcdserver: role name is empty"));
     }
@@ -148,36 +221,42 @@ pub(crate) async fn add_role(call: Call, request: AuthRoleAddRequest) -> Result<
 }
 
 pub(crate) async fn remove_role(
-    call: Call,
-    request: AuthRoleDeleteRequest,
+    mut call: Call,
+    AuthRoleDeleteRequest { role: name }: AuthRoleDeleteRequest,
 ) -> Result<AuthRoleDeleteResponse, Status> {
-    Ok(AuthRoleDeleteResponse {
-        header: change(call, AccessChange::RemoveRole { name: request.role }).await?,
-    })
+    let access = administer(&mut call).await?;
+    if name != ROOT {
+        permissions_of(&access, &name)?;
+    }
+    Ok(AuthRoleDeleteResponse { header: change(call, AccessChange::RemoveRole { name }).await? })
 }
 
 pub(crate) async fn roles(mut call: Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse, Status> {
     let (header, list) = list(&mut call).await?;
+    call.api.check_operator().await?;
     Ok(AuthRoleListResponse { header, roles: list.roles.into_iter().map(|(name, _)| name).collect() })
 }
 
 pub(crate) async fn role(mut call: Call, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse, Status> {
     let (header, list) = list(&mut call).await?;
-    let permissions = match list.roles.into_iter().find(|(name, _)| *name == request.role) {
-        _ if request.role == ROOT => vec![Permission { read: true, write: true, ..Permission::default() }],
-        Some((_, permissions)) => permissions,
-        None => return Err(errors::failed("etcdserver: role name not found")),
+    let Some((_, permissions)) = list.roles.into_iter().find(|(name, _)| *name == request.role) else {
+        call.api.check_operator().await?;
+        return Err(errors::access(AccessError::RoleUnknown));
     };
     Ok(AuthRoleGetResponse { header, perm: permissions.into_iter().map(theirs).collect() })
 }
 
 pub(crate) async fn permit(
-    call: Call,
+    mut call: Call,
     request: AuthRoleGrantPermissionRequest,
 ) -> Result<AuthRoleGrantPermissionResponse, Status> {
+    let access = administer(&mut call).await?;
     let theirs = request.perm.ok_or_else(|| errors::invalid("etcdserver: permission not given"))?;
     let (start, end) = range(&theirs.key, &theirs.range_end);
-    let kind = theirs.perm_type();
+    let has_keys = !theirs.key.is_empty() && (end.is_empty() || theirs.key < end);
+    let kind = authpb::permission::Type::try_from(theirs.perm_type).ok().filter(|_| has_keys);
+    let kind = kind.ok_or_else(errors::invalid_management)?;
+    permissions_of(&access, &request.name)?;
     let (read, write) = (kind != authpb::permission::Type::Write, kind != authpb::permission::Type::Read);
     let permitted =
         AccessChange::Permit { role: request.name, permission: Permission { start, end, read, write } };
@@ -185,9 +264,11 @@ pub(crate) async fn permit(
 }
 
 pub(crate) async fn forbid(
-    call: Call,
+    mut call: Call,
     request: AuthRoleRevokePermissionRequest,
 ) -> Result<AuthRoleRevokePermissionResponse, Status> {
+    permissions_of(&*administer(&mut call).await?, &request.role)?;
+    require(!request.key.is_empty(), AccessError::PermissionUnknown)?;
     let (start, end) = range(&request.key, &request.range_end);
     let forbidden = AccessChange::Forbid { role: request.role, start, end };
     Ok(AuthRoleRevokePermissionResponse { header: change(call, forbidden).await? })

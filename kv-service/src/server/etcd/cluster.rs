@@ -84,6 +84,7 @@ pub(crate) async fn update(
     mut call: Call,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, Status> {
+    call.api.check_operator().await?;
     let peer = peer_port(&call.api.service, &request.peer_ur_ls)?;
     edit(&mut call, Edit::Move { id: member_id(request.id)?, peer }).await?;
     let (header, members) = members(&mut call).await?;
@@ -95,6 +96,7 @@ pub(crate) async fn promote(
     mut call: Call,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, Status> {
+    call.api.check_operator().await?;
     edit(&mut call, Edit::Promote { id: member_id(request.id)? }).await?;
     let (header, members) = members(&mut call).await?;
     Ok(MemberPromoteResponse { header: Some(header), members })

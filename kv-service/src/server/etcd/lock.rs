@@ -26,7 +26,7 @@ use kv_client::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, Unlock
 use kv_client::protocol::{Answer, Body, WatchQuery};
 use tokio::time::{Instant, sleep};
 
-use candidate::win;
+use candidate::{lease_or_new, win};
 
 use super::kv;
 use super::watch::events;
@@ -37,30 +37,40 @@ use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 
+/// Whether a path of gRPC or JSON belongs to these calls.
+pub(crate) fn serves(path: &str) -> bool {
+    ["/v3lockpb.", "/v3electionpb.", "/lock/", "/election/"].iter().any(|service| path.contains(service))
+}
+
+/// In etcd, each error of these calls has the code `Unknown`, so clients tell them apart by their texts. A temporary
+/// error keeps its code, with which clients repeat the call.
+pub(crate) fn as_in_etcd(status: Status) -> Status {
+    let is_temporary = errors::is_temporary(&status) || status.code == Code::DeadlineExceeded;
+    if is_temporary { status } else { Status { code: Code::Unknown, ..status } }
+}
+
 pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
-    let (header, LeaderKey { key, .. }) = win(call, request.name, request.lease, Bytes::new()).await?;
+    let (header, LeaderKey { key, .. }) =
+        win(call, request.name, request.lease, Bytes::new()).await.map_err(as_in_etcd)?;
     Ok(LockResponse { header: Some(header), key })
 }
 
 pub(crate) async fn unlock(mut call: Call, request: UnlockRequest) -> Result<UnlockResponse, Status> {
-    let served = call.run(Transaction::of(Operation::delete(&request.key))).await?;
+    let served = call.run(Transaction::of(Operation::delete(&request.key))).await.map_err(as_in_etcd)?;
     Ok(UnlockResponse { header: Some(served.header) })
 }
 
 pub(crate) async fn campaign(call: Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
-    let (header, leader) = win(call, request.name, request.lease, request.value).await?;
+    let (header, leader) = win(call, request.name, request.lease, request.value).await.map_err(as_in_etcd)?;
     Ok(CampaignResponse { header: Some(header), leader: Some(leader) })
 }
 
 pub(crate) async fn proclaim(mut call: Call, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
     let leader = request.leader.ok_or_else(no_leader_key)?;
-    let put = Put {
-        key: &leader.key,
-        value: Some(&request.value),
-        lease: Some(leader.lease.cast_unsigned()),
-        previous: false,
-    };
-    let served = call.run(Transaction::of(Operation::Put(put)).when(holds(&leader))).await?;
+    let lease = lease_or_new(&mut call, leader.lease).await.map_err(as_in_etcd)?;
+    let put = Put { key: &leader.key, value: Some(&request.value), lease: Some(lease), previous: false };
+    let served =
+        call.run(Transaction::of(Operation::Put(put)).when(holds(&leader))).await.map_err(as_in_etcd)?;
     match served.answer.succeeded {
         true => Ok(ProclaimResponse { header: Some(served.header) }),
         false => Err(Status::new(Code::Unknown, "election: not leader")),
@@ -70,11 +80,11 @@ pub(crate) async fn proclaim(mut call: Call, request: ProclaimRequest) -> Result
 pub(crate) async fn resign(mut call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or_else(no_leader_key)?;
     let delete = Transaction::of(Operation::delete(&leader.key)).when(holds(&leader));
-    Ok(ResignResponse { header: Some(call.run(delete).await?.header) })
+    Ok(ResignResponse { header: Some(call.run(delete).await.map_err(as_in_etcd)?.header) })
 }
 
 pub(crate) async fn leader(mut call: Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
-    let Served { answer, header, .. } = first(&mut call, &request.name).await?;
+    let Served { answer, header, .. } = first(&mut call, &request.name).await.map_err(as_in_etcd)?;
     let record = answer.ok_or_else(|| Status::new(Code::Unknown, "election: no leader"))?;
     Ok(LeaderResponse { header: Some(header), kv: Some(kv::pair(record)) })
 }
@@ -92,7 +102,7 @@ pub(crate) async fn observe(api: Arc<Api>, mut requests: Requests, answers: Answ
     loop {
         let Err(status) = follow(&api, &name, &answers, &mut sent).await;
         if !is_repeatable(&status) {
-            return Err(status);
+            return Err(as_in_etcd(status));
         }
         sleep(FAILED_STEP_BACKOFF).await;
     }
@@ -148,7 +158,7 @@ fn holds(leader: &LeaderKey) -> Comparison<'_> {
 }
 
 fn no_leader_key() -> Status {
-    errors::invalid("\"leader\" field must be provided")
+    Status::new(Code::Unknown, "\"leader\" field must be provided")
 }
 
 /// Returns the query for the oldest candidate, which is the current leader.

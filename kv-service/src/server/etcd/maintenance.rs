@@ -1,13 +1,15 @@
 //! Calls that show the state of one node: status, alarms, hashes and snapshots.
 
 use bytes::Bytes;
+use kv_client::command::Outcome;
 use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction;
+use kv_client::etcd::etcdserverpb::downgrade_request::DowngradeAction;
 use kv_client::etcd::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-    DowngradeInfo, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
-    MoveLeaderResponse, StatusRequest, StatusResponse,
+    DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
+    HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
-use kv_client::protocol::{Answer, Body, NodeStatus};
+use kv_client::protocol::{Answer, Body, MoveRefusal, NodeStatus, Refusal};
 
 use super::ETCD_VERSION;
 use super::cluster::id;
@@ -28,8 +30,10 @@ pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusRes
     let (served, status) = node_status(&mut call).await?;
     let NodeStatus { log, store, members, node_id, leader_id, note, .. } = status;
     let bytes = call.api.service.used_bytes().await.cast_signed();
-    let describe =
-        |alarm: Alarm| format!("memberID:{} alarm:{} ", alarm.member, alarm_type(alarm.kind).as_str_name());
+    let describe = |alarm: Alarm| match (alarm.member, alarm_type(alarm.kind).as_str_name()) {
+        (0, kind) => format!("alarm:{kind} "),
+        (member, kind) => format!("memberID:{member} alarm:{kind} "),
+    };
     let alarms = call.api.service.alarms().into_iter().map(describe);
     let no_leader = leader_id.is_none().then(|| errors::no_leader().text.into_owned());
     Ok(StatusResponse {
@@ -110,7 +114,8 @@ async fn disarm(call: &mut Call, named: Alarm) -> Result<Option<Alarm>, Status> 
 }
 
 /// Does nothing, because the store has no file that could be fragmented.
-pub(crate) async fn defragment(_: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
+pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
+    call.api.check_operator().await?;
     Ok(DefragmentResponse { header: None })
 }
 
@@ -123,6 +128,15 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Sta
 /// revision.
 pub(crate) async fn hash_kv(mut call: Call, request: HashKvRequest) -> Result<HashKvResponse, Status> {
     let revision = u64::try_from(request.revision).unwrap_or(0);
+    // The service waits for a future revision, and etcd refuses it.
+    if request.revision > call.header().await?.revision {
+        call.api.check_operator().await?;
+        call.catch_up().await?;
+        let newest = call.header().await?.revision.cast_unsigned();
+        if revision > newest {
+            return Err(errors::outcome(Outcome::FutureRevision { newest }));
+        }
+    }
     let served = call.ask(Body::Hash { revision }).await?;
     let Answer::Hash { hash, revision, oldest } = served.answer else { return Err(unexpected()) };
     Ok(HashKvResponse {
@@ -138,6 +152,22 @@ pub(crate) async fn move_leader(
     mut call: Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
-    call.ask(Body::MoveLeader { to: Some(request.target_id) }).await?;
-    Ok(MoveLeaderResponse { header: Some(call.header().await?) })
+    let moved = call.ask(Body::MoveLeader { to: Some(request.target_id) }).await;
+    let leads_already =
+        errors::refused(&Refusal::LeaderNotMoved(MoveRefusal::LeadsAlready { id: request.target_id }));
+    match moved {
+        Err(status) if status != leads_already => Err(status),
+        _ => Ok(MoveLeaderResponse { header: None }),
+    }
+}
+
+/// Refuses each request as etcd does in a cluster that has no version to return to.
+pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<DowngradeResponse, Status> {
+    call.api.check_operator().await?;
+    let numbers: Result<Vec<u64>, _> = request.version.split('.').map(str::parse).collect();
+    Err(match (request.action(), numbers.map(|numbers| numbers.len())) {
+        (DowngradeAction::Cancel, _) => errors::failed("etcdserver: no inflight downgrade job"),
+        (_, Ok(2 | 3)) => errors::invalid("etcdserver: invalid downgrade target version"),
+        _ => errors::invalid("etcdserver: wrong downgrade target version format"),
+    })
 }

@@ -108,9 +108,10 @@ pub(crate) fn refused(refusal: &Refusal) -> Status {
         Refusal::MembersUnchanged(ChangeRefusal::TooEarly | ChangeRefusal::InProgress { .. }) => {
             change_in_progress()
         }
-        Refusal::MembersUnchanged(ChangeRefusal::NoVoter) => {
-            failed("etcdserver: re-configuration failed due to not enough started members")
-        }
+        Refusal::MembersUnchanged(ChangeRefusal::NoVoter) => Status::new(
+            Code::Unknown,
+            "etcdserver: re-configuration failed due to not enough started members",
+        ),
         Refusal::LeaderNotMoved(MoveRefusal::NotVoter { .. }) => {
             Status::new(Code::FailedPrecondition, "etcdserver: bad leader transferee")
         }
@@ -137,6 +138,11 @@ pub(crate) fn failed(text: &'static str) -> Status {
     Status::new(Code::FailedPrecondition, text)
 }
 
+/// The error for an invalid permission, and for a change that would leave no administrator.
+pub(crate) fn invalid_management() -> Status {
+    invalid("etcdserver: invalid auth management")
+}
+
 /// Converts an error of access control to an error of etcd.
 pub(crate) fn access(error: AccessError) -> Status {
     match error {
@@ -154,7 +160,7 @@ pub(crate) fn access(error: AccessError) -> Status {
         AccessError::PermissionUnknown => failed("etcdserver: permission is not granted to the role"),
         AccessError::NoRootUser => failed("etcdserver: root user does not exist"),
         AccessError::NoRootRole => failed("etcdserver: root user does not have root role"),
-        AccessError::RootNeeded => invalid("etcdserver: invalid auth management"),
+        AccessError::RootNeeded => invalid_management(),
         other => Status::new(Code::Unknown, other.to_string()),
     }
 }

@@ -31,7 +31,7 @@ async fn add_user(grpc: &Grpc, name: &str, role: &str) {
         .expect("root may do this");
 }
 
-async fn token(grpc: &Grpc, name: &str, password: &str) -> Result<String, Failed> {
+pub(super) async fn token(grpc: &Grpc, name: &str, password: &str) -> Result<String, Failed> {
     let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
     let answer: AuthenticateResponse = grpc.call("etcdserverpb.Auth/Authenticate", request).await?;
     Ok(answer.token)
@@ -113,7 +113,7 @@ async fn users_and_roles_work_as_in_etcd() {
 
 /// Enables access control. Returns clients of `root`, and of a user who may use the keys in `app/`, and may only
 /// write the keys in `log/`.
-async fn restrict(grpc: &Grpc) -> (Grpc, Grpc) {
+pub(super) async fn restrict(grpc: &Grpc) -> (Grpc, Grpc) {
     add_user(grpc, "root", "root").await;
     let request = AuthRoleAddRequest { name: "app".to_owned() };
     grpc.call::<_, AuthRoleAddResponse>("etcdserverpb.Auth/RoleAdd", request).await.expect("a new role");

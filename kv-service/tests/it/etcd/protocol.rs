@@ -169,7 +169,6 @@ async fn each_call_accepts_the_headers_of_old_clients_on_every_request() {
         // A message that cannot be decoded ends each call, and only the call's handler can report it.
         let (message, expected): (&[u8], _) = match path.rsplit('/').next() {
             Some("Put" | "Range" | "Snapshot") => (b"\0\0\0\0\x03\n\x01a", "grpc-status\x010"),
-            Some("Downgrade") => (b"", "unknown method Downgrade"),
             _ => (b"\0\0\0\0\x01\xff", "the request is not valid"),
         };
         frame(&mut output, HEADERS, END_HEADERS, stream, &old_headers(stream, &format!("/{path}")));

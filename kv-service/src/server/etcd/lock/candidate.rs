@@ -56,9 +56,10 @@ pub(super) async fn win(
     // The call can wait indefinitely, so it counts like a stream.
     let _memory = call.api.reserve(Use::Open, CANDIDATE_COST_BYTES + call.share.bytes())?;
     call.share = Share::none();
-    let own_lease = lease.cast_unsigned();
-    let lease = if own_lease == 0 { grant(&mut call).await? } else { own_lease };
-    let key = [&prefix(&name)[..], format!("{lease:x}").as_bytes()].concat().into();
+    let (has_own_lease, lease) = (lease != 0, lease_or_new(&mut call, lease).await?);
+    // etcd's library formats the id as a signed number.
+    let (sign, digits) = (if lease.cast_signed() < 0 { "-" } else { "" }, lease.cast_signed().unsigned_abs());
+    let key = [&prefix(&name)[..], format!("{sign}{digits:x}").as_bytes()].concat().into();
     let candidate = Candidate { api: Arc::clone(&call.api), name, key, value, lease };
     let (mut claim, needs) = (None, Needs { leader: call.needs_leader, changes: true });
     let waiting = async {
@@ -78,7 +79,7 @@ pub(super) async fn win(
     let result = call.api.while_serving(needs, waiting).await;
     // After `Unavailable`, the client repeats its call with the same lease, and finds its place again.
     let keeps_key =
-        result.as_ref().err().is_none_or(|status| status.code == Code::Unavailable && own_lease != 0);
+        result.as_ref().err().is_none_or(|status| status.code == Code::Unavailable && has_own_lease);
     if let Some(claim) = claim.as_mut().filter(|_| keeps_key) {
         claim.may_delete = false;
     }
@@ -87,7 +88,11 @@ pub(super) async fn win(
     Ok((header, LeaderKey { name, key, rev: created.cast_signed(), lease: lease.cast_signed() }))
 }
 
-async fn grant(call: &mut Call) -> Result<u64, Status> {
+/// Grants a lease if the client names none, so that its key does not stay for ever.
+pub(super) async fn lease_or_new(call: &mut Call, lease: i64) -> Result<u64, Status> {
+    if lease != 0 {
+        return Ok(lease.cast_unsigned());
+    }
     match call.apply(&Command::GrantLease { lease: 0, ttl_ms: DEFAULT_CANDIDATE_TTL_MS }).await?.answer {
         Outcome::LeaseGranted { lease } => Ok(lease),
         other => Err(errors::outcome(other)),
@@ -124,7 +129,7 @@ impl Candidate {
                 }
                 // Another call has written the key.
                 (None, Some(own)) if own.create_revision == created => {}
-                _ => return Err(self.lost()),
+                _ => return Err(lost()),
             }
         }
         let reclaims = claim.as_mut().map(|replaced| {
@@ -152,7 +157,7 @@ impl Candidate {
             .extend(reclaims.map(|created| Comparison::equal(&self.key, Target::CreateRevision(created))));
         let served = Call::within(&self.api).run(write).await?;
         if !served.answer.succeeded {
-            return Err(self.lost());
+            return Err(lost());
         }
         let [OperationResult::Put { previous }, OperationResult::Page(first)] = &served.answer.results[..]
         else {
@@ -164,11 +169,6 @@ impl Candidate {
         // If the key existed and is the oldest one, another call may have won it.
         let may_delete = previous.is_none() || !is_first;
         Ok((Claim { candidate: self, created, written, may_delete }, is_first.then_some(served.header)))
-    }
-
-    /// The error for a candidate whose key is gone.
-    fn lost(&self) -> Status {
-        errors::outcome(Outcome::LeaseUnknown { lease: self.lease })
     }
 
     /// Deletes the key if its last write is the one at the revision `written`.
@@ -190,6 +190,11 @@ impl Candidate {
             tracing::debug!(error = %status.text, "cannot remove a candidate; its key stays until its lease ends");
         }
     }
+}
+
+/// The error for a candidate whose key is gone.
+fn lost() -> Status {
+    Status::new(Code::Unknown, "mutex: session is expired")
 }
 
 impl Drop for Claim {

@@ -110,7 +110,7 @@ async fn wrong_changes_get_the_errors_of_etcd() {
         Err(failed(9, "etcdserver: too many learner members in cluster"))
     );
     assert!(!add(&grpc, peer(2), false).await.unwrap().is_learner);
-    let too_few = failed(9, "etcdserver: re-configuration failed due to not enough started members");
+    let too_few = failed(2, "etcdserver: re-configuration failed due to not enough started members");
     assert_eq!(add(&grpc, peer(3), false).await.unwrap_err(), too_few);
     assert_eq!(remove(&grpc, id_of(&cluster.nodes[0]).await).await, Err(too_few));
     for id in [0, 1] {
