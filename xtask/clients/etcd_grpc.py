@@ -44,7 +44,7 @@ def message_classes() -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         output = pathlib.Path(folder, "descriptors")
         options = [f"--proto_path={DEFINITIONS}", f"--descriptor_set_out={output}", "--include_imports"]
-        files = ["lease.proto", "store.proto", "watch.proto"]
+        files = sorted(path.name for path in DEFINITIONS.glob("*.proto"))
         subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, *files], check=True)
         descriptors = descriptor_pb2.FileDescriptorSet.FromString(output.read_bytes())
     return dict(message_factory.GetMessages(descriptors.file))
@@ -59,8 +59,13 @@ def channel(address: str) -> Any:
 def method(path: str) -> tuple[str, Callable[[Json], Any], Callable[[bytes], Any]]:
     """Returns the gRPC path of a call, and the functions that convert its requests and responses."""
     route, name = METHODS[path]
-    request_class = message_classes()[f"etcdserverpb.{name}Request"]
-    response_class = message_classes()[f"etcdserverpb.{name}Response"]
+    return typed_method(f"/etcdserverpb.{route}", f"etcdserverpb.{name}")
+
+
+def typed_method(route: str, name: str) -> tuple[str, Callable[[Json], Any], Callable[[bytes], Any]]:
+    """Like `method`, for a gRPC path and the start of the full names of its two messages."""
+    request_class = message_classes()[f"{name}Request"]
+    response_class = message_classes()[f"{name}Response"]
 
     def serialize(request: Json) -> Any:
         fields = encode(request)  # type: ignore[no-untyped-call]
@@ -69,7 +74,7 @@ def method(path: str) -> tuple[str, Callable[[Json], Any], Callable[[bytes], Any
     def parse(data: bytes) -> Any:
         return json_format.MessageToDict(response_class.FromString(data), preserving_proto_field_name=True)
 
-    return f"/etcdserverpb.{route}", serialize, parse
+    return route, serialize, parse
 
 
 def refusal(error: Any) -> Json:

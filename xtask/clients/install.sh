@@ -2,6 +2,7 @@
 # Installs real clients of etcd in the current folder, from the registries that this machine uses.
 # Each client has its own folder. If a client cannot be installed, its folder is missing.
 # With the argument etcd-newest, installs only the server that `cargo xtask bench --etcd` measures.
+# With the argument kubernetes-source, installs only what `cargo xtask test --conformance` compiles.
 set -uo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
@@ -16,19 +17,30 @@ provide() {
     fi
 }
 
-# Unpacks the packages $3… of the Debian release $2 in the folder $1, without installing them.
-unpack() {
+# Enters the folder $1, and sets `options` so that apt uses the Debian release $2, as if nothing were installed.
+use_release() {
     cd "$1"
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Identifier: Packages' 'Label: Debian' | head -n 1)
     echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $2 main" > sources.list
     mkdir -p lists/partial cache/archives/partial
+    touch status
     options=(-o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=/dev/null
-        -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD/cache")
+        -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD/cache" -o "Dir::State::status=$PWD/status")
     apt-get "${options[@]}" update
-    apt-get "${options[@]}" download "${@:3}"
+}
+
+# Unpacks these packages in the current folder, without installing them.
+extract() {
+    apt-get "${options[@]}" download "$@"
     for package in *.deb; do dpkg -x "$package" .; done
+    rm -r lists cache ./*.deb
+}
+
+# Unpacks the programs of the packages $3… of the Debian release $2 in the folder $1.
+unpack() {
+    use_release "$1" "$2"
+    extract "${@:3}"
     mv usr/bin bin
-    rm -r lists cache
 }
 
 etcd_3_4() { unpack "$1" bookworm etcd-client; }
@@ -63,6 +75,23 @@ postgresql() {
     ln -s "$(dirname "$(ls /usr/lib/postgresql/*/bin/initdb | tail -n 1)")" "$1/bin"
 }
 
+# Go, and the sources of Kubernetes' API server with the libraries that its storage tests import.
+kubernetes_source() {
+    use_release "$1" sid
+    unused='google-api-dev|google-cloud-dev|aws-sdk|arrow|gonum|mongo|x-tools$|go-github'
+    mapfile -t packages < <(apt-get "${options[@]}" --simulate --no-install-recommends install \
+        golang-go golang-etcd-server-dev golang-k8s-apiserver-dev | awk '/^Inst golang-/ { print $2 }' | grep -Ev "$unused")
+    version=$(apt-cache "${options[@]}" show golang-k8s-apiserver-dev | sed -n 's/^Version: //p')
+    extract "${packages[@]}"
+    ln -s usr/lib/go-1.* go
+    echo "$version" > version
+}
+
+if [ "${1-}" = kubernetes-source ]; then
+    [ -e kubernetes-source/version ] || rm -rf kubernetes-source
+    provide kubernetes-source kubernetes_source
+    exit 0
+fi
 if [ "${1-}" = etcd-newest ]; then
     # An interrupted download leaves a folder without the program.
     [ -x etcd-newest/bin/etcd ] || rm -rf etcd-newest
@@ -72,6 +101,7 @@ fi
 provide etcd-3.4 etcd_3_4
 provide etcd-3.4-server etcd_3_4_server
 provide etcd-3.5 etcd_3_5
+provide etcd-newest etcd_newest
 provide python python
 provide grpc grpc
 provide postgresql postgresql

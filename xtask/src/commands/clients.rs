@@ -39,7 +39,7 @@ pub(crate) struct ClientArgs {
     /// Duration of the comparison of kvd with etcd over JSON; the one over gRPC takes half as long
     #[arg(long, default_value_t = 30, requires = "clients")]
     seconds: u64,
-    /// First seed of the comparison, to repeat it [default: a random number]
+    /// First seed of the comparisons, to repeat them [default: a random number]
     #[arg(long, requires = "clients")]
     seed: Option<u64>,
 }
@@ -53,7 +53,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 16] = [
+const CLIENTS: [Client; 17] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -72,6 +72,8 @@ const CLIENTS: [Client; 16] = [
         program: "kubernetes_switch_test.py",
         needs: &["etcd-3.5", "kubernetes"],
     },
+    // Before 3.5.28, etcd lets each client raise alarms and move the leader.
+    Client { name: "administration", program: "administration_test.py", needs: &["etcd-newest", "grpc"] },
     Client { name: "comparison", program: "comparison.py", needs: &["etcd-3.5"] },
     Client { name: "comparison-grpc", program: "comparison.py", needs: &["etcd-3.5", "grpc"] },
 ];
@@ -101,6 +103,7 @@ impl ClientArgs {
         let options = match client.name {
             "comparison" => vec![format!("--seconds={}", self.seconds)],
             "comparison-grpc" => vec![format!("--seconds={}", self.grpc_seconds()), "--grpc".to_owned()],
+            "administration" => Vec::new(),
             _ => return Vec::new(),
         };
         let seed = self.seed.iter().map(|seed| format!("--seed={seed}"));

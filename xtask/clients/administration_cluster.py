@@ -1,0 +1,111 @@
+"""One side of the comparison in `administration_test`: a cluster of etcd or of kvd, with the same flags.
+
+Ids and addresses differ between the sides. So requests and responses contain symbols such as `@n1` for the id
+of a member, and `@peer/n1` for its peer URL.
+"""
+
+import contextlib
+import json
+import re
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import Any
+
+# The environment in which mypy runs does not contain this library.
+import grpc  # type: ignore[import-untyped]
+from etcd_grpc import Json, channel, refusal, typed_method
+from etcd_json import LIMIT, encode
+from machines import until
+from nodes import free_address
+
+FOUNDERS = ("n1", "n2", "n3")
+PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb"}
+# The names of the messages, if they differ from the name of their call.
+MESSAGES = {"Observe": "Leader", "Compact": "Compaction"}
+
+
+def describe(call: str) -> tuple[str, str]:
+    """Returns the gRPC path of a call such as `Auth/UserAdd`, and the start of the names of its messages."""
+    service, name = call.split("/")
+    package = PACKAGES.get(service, "etcdserverpb")
+    prefix = "Auth" if service == "Auth" and not name.startswith("Auth") else ""
+    return f"/{package}.{call}", f"{package}.{prefix}{MESSAGES.get(name, name)}"
+
+
+class Cluster(contextlib.ExitStack):
+    """The processes end with the `with` statement. `program` is the start of their command line."""
+
+    def __init__(self, program: list[str]) -> None:
+        super().__init__()
+        self.program = program
+        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.symbols: dict[str, str] = {}
+        self.tokens: dict[str, str] = {}
+        # The member that gets the calls.
+        self.contact = "n1"
+        for name in (*FOUNDERS, "n4"):
+            for port in ("peer", "client"):
+                self.symbols[f"@{port}/{name}"] = f"http://{free_address()}"  # type: ignore[no-untyped-call]
+
+    def start(self, name: str, members: tuple[str, ...], state: str) -> None:
+        client, peer = self.symbols[f"@client/{name}"], self.symbols[f"@peer/{name}"]
+        flags = {
+            "name": name,
+            "data-dir": self.folder / name,
+            "listen-client-urls": client,
+            "advertise-client-urls": client,
+            "listen-peer-urls": peer,
+            "initial-advertise-peer-urls": peer,
+            "initial-cluster": ",".join(f"{other}={self.symbols[f'@peer/{other}']}" for other in members),
+            "initial-cluster-state": state,
+            "bcrypt-cost": 4,
+        }
+        with (self.folder / f"{name}.log").open("wb") as log:
+            words = [*self.program, *(f"--{flag}={value}" for flag, value in flags.items())]
+            process = self.enter_context(subprocess.Popen(words, stdout=log, stderr=log))
+        self.callback(process.kill)
+
+    def log(self, name: str) -> str:
+        return (self.folder / f"{name}.log").read_text(errors="replace")
+
+    def await_start(self, name: str) -> None:
+        until(
+            f"{self.program[0]}: {name} is ready", lambda: "ready to serve client requests" in self.log(name)
+        )
+
+    def await_founders(self) -> None:
+        for name in FOUNDERS:
+            self.await_start(name)
+        members = self.send("Cluster/MemberList", {"linearizable": True}, "")["members"]
+        self.symbols.update({f"@{member['name']}": member["ID"] for member in members})
+
+    def send(self, call: str, request: Json, caller: str) -> Json:
+        """Returns the response or the error. Of a stream, returns the last message; of `Observe`, the first."""
+        text = json.dumps(encode(request))  # type: ignore[no-untyped-call]
+        text = re.sub(r'"(@[\w/]+)"', lambda found: json.dumps(self.symbols[found[1]]), text)
+        address = self.symbols[f"@client/{self.contact}"].removeprefix("http://")
+        metadata = [("token", self.tokens[caller])] if caller in self.tokens else []
+        method = channel(address).unary_stream(*typed_method(*describe(call)))
+        responses = method(json.loads(text), timeout=LIMIT, metadata=metadata)
+        last: Json = {}
+        try:
+            for last in responses:
+                if call == "Election/Observe":
+                    responses.cancel()
+                    return last
+        except grpc.RpcError as error:
+            error.add_note(f"{self.program[0]}: {call} {request} as {caller}")
+            return dict(refusal(error))
+        return last
+
+    def with_symbols(self, response: Json) -> Any:
+        text = json.dumps(response)
+        for symbol, value in self.symbols.items():
+            text = re.sub(rf"\b{re.escape(value)}\b", symbol, text)
+        return json.loads(text)
+
+    def leader(self) -> str:
+        """The name of the leader that the contact knows, or an empty text."""
+        status = self.with_symbols(self.send("Maintenance/Status", {}, "root"))
+        return str(status.get("leader", "")).removeprefix("@")

@@ -1,0 +1,81 @@
+"""The differences between etcd and kvd that `administration_test` accepts. `docs/etcd.md` explains each one."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from etcd_grpc import Json
+
+DENIED = "etcdserver: permission denied"
+LOGIN_ERRORS = ("etcdserver: user name is empty", "etcdserver: invalid auth token")
+LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
+
+# The comparison corrects the expected response for these differences, or sends no request that shows them.
+AUTH_REVISION = "The revision of the users and roles"
+REPEATED_LOCK = "A repeated Lock or Campaign"
+CAMPAIGN_HEADER = "The header of Campaign"
+PERMISSIONS = "Permissions with the same key"
+URL_ORDER = "The order of peer URLs"
+UPDATED_LEARNER = "MemberUpdate of a learner"
+UNSTARTED_VOTERS = "A learner beside unstarted voters"
+CORRECTED = (
+    *(AUTH_REVISION, REPEATED_LOCK, CAMPAIGN_HEADER, PERMISSIONS),
+    *(URL_ORDER, UPDATED_LEARNER, UNSTARTED_VOTERS),
+)
+
+
+@dataclass(frozen=True)
+class Case:
+    """A request whose responses differ."""
+
+    call: str
+    request: Json
+    etcd: Json
+    kvd: Json
+    # Whether the last password of the user in the request is none, an empty one, or one that etcd has ignored.
+    lacks_password: bool
+
+    @property
+    def errors(self) -> tuple[str, str]:
+        return self.etcd.get("message", ""), self.kvd.get("message", "")
+
+
+def checks_login_first(case: Case) -> bool:
+    """Both refuse the request, but etcd looks at its arguments before the login."""
+    calls = ("Cluster/MemberAdd", "Auth/UserGet", "Lock/Unlock", "Election/Proclaim", "Election/Resign")
+    reasons = ("URLs are invalid", "user name not found", "key is not provided", "field must be provided")
+    theirs, ours = case.errors
+    return case.call in calls and theirs.endswith(reasons) and ours in LOGIN_ERRORS
+
+
+def has_no_password(case: Case) -> bool:
+    """etcd reveals that the user exists, accepts the empty password, or has ignored a new password."""
+    if case.call != "Auth/Authenticate" or not case.lacks_password:
+        return False
+    return case.errors[1] == LOGIN_FAILED or ("token" in case.kvd and case.request["password"] != "")
+
+
+def hides_error(case: Case) -> bool:
+    return case.call == "Election/Observe" and not case.etcd and case.errors[1] in (DENIED, *LOGIN_ERRORS)
+
+
+def is_corrected_in_3_6(case: Case) -> bool:
+    theirs, ours = case.errors
+    match case.call:
+        case "Maintenance/Status":
+            return theirs == DENIED and not ours
+        case "Cluster/MemberUpdate":
+            return theirs.endswith("member not found") and ours.endswith("URLs are invalid")
+        case "Cluster/MemberPromote":
+            return theirs.endswith("in sync with leader") and ours.endswith(
+                "can only promote a learner member"
+            )
+    is_raw = case.call.startswith("Maintenance/") and theirs.startswith("auth: ")
+    return is_raw and ours == theirs.replace("auth: ", "etcdserver: ")
+
+
+ACCEPTED: dict[str, Callable[[Case], bool]] = {
+    "A call without a login": checks_login_first,
+    "A user without a password": has_no_password,
+    "Observe without permission": hides_error,
+    "Corrections of later releases": is_corrected_in_3_6,
+}
