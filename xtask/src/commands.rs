@@ -8,6 +8,7 @@ pub(crate) mod clients;
 pub(crate) mod cluster_down;
 pub(crate) mod cluster_status;
 pub(crate) mod cluster_up;
+pub(crate) mod conformance;
 pub(crate) mod cont;
 pub(crate) mod crate_files;
 pub(crate) mod env;

@@ -3,14 +3,14 @@
 
 mod output;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 use std::{env, thread};
 
 use anyhow::{Result, ensure};
 
-use crate::commands::{bugs, clients, crate_files, library, package, sim, upgrade};
+use crate::commands::{bugs, clients, conformance, crate_files, library, package, sim, upgrade};
 use crate::{build, command, help, parallel, workspace};
 
 /// Most tests wait for disks, sockets and timeouts, so this many more tests run than there are cores. All tests share
@@ -28,6 +28,12 @@ pub(crate) struct Args {
     clients: clients::ClientArgs,
     #[command(flatten)]
     upgrade: upgrade::UpgradeArgs,
+    /// Run the storage tests of Kubernetes against kvd instead. Unpacks 1 GB of Debian's packages
+    #[arg(long, group = "programs", conflicts_with_all = ["clients", "packages", "arguments"])]
+    conformance: bool,
+    /// With --upgrade or --conformance, test the kvd and kvctl in this folder [default: build this tree]
+    #[arg(long, value_name = "DIR", requires = "programs")]
+    bin_dir: Option<PathBuf>,
     /// Build and run the program of docs/library.md instead, from the last commit
     #[arg(long)]
     library: bool,
@@ -40,6 +46,11 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// The folder with the `kvd` and the `kvctl` to test.
+    fn programs(&self) -> Result<PathBuf> {
+        self.bin_dir.as_ref().map_or_else(build::tested_programs, |dir| Ok(std::path::absolute(dir)?))
+    }
+
     /// Whether to run the simulation. It runs only if raft-core is among the tested crates and there are no
     /// extra arguments for `cargo test`.
     fn covers_simulation(&self) -> bool {
@@ -61,7 +72,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         return command::status(&mut workspace::cargo(["test", "--help"]));
     }
     if args.upgrade.upgrade {
-        return upgrade::run(&args.upgrade);
+        return upgrade::run(&args.upgrade, &args.programs()?);
+    }
+    if args.conformance {
+        return conformance::run(&args.programs()?);
     }
     if args.library {
         return library::run();
@@ -146,6 +160,8 @@ mod tests {
         let args = |packages: &[&str], arguments: &[&str]| Args {
             clients: clients::ClientArgs::default(),
             upgrade: upgrade::UpgradeArgs::default(),
+            conformance: false,
+            bin_dir: None,
             library: false,
             crate_files: false,
             packages: packages.iter().map(|&package| package.to_owned()).collect(),

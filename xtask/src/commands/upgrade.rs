@@ -11,7 +11,7 @@ mod release;
 mod subcommands;
 mod writers;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ use self::nodes::Nodes;
 use self::writers::Writers;
 use crate::cluster::LOOK_LIMIT;
 use crate::process::POLL;
-use crate::{build, command, workspace};
+use crate::{command, workspace};
 
 /// The client ports of the first node, and of the node that is restored from a backup.
 const BASE_PORT: u16 = 24301;
@@ -34,24 +34,18 @@ const LIMIT: Duration = Duration::from_mins(1);
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct UpgradeArgs {
     /// Test a rolling upgrade from the last release instead. Needs the git history
-    #[arg(long, conflicts_with_all = ["clients", "packages", "arguments"])]
+    #[arg(long, group = "programs", conflicts_with_all = ["clients", "packages", "arguments"])]
     pub(crate) upgrade: bool,
     /// Upgrade from this release
     #[arg(long, value_name = "VERSION", value_enum, default_value_t, requires = "upgrade")]
     from: release::Release,
-    /// Upgrade to the kvd and kvctl in this folder [default: build this tree]
-    #[arg(long, value_name = "DIR", requires = "upgrade")]
-    bin_dir: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &UpgradeArgs) -> Result<ExitCode> {
+/// `new` contains the `kvd` and the `kvctl` to which the test upgrades.
+pub(crate) fn run(args: &UpgradeArgs, new: &Path) -> Result<ExitCode> {
     let dir = workspace::target()?.join("upgrade");
     let old = release::build(args.from.commit(), &dir)?;
-    let new = match &args.bin_dir {
-        Some(bin_dir) => std::path::absolute(bin_dir)?,
-        None => build::tested_programs()?,
-    };
-    test(&dir, &old, &new).with_context(|| format!("upgrade (logs in {})", command::shown(&dir)))?;
+    test(&dir, &old, new).with_context(|| format!("upgrade (logs in {})", command::shown(&dir)))?;
     println!("the upgrade from {} passed", args.from.commit());
     Ok(ExitCode::SUCCESS)
 }

@@ -1,0 +1,169 @@
+//! `test --conformance`: runs the storage tests of Kubernetes' API server against `kvd`.
+//!
+//! `xtask/clients/install.sh` unpacks Go and the sources from Debian, and `kubernetes_server.go` replaces the tests'
+//! embedded etcd. The sources and the output of each test are in the folder `conformance` of the target folder.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{command, parallel, workspace};
+
+/// The packages below `pkg/storage`, each with the end of the names of its files whose tests run. The other tests of
+/// the cacher use mocks instead of a server.
+const SUITES: [(&str, &str); 2] = [("etcd3", "_test.go"), ("cacher", "/cacher_test.go")];
+const TEST_LIMIT: &str = "10m";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Passed,
+    Skipped,
+    Failed,
+}
+
+/// `bin_dir` contains `kvd`.
+pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
+    let dir = workspace::target()?.join("conformance");
+    let sources = Sources::install(&dir)?;
+    println!("golang-k8s-apiserver-dev {}", read(&sources.0.join("version"))?.trim());
+    let mut failed = Vec::new();
+    for (package, files) in SUITES {
+        let (program, folder) =
+            (dir.join(format!("{package}.test")), sources.package("storage").join(package));
+        command::run(sources.go().current_dir(&folder).args(["test", "-c", "-vet=off", "-o"]).arg(&program))?;
+        let names = tests_in(&folder, files)?;
+        let outcomes = parallel::map(&names, parallel::cores(), |_, name| {
+            let mut test = Command::new(&program);
+            test.current_dir(&folder).env("KVD", bin_dir.join("kvd"));
+            run_test(test, name, &dir.join(format!("{package}-{name}.log")))
+        });
+        let outcomes = outcomes.into_iter().collect::<Result<Vec<_>>>()?;
+        let count = |wanted| outcomes.iter().filter(|outcome| **outcome == wanted).count();
+        let (passed, skipped) = (count(Outcome::Passed), count(Outcome::Skipped));
+        println!("{package}: {passed} of {} tests passed, and {skipped} skipped themselves", names.len());
+        let failures = names.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Outcome::Failed);
+        failed.extend(failures.map(|(name, _)| format!("{package}-{name}")));
+    }
+    ensure!(
+        failed.is_empty(),
+        "these tests failed (logs in {}): {}",
+        command::shown(&dir),
+        failed.join(", ")
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The folder with the unpacked packages.
+struct Sources(PathBuf);
+
+impl Sources {
+    fn install(dir: &Path) -> Result<Self> {
+        let scripts = workspace::root().join("xtask/clients");
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        command::run(Command::new(scripts.join("install.sh")).arg("kubernetes-source").current_dir(dir))?;
+        let sources = Self(dir.join("kubernetes-source"));
+        ensure!(sources.0.exists(), "the sources are missing: see {}.log", command::shown(&sources.0));
+        let server = sources.package("storage/etcd3/testserver").join("test_server.go");
+        fs::copy(scripts.join("kubernetes_server.go"), &server)
+            .with_context(|| format!("cannot write {}", server.display()))?;
+        // The tests need one file of this package. The others import most of client-go, which compiles for minutes.
+        for file in files_in(&sources.package("util/flowcontrol"), ".go")? {
+            if !file.ends_with("apf_context.go") {
+                fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
+            }
+        }
+        Ok(sources)
+    }
+
+    fn package(&self, name: &str) -> PathBuf {
+        self.0.join("usr/share/gocode/src/k8s.io/apiserver/pkg").join(name)
+    }
+
+    /// The compiler, which uses only these sources.
+    fn go(&self) -> Command {
+        let mut go = Command::new(self.0.join("go/bin/go"));
+        let folders = [("GOROOT", "go"), ("GOPATH", "usr/share/gocode"), ("GOCACHE", "go-cache")];
+        go.envs(folders.map(|(name, folder)| (name, self.0.join(folder))));
+        go.envs([("GO111MODULE", "off"), ("CGO_ENABLED", "0"), ("GOPROXY", "off"), ("GOTOOLCHAIN", "local")]);
+        go
+    }
+}
+
+fn read(file: &Path) -> Result<String> {
+    fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
+}
+
+/// Returns the files of a folder whose paths have this end.
+fn files_in(folder: &Path, end: &str) -> Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
+    let paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    Ok(paths.into_iter().filter(|path| path.to_string_lossy().ends_with(end)).collect())
+}
+
+fn tests_in(folder: &Path, files: &str) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for file in files_in(folder, files)? {
+        names.extend(read(&file)?.lines().filter_map(test_name).map(str::to_owned));
+    }
+    ensure!(
+        !names.is_empty(),
+        "{} has no tests in *{files}: adapt this command to its layout",
+        folder.display()
+    );
+    names.sort();
+    Ok(names)
+}
+
+fn test_name(line: &str) -> Option<&str> {
+    let (name, parameter) = line.strip_prefix("func ")?.split_once('(')?;
+    (name.starts_with("Test") && parameter.contains("*testing.T)")).then_some(name)
+}
+
+/// Each test has its own process, because the tests change global feature gates.
+fn run_test(mut test: Command, name: &str, log: &Path) -> Result<Outcome> {
+    test.args(["-test.v", "-test.timeout", TEST_LIMIT, "-test.run", &format!("^{name}$")]);
+    let output = test.output().with_context(|| format!("cannot start `{}`", command::typed(&test)))?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    fs::write(log, &text).with_context(|| format!("cannot write {}", log.display()))?;
+    Ok(if output.status.success() { outcome(name, &text) } else { Outcome::Failed })
+}
+
+/// A process also succeeds if it has not run the test.
+fn outcome(name: &str, output: &str) -> Outcome {
+    let reports = |word: &str| output.lines().any(|line| line.starts_with(&format!("--- {word}: {name} (")));
+    match (reports("PASS"), reports("SKIP")) {
+        (true, _) => Outcome::Passed,
+        (_, true) => Outcome::Skipped,
+        _ => Outcome::Failed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_report_of_the_test_itself_counts() {
+        assert_eq!(outcome("TestA", "=== RUN TestA\n--- PASS: TestA (0.1s)\nPASS"), Outcome::Passed);
+        assert_eq!(outcome("TestA", "--- SKIP: TestA (0.1s)\nPASS"), Outcome::Skipped);
+        for output in [
+            "testing: warning: no tests to run\nPASS",
+            "    --- PASS: TestA/b (0.1s)",
+            "--- PASS: TestAB (1s)",
+        ] {
+            assert_eq!(outcome("TestA", output), Outcome::Failed, "{output}");
+        }
+    }
+
+    #[test]
+    fn helpers_and_the_main_function_are_no_tests() {
+        assert_eq!(test_name("func TestGet(t *testing.T) {"), Some("TestGet"));
+        for line in
+            ["func TestMain(m *testing.M) {", "func testSetup(t *testing.T) {", "// func TestA(t *testing.T)"]
+        {
+            assert_eq!(test_name(line), None, "{line}");
+        }
+    }
+}
