@@ -93,10 +93,10 @@ class Cluster(contextlib.ExitStack):
             for last in responses:
                 if call == "Election/Observe":
                     responses.cancel()
-                    return last
+                    return dict(last)
         except grpc.RpcError as error:
             error.add_note(f"{self.program[0]}: {call} {request} as {caller}")
-            return dict(refusal(error))
+            return refusal(error)
         return last
 
     def with_symbols(self, response: Json) -> Any:

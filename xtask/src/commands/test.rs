@@ -28,7 +28,7 @@ pub(crate) struct Args {
     clients: clients::ClientArgs,
     #[command(flatten)]
     upgrade: upgrade::UpgradeArgs,
-    /// Run the storage tests of Kubernetes against kvd instead. Unpacks 1 GB of Debian's packages
+    /// Run the storage tests of Kubernetes against kvd instead. Needs 2 GB for Go and the sources
     #[arg(long, group = "programs", conflicts_with_all = ["clients", "packages", "arguments"])]
     conformance: bool,
     /// With --upgrade or --conformance, test the kvd and kvctl in this folder [default: build this tree]

@@ -151,7 +151,7 @@ async fn a_call_at_a_paused_node_does_not_take_the_lock_again_that_its_retry_has
 
     slow.signal(Signal::CONT);
     let late = abandoned.await.unwrap();
-    assert!(late.is_err(), "{late:?}");
+    assert_eq!(late, Err(failed(2, "mutex: session is expired")));
     assert_eq!(candidates(&grpc).await, []);
 }
 
