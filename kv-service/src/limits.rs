@@ -136,8 +136,8 @@ pub(crate) const MIN_RESULT_RESERVATION_BYTES: usize = 128 << 10;
 /// A write reserves no more than the longest results of the native protocol.
 pub(crate) const MAX_RESULT_RESERVATION_BYTES: usize = MAX_RESULT_BYTES;
 
-/// The maximum number of requests that a connection repeats at the same time after `Busy`.
-pub(crate) const MAX_RETRIES_PER_CONNECTION: usize = 8;
+/// The maximum number of reads that a connection repeats at the same time for lack of memory.
+pub(crate) const MAX_READ_RETRIES_PER_CONNECTION: usize = 8;
 
 /// The longest pause before the node repeats a request that had no effect.
 pub(crate) const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(200);

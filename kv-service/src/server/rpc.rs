@@ -30,7 +30,7 @@ use tokio::sync::{Semaphore, watch};
 use kv_client::command::UserId;
 use raft_net::connector::Access;
 
-use crate::limits::MAX_RETRIES_PER_CONNECTION;
+use crate::limits::MAX_READ_RETRIES_PER_CONNECTION;
 use crate::service::{Client, Service, Share, Use};
 use policy::Policy;
 use status::{Code, Status};
@@ -83,7 +83,7 @@ pub(crate) struct Api {
     pub(super) client: Arc<Client>,
     /// How the memory of a partly received request counts.
     arriving: Use,
-    /// The requests that were refused with `Busy` take turns, so that they do not all run again at once.
+    /// The reads that were refused for their long answers take turns, so that they do not all run again at once.
     retries: Arc<Semaphore>,
     /// Becomes `true` when the node begins to stop.
     pub(super) stopping: watch::Receiver<bool>,
@@ -108,7 +108,7 @@ impl Api {
             _token: None,
             client,
             arriving: Use::Arriving,
-            retries: Arc::new(Semaphore::new(MAX_RETRIES_PER_CONNECTION)),
+            retries: Arc::new(Semaphore::new(MAX_READ_RETRIES_PER_CONNECTION)),
             stopping,
         }
     }

@@ -264,9 +264,9 @@ impl Account {
         }
     }
 
-    /// Whether three quarters of the budget are free, so that the node can spend memory that it does not need.
+    /// Whether the answers of all clients hold at most a quarter of the budget, so that one can be longer than necessary.
     pub(crate) fn has_spare_memory(&self) -> bool {
-        self.budget.used() <= self.budget.total() / 4
+        self.budget.used.sum(&[Use::Answers]) <= self.budget.total() / 4
     }
 
     pub(super) fn add(&self, purpose: Use, bytes: usize) {

@@ -110,6 +110,9 @@ impl Service {
             Forwarded::Done(answer, _) => decode_answer(answer).unwrap_or_else(unknown),
             Forwarded::Leads => return Route::Here,
             Forwarded::OldLeader => return Route::OldLeader,
+            Forwarded::NotApplied if Instant::now() < deadline => {
+                self.refused(Refusal::NotApplied(Reason::Stopping))
+            }
             Forwarded::NotApplied => self.refused(Refusal::NotApplied(reason)),
             Forwarded::Unknown => unknown(),
         })

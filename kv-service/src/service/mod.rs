@@ -240,6 +240,17 @@ impl Service {
         self.observed.borrow().leader.is_some()
     }
 
+    /// Waits for the end of a short election, such as that of an orderly restart. Returns whether there is a leader.
+    pub(crate) async fn gets_leader(&self, deadline: Instant) -> bool {
+        let mut observed = self.observe();
+        tokio::select! {
+            biased;
+            _ = self.health().until(|now| now.misses_leader) => {}
+            _ = timeout_at(deadline, observed.wait_for(|seen| seen.leader.is_some())) => {}
+        }
+        self.has_leader()
+    }
+
     /// Whether this node is a member that does not vote.
     pub(crate) fn is_learner(&self) -> bool {
         let (id, observation) = (self.parts.local.node_id, self.observed.borrow());

@@ -160,5 +160,5 @@ async fn serve_stream(
         }
     }
     wire.push(&GOODBYE, &Message { head: last_started.to_le_bytes().to_vec().into(), ..Message::default() })?;
-    wire.flush().await
+    wire.finish().await
 }

@@ -131,7 +131,7 @@ async fn a_request_that_crosses_the_goodbye_has_no_effect() {
         let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::ANSWER_LIMITS);
         wire.transfer().await.unwrap();
         wire.push(&GOODBYE, &Message { head: vec![0; 8].into(), ..Message::default() }).unwrap();
-        wire.flush().await.unwrap();
+        wire.finish().await.unwrap();
     };
     let (crossed, ()) = tokio::join!(calls.call(N2, None, message("a"), pending()), stopping);
     assert_eq!(crossed.unwrap_err(), CallError::NotSent);

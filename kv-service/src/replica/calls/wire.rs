@@ -7,7 +7,7 @@ use raft_net::connector::{BoxStream, write_some};
 use raft_net::frame::{FrameDecoder, FrameLimits, WriteBuffer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
 use super::Message;
 
@@ -59,10 +59,12 @@ impl Wire {
         }
     }
 
-    /// Sends the queued frames, and reads nothing.
-    pub(super) async fn flush(&mut self) -> io::Result<()> {
+    /// Sends the queued frames, and waits until the other node closes the stream. A close with unread bytes would reset
+    /// the connection, and could lose those frames.
+    pub(super) async fn finish(mut self) -> io::Result<()> {
         while write_some(&mut self.writer, &mut self.outbox).await? {}
-        Ok(())
+        self.writer.shutdown().await?;
+        tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await.map(drop)
     }
 
     /// Returns the next frame that has arrived completely.

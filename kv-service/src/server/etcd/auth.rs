@@ -93,8 +93,6 @@ fn permissions_of<'a>(access: &'a Access, role: &str) -> Result<&'a [Permission]
 async fn list(call: &mut Call) -> Result<(Option<ResponseHeader>, AccessList), Status> {
     let data = call.ask(Body::Access).await?.data;
     let list = decode_head(&data).map_err(|_undecodable| unexpected())?;
-    // The list counts as unread, so it would delay the read of the header.
-    drop(data);
     Ok((Some(call.header().await?), list))
 }
 

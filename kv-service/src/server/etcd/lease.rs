@@ -161,7 +161,7 @@ pub(crate) async fn time_to_live(
         if !request.keys {
             return Ok(response);
         }
-        // A copy does not count as unread, so that it does not delay the next page.
+        // As an answer, the page could take the memory for which the next one waits.
         let data = Bytes::copy_from_slice(&data);
         memory.push(call.api.reserve(Use::Pages, 3 * data.len())?);
         let mut keys = Reader::new(&data);

@@ -109,7 +109,7 @@ pub(crate) async fn observe(api: Arc<Api>, mut requests: Requests, answers: Answ
 }
 
 /// Sends the current leader of an election and its changes, until a step fails. `sent` is the revision of the last
-/// value that the client has got. It waits for the client only between two reads, because their results count as unread.
+/// value that the client has got. It waits for the client only between two reads, when it holds no results.
 async fn follow(
     api: &Arc<Api>,
     name: &[u8],

@@ -78,7 +78,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
             }
             () = &mut needed => {
                 needed.set(account.memory_is_needed());
-                account.end_stalled_streams(|time| connection.session.end_stalled(time));
+                account.end_stalled_streams(|time, bytes| connection.session.end_stalled(time, bytes));
             }
             // A step limits its own work. tokio's limit would make the later calls of each step wait without progress.
             step = unconstrained(poll_fn(|context| connection.step(context))) => match step? {
@@ -195,10 +195,11 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
     }
 
     fn check_silence(&mut self) -> io::Result<()> {
+        let has_read = std::mem::take(&mut self.session.has_read);
         self.silent_intervals += 1;
         match self.silent_intervals {
             // The kernel accepts more bytes only after the client has read a third of its buffer, which can take minutes.
-            ..=1 if self.is_writing => self.session.note_progress(),
+            ..=1 if self.is_writing && has_read => self.session.note_progress(),
             ..=1 => {}
             2 => self.session.out.ping(),
             _ => return Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not answer a ping")),

@@ -87,10 +87,8 @@ impl Call {
         // The caller of a watch repeats it. Its long wait must not occupy a turn.
         if !matches!(body, Body::Watch(_)) && must_repeat(&answered, is_change) {
             let _request = api.client.memory.charge(Use::Running, bytes);
-            let repeated = api.repeat(answered, is_change, || Ok(send(Share::none())?.1));
-            let repeated = Box::pin(timeout_at(deadline, repeated)).await;
             answered =
-                repeated.map_err(|_elapsed| errors::refused(&Refusal::Unknown(Reason::DeadlinePassed)))??;
+                Box::pin(api.repeat(answered, is_change, deadline, || Ok(send(Share::none())?.1))).await?;
         }
         if answered.data.len() > MAX_INLINE_ANSWER_BYTES {
             leave_consensus_thread().await;
@@ -226,14 +224,22 @@ impl Api {
         &self,
         mut answered: Answered,
         is_change: bool,
+        deadline: Instant,
         send: impl Fn() -> Result<F, Status>,
     ) -> Result<Answered, Status> {
         let (mut turn, mut pause) = (None, INITIAL_MEMORY_BACKOFF);
         while must_repeat(&answered, is_change) {
-            if answered.result == Err(Refusal::Busy) && turn.is_none() {
-                turn = self.retries.acquire().await.ok();
+            let wait = async {
+                if !is_change && answered.result == Err(Refusal::Busy) && turn.is_none() {
+                    turn = self.retries.acquire().await.ok();
+                }
+                sleep(pause).await;
+            };
+            if timeout_at(deadline, wait).await.is_err() {
+                // The refusal of a write says more than a timeout, after which its outcome would be unknown.
+                let late = errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
+                return if is_change { Ok(answered) } else { Err(late) };
             }
-            sleep(pause).await;
             pause = MAX_RETRY_BACKOFF.min(2 * pause);
             answered = send()?.await;
         }

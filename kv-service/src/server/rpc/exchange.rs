@@ -84,7 +84,8 @@ impl Exchange {
     }
 
     async fn only_encoded(self) -> Result<(Call, Bytes), Status> {
-        if self.needs_leader && !self.api.service.has_leader() {
+        let service = &self.api.service;
+        if self.needs_leader && !service.has_leader() && !Box::pin(service.gets_leader(self.deadline)).await {
             return Err(errors::no_leader());
         }
         let requests = Requests::new(self.body, self.encoding, &self.api);

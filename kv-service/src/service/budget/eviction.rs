@@ -67,13 +67,15 @@ impl Account {
         self.stalled.must_end.notified().await;
     }
 
-    /// Calls `end` with the time after which a stream counts as stalled. It returns the unread bytes of each stream that
-    /// it has ended.
-    pub(crate) fn end_stalled_streams(&self, end: impl FnOnce(Duration) -> Vec<usize>) {
+    /// Calls `end` with the time after which a stream counts as stalled, and the bytes to release. It returns the number of
+    /// streams that it has ended, and their unread bytes.
+    pub(crate) fn end_stalled_streams(&self, end: impl FnOnce(Duration, usize) -> (usize, usize)) {
         let hoarded = self.stalled.hoarded.swap(0, Relaxed);
-        // A stream stalls a little later than its answer begins to count.
-        let ended = end(if hoarded == 0 { STALLED_STREAM_TIME } else { EVICTION_INTERVAL / 2 });
-        let (streams, bytes) = (ended.len(), ended.iter().sum::<usize>());
+        let (streams, bytes) = match hoarded {
+            0 => end(STALLED_STREAM_TIME, usize::MAX),
+            // A stream stalls a little later than its answer begins to count.
+            _ => end(EVICTION_INTERVAL / 2, hoarded),
+        };
         if bytes < hoarded / 2 {
             self.evict();
         } else if streams > 0 {
@@ -123,7 +125,7 @@ impl Budget {
             };
             let before: foldhash::HashMap<_, _> = self.open_accounts().map(sample).collect();
             sleep(EVICTION_INTERVAL).await;
-            let (mut calls, mut open) = (Vec::new(), Vec::new());
+            let (mut calls, mut open, mut at_own_limit) = (Vec::new(), Vec::new(), Vec::new());
             let is_mostly_open = self.used.sum(&[Use::Open]) > self.total() / 5 * 2;
             for account in self.open_accounts() {
                 let (held, transferred) = before.get(&account.id).copied().unwrap_or_default();
@@ -133,7 +135,7 @@ impl Budget {
                 let for_open = account.lacks_for_open.take();
                 let lack = account.lacks_for_calls.take().into_iter().chain(for_open).min();
                 if lack.is_some() && held > MAX_SMALL_CONNECTION_BYTES {
-                    account.ask_to_end_streams(0);
+                    at_own_limit.push(Arc::clone(&account));
                 }
                 calls.push(Usage { account: Arc::clone(&account), hoarded, lack });
                 open.push(Usage { hoarded: account.held(&[Use::Open]), account, lack: for_open });
@@ -141,6 +143,8 @@ impl Budget {
             let [left_for_calls, left_for_open] = self.left_lacking.each_ref().map(Lack::take);
             let left = left_for_calls.into_iter().chain(left_for_open).min();
             self.evict(calls, GUARANTEED_CONNECTION_BYTES, left, Account::release);
+            // This comes second. A connection that has just ended its streams could not release `hoarded` again.
+            at_own_limit.iter().for_each(|account| account.ask_to_end_streams(0));
             if is_mostly_open {
                 self.evict(open, MAX_SMALL_CONNECTION_BYTES, left_for_open, |account, _| account.evict());
             }

@@ -176,7 +176,7 @@ impl Page {
         )?;
         to.counter(
             "kv_client_evictions",
-            "Connections closed because they held memory that others needed",
+            "Connections and streams closed because they held memory that others needed",
             budget.evictions(),
         )?;
         to.gauge("kv_watches", "The number of watches that wait for a change", store.watches)?;

@@ -76,7 +76,8 @@ async fn no_put_fails_and_none_is_applied_twice_while_the_leader_moves_and_stops
         let stops = round < 4;
         let mut clients = Vec::new();
         for (_, node) in cluster.nodes.iter().enumerate().filter(|(at, _)| *at != leader || !stops) {
-            clients.push(Grpc::connect(&node.client).await);
+            let grpc = Grpc::connect(&node.client).await;
+            clients.extend([grpc.with_header("hasleader", "true".to_owned()), grpc]);
         }
         let load = join_all(clients.iter().cycle().take(48).map(async |grpc| {
             while !is_over.load(Relaxed) {

@@ -17,7 +17,7 @@ use crate::cluster::{PATIENCE, eventually};
 use crate::http;
 use crate::testkit::http2::{Connection, encode};
 use crate::testkit::noise::requests::{LARGE, LARGE_BYTES, watch};
-use crate::testkit::requests::{KEEP_ALIVE, RANGE, TXN, WATCH, get, list, put, transaction};
+use crate::testkit::requests::{KEEP_ALIVE, PUT, RANGE, TXN, WATCH, get, list, put, transaction};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Client {
@@ -127,6 +127,26 @@ async fn a_shared_connection_stays_open_when_others_need_the_memory_of_its_stall
         _ = reading => {}
     }
     timeout(2 * PATIENCE, join_all(proxies.iter_mut().map(get_large))).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_shared_connection_stays_open_if_its_stalled_answers_are_nearly_sent() {
+    let (cluster, writer) = start(&SMALL_BUDGET).await;
+    let node = &cluster.nodes[0];
+    // The window of a stream takes most of this value, but all of it stays in memory.
+    writer.call::<()>(PUT, &put("medium", vec![0; 80_000])).await.unwrap();
+    let mut proxy = Connection::shared(&node.client).await.unwrap();
+    for _ in 0..250 {
+        proxy.call(Client::Stalled, RANGE, encode(&get("medium")));
+        proxy.stall();
+        proxy.call(Client::Reads, RANGE, encode(&get("none")));
+        answer::<()>(&mut proxy).await;
+    }
+    let mut others = join_all((0..8).map(|_| stalled_gets(&node.client, 6))).await;
+    join_all(others.iter_mut().map(Connection::flush)).await;
+    let ended = timeout(PATIENCE, proxy.next()).await.unwrap().expect("the connection stays open");
+    assert_eq!(ended, (Client::Stalled, None));
+    timeout(2 * PATIENCE, get_large(&mut proxy)).await.unwrap();
 }
 
 #[tokio::test]

@@ -56,7 +56,7 @@ pub(super) async fn win(
     // The call can wait indefinitely, so it counts like a stream.
     let _memory = call.api.reserve(Use::Open, CANDIDATE_COST_BYTES + call.share.bytes())?;
     call.share = Share::none();
-    let (has_own_lease, lease) = (lease != 0, lease_or_new(&mut call, lease).await?);
+    let (has_own_lease, lease) = (lease != 0, until(call.expires, lease_or_new(&mut call, lease)).await?);
     // etcd's library formats the id as a signed number.
     let (sign, digits) = (if lease.cast_signed() < 0 { "-" } else { "" }, lease.cast_signed().unsigned_abs());
     let key = [&prefix(&name)[..], format!("{sign}{digits:x}").as_bytes()].concat().into();
@@ -123,7 +123,7 @@ impl Candidate {
                 (Some(before), Some(own)) if own.create_revision == created => {
                     let revision = served.header.revision.cast_unsigned() + 1;
                     let mut query = WatchQuery { revision, skip_puts: true, ..WatchQuery::key(&before.key) };
-                    // The results count as unread, so they would delay the other reads of the connection.
+                    // The results count towards the budget, and the wait can be long.
                     drop(served);
                     return next_changes(&self.api, &mut query).await.map(|_deletion| None);
                 }

@@ -63,6 +63,8 @@ pub(super) struct Session<A, F> {
     last_stream: u32,
     /// Headers that wait for a `CONTINUATION`: their stream, whether they end it, and their bytes so far.
     partial: Option<(u32, bool, Vec<u8>)>,
+    /// Whether the client has shown that it reads, with a window update or with the answer to a ping.
+    pub(super) has_read: bool,
     has_preface: bool,
     is_closing: bool,
 }
@@ -94,6 +96,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             received: 0,
             last_stream: 0,
             partial: None,
+            has_read: false,
             has_preface: false,
             is_closing: false,
         }
@@ -128,6 +131,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
                 false => Err(Violation(Code::Protocol, "a frame interrupts the headers of a call")),
             };
         }
+        self.has_read |= frame.kind == frames::WINDOW_UPDATE || frame.kind == frames::PING && frame.has(ACK);
         let is_known = (1..=self.last_stream).contains(&frame.stream);
         match frame.kind {
             frames::DATA if is_known => self.on_data(frame)?,
@@ -190,15 +194,23 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         self.streams.values().filter(|stream| stream.is_blocked).for_each(|stream| stream.note_progress());
     }
 
-    /// Ends the streams that have stalled for `time`. Returns the unread bytes of each.
-    pub(super) fn end_stalled(&mut self, time: Duration) -> Vec<usize> {
-        let ended: Vec<_> = (self.streams.iter_mut())
-            .filter_map(|(id, stream)| {
-                Some((*id, stream.end_if_stalled(time, &mut self.out)?, stream.unfinished_request()))
-            })
-            .collect();
-        ended.iter().for_each(|&(id, _, request)| self.finish(id, request));
-        ended.into_iter().map(|(_, unread, _)| unread).collect()
+    /// Ends streams that have stalled for `time`, the largest first, until they release `wanted` bytes. Returns their
+    /// number and their bytes.
+    pub(super) fn end_stalled(&mut self, time: Duration, wanted: usize) -> (usize, usize) {
+        let mut stalled: Vec<_> =
+            self.streams.iter().filter_map(|(id, stream)| Some((stream.stalled_bytes(time)?, *id))).collect();
+        stalled.sort_unstable();
+        let (mut count, mut released) = (0, 0);
+        while released < wanted
+            && let Some((bytes, id)) = stalled.pop()
+            && let Some(stream) = self.streams.get_mut(&id)
+        {
+            stream.abort(&mut self.out);
+            let request = stream.unfinished_request();
+            self.finish(id, request);
+            (count, released) = (count + 1, released + bytes);
+        }
+        (count, released)
     }
 
     fn remove(&mut self, id: u32) {

@@ -31,6 +31,8 @@ pub(super) struct Stream<F> {
     received: usize,
     has_whole_request: bool,
     omits_body: bool,
+    /// The whole length of the data in `state`, whose sent part also stays in memory.
+    data_bytes: usize,
     /// Since when the stream waits for its own window, and the bytes that it has sent since then.
     waiting: Option<(Instant, usize)>,
     /// Whether the stream is in the queue for the connection's window.
@@ -90,6 +92,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
             received: 0,
             has_whole_request: false,
             omits_body,
+            data_bytes: 0,
             waiting: None,
             is_blocked: false,
             memory,
@@ -146,17 +149,21 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         }
     }
 
-    /// Ends the response if the client has read less than [`MAX_UNREAD_BYTES`] in `time`, although the connection
-    /// could have sent more. Returns the unread bytes.
-    pub(super) fn end_if_stalled(&mut self, time: Duration, out: &mut Output) -> Option<usize> {
+    /// The memory of the unread answers, if the client has read less than [`MAX_UNREAD_BYTES`] in `time` although the
+    /// connection could have sent more.
+    pub(super) fn stalled_bytes(&self, time: Duration) -> Option<usize> {
         self.waiting.filter(|(since, _)| since.elapsed() >= time)?;
-        let unread = match &self.state {
+        Some(match &self.state {
             State::Sending(Outgoing::Stream(stream), _) => stream.unread(),
-            State::Sending(_, data) => data.len(),
-            State::Running(_) => return None,
-        };
+            _ => self.data_bytes,
+        })
+    }
+
+    /// Ends a stalled response.
+    pub(super) fn abort(&mut self, out: &mut Output) {
         if self.counted.is_some() {
-            let text = "the client does not read the answer, and the node needs its memory";
+            let text =
+                "the node has executed the call, but has dropped the unread answer because memory is short";
             let mut trailers = HeaderMap::new();
             add_result(&mut trailers, Err(&Status::new(status::Code::Unavailable, text)));
             out.headers(self.id, None, &trailers, true);
@@ -166,7 +173,6 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
             out.reset(self.id, Code::Internal);
             self.has_whole_request = true;
         }
-        Some(unread)
     }
 
     /// Counts the result, which is in the last headers of the response.
@@ -232,6 +238,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                         return self.end(trailers);
                     }
                     *data = frame.into_data().unwrap_or_default();
+                    self.data_bytes = data.len();
                 }
             }
         }
