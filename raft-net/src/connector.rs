@@ -2,10 +2,14 @@
 //! implementations can simulate network faults.
 
 mod memory;
+#[cfg(feature = "tls")]
+mod refusal_log;
 mod tcp;
 mod unix;
 
 pub use memory::{MemoryListener, MemoryNetwork};
+#[cfg(feature = "tls")]
+pub(crate) use refusal_log::RefusalLog;
 pub use tcp::{PeerConnector, TcpConnector, TcpListener};
 pub use unix::{UNIX_PREFIX, UnixListener};
 
@@ -100,6 +104,9 @@ struct Caller {
     is_granted: AtomicBool,
     is_encrypted: bool,
     common_name: OnceLock<Option<String>>,
+    /// The log of the listener, and the address of the caller.
+    #[cfg(feature = "tls")]
+    refusals: Option<(Arc<RefusalLog>, String)>,
 }
 
 impl Access {
@@ -143,10 +150,23 @@ impl Access {
 
 #[cfg(feature = "tls")]
 impl Access {
-    pub(crate) fn encrypted(is_granted: bool) -> Self {
+    /// Logs that the application has refused a request, because the caller has shown no certificate. The listener
+    /// cannot know that, because such a caller may use some requests. The limit of the listener's log applies.
+    pub fn log_missing_certificate(&self) {
+        self.log_refusal("", &"the caller has shown no certificate: it needs one of the port's authority");
+    }
+
+    pub(crate) fn log_refusal(&self, subject: &str, reason: &dyn std::fmt::Display) {
+        if let Some((log, remote)) = self.0.as_ref().and_then(|caller| caller.refusals.as_ref()) {
+            log.write(remote, subject, reason);
+        }
+    }
+
+    pub(crate) fn encrypted(is_granted: bool, log: &Arc<RefusalLog>, remote: &str) -> Self {
         Self(Some(Arc::new(Caller {
             is_granted: is_granted.into(),
             is_encrypted: true,
+            refusals: Some((Arc::clone(log), remote.to_owned())),
             ..Caller::default()
         })))
     }

@@ -7,19 +7,26 @@
 //!
 //! [`TlsOptions`] has other rules for certificates that lack this name: the dialled host, allowed names and revocation.
 //!
-//! The certificate files are reloaded when they change. Existing connections keep their certificates.
+//! The certificate files are reloaded when they change. Existing connections keep their certificates. No session is
+//! resumed, so each new connection is verified against the current files.
 
 mod accepting;
 mod algorithms;
+mod authorities;
 mod caller_address;
 mod files;
+mod flaw;
+mod hosts;
 mod loaded;
 mod options;
+mod own_chains;
+mod paths;
 mod pem;
+mod reverse_names;
 mod rules;
-mod simple;
-mod unverified;
-mod validity;
+mod signatures;
+mod verifier;
+mod watched;
 mod x509;
 
 use std::io;
@@ -27,7 +34,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use rustls::CertificateError;
 use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector as Handshake;
 
@@ -36,9 +42,10 @@ pub use options::{Identity, Servers, TlsOptions, TlsVersion};
 #[doc(hidden)]
 pub use pem::read_pem;
 
-use crate::connector::{Accepted, Access, BoxStream, Connector, Listener, UNIX_PREFIX};
+use crate::connector::{Accepted, Access, BoxStream, Connector, Listener, RefusalLog, UNIX_PREFIX};
 use accepting::Accepting;
 use caller_address::AddressCheck;
+use x509::Certificate;
 
 /// The DNS name that the certificate of each node must contain.
 pub const NODE_NAME: &str = "node.kvd";
@@ -81,17 +88,23 @@ impl<C: Connector> Connector for TlsConnector<C> {
 
 impl<C: Connector> TlsConnector<C> {
     async fn encrypt(&self, stream: BoxStream, address: &str) -> io::Result<BoxStream> {
-        let (mut config, mut name) = (self.tls.for_connecting(), NODE_NAME);
+        let ((mut config, verifier), mut name) = (self.tls.for_connecting(), self.tls.server_name(address));
         if self.is_http2 {
-            Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec()];
-        }
-        if self.is_http2 || self.tls.options.servers == Servers::Host {
-            name = host(address);
+            (config.alpn_protocols, name) = (vec![b"h2".to_vec()], host(address));
         }
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-        let stream = Handshake::from(config).connect(name, stream).await.map_err(explained)?;
-        rules::require_allowed(&self.tls, stream.get_ref().1.peer_certificates().unwrap_or_default())?;
+        let connected = Handshake::from(Arc::new(config)).connect(name, stream).await;
+        let stream = connected.map_err(|error| verifier.explain(error))?;
+        let chain = Certificate::parse_all(stream.get_ref().1.peer_certificates().unwrap_or_default())?;
+        rules::require_allowed(&self.tls, &chain)?;
         Ok(Box::new(stream))
+    }
+}
+
+impl Tls {
+    /// The name that the certificate of the node at `address` must contain.
+    fn server_name<'a>(&self, address: &'a str) -> &'a str {
+        if self.options.servers == Servers::Host { host(address) } else { NODE_NAME }
     }
 }
 
@@ -117,18 +130,22 @@ pub enum Callers {
 }
 
 /// Accepts encrypted connections.
+///
+/// The listener logs each refused certificate, with a limit on the rate. The stream then fails with
+/// [`PermissionDenied`](io::ErrorKind::PermissionDenied).
 pub struct TlsListener {
     inner: Box<dyn Listener>,
     tls: Arc<Tls>,
     callers: Callers,
     addresses: AddressCheck,
+    refusals: Arc<RefusalLog>,
 }
 
 impl TlsListener {
     /// Accepts connections from `inner`.
     #[must_use]
     pub fn new(inner: Box<dyn Listener>, tls: Arc<Tls>, callers: Callers) -> Self {
-        Self { inner, tls, callers, addresses: AddressCheck::default() }
+        Self { inner, tls, callers, addresses: AddressCheck::default(), refusals: Arc::default() }
     }
 }
 
@@ -137,41 +154,11 @@ impl Listener for TlsListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let Accepted { stream, remote, .. } = self.inner.accept().await?;
         let source = remote.parse().ok().map(|address: SocketAddr| (address.ip(), self.addresses.clone()));
-        let access = Access::encrypted(self.callers != Callers::Certified);
+        let access = Access::encrypted(self.callers != Callers::Certified, &self.refusals, &remote);
         // The first read or write performs the TLS handshake, so that a slow client does not block the next
         // `accept`.
         let stream =
             Box::new(Accepting::new(stream, source, Arc::clone(&self.tls), self.callers, access.clone()));
         Ok(Accepted { stream, remote, access })
     }
-}
-
-/// Adds a troubleshooting hint to a TLS handshake error.
-fn explained(error: io::Error) -> io::Error {
-    let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
-        return match error.kind() {
-            io::ErrorKind::UnexpectedEof => {
-                let text = "the other end has ended the TLS handshake; it may not use TLS";
-                io::Error::new(error.kind(), text)
-            }
-            _ => error,
-        };
-    };
-    let advice = match tls {
-        rustls::Error::InvalidMessage(_) => "the other end does not use TLS; use it on both or on none",
-        rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { expected, .. }) => {
-            match expected.to_str() == NODE_NAME {
-                true => {
-                    "add this name, or verify the host instead (kvctl --tls-verify-host, kvd --peer-cert)"
-                }
-                false => "connect to a host that the certificate names",
-            }
-        }
-        rustls::Error::InvalidCertificate(_) => "the other end needs a certificate of the same authority",
-        rustls::Error::AlertReceived(_) | rustls::Error::NoCertificatesPresented => {
-            "each end needs a certificate of the same authority"
-        }
-        _ => return error,
-    };
-    io::Error::new(error.kind(), format!("{tls}: {advice}"))
 }

@@ -61,8 +61,8 @@ impl ConnectionError {
         match self {
             // A truncated frame is normal when a client crashes, so it needs no warning.
             Self::Frame(FrameError::Truncated { .. }) => false,
-            // The certificate of the client is revoked, or has no allowed name.
-            Self::Io(error) => error.kind() == io::ErrorKind::PermissionDenied,
+            // The listener logs a refused certificate.
+            Self::Io(_) => false,
             Self::NoHello(_) | Self::Left | Self::Stalled(_) | Self::TooSlow(_) | Self::Http(_) => false,
             Self::OtherProtocol { .. }
             | Self::OtherVersion(_)

@@ -1,5 +1,6 @@
 //! The start of a connection: detects the protocol and performs the handshake.
 
+use std::io::ErrorKind;
 use std::net::IpAddr;
 
 use bytes::{Buf, BytesMut};
@@ -148,6 +149,10 @@ impl Introduced {
         out.push(&encode_head(&answer), [])?;
         self.stream.write_all_buf(&mut out).await?;
         self.stream.flush().await?;
+        if !access.is_granted() {
+            access.log_missing_certificate();
+            return Err(ConnectionError::Io(ErrorKind::PermissionDenied.into()));
+        }
         (_, self.caller) = judged?;
         self.decoder.set_limits(REQUEST_FRAME_LIMITS);
         Ok(Protocol::Native)

@@ -11,8 +11,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::caller_address::AddressCheck;
+use super::verifier::Verifier;
 use super::x509::Certificate;
-use super::{Callers, Tls, explained, rules};
+use super::{Callers, Tls, rules};
 use crate::connector::{Access, BoxStream};
 
 /// An accepted stream.
@@ -36,19 +37,19 @@ impl Accepting {
         access: Access,
     ) -> Self {
         let handshake = async move {
-            let stream =
-                TlsAcceptor::from(tls.for_accepting(callers)).accept(stream).await.map_err(explained)?;
-            // The handshake has verified the signatures of any certificate.
-            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-            rules::require_allowed(&tls, chain)?;
-            if callers == Callers::Nodes {
-                rules::require_node(&tls, chain.first())?;
-            }
-            if let Some(certificate) = chain.first() {
-                if let Some((source, check)) = source.filter(|_| tls.options.checks_caller_address) {
-                    check.require(rules::parse(certificate)?.hosts(), source).await?;
+            let (config, verifier) = tls.for_accepting(callers);
+            let stream = match TlsAcceptor::from(config).accept(stream).await {
+                Ok(stream) => stream,
+                Err(error) if is_about_certificate(&error) => {
+                    return Err(refuse(&access, &verifier, verifier.explain(error)));
                 }
-                access.grant_to(Certificate::parse(certificate).and_then(|parsed| parsed.common_name()));
+                Err(error) => return Err(verifier.explain(error)),
+            };
+            let chain = Certificate::parse_all(stream.get_ref().1.peer_certificates().unwrap_or_default())?;
+            let checked = check(&tls, callers, &chain, source).await;
+            checked.map_err(|error| refuse(&access, &verifier, error))?;
+            if let Some(certificate) = chain.first() {
+                access.grant_to(certificate.common_name());
             }
             Ok(stream)
         };
@@ -67,6 +68,34 @@ impl Accepting {
             State::Handshake(_) | State::Failed => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     }
+}
+
+/// The handshake has verified `chain`, unless it is empty.
+async fn check(
+    tls: &Tls,
+    callers: Callers,
+    chain: &[Certificate],
+    source: Option<(IpAddr, AddressCheck)>,
+) -> io::Result<()> {
+    rules::require_allowed(tls, chain)?;
+    if callers == Callers::Nodes {
+        rules::require_node(tls, chain.first())?;
+    }
+    match chain.first().zip(source).filter(|_| tls.options.checks_caller_address) {
+        Some((certificate, (source, check))) => check.require(certificate.hosts(), source).await,
+        None => Ok(()),
+    }
+}
+
+fn is_about_certificate(error: &io::Error) -> bool {
+    let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
+    matches!(tls, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented))
+}
+
+/// Logs a refusal. The kind of the error tells the owner of the stream that it needs no further line.
+fn refuse(access: &Access, verifier: &Verifier, reason: io::Error) -> io::Error {
+    access.log_refusal(verifier.subject(), &reason);
+    rules::refused(reason.to_string())
 }
 
 impl AsyncRead for Accepting {

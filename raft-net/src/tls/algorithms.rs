@@ -1,14 +1,18 @@
 //! Selects the versions and the cipher suites.
 
 use rustls::SupportedCipherSuite;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 
 use super::{TlsError, TlsOptions, TlsVersion};
 
+pub(super) fn ring() -> CryptoProvider {
+    #[allow(deprecated, reason = "the recommended provider needs more tools to build")]
+    rustls::crypto::ring::default_provider()
+}
+
 /// Returns a provider with only the permitted suites. rustls offers no version that lacks a suite.
 pub(super) fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError> {
-    #[allow(deprecated, reason = "the recommended provider needs more tools to build")]
-    let mut provider = ring::default_provider();
+    let mut provider = ring();
     let listed = &options.cipher_suites;
     let known: Vec<_> = provider.cipher_suites.iter().map(name).collect();
     if !listed.is_empty() && !known.iter().any(|name| is_listed(listed, name)) {

@@ -10,6 +10,7 @@ use tokio::net::lookup_host;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
+use super::reverse_names::reverse_names;
 use super::rules::refused;
 
 /// A check that takes longer can outlast the time limit of its handshake, for example if a name server is down.
@@ -54,7 +55,7 @@ impl AddressCheck {
     }
 }
 
-/// As in etcd, a host matches if it resolves to the caller's address, or if it covers the name that a reverse lookup
+/// As in etcd, a host matches if it resolves to the caller's address, or if it covers a name that a reverse lookup
 /// of this address returns.
 async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
@@ -63,14 +64,21 @@ async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
             return Ok(());
         }
     }
-    let name = match spawn_blocking(move || dns_lookup::lookup_addr(&source)).await? {
-        Ok(name) if hosts.iter().any(|host| covers(host, &name)) => return Ok(()),
-        Ok(name) => format!("the name {name}"),
-        Err(_) => "no name".to_owned(),
-    };
+    let is_covered = |name: &String| hosts.iter().any(|host| covers(host, name));
+    // The resolver of the system comes first, because it can have other sources than files and DNS.
+    let mut names = Vec::from_iter(spawn_blocking(move || dns_lookup::lookup_addr(&source)).await?);
+    if names.first().is_some_and(|first| !is_covered(first)) {
+        names.extend(spawn_blocking(move || reverse_names(source)).await?);
+    }
+    if names.iter().any(is_covered) {
+        return Ok(());
+    }
+    // A name server changes the order, and the log omits only a refusal that it has seen before.
+    names.sort();
+    names.dedup();
     Err(refused(format!(
-        "the caller connects from {source}, which has {name} (expected a host of its certificate, {hosts:?}): add \
-         the address to the certificate, or disable the check of addresses"
+        "the caller connects from {source}, which has the names {names:?} (expected a host of its certificate, \
+         {hosts:?}): add the address to the certificate, or disable the check of addresses"
     )))
 }
 

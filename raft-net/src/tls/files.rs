@@ -1,15 +1,28 @@
-//! Reads the certificates, and reads them again when the files change.
+//! Holds the certificates, and reads their files again to notice changes.
+//!
+//! Invariant (files are independent): a file that cannot be loaded delays no change of another file. Only a
+//! certificate and its key change together.
 
-use std::fs;
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::UnixTime;
+use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, ServerConfig};
 
-use super::loaded::Loaded;
-use super::x509::Certificate;
-use super::{Callers, Identity, TlsOptions};
+use super::authorities::Authorities;
+use super::flaw::Flaw;
+use super::loaded::{self, Own};
+use super::verifier::Verifier;
+use super::watched::Watched;
+use super::{Callers, Identity, NODE_NAME, Servers, TlsOptions, algorithms};
+
+/// The protocols that HTTP clients can negotiate through ALPN.
+const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The minimum time between two checks for changed files.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -45,8 +58,7 @@ pub enum TlsError {
         /// Why the file cannot be read or parsed.
         reason: String,
     },
-    /// The certificate and the key do not match, TLS does not support them, or other nodes would refuse the
-    /// certificate.
+    /// The certificate and the key do not match, or TLS does not support the key.
     #[error("{}: cannot use the certificate with its key: {source}", path.display())]
     Identity {
         /// The file with the certificate.
@@ -62,6 +74,15 @@ pub enum TlsError {
         /// Why rustls rejects the certificate.
         reason: String,
     },
+    /// A certificate in the file is invalid, or has a kind that is not supported.
+    #[error("{}: {reason}", path.display())]
+    #[non_exhaustive]
+    Certificate {
+        /// The file.
+        path: PathBuf,
+        /// The subject of the certificate, what is wrong with it, and how to reissue it.
+        reason: String,
+    },
     /// No connection is possible with the options.
     #[error("cannot use TLS: {reason}")]
     Options {
@@ -70,22 +91,33 @@ pub enum TlsError {
     },
 }
 
+impl TlsError {
+    pub(super) fn flawed(path: &Path, flaw: &Flaw) -> Self {
+        Self::Certificate { path: path.to_owned(), reason: flaw.to_string() }
+    }
+}
+
 /// The current certificates of a node or a client.
 #[derive(Debug)]
 pub struct Tls {
     pub(super) options: TlsOptions,
+    provider: Arc<CryptoProvider>,
     current: Mutex<Current>,
 }
 
 #[derive(Debug)]
-struct Current {
-    loaded: Loaded,
-    /// The modification time of each file, to detect when the files must be reloaded.
-    changed: Vec<Option<SystemTime>>,
+pub(super) struct Current {
+    authorities: Option<Watched<Authorities>>,
+    /// The authorities for servers if the options have none.
+    default_authorities: Arc<Authorities>,
+    own: Option<Watched<Own>>,
+    /// The separate certificate for outgoing connections.
+    dialling: Option<Watched<Own>>,
+    /// The revoked serial numbers.
+    revoked: Option<Watched<BTreeSet<Vec<u8>>>>,
+    /// Whether `own` has been a valid certificate with [`NODE_NAME`]. Only such a certificate then replaces it.
+    is_node: bool,
     checked: Instant,
-    /// Whether the last reload has failed. If so, the reload is retried even if the files look unchanged,
-    /// because a fix such as `chmod` does not update the modification time.
-    has_failed: bool,
 }
 
 impl Tls {
@@ -102,74 +134,156 @@ impl Tls {
     /// # Errors
     /// [`TlsError`]: a file cannot be used, or the options permit no connection.
     pub fn load_with(options: TlsOptions) -> Result<Self, TlsError> {
-        let (changed, loaded) = (changed(&options), Loaded::read(&options, false)?);
-        let current = Current { loaded, changed, checked: Instant::now(), has_failed: false };
-        Ok(Self { options, current: Mutex::new(current) })
+        let (provider, current) = (algorithms::provider(&options)?.into(), Current::load(&options)?);
+        Ok(Self { options, provider, current: Mutex::new(current) })
     }
 
     /// Whether an authority of `other` is one of this value's authorities, or names one of them as its issuer.
     pub fn trusts_authority_of(&self, other: &Self) -> bool {
-        let [ours, theirs] = [self, other].map(|tls| tls.current().loaded.authorities.clone());
-        theirs.iter().filter_map(|der| Certificate::parse(der)).any(|their| {
-            ours.iter().filter_map(|der| Certificate::parse(der)).any(|our| {
+        let [ours, theirs] = [self, other].map(|tls| tls.current().authorities().unwrap_or_default());
+        theirs.certificates.iter().any(|their| {
+            ours.certificates.iter().any(|our| {
                 our.public_key == their.public_key
-                    || (our.subject == their.issuer && our.subject != their.subject)
+                    || (their.names_as_issuer(our) && !their.names_as_issuer(their))
             })
         })
     }
 
+    /// Whether the separate certificate for outgoing connections is one that no server can use.
     pub(super) fn dials_as_client(&self) -> bool {
-        self.current().loaded.dials_as_client
+        self.current()
+            .dialling
+            .as_ref()
+            .is_some_and(|own| own.value.chain().is_ok_and(|chain| !chain[0].is_for_servers()))
     }
 
     pub(super) fn is_revoked(&self, serial: &[u8]) -> bool {
-        self.current().loaded.revoked.contains(serial)
+        self.current().revoked.as_ref().is_some_and(|revoked| revoked.value.contains(serial))
     }
 
     /// When the local certificate expires, or `None` if there is no local certificate.
     pub fn expires_at(&self) -> Option<SystemTime> {
-        self.current().loaded.expires_at
+        let current = self.current();
+        let chains = current.own.iter().chain(&current.dialling).filter_map(|own| own.value.chain().ok());
+        chains.map(|chain| chain[0].validity()[1].into()).min()
     }
 
-    pub(super) fn for_connecting(&self) -> Arc<ClientConfig> {
-        Arc::clone(&self.current().loaded.connecting)
+    /// The configuration of one outgoing connection. It resumes no session, so that it verifies the server again.
+    pub(super) fn for_connecting(&self) -> (ClientConfig, Arc<Verifier>) {
+        let current = self.current();
+        let verifier = Arc::new(Verifier::new(current.of_servers(&self.options), &self.options));
+        let config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
+            .with_safe_default_protocol_versions()
+            .expect("the provider has a cipher suite")
+            .dangerous()
+            .with_custom_certificate_verifier(verifier.clone());
+        let mut config = match current.dialling() {
+            Some(own) => config.with_client_cert_resolver(own.resolver.clone()),
+            None => config.with_no_client_auth(),
+        };
+        config.resumption = Resumption::disabled();
+        (config, verifier)
     }
 
+    /// The configuration of one incoming connection.
+    ///
     /// # Panics
     /// If this process has no certificate of its own.
-    pub(super) fn for_accepting(&self, callers: Callers) -> Arc<ServerConfig> {
+    pub(super) fn for_accepting(&self, callers: Callers) -> (Arc<ServerConfig>, Arc<Verifier>) {
         let current = self.current();
-        let [strict, open] = current.loaded.accepting.as_ref().expect("a listener has a certificate");
-        Arc::clone(if callers == Callers::Nodes { strict } else { open })
+        let verifier = Verifier::new(current.authorities(), &self.options);
+        let verifier = Arc::new(verifier.requiring_certificate(callers == Callers::Nodes));
+        let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
+            .with_safe_default_protocol_versions()
+            .expect("the provider has a cipher suite")
+            .with_client_cert_verifier(verifier.clone())
+            .with_cert_resolver(current.own().expect("a listener has a certificate").resolver.clone());
+        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+        // A resumed session skips the verification, so it would outlast its certificate and its authority.
+        (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+        (config.into(), verifier)
     }
 
-    /// Reloads the files if they have changed. If reloading fails, keeps the earlier certificates.
-    fn current(&self) -> MutexGuard<'_, Current> {
+    pub(super) fn current(&self) -> MutexGuard<'_, Current> {
         // Ignore lock poisoning, because a panic never leaves the state invalid.
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.checked.elapsed() >= CHECK_EVERY {
-            current.checked = Instant::now();
-            let changed = changed(&self.options);
-            if changed != current.changed || current.has_failed {
-                let loaded = Loaded::read(&self.options, current.loaded.is_node);
-                current.has_failed = loaded.is_err();
-                match loaded {
-                    Ok(loaded) => {
-                        tracing::info!("the certificates have changed; new connections use the new ones");
-                        current.loaded = loaded;
-                    }
-                    Err(_reported) if changed == current.changed => {}
-                    Err(error) => tracing::error!("{error}; connections use the earlier certificates"),
-                }
-                current.changed = changed;
-            }
+            current.refresh(&self.options);
         }
         current
     }
 }
 
-fn changed(options: &TlsOptions) -> Vec<Option<SystemTime>> {
-    let identities = options.identity.iter().chain(&options.dial_identity).filter_map(Identity::files);
-    let paths = identities.flatten().chain(&options.authority).chain(&options.revocations);
-    paths.map(|path| fs::metadata(path).and_then(|file| file.modified()).ok()).collect()
+impl Current {
+    fn load(options: &TlsOptions) -> Result<Self, TlsError> {
+        let own = |identity: &Identity| {
+            Watched::new(identity.files().into_iter().flatten(), |files| Own::decode(identity, files))
+        };
+        let authorities = |path| Watched::new([path], |files| loaded::authorities(&files[0]));
+        let revoked = |path| Watched::new([path], |files| loaded::revoked(&files[0]));
+        let mut current = Self {
+            authorities: options.authority.as_ref().map(authorities).transpose()?,
+            default_authorities: match (&options.authority, options.servers) {
+                (None, Servers::Host) => loaded::system_authorities()?.into(),
+                _ => Arc::default(),
+            },
+            own: options.identity.as_ref().map(own).transpose()?,
+            dialling: options.dial_identity.as_ref().map(own).transpose()?,
+            revoked: options.revocations.as_ref().map(revoked).transpose()?,
+            is_node: false,
+            checked: Instant::now(),
+        };
+        current.is_node = options.servers == Servers::Node
+            && current
+                .own()
+                .is_some_and(|own| verify_node(own, current.of_servers(options), options).is_ok());
+        Ok(current)
+    }
+
+    fn refresh(&mut self, options: &TlsOptions) {
+        if let Some(revoked) = &mut self.revoked {
+            revoked.refresh("revocations", |files| loaded::revoked(&files[0]));
+        }
+        if let Some(authorities) = &mut self.authorities {
+            authorities.refresh("authorities", |files| loaded::authorities(&files[0]));
+        }
+        let authorities = self.of_servers(options);
+        if let Some((own, identity)) = self.own.as_mut().zip(options.identity.as_ref()) {
+            own.refresh("certificates", |files| {
+                let new = Own::decode(identity, files)?;
+                match verify_node(&new, authorities, options) {
+                    Err(flaw) if self.is_node => return Err(TlsError::flawed(&new.path, &flaw)),
+                    verified => self.is_node = options.servers == Servers::Node && verified.is_ok(),
+                }
+                Ok(new)
+            });
+        }
+        if let Some((own, identity)) = self.dialling.as_mut().zip(options.dial_identity.as_ref()) {
+            own.refresh("certificates", |files| Own::decode(identity, files));
+        }
+        self.checked = Instant::now();
+    }
+
+    pub(super) fn own(&self) -> Option<&Own> {
+        self.own.as_ref().map(|own| &*own.value)
+    }
+
+    /// The certificate for outgoing connections.
+    pub(super) fn dialling(&self) -> Option<&Own> {
+        self.dialling.as_ref().map(|own| &*own.value).or(self.own())
+    }
+
+    pub(super) fn authorities(&self) -> Option<Arc<Authorities>> {
+        self.authorities.as_ref().map(|authorities| Arc::clone(&authorities.value))
+    }
+
+    /// The authorities of servers, or `None` if any server is accepted.
+    pub(super) fn of_servers(&self, options: &TlsOptions) -> Option<Arc<Authorities>> {
+        let authorities = self.authorities().unwrap_or_else(|| Arc::clone(&self.default_authorities));
+        (options.servers != Servers::Unverified).then_some(authorities)
+    }
+}
+
+fn verify_node(own: &Own, authorities: Option<Arc<Authorities>>, options: &TlsOptions) -> Result<(), Flaw> {
+    Verifier::new(authorities, options).check(own.chain()?, Some(NODE_NAME), UnixTime::now())
 }

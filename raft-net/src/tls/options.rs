@@ -24,7 +24,7 @@ pub struct TlsOptions {
     pub allowed_hosts: Vec<String>,
     /// Whether a caller whose certificate names hosts must connect from one of them.
     pub checks_caller_address: bool,
-    /// Whether the other end may use a certificate that is itself in `authority`, and a caller one of X.509 version 1.
+    /// Whether the other end may use the certificate of an authority in `authority`, and a caller one of X.509 version 1.
     pub accepts_simple_certificates: bool,
     /// The oldest permitted version.
     pub min_version: Option<TlsVersion>,

@@ -22,7 +22,7 @@ pub fn read_pem(path: &Path) -> io::Result<String> {
     sections(&fs::read(path)?).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
 }
 
-fn sections(file: &[u8]) -> Result<String, String> {
+pub(super) fn sections(file: &[u8]) -> Result<String, String> {
     // A certificate in DER starts with two nested sequences.
     if file.windows(6).any(|part| matches!(part, [0x30, 0x82, _, _, 0x30, 0x81 | 0x82])) {
         return Err(

@@ -1,19 +1,15 @@
-//! Checks the certificate of the other end after the handshake has verified its signatures. These checks also
-//! apply to a resumed session, and precede all data.
+//! Checks the certificate of the other end after the handshake has verified its chain. These checks precede all data.
 
 use std::io;
 
-use rustls::client::verify_server_name;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::server::ParsedCertificate;
-
+use super::hosts::is_valid_for;
 use super::x509::Certificate;
 use super::{NODE_NAME, Servers, Tls, TlsOptions};
 
 /// Refuses a revoked certificate, and one without an allowed name.
-pub(super) fn require_allowed(tls: &Tls, chain: &[CertificateDer<'_>]) -> io::Result<()> {
+pub(super) fn require_allowed(tls: &Tls, chain: &[Certificate]) -> io::Result<()> {
     for certificate in chain {
-        let serial = parse(certificate)?.serial;
+        let serial = certificate.serial();
         if tls.is_revoked(serial) {
             let serial: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
             return Err(refused(format!("the certificate with the serial number {serial} is revoked")));
@@ -21,7 +17,7 @@ pub(super) fn require_allowed(tls: &Tls, chain: &[CertificateDer<'_>]) -> io::Re
     }
     let Some(own) = chain.first() else { return Ok(()) };
     let TlsOptions { allowed_common_names: names, allowed_hosts: hosts, .. } = &tls.options;
-    let found = parse(own)?.common_name();
+    let found = own.common_name();
     if !names.is_empty() && !found.as_ref().is_some_and(|found| names.contains(found)) {
         let found = found.unwrap_or_default();
         return Err(refused(format!(
@@ -29,14 +25,14 @@ pub(super) fn require_allowed(tls: &Tls, chain: &[CertificateDer<'_>]) -> io::Re
         )));
     }
     if !hosts.is_empty() && !hosts.iter().any(|host| is_valid_for(own, host)) {
-        let found = parse(own)?.hosts();
+        let found = own.hosts();
         return Err(refused(format!("the certificate has the hosts {found:?} (expected one of {hosts:?})")));
     }
     Ok(())
 }
 
 /// Refuses a caller whose certificate cannot be that of a node.
-pub(super) fn require_node(tls: &Tls, certificate: Option<&CertificateDer<'_>>) -> io::Result<()> {
+pub(super) fn require_node(tls: &Tls, certificate: Option<&Certificate>) -> io::Result<()> {
     let options = &tls.options;
     // Other nodes call with the same kind of certificate as this one, unless the options name their certificates.
     let may_be_client_only = tls.dials_as_client()
@@ -46,21 +42,10 @@ pub(super) fn require_node(tls: &Tls, certificate: Option<&CertificateDer<'_>>) 
         (None, _) => "a certificate of the authority".to_owned(),
         (Some(certificate), Servers::Node) if is_valid_for(certificate, NODE_NAME) => return Ok(()),
         (Some(_), Servers::Node) => format!("the DNS name {NODE_NAME}"),
-        (Some(certificate), _) if may_be_client_only || parse(certificate)?.is_for_servers() => return Ok(()),
+        (Some(certificate), _) if may_be_client_only || certificate.is_for_servers() => return Ok(()),
         (Some(_), _) => "a host, and the extended key usage serverAuth".to_owned(),
     };
     Err(refused(format!("the caller's certificate is not that of a node (expected {expected})")))
-}
-
-fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
-    match (ParsedCertificate::try_from(certificate), ServerName::try_from(host)) {
-        (Ok(parsed), Ok(name)) => verify_server_name(&parsed, &name).is_ok(),
-        _ => false,
-    }
-}
-
-pub(super) fn parse(certificate: &[u8]) -> io::Result<Certificate<'_>> {
-    Certificate::parse(certificate).ok_or_else(|| refused("a certificate cannot be decoded".to_owned()))
 }
 
 pub(super) fn refused(reason: String) -> io::Error {

@@ -1,205 +1,212 @@
-//! Reads the fields of certificates and revocation lists that rustls does not expose. Verifies no signature.
+//! Answers questions about one certificate or revocation list. Verifies no signature.
 
-use std::iter::from_fn;
 use std::net::IpAddr;
-use std::time::{Duration, SystemTime};
 
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
+use x509_cert::certificate::{CertificateInner, Raw, TbsCertificateInner};
+use x509_cert::der::asn1::{AnyRef, BmpString, ObjectIdentifier};
+use x509_cert::der::oid::AssociatedOid;
+use x509_cert::der::oid::db::{rfc4519, rfc5280};
+use x509_cert::der::{self, DateTime, Decode, DecodeOwned, Encode, Reader, Tag, Tagged};
+use x509_cert::ext::Extension;
+use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::pkix::{ExtendedKeyUsage, KeyUsage, NameConstraints, SubjectAltName};
+use x509_cert::name::Name;
 
-use super::validity::{GENERALIZED_TIME, UTC_TIME, time};
+use super::flaw::{Flaw, Reason};
 
-/// Tags of ASN.1 DER.
-const INTEGER: u8 = 0x02;
-const BIT_STRING: u8 = 0x03;
-const BMP_STRING: u8 = 0x1e;
-const SEQUENCE: u8 = 0x30;
-const DNS_NAME: u8 = 0x82;
-const IP_ADDRESS: u8 = 0x87;
-const VERSION: u8 = 0xa0;
-const EXTENSIONS: u8 = 0xa3;
+/// The most characters of a name that a message quotes. The other end chooses the name.
+const QUOTED_CHARACTERS: usize = 200;
 
-/// Object identifiers.
-const COMMON_NAME: &[u8] = &[0x55, 4, 3];
-const ALTERNATIVE_NAMES: &[u8] = &[0x55, 29, 17];
-const PURPOSES: &[u8] = &[0x55, 29, 37];
-const SERVER_AUTH: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 1];
-const CLIENT_AUTH: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
-
-/// The tag and the contents of an element.
-type Element<'a> = (u8, &'a [u8]);
-
-/// `[RFC 5280 §4.1]`
-pub(super) struct Certificate<'a> {
-    pub(super) serial: &'a [u8],
-    pub(super) issuer: &'a [u8],
-    pub(super) subject: &'a [u8],
-    pub(super) is_version_1: bool,
-    /// The whole element, with its tag and length.
-    pub(super) public_key: &'a [u8],
-    validity: &'a [u8],
-    extensions: &'a [u8],
+/// The end of a connection that uses a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Server,
+    Client,
 }
 
-impl<'a> Certificate<'a> {
-    pub(super) fn parse(der: &'a [u8]) -> Option<Self> {
-        let mut fields = sequence(sequence(der)?)?;
-        let has_version = fields.first() == Some(&VERSION);
-        let mut next = || take(&mut fields).map(|(_, contents)| contents);
-        if has_version {
-            next()?;
-        }
-        let (serial, _algorithm, issuer) = (next()?, next()?, next()?);
-        let (validity, subject, public_key) = (next()?, next()?, take_whole(&mut fields)?);
-        let is_version_1 = !has_version && fields.is_empty();
-        let extensions = match elements(fields).find(|(tag, _)| *tag == EXTENSIONS) {
-            Some((_, contents)) => sequence(contents)?,
-            None => &[],
+/// `[RFC 5280 §4.1]`
+#[derive(Clone, Debug)]
+pub(super) struct Certificate {
+    pub(super) der: CertificateDer<'static>,
+    pub(super) fields: TbsCertificateInner<Raw>,
+    pub(super) public_key: SubjectPublicKeyInfoDer<'static>,
+    pub(super) constraints: Option<Constraints>,
+    pub(super) key_usage: Option<KeyUsage>,
+    purposes: Option<ExtendedKeyUsage>,
+    names: Vec<GeneralName>,
+}
+
+/// The basic constraints. The type of x509-cert has no path length above 255, but some tools write 2^31 - 1.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Constraints {
+    is_authority: bool,
+    pub(super) path_length: Option<u64>,
+}
+
+impl AssociatedOid for Constraints {
+    const OID: ObjectIdentifier = rfc5280::ID_CE_BASIC_CONSTRAINTS;
+}
+
+impl<'a> Decode<'a> for Constraints {
+    type Error = der::Error;
+
+    fn decode<R: Reader<'a>>(reader: &mut R) -> der::Result<Self> {
+        reader.sequence(|fields| {
+            let is_authority = fields.decode::<Option<bool>>()?.unwrap_or(false);
+            Ok(Self { is_authority, path_length: fields.decode()? })
+        })
+    }
+}
+
+impl Certificate {
+    pub(super) fn parse(der: &[u8]) -> Result<Self, Flaw> {
+        let decode = || {
+            let fields = CertificateInner::<Raw>::from_der(der)?.tbs_certificate().clone();
+            Ok(Self {
+                der: der.to_vec().into(),
+                public_key: fields.subject_public_key_info().to_der()?.into(),
+                constraints: extension(&fields)?,
+                key_usage: extension(&fields)?,
+                purposes: extension(&fields)?,
+                names: extension(&fields)?.map(|SubjectAltName(names)| names).unwrap_or_default(),
+                fields,
+            })
         };
-        Some(Self { serial, issuer, subject, is_version_1, public_key, validity, extensions })
+        decode().map_err(|error| Flaw { subject: String::new(), reason: Reason::Undecodable(error) })
     }
 
-    pub(super) fn end_of_validity(&self) -> Option<SystemTime> {
-        self.bound_of_validity(1)
+    pub(super) fn parse_all(chain: &[CertificateDer<'_>]) -> Result<Vec<Self>, Flaw> {
+        chain.iter().map(|der| Self::parse(der)).collect()
     }
 
-    pub(super) fn is_valid_at(&self, now: UnixTime) -> bool {
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(now.as_secs());
-        self.bound_of_validity(0)
-            .zip(self.end_of_validity())
-            .is_some_and(|(from, through)| (from..=through).contains(&now))
+    pub(super) fn flaw(&self, reason: Reason) -> Flaw {
+        Flaw { subject: self.subject(), reason }
     }
 
-    fn bound_of_validity(&self, at: usize) -> Option<SystemTime> {
-        let (tag, text) = elements(self.validity).nth(at)?;
-        time(tag, str::from_utf8(text).ok()?)
+    pub(super) fn subject(&self) -> String {
+        quoted(self.fields.subject())
     }
 
-    /// The algorithm and the bytes of the public key.
-    pub(super) fn key(&self) -> Option<(&'a [u8], &'a [u8])> {
-        algorithm_and_bits(sequence(self.public_key)?)
+    pub(super) fn issuer(&self) -> String {
+        quoted(self.fields.issuer())
+    }
+
+    pub(super) fn names_as_issuer(&self, other: &Self) -> bool {
+        self.fields.issuer() == other.fields.subject()
+    }
+
+    pub(super) fn serial(&self) -> &[u8] {
+        self.fields.serial_number().as_bytes()
+    }
+
+    pub(super) fn is_version_3(&self) -> bool {
+        self.fields.version() == x509_cert::Version::V3
+    }
+
+    pub(super) fn is_authority(&self) -> bool {
+        self.constraints.is_some_and(|constraints| constraints.is_authority)
+    }
+
+    /// The first and the last second in which the certificate is valid.
+    pub(super) fn validity(&self) -> [DateTime; 2] {
+        let validity = self.fields.validity();
+        [validity.not_before.to_date_time(), validity.not_after.to_date_time()]
+    }
+
+    pub(super) fn extensions(&self) -> &[Extension] {
+        self.fields.extensions().map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn has_extension(&self, id: ObjectIdentifier) -> bool {
+        self.extensions().iter().any(|extension| extension.extn_id == id)
+    }
+
+    /// The names that the name constraints permit and those that they exclude, or `None` if there are no valid ones.
+    pub(super) fn constrained_names(&self) -> Option<[Vec<GeneralName>; 2]> {
+        let NameConstraints { permitted_subtrees, excluded_subtrees } = extension(&self.fields).ok()??;
+        Some(
+            [permitted_subtrees, excluded_subtrees]
+                .map(|trees| trees.into_iter().flatten().map(|tree| tree.base).collect()),
+        )
     }
 
     /// The common name of the subject, unless it is empty. Of several, the last one counts, as in etcd.
     pub(super) fn common_name(&self) -> Option<String> {
-        let attributes = elements(self.subject).flat_map(|(_, set)| elements(set));
-        let name = match attributes.filter_map(|(_, attribute)| value(attribute, COMMON_NAME)).last()? {
-            (BMP_STRING, bytes) => {
-                let units = bytes.as_chunks().0.iter().map(|unit| u16::from_be_bytes(*unit));
-                char::decode_utf16(units).collect::<Result<String, _>>().ok()?
-            }
-            (_, bytes) => str::from_utf8(bytes).ok()?.to_owned(),
+        let value = &self.fields.subject().iter().filter(|part| part.oid == rfc4519::CN).last()?.value;
+        let name = match value.tag() {
+            Tag::BmpString => value.decode_as::<BmpString>().ok()?.to_string(),
+            _ => str::from_utf8(value.value()).ok()?.to_owned(),
         };
         (!name.is_empty()).then_some(name)
     }
 
     /// The DNS names and IP addresses for which the certificate is valid.
     pub(super) fn hosts(&self) -> Vec<String> {
-        let host = |(tag, bytes): Element<'_>| match tag {
-            DNS_NAME => Some(String::from_utf8_lossy(bytes).into_owned()),
-            IP_ADDRESS => {
-                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-                let ip = v4.or_else(|_longer| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-                Some(ip.ok()?.to_canonical().to_string())
-            }
+        let addresses = self.addresses().map(|address| address.to_string());
+        self.dns_names().map(str::to_owned).chain(addresses).collect()
+    }
+
+    pub(super) fn dns_names(&self) -> impl Iterator<Item = &str> {
+        self.names.iter().filter_map(|name| match name {
+            GeneralName::DnsName(name) => Some(name.as_str()),
             _ => None,
-        };
-        elements(self.extension(ALTERNATIVE_NAMES).unwrap_or_default()).filter_map(host).collect()
+        })
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.names.iter().filter_map(|name| {
+            let GeneralName::IpAddress(bytes) = name else { return None };
+            let v4 = <[u8; 4]>::try_from(bytes.as_bytes()).map(IpAddr::from);
+            let ip = v4.or_else(|_longer| <[u8; 16]>::try_from(bytes.as_bytes()).map(IpAddr::from));
+            Some(ip.ok()?.to_canonical())
+        })
     }
 
     /// Whether a server may use the certificate.
     pub(super) fn is_for_servers(&self) -> bool {
-        self.has_purpose(SERVER_AUTH) && !self.hosts().is_empty()
+        self.has_purpose(Purpose::Server) && !self.hosts().is_empty()
     }
 
-    pub(super) fn is_for_clients(&self) -> bool {
-        self.has_purpose(CLIENT_AUTH)
-    }
-
-    fn has_purpose(&self, purpose: &[u8]) -> bool {
-        self.extension(PURPOSES).is_none_or(|purposes| elements(purposes).any(|(_, id)| id == purpose))
-    }
-
-    fn extension(&self, id: &[u8]) -> Option<&'a [u8]> {
-        sequence(elements(self.extensions).find_map(|(_, extension)| value(extension, id))?.1)
+    pub(super) fn has_purpose(&self, purpose: Purpose) -> bool {
+        let id = match purpose {
+            Purpose::Server => rfc5280::ID_KP_SERVER_AUTH,
+            Purpose::Client => rfc5280::ID_KP_CLIENT_AUTH,
+        };
+        self.purposes.as_ref().is_none_or(|ExtendedKeyUsage(listed)| {
+            listed.is_empty() || listed.contains(&id) || listed.contains(&rfc5280::ANY_EXTENDED_KEY_USAGE)
+        })
     }
 }
 
-/// The signature of a certificate, and the bytes that it covers.
-pub(super) struct Signed<'a> {
-    pub(super) message: &'a [u8],
-    pub(super) algorithm: &'a [u8],
-    pub(super) signature: &'a [u8],
+fn extension<T>(fields: &TbsCertificateInner<Raw>) -> der::Result<Option<T>>
+where
+    T: DecodeOwned<Error = der::Error> + AssociatedOid,
+{
+    Ok(fields.get_extension()?.map(|(_is_critical, value)| value))
 }
 
-impl<'a> Signed<'a> {
-    pub(super) fn parse(der: &'a [u8]) -> Option<Self> {
-        let mut parts = sequence(der)?;
-        let message = take_whole(&mut parts)?;
-        algorithm_and_bits(parts).map(|(algorithm, signature)| Self { message, algorithm, signature })
-    }
-}
-
-fn algorithm_and_bits(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    match all_elements(bytes)?[..] {
-        [(SEQUENCE, algorithm), (BIT_STRING, [0, bits @ ..])] => Some((algorithm, bits)),
-        _ => None,
-    }
+fn quoted(name: &Name) -> String {
+    name.to_string().chars().take(QUOTED_CHARACTERS).collect()
 }
 
 /// Returns the serial numbers of a revocation list, or `None` if any part of it is invalid. `[RFC 5280 §5.1]`
+///
+/// The type of x509-cert lacks the lists of version 1, which `openssl ca` writes.
 pub(super) fn revoked_serials(der: &[u8]) -> Option<Vec<&[u8]>> {
-    let [(SEQUENCE, list)] = all_elements(der)?[..] else { return None };
-    let fields = all_elements(sequence(list)?)?;
+    let fields = elements(elements(&AnyRef::from_der(der).ok()?)?.first()?)?;
     // The entries follow the times of the list. A certificate has no time at this level.
-    let last_time = fields.iter().rposition(|(tag, _)| [UTC_TIME, GENERALIZED_TIME].contains(tag))?;
-    let entries = match fields.get(last_time + 1) {
-        Some((SEQUENCE, entries)) => all_elements(entries)?,
+    let is_time = |field: &AnyRef<'_>| [Tag::UtcTime, Tag::GeneralizedTime].contains(&field.tag());
+    let entries = match fields.get(fields.iter().rposition(is_time)? + 1) {
+        Some(entries) if entries.tag() == Tag::Sequence => elements(entries)?,
         _ => Vec::new(),
     };
-    entries.into_iter().map(|(_, entry)| first(entry, INTEGER)).collect()
+    let serial = |entry| elements(entry)?.first().filter(|first| first.tag() == Tag::Integer).copied();
+    entries.iter().map(|entry| serial(entry).map(AnyRef::value)).collect()
 }
 
-/// Returns the value of an attribute or an extension, if it has this identifier.
-fn value<'a>(pair: &'a [u8], id: &[u8]) -> Option<Element<'a>> {
-    let mut parts = elements(pair);
-    if parts.next()?.1 == id { parts.last() } else { None }
-}
-
-fn sequence(bytes: &[u8]) -> Option<&[u8]> {
-    first(bytes, SEQUENCE)
-}
-
-fn first(mut bytes: &[u8], wanted: u8) -> Option<&[u8]> {
-    take(&mut bytes).and_then(|(tag, contents)| (tag == wanted).then_some(contents))
-}
-
-fn elements(mut bytes: &[u8]) -> impl Iterator<Item = Element<'_>> {
-    from_fn(move || take(&mut bytes))
-}
-
-/// Like [`elements`], but fails if bytes remain.
-fn all_elements(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
-    from_fn(|| (!bytes.is_empty()).then(|| take(&mut bytes))).collect()
-}
-
-fn take_whole<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let all = *bytes;
-    take(bytes)?;
-    all.get(..all.len() - bytes.len())
-}
-
-fn take<'a>(bytes: &mut &'a [u8]) -> Option<Element<'a>> {
-    let (&[tag, first], mut rest) = bytes.split_first_chunk()?;
-    let mut length = usize::from(first);
-    if first >= 0x80 {
-        let digits = rest.split_off(..usize::from(first & 0x7f))?;
-        length = digits
-            .iter()
-            .try_fold(0_usize, |sum, digit| Some(sum.checked_mul(256)? + usize::from(*digit)))?;
-    }
-    let contents = rest.split_off(..length)?;
-    *bytes = rest;
-    Some((tag, contents))
+fn elements<'a>(sequence: &AnyRef<'a>) -> Option<Vec<AnyRef<'a>>> {
+    sequence.decode_as().ok()
 }
 
 #[cfg(test)]
@@ -207,11 +214,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_are_no_certificate_are_ignored() {
+    fn bytes_that_are_no_certificate_are_refused() {
         for bytes in
             [&b""[..], b"\x30", b"\x30\x84\xff\xff\xff\xff", b"\x30\x02\x30\x00", b"\x30\x03\x30\x01\xa0"]
         {
-            assert!(Certificate::parse(bytes).is_none(), "{bytes:?}");
+            assert!(Certificate::parse(bytes).is_err(), "{bytes:?}");
         }
     }
 

@@ -11,6 +11,7 @@
 //! on a message.
 
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -140,6 +141,8 @@ async fn read_messages(
 fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     shared.statistics.callers_refused.add(1);
     let subject = match error {
+        // The listener has refused a certificate, and has logged that.
+        ConnectionError::Io(error) if error.kind() == io::ErrorKind::PermissionDenied => return,
         ConnectionError::Refused(refused) => refused.sender.id.to_string(),
         // Omit the port, because it changes with each attempt and would make a repeated error look new.
         _ => remote.rsplit_once(':').map_or(remote, |(host, _port)| host).to_owned(),

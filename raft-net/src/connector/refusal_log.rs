@@ -1,0 +1,70 @@
+//! Logs the callers that a listener refuses. Any program can cause a refusal, so the number of lines has a limit.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::mem;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// In this time, the log gets at most [`MOST_LINES`] lines, and each refusal once. So a caller that repeats its
+/// attempt does not hide the others.
+const PERIOD: Duration = Duration::from_secs(30);
+const MOST_LINES: usize = 10;
+
+#[derive(Debug, Default)]
+pub(crate) struct RefusalLog(Mutex<Period>);
+
+#[derive(Debug, Default)]
+struct Period {
+    end: Option<Instant>,
+    logged: BTreeSet<[String; 3]>,
+    /// The number of refusals since the last line.
+    omitted: u64,
+}
+
+impl RefusalLog {
+    pub(crate) fn write(&self, remote: &str, subject: &str, reason: &dyn Display) {
+        // The port changes with each attempt.
+        let host = remote.rsplit_once(':').map_or(remote, |(host, _port)| host);
+        let refusal = [host.to_owned(), subject.to_owned(), reason.to_string()];
+        // A panic never leaves the period invalid, so a poisoned lock is safe to use.
+        let admitted = self.0.lock().unwrap_or_else(PoisonError::into_inner).admit(refusal, Instant::now());
+        if let Some(omitted) = admitted {
+            tracing::warn!(%remote, subject, %reason, omitted, "refused the certificate of a caller");
+        }
+    }
+}
+
+impl Period {
+    /// If the refusal gets a line, returns the number of refusals since the last line.
+    fn admit(&mut self, refusal: [String; 3], now: Instant) -> Option<u64> {
+        if self.end.is_none_or(|end| end <= now) {
+            self.end = Some(now + PERIOD);
+            self.logged.clear();
+        }
+        if self.logged.len() < MOST_LINES && self.logged.insert(refusal) {
+            return Some(mem::take(&mut self.omitted));
+        }
+        self.omitted += 1;
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_period_has_each_refusal_once_and_the_next_line_counts_the_others() {
+        let (mut period, now) = (Period::default(), Instant::now());
+        let refusal = |number: usize| ["host".to_owned(), number.to_string(), "reason".to_owned()];
+        assert_eq!(
+            [0, 0, 0, 1].map(|number| period.admit(refusal(number), now)),
+            [Some(0), None, None, Some(2)]
+        );
+        assert_eq!((2..100).filter_map(|number| period.admit(refusal(number), now)).count(), MOST_LINES - 2);
+        assert_eq!(period.admit(refusal(0), now + PERIOD), Some(100 - MOST_LINES as u64));
+    }
+}

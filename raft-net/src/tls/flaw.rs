@@ -1,0 +1,114 @@
+//! Why a certificate is refused, and what the operator can do.
+
+use std::{fmt, io};
+
+use rustls::CertificateError;
+use x509_cert::der::asn1::ObjectIdentifier;
+use x509_cert::der::{self, DateTime};
+
+use super::NODE_NAME;
+use super::x509::Purpose;
+
+/// A certificate that makes its chain invalid.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) struct Flaw {
+    pub(super) subject: String,
+    pub(super) reason: Reason,
+}
+
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum Reason {
+    #[error("cannot be decoded ({0}): reissue it with the usual extensions, and with dates after 1969")]
+    Undecodable(der::Error),
+    #[error("has expired at {0}: renew it")]
+    Expired(DateTime),
+    #[error("is not valid before {0}: check the clocks")]
+    Early(DateTime),
+    #[error(
+        "has the unknown issuer {0:?}: each end needs a certificate of the same authority, followed by its \
+         intermediate certificates"
+    )]
+    UnknownIssuer(String),
+    #[error("has no valid signature of its issuer {0:?}: each end needs a certificate of the same authority")]
+    Signature(String),
+    #[error(
+        "is no authority, so it stands only for itself: if it should sign others, reissue it with \
+         basicConstraints=critical,CA:TRUE"
+    )]
+    NoAuthority,
+    #[error("may not sign certificates: if it should, reissue it with keyUsage=keyCertSign")]
+    NoCertificateSigning,
+    #[error("has {found} authorities below it (expected at most {most}): reissue it with a larger pathlen")]
+    PathLength { found: usize, most: u64 },
+    #[error("has a name that an authority of its chain does not permit: reissue it with permitted names")]
+    NameConstraint,
+    #[error("lacks the extended key usage {0}: reissue it with extendedKeyUsage=serverAuth,clientAuth")]
+    Purpose(Purpose),
+    #[error("has the unsupported critical extension {0}: reissue it without that extension")]
+    CriticalExtension(ObjectIdentifier),
+    #[error("has the extension {0} twice: reissue it with each extension once")]
+    RepeatedExtension(ObjectIdentifier),
+    #[error(
+        "has {0} (expected RSA with 2048 to 4096 bits, P-256, P-384, P-521 or Ed25519): reissue it with a key from \
+         openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256"
+    )]
+    Key(String),
+    #[error(
+        "is signed with {0} (expected SHA-256, SHA-384, SHA-512 or Ed25519): reissue it with openssl x509 -req -sha256"
+    )]
+    Algorithm(String),
+    #[error("has X.509 version 1, or is itself the authority: create one with kvctl cert")]
+    Simple,
+    #[error("is not valid for name {expected:?} (it has {found:?}): {}", remedy_for(expected))]
+    Host { expected: String, found: Vec<String> },
+    #[error("has an invalid chain ({0}): reissue it directly from the authority, with the usual extensions")]
+    Chain(String),
+}
+
+fn remedy_for(host: &str) -> &'static str {
+    match host {
+        NODE_NAME => "add this name, or verify the host instead (kvctl --tls-verify-host, kvd --peer-cert)",
+        _ => "use a host that the certificate names, or reissue it with this one in subjectAltName",
+    }
+}
+
+impl fmt::Display for Flaw {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.subject.as_str() {
+            "" => write!(f, "a certificate {}", self.reason),
+            subject => write!(f, "the certificate {subject:?} {}", self.reason),
+        }
+    }
+}
+
+impl fmt::Display for Purpose {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Server => "serverAuth",
+            Self::Client => "clientAuth",
+        })
+    }
+}
+
+impl Flaw {
+    /// The error from which rustls derives the alert for the other end.
+    pub(super) fn alert(&self) -> rustls::Error {
+        rustls::Error::InvalidCertificate(match self.reason {
+            Reason::Expired(_) => CertificateError::Expired,
+            Reason::Early(_) => CertificateError::NotValidYet,
+            Reason::UnknownIssuer(_) | Reason::NoAuthority | Reason::NoCertificateSigning => {
+                CertificateError::UnknownIssuer
+            }
+            Reason::Signature(_) => CertificateError::BadSignature,
+            Reason::Purpose(_) => CertificateError::InvalidPurpose,
+            Reason::Host { .. } => CertificateError::NotValidForName,
+            _ => CertificateError::UnhandledCriticalExtension,
+        })
+    }
+}
+
+impl From<Flaw> for io::Error {
+    fn from(flaw: Flaw) -> Self {
+        Self::new(io::ErrorKind::InvalidData, flaw)
+    }
+}

@@ -1,0 +1,49 @@
+//! Compares a host with the names of a certificate. `[RFC 6125 §6.4]`
+//!
+//! webpki refuses a wildcard before a single label, such as `*.etcd`, because no public site may have one.
+
+use std::net::IpAddr;
+
+use super::NODE_NAME;
+use super::x509::Certificate;
+
+pub(super) fn is_valid_for(certificate: &Certificate, host: &str) -> bool {
+    match host.parse::<IpAddr>() {
+        Ok(ip) => certificate.addresses().any(|listed| listed == ip.to_canonical()),
+        Err(_) => certificate.dns_names().any(|listed| matches(listed, host)),
+    }
+}
+
+/// A wildcard stands for exactly one label. It never stands for [`NODE_NAME`], which marks the certificate of a node.
+fn matches(listed: &str, host: &str) -> bool {
+    let host = host.strip_suffix('.').unwrap_or(host);
+    match (listed.strip_prefix("*."), host.split_once('.')) {
+        (Some(domain), Some((label, rest))) => {
+            !label.is_empty() && !rest.is_empty() && domain.eq_ignore_ascii_case(rest) && host != NODE_NAME
+        }
+        _ => !host.is_empty() && listed.eq_ignore_ascii_case(host),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_stands_for_one_whole_label() {
+        for (listed, host) in [("*.etcd", "a.etcd"), ("*.Etcd.test", "A.etcd.test."), ("a.test", "A.test")] {
+            assert!(matches(listed, host), "{listed} {host}");
+        }
+        for host in ["etcd", ".etcd", "a.b.etcd", "a.etcd.test", "a.not-etcd"] {
+            assert!(!matches("*.etcd", host), "{host}");
+        }
+        for (listed, host) in [("*", "a"), ("*.", "a.."), ("a*.test", "ab.test"), ("*.*.test", "a.b.test")] {
+            assert!(!matches(listed, host), "{listed} {host}");
+        }
+    }
+
+    #[test]
+    fn no_wildcard_makes_a_node() {
+        assert!(matches(NODE_NAME, NODE_NAME) && !matches("*.kvd", NODE_NAME));
+    }
+}

@@ -1,0 +1,207 @@
+//! Verifies the other end during one handshake, and keeps the reason for a refusal. rustls reports only its kind.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::verify_tls13_signature_with_raw_key;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+
+use super::authorities::Authorities;
+use super::flaw::{Flaw, Reason};
+use super::signatures::{self, ALGORITHMS};
+use super::x509::{Certificate, Purpose};
+use super::{TlsOptions, hosts};
+
+#[derive(Debug)]
+pub(super) struct Verifier {
+    /// Without authorities, a server can have any certificate, and a caller is not asked for one.
+    authorities: Option<Arc<Authorities>>,
+    accepts_simple_certificates: bool,
+    requires_certificate: bool,
+    /// The subject of the other end's certificate.
+    subject: OnceLock<String>,
+    flaw: OnceLock<Flaw>,
+}
+
+impl Verifier {
+    pub(super) fn new(authorities: Option<Arc<Authorities>>, options: &TlsOptions) -> Self {
+        let (subject, flaw) = Default::default();
+        let accepts_simple_certificates = options.accepts_simple_certificates;
+        Self { authorities, accepts_simple_certificates, requires_certificate: false, subject, flaw }
+    }
+
+    pub(super) fn requiring_certificate(self, requires_certificate: bool) -> Self {
+        Self { requires_certificate, ..self }
+    }
+
+    /// Empty if the other end has shown no certificate.
+    pub(super) fn subject(&self) -> &str {
+        self.subject.get().map_or("", String::as_str)
+    }
+
+    /// Replaces the error of a failed handshake by the flaw that has caused it, or adds a hint.
+    pub(super) fn explain(&self, error: io::Error) -> io::Error {
+        if let Some(flaw) = self.flaw.get() {
+            return flaw.clone().into();
+        }
+        let text = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(tls @ Error::InvalidMessage(_)) => {
+                format!("{tls}: the other end does not use TLS; use it on both or on none")
+            }
+            Some(tls @ (Error::AlertReceived(_) | Error::NoCertificatesPresented)) => {
+                format!("{tls}: each end needs a certificate of the same authority")
+            }
+            Some(tls @ Error::InvalidCertificate(_)) => {
+                format!("{tls}: the other end needs the key of its certificate")
+            }
+            None if error.kind() == io::ErrorKind::UnexpectedEof => {
+                "the other end has ended the TLS handshake; it may not use TLS".to_owned()
+            }
+            _ => return error,
+        };
+        io::Error::new(error.kind(), text)
+    }
+
+    /// `host` is the name that a server must have, or `None` for a caller. `chain` is not empty.
+    pub(super) fn check(&self, chain: &[Certificate], host: Option<&str>, now: UnixTime) -> Result<(), Flaw> {
+        let Some(authorities) = &self.authorities else { return Ok(()) };
+        let own = &chain[0];
+        let is_simple = !own.is_version_3() || (own.is_authority() && authorities.contains(own));
+        if is_simple && !self.accepts_simple_certificates {
+            return Err(own.flaw(Reason::Simple));
+        }
+        authorities.verify(chain, if host.is_some() { Purpose::Server } else { Purpose::Client }, now)?;
+        match host.filter(|host| !hosts::is_valid_for(own, host)) {
+            Some(host) => Err(own.flaw(Reason::Host { expected: host.to_owned(), found: own.hosts() })),
+            None => Ok(()),
+        }
+    }
+
+    fn verify(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        host: Option<&str>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let check = || {
+            let mut chain = vec![Certificate::parse(own)?];
+            self.subject.get_or_init(|| chain[0].subject());
+            chain.extend(Certificate::parse_all(others)?);
+            self.check(&chain, host, now)
+        };
+        check().map_err(|flaw| self.flaw.get_or_init(|| flaw).alert())
+    }
+}
+
+/// Checks that the other end has the key of its certificate. In TLS 1.2, a scheme does not fix the curve.
+fn verify_tls12(
+    message: &[u8],
+    der: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let key = Certificate::parse(der).map_err(|flaw| flaw.alert())?.public_key;
+    let algorithms = ALGORITHMS.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
+    match algorithms.and_then(|(_, algorithms)| algorithms.first()).map(|first| first.signature_alg_id()) {
+        Some(id) if signatures::is_valid(&key, &id, message, signed.signature()) => {
+            Ok(HandshakeSignatureValid::assertion())
+        }
+        _ => Err(CertificateError::BadSignature.into()),
+    }
+}
+
+fn verify_tls13(
+    message: &[u8],
+    der: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let key = Certificate::parse(der).map_err(|flaw| flaw.alert())?.public_key;
+    verify_tls13_signature_with_raw_key(message, &key, signed, &ALGORITHMS)
+}
+
+impl ClientCertVerifier for Verifier {
+    fn offer_client_auth(&self) -> bool {
+        self.authorities.is_some()
+    }
+
+    fn client_auth_mandatory(&self) -> bool {
+        self.offer_client_auth() && self.requires_certificate
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.authorities.as_ref().map_or(&[], |authorities| &authorities.subjects)
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        // A listener takes each certificate that passes as the identity of its caller.
+        if self.authorities.is_none() {
+            return Err(CertificateError::UnknownIssuer.into());
+        }
+        self.verify(own, others, None, now).map(|()| ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12(message, der, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13(message, der, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ALGORITHMS.supported_schemes()
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify(own, others, Some(&name.to_str()), now).map(|()| ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12(message, der, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13(message, der, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ALGORITHMS.supported_schemes()
+    }
+}

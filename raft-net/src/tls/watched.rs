@@ -1,0 +1,55 @@
+//! A value that follows the contents of its files.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::TlsError;
+use super::loaded::File;
+
+#[derive(Debug)]
+pub(super) struct Watched<T> {
+    /// The result of the last contents that were valid.
+    pub(super) value: Arc<T>,
+    /// The last contents, valid or not. Neither the size nor the times of a file show each change.
+    files: Vec<File>,
+    /// A failed load is repeated, because its result can depend on other files and on the time.
+    has_failed: bool,
+}
+
+impl<T> Watched<T> {
+    pub(super) fn new<'a>(
+        paths: impl IntoIterator<Item = &'a PathBuf>,
+        load: impl FnOnce(&[File]) -> Result<T, TlsError>,
+    ) -> Result<Self, TlsError> {
+        let files: Vec<_> = paths.into_iter().map(|path| File::read(path)).collect();
+        Ok(Self { value: load(&files)?.into(), files, has_failed: false })
+    }
+
+    /// Loads the files again if they have changed. Keeps the earlier value if that fails. `what` names the value.
+    pub(super) fn refresh(&mut self, what: &str, load: impl FnOnce(&[File]) -> Result<T, TlsError>) {
+        // A pipe gives its contents only once, and another read can block.
+        if self
+            .files
+            .iter()
+            .any(|file| file.path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()))
+        {
+            return;
+        }
+        let files: Vec<_> = self.files.iter().map(|file| File::read(&file.path)).collect();
+        let has_changed = files != self.files;
+        if !has_changed && !self.has_failed {
+            return;
+        }
+        let loaded = load(&files);
+        self.has_failed = loaded.is_err();
+        match loaded {
+            Ok(value) => {
+                tracing::info!(file = ?files[0].path, "the {what} have changed; new connections use the new ones");
+                self.value = value.into();
+            }
+            Err(error) if has_changed => tracing::error!("{error}; connections use the earlier {what}"),
+            Err(_reported) => {}
+        }
+        self.files = files;
+    }
+}
