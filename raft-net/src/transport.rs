@@ -38,7 +38,7 @@ pub use greeting::{Greeting, answer_greetings};
 pub use handshake::Local;
 pub use lane_queue::LaneBounds;
 pub use net_transport::NetTransport;
-pub use options::{ExtraOptions, Options};
+pub use options::{ExtraOptions, Options, PeerConnectors};
 pub use peer_stream::PeerStream;
 pub use peers::{ForeignCaller, Peers};
 pub use statistics::{PeerStatistics, Statistics, StatisticsByPeer};

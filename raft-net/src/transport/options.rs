@@ -1,9 +1,14 @@
 //! Options of a transport. The defaults suit a local network.
 
+use std::fmt::Debug;
+use std::sync::Arc;
 use std::time::Duration;
 
+use raft_core::configuration::Configuration;
+use raft_core::types::NodeId;
 use tokio::sync::mpsc;
 
+use crate::connector::Connector;
 use crate::frame::FrameLimits;
 use crate::transport::backoff::BackoffBounds;
 use crate::transport::handshake::PROTOCOL;
@@ -79,10 +84,26 @@ pub struct ExtraOptions {
     /// Whether a member must have shown a valid certificate to announce another address than the configuration has.
     /// Set this if the connector uses TLS, but the listener also accepts callers without a certificate.
     pub addresses_need_certificate: bool,
+    /// Chooses the connector for each peer. The connector of the transport then serves only for greetings.
+    pub connectors: Option<Arc<dyn PeerConnectors>>,
+}
+
+/// Lets the configuration decide how a transport connects to each peer, for example with or without TLS.
+pub trait PeerConnectors: Debug + Send + Sync {
+    /// Receives each new configuration, before the transport connects to its members.
+    fn follow(&self, configuration: &Arc<Configuration>);
+
+    /// Returns the connector for the next attempt to reach `peer`, at any of its addresses.
+    fn connector(self: Arc<Self>, peer: NodeId) -> Arc<dyn Connector>;
 }
 
 impl Default for ExtraOptions {
     fn default() -> Self {
-        Self { oldest_protocol: PROTOCOL.oldest, streams: None, addresses_need_certificate: false }
+        Self {
+            oldest_protocol: PROTOCOL.oldest,
+            streams: None,
+            addresses_need_certificate: false,
+            connectors: None,
+        }
     }
 }

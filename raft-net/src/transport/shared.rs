@@ -145,9 +145,11 @@ impl Shared {
         purpose: Purpose,
     ) -> Result<(String, Dialed), ConnectionError> {
         let hello = self.hello(lane, Some(peer));
-        let attempt = Attempt::new(&*self.connector, &hello, purpose, self.options.timeouts());
         loop {
             let addresses = self.state().directory.addresses(peer);
+            let connector = self.extra.connectors.clone().map(|connectors| connectors.connector(peer));
+            let connector = connector.as_deref().unwrap_or(&*self.connector);
+            let attempt = Attempt::new(connector, &hello, purpose, self.options.timeouts());
             tokio::select! {
                 biased;
                 dialed = attempt.any_of(&addresses) => {
@@ -274,6 +276,9 @@ impl Shared {
     }
 
     pub(crate) fn set_configuration(self: &Arc<Self>, configuration: &Arc<Configuration>) {
+        if let Some(connectors) = &self.extra.connectors {
+            connectors.follow(configuration);
+        }
         let mut state = self.state();
         let removed = state.directory.set_configuration(configuration);
         state.incoming.retain(|(id, _), _| !removed.contains(id));
