@@ -15,6 +15,7 @@ use kv_service::backup::{self, Backup, BackupError, NewNode, RestoreOptions};
 use kv_service::config::{
     Cli, Command, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings, SnapshotCommand,
 };
+use kv_service::daemon::CertificateFindings;
 use kv_service::inspect::{self, InspectError};
 use kv_service::recover::{Outlook, Prospect, Survivor};
 use kv_service::{daemon, logging};
@@ -99,10 +100,12 @@ fn config(invocation: &Invocation, settings: Settings) -> Result<ExitCode, Box<d
     warn(invocation);
     let config = invocation.check(settings);
     io::stdout().write_all(invocation.effective(config.as_ref().ok()).as_bytes())?;
-    match config {
-        Ok(_) => Ok(ExitCode::SUCCESS),
-        Err(error) => usage(&error),
+    let findings = CertificateFindings::of(&config.unwrap_or_else(|error| usage(&error)), &invocation.extra);
+    for warning in &findings.warnings {
+        eprintln!("warning: {}", printable(warning));
     }
+    findings.errors.iter().for_each(report);
+    Ok(if findings.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn inspect(command: &InspectCommand) -> Result<ExitCode, Box<dyn Error>> {

@@ -118,6 +118,7 @@ impl ExtraSettings {
             ("listen-metrics", &mut listen.listen_metrics),
             ("client-urls", &mut listen.client_urls),
             ("peer-urls", &mut listen.peer_urls),
+            ("join-urls", &mut listen.join_urls),
         ] {
             remove_blanks(flag, urls, |url| *url.address() == Address::BLANK)?;
         }

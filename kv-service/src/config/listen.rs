@@ -6,7 +6,7 @@ use clap::Args;
 use raft_net::tls::{Callers, Identity, Servers, TlsOptions, TlsVersion};
 
 use super::Config;
-use crate::membership::url::{Advertised, Url, Urls};
+use crate::membership::url::{Advertised, Dials, Url, Urls};
 use crate::replica::address::Address;
 
 /// The settings for ports with several URLs, or with certificates of their own.
@@ -29,9 +29,13 @@ pub struct ListenSettings {
     #[arg(long, env = "KV_CLIENT_URLS", value_name = "URL,..", value_delimiter = ',')]
     pub client_urls: Vec<Url>,
     /// URLs of the peer port in etcd's list of members. One of them has the address of --advertise-peer,
-    /// and its scheme applies to all members
+    /// and its scheme applies to each member whose URL is not known
     #[arg(long, env = "KV_PEER_URLS", value_name = "URL,..", value_delimiter = ',')]
     pub peer_urls: Vec<Url>,
+    /// URLs of the addresses in --join that have another scheme than this node. A URL that the cluster has
+    /// recorded takes priority
+    #[arg(long, env = "KV_JOIN_URLS", value_name = "URL,..", value_delimiter = ',')]
+    pub join_urls: Vec<Url>,
     /// Certificate of the client port, as a PEM file, instead of --tls-cert
     #[arg(long, env = "KV_CLIENT_CERT", value_name = "FILE")]
     pub client_cert: Option<PathBuf>,
@@ -88,6 +92,9 @@ pub struct ListenSettings {
     /// other
     #[arg(long, env = "KV_PEER_SELF_SIGNED")]
     pub peer_self_signed: bool,
+    /// Connect to other nodes only with TLS, even if their URLs have none. --tls-ca has the same effect
+    #[arg(long, env = "KV_PEER_TLS_ONLY")]
+    pub peer_tls_only: bool,
     /// Oldest version of TLS on all ports: TLS1.2 or TLS1.3 [default: TLS1.2]
     #[arg(long, env = "KV_TLS_MIN_VERSION", value_name = "VERSION")]
     pub tls_min_version: Option<TlsVersion>,
@@ -132,7 +139,10 @@ pub(crate) struct Plan {
     pub(crate) client: Port,
     pub(crate) peer: Port,
     pub(crate) metrics: Vec<Url>,
-    pub(crate) dials_with_tls: bool,
+    /// The URL at which other nodes reach this one.
+    pub(crate) own: Url,
+    pub(crate) listed: Vec<Url>,
+    pub(crate) dials: Dials,
 }
 
 /// The checked settings of one port.
@@ -159,19 +169,36 @@ impl ListenSettings {
     }
 
     pub(crate) fn plan(&self, config: &Config) -> Result<Plan, ListenError> {
+        let Advertised { peer: Urls(mut own), dials, .. } = self.advertised(config);
+        if let Some((url, needed)) = self.join_urls.iter().find_map(|url| Some(url).zip(dials.lacks(url))) {
+            return needs(format!("the member at {url}"), needed);
+        }
         Ok(Plan {
             client: self.client_port(config)?,
             peer: self.peer_port(config)?,
             metrics: self.listen_metrics.clone(),
-            dials_with_tls: self.advertised(config).peer.is_encrypted(),
+            own: own.remove(0),
+            listed: self.join_urls.clone(),
+            dials,
         })
     }
 
     pub(crate) fn advertised(&self, config: &Config) -> Advertised {
-        Advertised {
-            client: advertised(&self.client_urls, &config.client_address, &self.client_listeners(config)),
-            peer: advertised(&self.peer_urls, &config.peer_address, &self.peer_listeners(config)),
-        }
+        let client = advertised(&self.client_urls, &config.client_address, &self.client_listeners(config));
+        let peer = advertised(&self.peer_urls, &config.peer_address, &self.peer_listeners(config));
+        // A node that advertises a URL without TLS beside --tls-ca belongs to a cluster that has not switched yet.
+        let dials = if self.peer_tls_only || (config.encryption.is_some() && peer.is_encrypted()) {
+            Dials::Tls
+        } else if self.has_peer_certificate(config) {
+            Dials::Both
+        } else {
+            Dials::Plain
+        };
+        Advertised { client, peer, dials }
+    }
+
+    const fn has_peer_certificate(&self, config: &Config) -> bool {
+        config.encryption.is_some() || self.peer_cert.is_some() || self.peer_self_signed
     }
 
     fn client_listeners(&self, config: &Config) -> Vec<Url> {
@@ -180,8 +207,7 @@ impl ListenSettings {
     }
 
     fn peer_listeners(&self, config: &Config) -> Vec<Url> {
-        let has_tls = config.encryption.is_some() || self.peer_cert.is_some() || self.peer_self_signed;
-        listeners(&self.listen_peer, Url::new(config.peer_listen.clone(), has_tls))
+        listeners(&self.listen_peer, Url::new(config.peer_listen.clone(), self.has_peer_certificate(config)))
     }
 
     fn client_port(&self, config: &Config) -> Result<Port, ListenError> {
@@ -233,6 +259,9 @@ impl ListenSettings {
         }
         let callers = if tls.authority.is_some() { Callers::Nodes } else { Callers::All };
         let (urls, has_own_urls) = (self.peer_listeners(config), !self.listen_peer.is_empty());
+        if self.peer_tls_only && !urls.iter().all(Url::is_encrypted) {
+            return needs("--peer-tls-only", "--peer-cert, and only URLs with TLS in --listen-peer");
+        }
         let uses_tls = urls.iter().any(Url::is_encrypted) || self.advertised(config).peer.is_encrypted();
         Port { name: "peer", urls, has_own_urls, tls, uses_tls, callers }.checked(self.peer_self_signed)
     }

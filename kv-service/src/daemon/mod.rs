@@ -7,6 +7,7 @@
 //! clients. The log and the snapshots have their own threads.
 
 mod background;
+mod certificates;
 mod descriptors;
 pub(crate) mod embedded;
 mod error;
@@ -33,6 +34,8 @@ use tokio::time::{sleep, timeout};
 
 pub use crate::replica::StartError;
 pub use crate::replica::data_folder::FolderError;
+#[doc(hidden)]
+pub use certificates::CertificateFindings;
 pub use error::RunError;
 
 use crate::config::{Config, ExtraSettings};

@@ -3,7 +3,9 @@
 
 use std::future::pending;
 use std::path::absolute;
+use std::sync::Arc;
 
+use raft_core::configuration::Configuration;
 use raft_core::fs::Fs;
 use raft_core::node::Sinks;
 use raft_core::types::{ClusterId, EntryId, NodeId};
@@ -15,6 +17,7 @@ use super::{Ports, StartError, recovery};
 use crate::config::{Config, ExtraSettings, Url};
 use crate::membership::Profile;
 use crate::membership::newcomer::Start;
+use crate::membership::roster::Details;
 use crate::replica::Host;
 use crate::replica::bootstrap::{self, Note};
 use crate::replica::data_folder::{DataFolder, Opened, Peers};
@@ -71,6 +74,10 @@ impl<F: Fs> Opening<F> {
             profile.introduce(local(config, opened.node_id, opened.cluster_id())),
             opened.configuration().cloned(),
         );
+        let connectors = ports.network.per_member.clone();
+        if let Some((connectors, members)) = connectors.as_ref().zip(members.as_ref()) {
+            connectors.follow(&Arc::new(Configuration::clone(members)));
+        }
         let ancestors =
             bootstrap::resume(&folder, members.as_ref(), &mut local, profile.mode, &connector).await?;
         migration.complete(&folder)?;
@@ -82,7 +89,9 @@ impl<F: Fs> Opening<F> {
         announce(config, extra, &opened, &local);
         profile.has_moved = has_moved(&opened, &local, &profile);
         let mut transport = migration.transport();
-        transport.addresses_need_certificate = extra.listen.advertised(config).peer.is_encrypted();
+        let is_encrypted = extra.listen.advertised(config).peer.is_encrypted();
+        warn_of_other_scheme(members.as_ref(), local.node_id, is_encrypted);
+        (transport.addresses_need_certificate, transport.connectors) = (is_encrypted, connectors);
         Ok(Self { folder, opened, local, profile, transport, ancestors })
     }
 }
@@ -101,6 +110,17 @@ fn has_moved(opened: &Opened<impl Fs>, local: &Local, profile: &Profile) -> bool
         );
     }
     (&own.peer_address, &own.client_address) != (&local.peer_address, &local.client_address)
+}
+
+fn warn_of_other_scheme(members: Option<&Configuration>, id: NodeId, is_encrypted: bool) {
+    let Some(recorded) = members.map(|all| Details::of(all, id).peer) else { return };
+    if recorded.is_encrypted() == Some(!is_encrypted) {
+        tracing::warn!(
+            "the cluster has the peer URLs {} for this node, but its settings have the other scheme: run etcdctl member \
+             update, because the recorded URL decides whether other members connect with TLS",
+            recorded.urls.join(",")
+        );
+    }
 }
 
 fn local(config: &Config, node_id: NodeId, cluster_id: Option<ClusterId>) -> Local {

@@ -1,4 +1,4 @@
-//! Loads the certificates of the ports, and binds their sockets.
+//! Binds the sockets of the ports, and chooses how the node connects to other nodes.
 
 use std::fs::{Permissions, set_permissions};
 use std::future::poll_fn;
@@ -10,10 +10,13 @@ use std::task::Poll;
 
 use async_trait::async_trait;
 use raft_net::connector::{Accepted, Connector, Listener, PeerConnector, TcpListener, UnixListener};
-use raft_net::tls::{Identity, Servers, Tls, TlsConnector, TlsError, TlsListener};
+use raft_net::tls::{Servers, Tls, TlsConnector, TlsError, TlsListener};
 
 use super::StartError;
+use super::certificates::{load, warn_of_flaws};
 use crate::config::listen::{Plan, Port};
+use crate::membership::schemes::Schemes;
+use crate::membership::url::Dials;
 use crate::replica::address::Address;
 use crate::replica::network::Network;
 
@@ -31,8 +34,11 @@ impl Ports {
         plan: Plan,
         socket_mode: Option<u32>,
     ) -> Result<(Self, Option<Box<dyn Listener>>), StartError> {
-        let Plan { client, peer, metrics, dials_with_tls } = plan;
-        let (client_tls, peer_tls) = (load(&client)?, load(&peer)?);
+        let load_if_used = |port: &Port| port.uses_tls.then(|| load(port)).transpose();
+        let (client_tls, peer_tls) = (load_if_used(&plan.client)?, load_if_used(&plan.peer)?);
+        warn_of_flaws(&plan, client_tls.as_deref(), peer_tls.as_deref());
+        let network = network(&plan, peer_tls.clone(), client_tls.clone());
+        let Plan { client, peer, metrics, .. } = plan;
         warn_of_plain_urls(&client);
         warn_of_plain_urls(&peer);
         if let Some(peer_tls) = &peer_tls {
@@ -41,11 +47,10 @@ impl Ports {
                 client_tls.as_ref().is_some_and(|tls| peer_tls.trusts_authority_of(tls)),
             );
         }
-        let connector = connector(peer_tls.as_ref().filter(|_| dials_with_tls));
         let ports = Self {
             client: listen(&client, client_tls.as_ref(), socket_mode).await?,
             peer: listen(&peer, peer_tls.as_ref(), socket_mode).await?,
-            network: Network::with_certificates(connector, peer_tls, client_tls.clone()),
+            network,
         };
         if metrics.is_empty() {
             return Ok((ports, None));
@@ -56,29 +61,30 @@ impl Ports {
 
     /// The connector with which a node of this plan reaches the other nodes.
     pub(crate) fn connector(plan: &Plan) -> Result<Arc<dyn Connector>, TlsError> {
-        Ok(connector(load(&plan.peer)?.as_ref().filter(|_| plan.dials_with_tls)))
+        let tls = plan.peer.uses_tls.then(|| load(&plan.peer)).transpose()?;
+        Ok(network(plan, tls, None).connector())
     }
 }
 
-fn connector(tls: Option<&Arc<Tls>>) -> Arc<dyn Connector> {
-    match tls {
-        Some(tls) => Arc::new(TlsConnector::new(PeerConnector, Arc::clone(tls))),
-        None => Arc::new(PeerConnector),
-    }
-}
-
-fn load(port: &Port) -> Result<Option<Arc<Tls>>, TlsError> {
-    if !port.uses_tls {
-        return Ok(None);
-    }
-    let mut options = port.tls.clone();
-    if options.identity.is_none() {
-        let created = rcgen::generate_simple_self_signed(["localhost".to_owned()]);
-        let created = created.map_err(|error| TlsError::Options { reason: error.to_string() })?;
-        options.identity =
-            Some(Identity::from_der(created.cert.der().to_vec(), created.signing_key.serialize_der()));
-    }
-    Ok(Some(Arc::new(Tls::load_with(options)?)))
+/// The certificates are those of the ports that use TLS.
+fn network(plan: &Plan, peer_tls: Option<Arc<Tls>>, client_tls: Option<Arc<Tls>>) -> Network {
+    // A peer port without TLS needs its certificates only for members that have switched, so the node starts without.
+    let spare = || {
+        let unusable =
+            |error: &TlsError| tracing::warn!("{error}; this node cannot reach a member that uses TLS");
+        (plan.dials == Dials::Both).then(|| load(&plan.peer).inspect_err(unusable).ok())?
+    };
+    let (connector, schemes): (Arc<dyn Connector>, _) = match (peer_tls.clone().or_else(spare), plan.dials) {
+        (None, _) => (Arc::new(PeerConnector), None),
+        (Some(tls), Dials::Tls) => (Arc::new(TlsConnector::new(PeerConnector, tls)), None),
+        (Some(tls), _) => {
+            let schemes = Schemes::new(tls, plan.listed.clone(), plan.own.is_encrypted());
+            (Arc::clone(&schemes).for_any_node(), Some(schemes as _))
+        }
+    };
+    let mut network = Network::with_certificates(connector, peer_tls, client_tls);
+    network.per_member = schemes;
+    network
 }
 
 fn warn_of_plain_urls(port: &Port) {

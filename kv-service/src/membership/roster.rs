@@ -15,6 +15,8 @@ use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::url::Url;
+
 /// The first cluster version whose configurations contain notes.
 pub(crate) const HAS_NOTES: u32 = 3;
 
@@ -29,6 +31,12 @@ impl Port {
     /// The URLs, unless there are none or `kvctl` has changed the member's address since.
     pub(crate) fn urls_at(&self, address: &str) -> Option<&[String]> {
         (self.address == address && !self.urls.is_empty()).then_some(&self.urls)
+    }
+
+    /// Whether other nodes dial with TLS, or `None` if there is no URL. The scheme outlasts a change of the address.
+    pub(crate) fn is_encrypted(&self) -> Option<bool> {
+        let urls: Vec<Url> = self.urls.iter().filter_map(|url| url.parse().ok()).collect();
+        urls.iter().find(|url| url.address().as_str() == self.address).or(urls.first()).map(Url::is_encrypted)
     }
 }
 
@@ -201,8 +209,10 @@ impl Edit {
                 if *overwrites {
                     member = node.member(member.id, member.role, &member.peer_address);
                 }
-                // As in etcd, only an operator changes peer URLs that the cluster knows.
-                if details.peer.urls_at(&member.peer_address).is_none() {
+                // As in etcd, only an operator changes peer URLs that the cluster knows, or takes their TLS away.
+                let lowers =
+                    details.peer.is_encrypted() == Some(true) && node.peer.is_encrypted() != Some(true);
+                if details.peer.urls_at(&member.peer_address).is_none() && !lowers {
                     details.peer = node.peer.clone();
                 }
                 (member, Details { client: node.client.clone(), ..details })

@@ -74,6 +74,34 @@ impl FromStr for Url {
 pub(crate) struct Advertised {
     pub(crate) client: Urls,
     pub(crate) peer: Urls,
+    pub(crate) dials: Dials,
+}
+
+/// The schemes with which a node can connect to other nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Dials {
+    /// The peer port has no certificate.
+    #[default]
+    Plain,
+    /// The URL of each member decides.
+    Both,
+    /// The settings forbid plain text.
+    Tls,
+}
+
+impl Dials {
+    /// What a member with this URL needs, if this node cannot reach it.
+    pub(crate) const fn lacks(self, url: &Url) -> Option<&'static str> {
+        match (self, url.is_encrypted()) {
+            (Self::Plain, true) => Some(
+                "a certificate on each member: first start all with --peer-cert (etcd's --peer-cert-file)",
+            ),
+            (Self::Tls, false) => Some(
+                "TLS, because of --tls-ca or --peer-tls-only (etcd's --peer-client-cert-auth): use https",
+            ),
+            _ => None,
+        }
+    }
 }
 
 /// The advertised URLs of one port. The first one has the address that the cluster stores.
@@ -81,7 +109,7 @@ pub(crate) struct Advertised {
 pub(crate) struct Urls(pub(crate) Vec<Url>);
 
 impl Urls {
-    /// Whether the stored addresses of this port use TLS.
+    /// Whether the stored address of this node uses TLS.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.0.first().is_some_and(Url::is_encrypted)
     }

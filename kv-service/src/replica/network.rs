@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use raft_net::PeerConnectors;
 use raft_net::connector::{Connector, Listener, PeerConnector, TcpListener};
 #[cfg(feature = "tls")]
 use raft_net::tls::{Callers, Tls, TlsConnector, TlsError, TlsFiles, TlsListener};
@@ -24,6 +25,8 @@ pub struct Encryption {
 #[derive(Clone)]
 pub(crate) struct Network {
     connector: Arc<dyn Connector>,
+    /// Set if the connections to some members use TLS, and those to others do not.
+    pub(crate) per_member: Option<Arc<dyn PeerConnectors>>,
     #[cfg(feature = "tls")]
     peer_tls: Option<Arc<Tls>>,
     #[cfg(feature = "tls")]
@@ -40,6 +43,7 @@ impl Network {
     pub(crate) const fn over(connector: Arc<dyn Connector>) -> Self {
         Self {
             connector,
+            per_member: None,
             #[cfg(feature = "tls")]
             peer_tls: None,
             #[cfg(feature = "tls")]
@@ -78,7 +82,7 @@ impl Network {
         peer_tls: Option<Arc<Tls>>,
         client_tls: Option<Arc<Tls>>,
     ) -> Self {
-        Self { connector, peer_tls, client_tls }
+        Self { connector, per_member: None, peer_tls, client_tls }
     }
 
     /// The certificates of the ports that use TLS.

@@ -1,0 +1,108 @@
+//! Decides for each connection to another node whether it uses TLS, while the members of a cluster can have both schemes.
+//!
+//! Invariant (never lowered): if the recorded URL of a member has TLS, each connection to that member has TLS, at any
+//! address. Neither an announced address nor the operator's list changes that. Only `member update` does.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use async_trait::async_trait;
+use raft_core::configuration::{Configuration, Member};
+use raft_core::types::NodeId;
+use raft_net::PeerConnectors;
+use raft_net::connector::{BoxStream, Connector, PeerConnector};
+use raft_net::tls::{Tls, TlsConnector};
+
+use super::roster::Details;
+use super::url::Url;
+
+/// Marks a result of a lookup that the node tries with TLS, after it has tried the same one without.
+const WITH_TLS: &str = "tls+";
+
+/// What a node with certificates knows about the schemes of the others.
+#[derive(Debug)]
+pub(crate) struct Schemes {
+    tls: Arc<Tls>,
+    /// The URLs in the operator's list. They apply until the configuration has one.
+    listed: Vec<Url>,
+    /// Whether this node's own URL has TLS. This applies to a node without a known URL.
+    is_encrypted: bool,
+    members: Mutex<Option<Arc<Configuration>>>,
+}
+
+impl Schemes {
+    pub(crate) fn new(tls: Arc<Tls>, listed: Vec<Url>, is_encrypted: bool) -> Arc<Self> {
+        Arc::new(Self { tls, listed, is_encrypted, members: Mutex::default() })
+    }
+
+    /// The connector for addresses at which any node may answer.
+    pub(crate) fn for_any_node(self: Arc<Self>) -> Arc<dyn Connector> {
+        Arc::new(Route { schemes: self, peer: None })
+    }
+
+    fn needs_tls(&self, peer: Option<NodeId>, address: &str) -> bool {
+        let listed = |address: &str| {
+            self.listed.iter().find(|url| url.address().as_str() == address).map(Url::is_encrypted)
+        };
+        let of_member = self.members().as_ref().and_then(|all| {
+            let is_meant =
+                |member: &&Member| peer.map_or(member.peer_address == address, |id| member.id == id);
+            let member = all.members().iter().find(is_meant)?;
+            Details::of(all, member.id)
+                .peer
+                .is_encrypted()
+                .or_else(|| listed(&member.peer_address))
+                .or(Some(self.is_encrypted))
+        });
+        of_member.or_else(|| listed(address)).unwrap_or(self.is_encrypted)
+    }
+
+    fn members(&self) -> MutexGuard<'_, Option<Arc<Configuration>>> {
+        // A panic never leaves the value invalid, so a poisoned lock is safe to use.
+        self.members.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl PeerConnectors for Schemes {
+    fn follow(&self, configuration: &Arc<Configuration>) {
+        *self.members() = Some(Arc::clone(configuration));
+    }
+
+    fn connector(self: Arc<Self>, peer: NodeId) -> Arc<dyn Connector> {
+        Arc::new(Route { schemes: self, peer: Some(peer) })
+    }
+}
+
+struct Route {
+    schemes: Arc<Schemes>,
+    peer: Option<NodeId>,
+}
+
+#[async_trait]
+impl Connector for Route {
+    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        self.connect_resolved(address, address).await
+    }
+
+    /// TLS is the second attempt for a URL without it. A node that has missed the switch of the leader could otherwise
+    /// not answer that leader, and so would never get the new URL.
+    async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
+        let mut found = PeerConnector.resolve(address).await?;
+        if !self.schemes.needs_tls(self.peer, address) {
+            found.extend(found.clone().iter().map(|resolved| format!("{WITH_TLS}{resolved}")));
+        }
+        Ok(found)
+    }
+
+    async fn connect_resolved(&self, address: &str, resolved: &str) -> io::Result<BoxStream> {
+        let resolved = match resolved.strip_prefix(WITH_TLS) {
+            Some(resolved) => resolved,
+            // Enforces invariant `never lowered`.
+            None if self.schemes.needs_tls(self.peer, address) => resolved,
+            None => return PeerConnector.connect_resolved(address, resolved).await,
+        };
+        TlsConnector::new(PeerConnector, Arc::clone(&self.schemes.tls))
+            .connect_resolved(address, resolved)
+            .await
+    }
+}
