@@ -94,9 +94,6 @@ impl Members {
             let expected = format!("{} for this node, because of --name and --{OWN_URLS}", entries.join(","));
             return Err(given.invalid(MEMBERS, expected));
         }
-        if !is_initialised && others.iter().any(|(_, url)| url.is_encrypted() != own[0].is_encrypted()) {
-            return Err(given.invalid(MEMBERS, "TLS for all members or for none"));
-        }
         others.retain(|(_, url)| url.address() != own[0].address());
         Ok(Self { own, others })
     }

@@ -97,7 +97,9 @@ const TABLE: &[Group] = &[
     (&[("initial-advertise-peer-urls", Text)], Converted("sets `--peer-urls` and `--advertise-peer`")),
     (
         &[("initial-cluster", Text)],
-        Converted("sets `--join` to the first URL of each member; all or none must have TLS"),
+        Converted(
+            "sets `--join` to the first URL of each member, and `--join-urls` to those with another scheme",
+        ),
     ),
     (
         &[("initial-cluster-state", Choice(&["new", "existing"]))],
@@ -133,7 +135,9 @@ const TABLE: &[Group] = &[
     (&[("peer-trusted-ca-file", Text)], Same("peer-ca")),
     (
         &[("peer-client-cert-auth", Switch)],
-        Converted("needs `--peer-trusted-ca-file`, with which each caller needs a certificate"),
+        Converted(
+            "needs `--peer-trusted-ca-file`, with which each caller needs a certificate; with only `https` listeners, sets `--peer-tls-only`",
+        ),
     ),
     (&[("peer-client-cert-file", Text)], Same("peer-dial-cert")),
     (&[("peer-client-key-file", Text)], Same("peer-dial-key")),

@@ -38,6 +38,18 @@ fn refuses(line: &str, part: &str) {
 }
 
 #[test]
+fn only_client_cert_auth_without_a_plain_listener_forbids_plain_text() {
+    let files = "--peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=ca";
+    let strict = format!("{files} --peer-client-cert-auth --listen-peer-urls=https://[::1]:1");
+    gives(&strict, &["peer-tls-only = true"]);
+    gives(&format!("{strict},http://[::1]:2"), &["peer-tls-only = false"]);
+    gives(&format!("{files} --listen-peer-urls=https://[::1]:1"), &["peer-tls-only = false"]);
+    let mixed = "--initial-cluster=default=http://localhost:2380,a=https://a:1";
+    gives(&format!("{files} {mixed}"), &["join-urls = [https://a:1]"]);
+    refuses(&format!("{strict} --initial-advertise-peer-urls=https://a:1 --name=a {mixed}"), "needs TLS");
+}
+
+#[test]
 fn the_defaults_are_those_of_etcd() {
     gives(
         "",
@@ -137,7 +149,7 @@ fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
             "--listen-peer-urls=https://[::1]:1 --peer-auto-tls --peer-client-cert-auth",
             "--peer-trusted-ca-file",
         ),
-        ("--initial-cluster=default=http://localhost:2380,a=https://a:1", "TLS for all"),
+        ("--initial-cluster=default=http://localhost:2380,a=https://a:1", "needs a certificate"),
         ("--max-learners=1 --experimental-max-learners=2", "conflicts"),
     ] {
         refuses(line, reason);

@@ -150,8 +150,12 @@ impl Translation {
         self.check_callers(given, ["peer-client-cert-auth", "peer-trusted-ca-file"], &listen)?;
         self.set("peer", listen[0].address(), given.origin("listen-peer-urls"));
         self.set_list("listen-peer", &listen, given.origin("listen-peer-urls"));
+        let is_tls_only = given.is_on("peer-client-cert-auth") && listen.iter().all(Url::is_encrypted);
+        if is_tls_only {
+            self.enable("peer-tls-only", given.origin("peer-client-cert-auth"));
+        }
         let Members { mut own, others } = Members::read(given, is_initialised)?;
-        // The first URL decides whether the node connects with TLS. At a restart, it can be unset or outdated.
+        // The first URL has the scheme for members without a known URL. At a restart, it can be unset or outdated.
         let deciding = if given.text(OWN_URLS).is_some() { &listen[..] } else { &listen[..1] };
         if is_initialised && deciding.iter().all(Url::is_encrypted) {
             own[0] = Url::new(own[0].address().clone(), true);
@@ -162,6 +166,13 @@ impl Translation {
             others.iter().map(|(_, url)| url.address()).chain([own[0].address()]).collect();
         join.sort();
         self.set_list("join", &join, given.origin(MEMBERS));
+        // A restart does not fail because an outdated list has a scheme that the node cannot use.
+        let has_certificate = given.text("peer-cert-file").is_some() || given.is_on("peer-auto-tls");
+        if !is_initialised || (has_certificate && !is_tls_only) {
+            let urls =
+                others.iter().map(|(_, url)| url).filter(|url| url.is_encrypted() != own[0].is_encrypted());
+            self.set_list("join-urls", &urls.collect::<Vec<_>>(), given.origin(MEMBERS));
+        }
         if given.text("initial-cluster-state") == Some("existing") {
             if !others.is_empty() {
                 self.enable("join-existing", given.origin("initial-cluster-state"));

@@ -112,9 +112,8 @@ fn peer_port(service: &Service, texts: &[String]) -> Result<Port, Status> {
     }
     let urls = texts.iter().map(|text| text.parse()).collect::<Result<Vec<Url>, _>>().map_err(|_| bad())?;
     let first = urls.first().ok_or_else(bad)?;
-    let expected = Url::new(first.address().clone(), service.parts().advertised.peer.is_encrypted());
-    if *first != expected {
-        return Err(invalid(format!("peer URL {first}: all members use TLS, or none (expected {expected})")));
+    if let Some(needed) = service.parts().advertised.dials.lacks(first) {
+        return Err(invalid(format!("the peer URL {first} needs {needed}")));
     }
     Ok(Port { address: first.address().to_string(), urls: urls.iter().map(Url::to_string).collect() })
 }

@@ -65,7 +65,12 @@ fn select(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
     let is_json = json_call(path).is_some();
     match path {
-        _ if let Err(status) = api.scope.check(path) => refused(&request, &status),
+        _ if let Err(status) = api.scope.check(path) => {
+            if api.scope == Scope::NoCertificate {
+                api.connection.log_missing_certificate();
+            }
+            refused(&request, &status)
+        }
         _ if health::is_probe(path) => boxed(health::answer(api, request)),
         _ if api.scope == Scope::Monitoring => boxed(pages::answer(api, request)),
         "/metrics" if api.policy.has_open_metrics => boxed(pages::answer(api.for_monitoring(), request)),
