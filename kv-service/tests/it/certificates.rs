@@ -1,7 +1,10 @@
 //! Tests ports with their own certificates and authorities.
 
+mod anchors;
+mod kinds;
+mod refusals;
+
 use std::fs;
-use std::process::Command;
 
 use kv_client::etcd::etcdserverpb::AlarmRequest;
 use kv_client::grpc::Grpc;
@@ -13,7 +16,7 @@ use rcgen::ExtendedKeyUsagePurpose::ServerAuth;
 
 use crate::cluster::{Cluster, Node, PATIENCE, eventually};
 use crate::listeners::{put, ready, require_logins, root_token, start, status, words};
-use crate::pki::{Authority, BOTH, Issued, connector, host};
+use crate::pki::{Authority, BOTH, Issued, connector, host, openssl};
 
 const SHARED: &str = "clients and nodes have the same authority";
 
@@ -103,7 +106,6 @@ async fn a_client_needs_an_allowed_host_and_is_revoked_without_a_restart() {
     let issued = ["a.app.test", "*.app.test", "b.app.test"].map(|host| authority.issue("app", &[host], BOTH));
     let (port, list) = (authority.flags("client", &cluster), authority.revoke(&[], false));
     start(&mut cluster, &format!("{port} --client-crl {list} --client-allowed-host a.app.test")).await;
-    // A connector resumes its earlier sessions.
     let connectors = issued.each_ref().map(|own| authority.connector(Some(own)));
     let code = async |at: usize| status(&connectors[at], &cluster.nodes[0].client, "/version", "").await;
     assert_eq!([code(0).await, code(1).await, code(2).await], [200, 200, 0]);
@@ -190,8 +192,7 @@ async fn self_signed_certificates_and_those_of_version_1_work() {
         "x509 -req -in request -set_serial 2 -CA ca -CAkey ca.key -days 0 -out expired",
         "x509 -req -in request -set_serial 3 -CA other-ca -CAkey key -out foreign",
     ] {
-        let output = Command::new("openssl").args(words(line)).current_dir(&dir).output();
-        assert!(output.expect("openssl is installed").status.success(), "{line}");
+        openssl(cluster.scratch(), line);
     }
     let flags = |port| format!("--{port}-ca {dir}/ca --{port}-cert {dir}/ca --{port}-key {dir}/ca.key");
     start(&mut cluster, &["client", "peer"].map(flags).join(" ")).await;

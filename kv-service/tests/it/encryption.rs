@@ -1,5 +1,7 @@
 //! Tests clusters whose ports accept only encrypted connections.
 
+mod switching;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 
 use kv_client::TcpConnector;
@@ -32,8 +34,13 @@ pub(crate) struct Issued {
 
 impl Authority {
     pub(crate) fn new() -> Self {
+        Self::with(|_| {})
+    }
+
+    pub(crate) fn with(change: impl FnOnce(&mut CertificateParams)) -> Self {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("a key"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        change(&mut params);
         let certificate = params.self_signed(&key).expect("valid parameters");
         let dir = tempfile::tempdir().expect("a folder for the test");
         let new = Self { dir, issuer: Issuer::new(params, key), serial: Cell::new(0x80) };
@@ -60,6 +67,15 @@ impl Authority {
         let certificate = params.signed_by(&key, &self.issuer).expect("valid parameters");
         let certificate = self.write(&format!("{serial}.crt"), certificate.pem());
         Issued { certificate, key: self.write(&format!("{serial}.key"), key.serialize_pem()), serial }
+    }
+
+    /// The authority's own certificate, as that of a caller.
+    pub(crate) fn itself(&self) -> Issued {
+        Issued {
+            certificate: self.file(),
+            key: self.write("ca.key", self.issuer.key().serialize_pem()),
+            serial: 0,
+        }
     }
 
     pub(crate) fn client(&self, name: &str) -> Issued {
@@ -117,6 +133,13 @@ impl Issued {
 
 pub(crate) fn connector(options: TlsOptions) -> TlsConnector<TcpConnector> {
     TlsConnector::new(TcpConnector, Arc::new(Tls::load_with(options).expect("valid certificates")))
+}
+
+/// Runs the program `openssl` in a folder, for the kinds of certificates that rcgen does not create.
+pub(crate) fn openssl(dir: &Path, line: &str) {
+    let output = Command::new("openssl").args(line.split_whitespace()).current_dir(dir).output();
+    let output = output.expect("openssl is installed");
+    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// The host of all nodes.
