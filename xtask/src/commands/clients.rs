@@ -53,7 +53,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 18] = [
+const CLIENTS: [Client; 19] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -64,6 +64,7 @@ const CLIENTS: [Client; 18] = [
     Client { name: "kubernetes", program: "kubernetes.py", needs: &["kubernetes"] },
     Client { name: "kubeadm", program: "kubeadm_test.py", needs: &["etcd-3.5", "kubernetes"] },
     Client { name: "debian", program: "debian_test.py", needs: &["etcd-3.5", "etcd-3.4-server"] },
+    Client { name: "certificates", program: "certificates_test.py", needs: &["etcd-3.5"] },
     Client { name: "variables", program: "variables_test.py", needs: &["etcd-3.5"] },
     Client { name: "restore", program: "restore_test.py", needs: &["etcd-3.5"] },
     Client { name: "restore-3.4", program: "restore_test.py", needs: &["etcd-3.4-server"] },
