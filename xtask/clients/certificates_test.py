@@ -64,7 +64,9 @@ CA, LEAF, VERSION_1 = ca(), leaf(), Certificate()
 EXPIRED, EARLY = (-2, -1), (1, 2)
 UNKNOWN = "1.2.3.4=critical,DER:0500"
 POLICY = "certificatePolicies=critical,1.2.3"
+ANY_POLICY = "certificatePolicies=2.5.29.32.0"
 EXPLICIT = "policyConstraints=requireExplicitPolicy:0"
+LONG_ID = "1.3.6.1.4.1.311.21.8" + ".12345678" * 8
 WILDCARD = "subjectAltName=IP:127.0.0.1,DNS:*.etcd"
 
 # Each chain starts with the trusted certificate. Another library validates a leaf with CA:TRUE, so each of these
@@ -148,6 +150,22 @@ KINDS |= {
         ca("subjectAltName=DNS:other.test", has_name_of_issuer=True),
         leaf("basicConstraints=CA:TRUE"),
     ],
+    "CA:TRUE with a mail address in an excluded domain": [
+        ca("nameConstraints=excluded;email:x.test"),
+        leaf("basicConstraints=CA:TRUE", f"subjectAltName={HOSTS},email:a@sub.x.test"),
+    ],
+    "CA:TRUE with a URI in an excluded domain": [
+        ca("nameConstraints=excluded;URI:x.test"),
+        leaf("basicConstraints=CA:TRUE", f"subjectAltName={HOSTS},URI:spiffe://sub.x.test/a"),
+    ],
+    "CA:TRUE with a critical distribution point": [
+        CA,
+        leaf("basicConstraints=CA:TRUE", "crlDistributionPoints=critical,URI:http://a.test/list"),
+    ],
+    "long purpose": [CA, leaf(f"extendedKeyUsage=serverAuth,clientAuth,{LONG_ID}")],
+    "only a long purpose": [CA, leaf(f"extendedKeyUsage={LONG_ID}")],
+    "mapping of any policy": [CA, ca(ANY_POLICY, "policyMappings=2.5.29.32.0:1.2.3.4"), LEAF],
+    "mapping of a policy": [CA, ca(ANY_POLICY, "policyMappings=1.2.3.5:1.2.3.4"), LEAF],
     "critical policy": [CA, leaf(POLICY)],
     "required policy": [CA, ca(EXPLICIT, POLICY), leaf(POLICY)],
     "unknown critical extension": [CA, leaf(UNKNOWN)],

@@ -6,6 +6,7 @@ use raft_net::tls::{Identity, Tls, TlsError};
 
 use crate::config::listen::{Plan, Port};
 use crate::config::{Config, ExtraSettings};
+use crate::membership::url::Dials;
 
 /// What is wrong with the certificates of a node. Each text names the file and the remedy.
 #[doc(hidden)]
@@ -39,6 +40,12 @@ impl CertificateFindings {
             None
         });
         findings.verify(&plan, client.as_deref(), peer.as_deref());
+        // A peer port without TLS needs its certificates only for members that have switched.
+        if plan.dials == Dials::Both && !plan.peer.uses_tls {
+            let flaws = load(&plan.peer)
+                .map_or_else(|error| vec![error], |tls| tls.flaws_as_node(plan.own.address().as_str()));
+            add(&mut findings.warnings, flaws);
+        }
         findings
     }
 

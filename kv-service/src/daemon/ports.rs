@@ -77,9 +77,9 @@ fn network(plan: &Plan, peer_tls: Option<Arc<Tls>>, client_tls: Option<Arc<Tls>>
         (plan.dials == Dials::Both).then(|| load(&plan.peer).inspect_err(unusable).ok())?
     };
     let (connector, schemes): (Arc<dyn Connector>, _) = match (peer_tls.clone().or_else(spare), plan.dials) {
-        (None, _) => (Arc::new(PeerConnector), None),
+        (None, Dials::Plain) => (Arc::new(PeerConnector), None),
         (Some(tls), Dials::Tls) => (Arc::new(TlsConnector::new(PeerConnector, tls)), None),
-        (Some(tls), _) => {
+        (tls, _) => {
             let schemes = Schemes::new(tls, plan.listed.clone(), plan.own.is_encrypted());
             (Arc::clone(&schemes).for_any_node(), Some(schemes as _))
         }

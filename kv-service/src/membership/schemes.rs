@@ -22,7 +22,8 @@ const WITH_TLS: &str = "tls+";
 /// What a node with certificates knows about the schemes of the others.
 #[derive(Debug)]
 pub(crate) struct Schemes {
-    tls: Arc<Tls>,
+    /// `None` if the files are unusable. The node then reaches only the members without TLS.
+    tls: Option<Arc<Tls>>,
     /// The URLs in the operator's list. They apply until the configuration has one.
     listed: Vec<Url>,
     /// Whether this node's own URL has TLS. This applies to a node without a known URL.
@@ -31,7 +32,7 @@ pub(crate) struct Schemes {
 }
 
 impl Schemes {
-    pub(crate) fn new(tls: Arc<Tls>, listed: Vec<Url>, is_encrypted: bool) -> Arc<Self> {
+    pub(crate) fn new(tls: Option<Arc<Tls>>, listed: Vec<Url>, is_encrypted: bool) -> Arc<Self> {
         Arc::new(Self { tls, listed, is_encrypted, members: Mutex::default() })
     }
 
@@ -88,7 +89,7 @@ impl Connector for Route {
     /// not answer that leader, and so would never get the new URL.
     async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
         let mut found = PeerConnector.resolve(address).await?;
-        if !self.schemes.needs_tls(self.peer, address) {
+        if self.schemes.tls.is_some() && !self.schemes.needs_tls(self.peer, address) {
             found.extend(found.clone().iter().map(|resolved| format!("{WITH_TLS}{resolved}")));
         }
         Ok(found)
@@ -101,7 +102,10 @@ impl Connector for Route {
             None if self.schemes.needs_tls(self.peer, address) => resolved,
             None => return PeerConnector.connect_resolved(address, resolved).await,
         };
-        TlsConnector::new(PeerConnector, Arc::clone(&self.schemes.tls))
+        let unusable = || {
+            io::Error::other("the member needs TLS: repair the peer certificate of this node, and restart it")
+        };
+        TlsConnector::new(PeerConnector, self.schemes.tls.clone().ok_or_else(unusable)?)
             .connect_resolved(address, resolved)
             .await
     }

@@ -4,6 +4,7 @@
 //! certificate and its key change together.
 
 use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -101,9 +102,15 @@ impl TlsError {
 #[derive(Debug)]
 pub struct Tls {
     pub(super) options: TlsOptions,
-    provider: Arc<CryptoProvider>,
+    /// It never changes, and the released type is `UnwindSafe`.
+    provider: AssertUnwindSafe<Arc<CryptoProvider>>,
     current: Mutex<Current>,
 }
+
+const _: fn() = || {
+    fn is_unwind_safe<T: UnwindSafe + RefUnwindSafe>() {}
+    is_unwind_safe::<Tls>();
+};
 
 #[derive(Debug)]
 pub(super) struct Current {
@@ -135,7 +142,7 @@ impl Tls {
     /// [`TlsError`]: a file cannot be used, or the options permit no connection.
     pub fn load_with(options: TlsOptions) -> Result<Self, TlsError> {
         let (provider, current) = (algorithms::provider(&options)?.into(), Current::load(&options)?);
-        Ok(Self { options, provider, current: Mutex::new(current) })
+        Ok(Self { options, provider: AssertUnwindSafe(provider), current: Mutex::new(current) })
     }
 
     /// Whether an authority of `other` is one of this value's authorities, or names one of them as its issuer.
@@ -245,7 +252,13 @@ impl Current {
             revoked.refresh("revocations", |files| loaded::revoked(&files[0]));
         }
         if let Some(authorities) = &mut self.authorities {
-            authorities.refresh("authorities", |files| loaded::authorities(&files[0]));
+            authorities.refresh("authorities", |files| {
+                let new = loaded::authorities(&files[0])?;
+                for flaw in new.flaws(UnixTime::now()) {
+                    tracing::warn!("{}", TlsError::flawed(&files[0].path, &flaw));
+                }
+                Ok(new)
+            });
         }
         let authorities = self.of_servers(options);
         if let Some((own, identity)) = self.own.as_mut().zip(options.identity.as_ref()) {

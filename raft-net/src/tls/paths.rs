@@ -17,7 +17,10 @@ use tracing::dispatcher::{Dispatch, with_default};
 use webpki::{EndEntityCert, Error, ExtendedKeyUsageValidator, KeyPurposeIdIter, VerifiedPath};
 use x509_cert::der::Encode;
 use x509_cert::der::asn1::BitString;
-use x509_cert::der::oid::db::rfc5280::{ID_CE_KEY_USAGE, ID_CE_NAME_CONSTRAINTS, ID_CE_POLICY_CONSTRAINTS};
+use x509_cert::der::oid::db::rfc5280::{
+    ID_CE_CRL_DISTRIBUTION_POINTS, ID_CE_KEY_USAGE, ID_CE_NAME_CONSTRAINTS, ID_CE_POLICY_CONSTRAINTS,
+    ID_CE_POLICY_MAPPINGS,
+};
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
@@ -82,12 +85,10 @@ impl Search<'_> {
             let issuers: Option<Vec<_>> = path.intermediate_certificates().map(sent).collect();
             let at = self.anchors.iter().position(|anchor| ptr::eq(anchor, path.anchor()));
             let (mut issuers, at) = issuers.zip(at).ok_or(Error::UnknownIssuer)?;
-            // webpki ignores this extension unless it is critical.
-            if issuers
-                .iter()
-                .chain([&&self.chain[0]])
-                .any(|used| used.has_extension(ID_CE_POLICY_CONSTRAINTS))
-            {
+            // webpki ignores these extensions unless they are critical.
+            if issuers.iter().chain([&&self.chain[0]]).any(|used| {
+                used.has_extension(ID_CE_POLICY_CONSTRAINTS) || used.has_extension(ID_CE_POLICY_MAPPINGS)
+            }) {
                 return Err(Error::UnsupportedCriticalExtension);
             }
             issuers.push(&self.authorities[at]);
@@ -96,7 +97,8 @@ impl Search<'_> {
                 Error::UnknownIssuer
             })
         };
-        let others: Vec<_> = self.chain[1..].iter().map(|certificate| certificate.der.clone()).collect();
+        let others: Vec<_> =
+            self.candidates().into_iter().map(|certificate| certificate.der.clone()).collect();
         let (own, algorithms) = (EndEntityCert::try_from(&self.chain[0].der)?, signatures::ALGORITHMS.all);
         own.verify_for_usage(algorithms, self.anchors, &others, self.now, AnyPurpose, None, Some(&check))
             .map(drop)
@@ -146,7 +148,7 @@ impl Search<'_> {
             certval::check_critical_extensions,
         ];
         let mut results = CertificationPathResults::new();
-        results.set_processed_extensions([ID_CE_KEY_USAGE].into());
+        results.set_processed_extensions([ID_CE_KEY_USAGE, ID_CE_CRL_DISTRIBUTION_POINTS].into());
         steps.iter().try_for_each(|step| step(&environment, &settings, &path, &mut results))
     }
 
@@ -160,6 +162,18 @@ impl Search<'_> {
             }
             other => Reason::Chain(other.to_string()),
         }
+    }
+
+    /// The sent certificates that can be on a path. webpki tries all their orders, and any caller can send hundreds.
+    fn candidates(&self) -> Vec<&Certificate> {
+        let (mut unused, mut used): (Vec<_>, _) = (self.chain[1..].iter().collect(), vec![&self.chain[0]]);
+        while used.len() <= MOST_INTERMEDIATES
+            && let Some(at) =
+                unused.iter().position(|issuer| used.iter().any(|below| below.names_as_issuer(issuer)))
+        {
+            used.push(unused.remove(at));
+        }
+        used.split_off(1)
     }
 
     /// The certificates that the other end has sent, in the order in which they name each other as issuers.
@@ -180,7 +194,8 @@ impl Search<'_> {
 }
 
 /// Whether certval could admit a name that `issuer` excludes. It finds no name below an empty name or one with an outer
-/// dot, and does not see that a wildcard of `own` stands for an excluded host.
+/// dot, and does not see that a wildcard of `own` stands for an excluded host. It excludes no subdomains of mail
+/// addresses and URIs.
 fn may_miss_exclusion(issuer: &Certificate, own: &Certificate) -> bool {
     let Some([_permitted, excluded]) = issuer.constrained_names() else {
         return issuer.has_extension(ID_CE_NAME_CONSTRAINTS);
@@ -189,7 +204,7 @@ fn may_miss_exclusion(issuer: &Certificate, own: &Certificate) -> bool {
         GeneralName::DnsName(name) => {
             name.as_str().split('.').any(str::is_empty) || hosts::is_valid_for(own, name.as_str())
         }
-        GeneralName::Rfc822Name(name) | GeneralName::UniformResourceIdentifier(name) => name.is_empty(),
+        GeneralName::Rfc822Name(_) | GeneralName::UniformResourceIdentifier(_) => own.has_name_like(name),
         _ => false,
     })
 }

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use x509_cert::certificate::{CertificateInner, Raw, TbsCertificateInner};
-use x509_cert::der::asn1::{AnyRef, BmpString, ObjectIdentifier};
+use x509_cert::der::asn1::{Any, AnyRef, BmpString, ObjectIdentifier};
 use x509_cert::der::oid::AssociatedOid;
 use x509_cert::der::oid::db::{rfc4519, rfc5280};
 use x509_cert::der::{self, DateTime, Decode, DecodeOwned, Encode, Reader, Tag, Tagged};
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{ExtendedKeyUsage, KeyUsage, NameConstraints, SubjectAltName};
+use x509_cert::ext::pkix::{KeyUsage, NameConstraints};
 use x509_cert::name::Name;
 
 use super::flaw::{Flaw, Reason};
@@ -33,7 +33,9 @@ pub(super) struct Certificate {
     pub(super) public_key: SubjectPublicKeyInfoDer<'static>,
     pub(super) constraints: Option<Constraints>,
     pub(super) key_usage: Option<KeyUsage>,
-    purposes: Option<ExtendedKeyUsage>,
+    /// The extended key usages. The type of x509-cert refuses the long ids that Active Directory writes.
+    purposes: Vec<Any>,
+    /// The alternative names, without those that cannot be decoded, which identify no caller.
     names: Vec<GeneralName>,
 }
 
@@ -68,8 +70,10 @@ impl Certificate {
                 public_key: fields.subject_public_key_info().to_der()?.into(),
                 constraints: extension(&fields)?,
                 key_usage: extension(&fields)?,
-                purposes: extension(&fields)?,
-                names: extension(&fields)?.map(|SubjectAltName(names)| names).unwrap_or_default(),
+                purposes: items(&fields, rfc5280::ID_CE_EXT_KEY_USAGE)?,
+                names: (items(&fields, rfc5280::ID_CE_SUBJECT_ALT_NAME)?.iter())
+                    .filter_map(|name| GeneralName::from_der(&name.to_der().ok()?).ok())
+                    .collect(),
                 fields,
             })
         };
@@ -154,6 +158,11 @@ impl Certificate {
         })
     }
 
+    /// Whether the certificate has an alternative name of the same kind as `other`.
+    pub(super) fn has_name_like(&self, other: &GeneralName) -> bool {
+        self.names.iter().any(|name| name.tag() == other.tag())
+    }
+
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.names.iter().filter_map(|name| {
             let GeneralName::IpAddress(bytes) = name else { return None };
@@ -173,9 +182,9 @@ impl Certificate {
             Purpose::Server => rfc5280::ID_KP_SERVER_AUTH,
             Purpose::Client => rfc5280::ID_KP_CLIENT_AUTH,
         };
-        self.purposes.as_ref().is_none_or(|ExtendedKeyUsage(listed)| {
-            listed.is_empty() || listed.contains(&id) || listed.contains(&rfc5280::ANY_EXTENDED_KEY_USAGE)
-        })
+        let is_meant = |listed| listed == id || listed == rfc5280::ANY_EXTENDED_KEY_USAGE;
+        self.purposes.is_empty()
+            || self.purposes.iter().any(|listed| listed.decode_as::<ObjectIdentifier>().is_ok_and(is_meant))
     }
 }
 
@@ -184,6 +193,12 @@ where
     T: DecodeOwned<Error = der::Error> + AssociatedOid,
 {
     Ok(fields.get_extension()?.map(|(_is_critical, value)| value))
+}
+
+/// The items of an extension that is a list. An absent extension has none.
+fn items(fields: &TbsCertificateInner<Raw>, id: ObjectIdentifier) -> der::Result<Vec<Any>> {
+    let found = fields.extensions().into_iter().flatten().find(|extension| extension.extn_id == id);
+    found.map_or(Ok(Vec::new()), |extension| Vec::from_der(extension.extn_value.as_bytes()))
 }
 
 fn quoted(name: &Name) -> String {

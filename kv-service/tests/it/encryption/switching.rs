@@ -137,9 +137,35 @@ async fn a_node_that_forbids_plain_text_dials_each_member_with_tls() {
         let socket = TcpListener::bind(&cluster.nodes[1].peer).await.unwrap();
         run_in_place(&mut cluster.nodes[0], "https", &strict);
         gets_only_tls(&socket).await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_forbids_plain_text_records_no_url_without_tls() {
+    let (mut cluster, authority) = (Cluster::plan(1, &[]), Authority::new());
+    let shared = authority.node(&cluster).flags("tls") + " --tls-any-client --tls-ca " + &authority.file();
+    let own = authority.flags("peer", &cluster) + " --peer-tls-only";
+    for strict in [format!("{shared} --listen-client http://{}", cluster.nodes[0].client), own] {
+        run_in_place(&mut cluster.nodes[0], "https", &strict);
+        all_serve(&cluster, "started").await;
         let node = &cluster.nodes[0];
         let refused = update(node, id_of(node).await, format!("http://{}", node.peer)).await.unwrap_err();
         assert!(refused.to_string().contains("needs TLS"), "{refused}");
+    }
+}
+
+#[tokio::test]
+async fn an_unusable_certificate_does_not_lower_the_scheme_of_another_member() {
+    let (mut cluster, authority) = (Cluster::plan(2, &[]), Authority::new());
+    plain(&mut cluster, &authority).await;
+    record_tls(&cluster.nodes[1]).await;
+    all_serve(&cluster, "recorded").await;
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let socket = TcpListener::bind(&cluster.nodes[1].peer).await.unwrap();
+    run_in_place(&mut cluster.nodes[0], "http", "--peer-cert absent --peer-key absent");
+    tokio::select! {
+        () = cluster.nodes[0].says("the member needs TLS") => {}
+        _ = socket.accept() => panic!("the node has dialed without TLS"),
     }
 }
 
