@@ -57,7 +57,7 @@ pub mod embedded {
 pub mod logging {
     //! Writes the log messages of `kvd` to standard error, one line for each event.
 
-    pub use crate::config::logging::{start, start_with};
+    pub use crate::config::logging::{start, start_as_etcd};
 }
 
 /// The newest cluster version that this program supports. The cluster version determines which

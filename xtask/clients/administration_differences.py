@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from etcd_grpc import Json
 
+UNAUTHENTICATED = 16
 DENIED = "etcdserver: permission denied"
 LOGIN_ERRORS = ("etcdserver: user name is empty", "etcdserver: invalid auth token")
 LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
@@ -33,6 +34,8 @@ class Case:
     kvd: Json
     # Whether the last password of the user in the request is none, an empty one, or one that etcd has ignored.
     lacks_password: bool
+    # The last password that a request has set for this user, or `None` if there is none.
+    password: str | None
 
     @property
     def errors(self) -> tuple[str, str]:
@@ -51,11 +54,30 @@ def has_no_password(case: Case) -> bool:
     """etcd reveals that the user exists, accepts the empty password, or has ignored a new password."""
     if case.call != "Auth/Authenticate" or not case.lacks_password:
         return False
-    return case.errors[1] == LOGIN_FAILED or ("token" in case.kvd and case.request["password"] != "")
+    is_right = bool(case.password) and case.request.get("password") == case.password
+    return "token" in case.kvd if is_right else case.errors[1] == LOGIN_FAILED
 
 
 def hides_error(case: Case) -> bool:
     return case.call == "Election/Observe" and not case.etcd and case.errors[1] in (DENIED, *LOGIN_ERRORS)
+
+
+def shows_root(case: Case) -> bool:
+    return (
+        case.call == "Auth/RoleGet"
+        and case.request["role"] == "root"
+        and case.errors[0] != DENIED
+        and "perm" in case.kvd
+    )
+
+
+def asks_for_login(case: Case) -> bool:
+    theirs, ours = case.errors
+    return (
+        case.call.startswith(("Lock/", "Election/"))
+        and theirs == ours
+        and case.kvd.get("code") == UNAUTHENTICATED
+    )
 
 
 def is_corrected_in_3_6(case: Case) -> bool:
@@ -77,5 +99,7 @@ ACCEPTED: dict[str, Callable[[Case], bool]] = {
     "A call without a login": checks_login_first,
     "A user without a password": has_no_password,
     "Observe without permission": hides_error,
+    "RoleGet of `root`": shows_root,
+    "A lock with an old token": asks_for_login,
     "Corrections of later releases": is_corrected_in_3_6,
 }

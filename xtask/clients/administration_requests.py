@@ -67,7 +67,7 @@ class Requests:
             "Auth/RoleList": dict,
             "Auth/RoleDelete": lambda: {"role": pick("root", "app", "other", "other", "")},
             "Auth/RoleGrantPermission": self.permission,
-            "Auth/RoleRevokePermission": lambda: {"role": pick(*ROLES), **self.range()},
+            "Auth/RoleRevokePermission": self.revocation,
         }
 
     def operation(self) -> dict[str, Callable[[], Json]]:
@@ -131,6 +131,11 @@ class Requests:
     def range(self) -> Json:
         key, end = self.pick(*VALID_RANGES, *VALID_RANGES, *INVALID_RANGES)
         return {"key": key, "range_end": end}
+
+    def revocation(self) -> Json:
+        """With an empty key, kvd also revokes the range from the first key."""
+        keys = self.range()
+        return {"role": self.pick(*ROLES), **(keys if keys["key"] else {})}
 
     def permission(self) -> Json:
         permission = {"perm": {"permType": self.pick("READ", "WRITE", "READWRITE"), **self.range()}}

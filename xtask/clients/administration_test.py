@@ -11,6 +11,7 @@ import json
 import random
 import re
 import socket
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -39,6 +40,7 @@ INCOMPARABLE = (
     *("dbSizeInUse", "dbSizeQuota", "version", "storageVersion", "downgradeInfo", "hash", "hash_revision"),
 )
 ATTEMPTS = 3
+EXIT_SKIPPED = 77
 
 
 class Difference(Exception):
@@ -75,6 +77,8 @@ class Comparison:
         # The users, each with the password that both sides accept, or else `None`.
         self.passwords: dict[str, str | None] = {}
         self.passwordless: set[str] = set()
+        # The users, each with the password that kvd must accept.
+        self.wanted: dict[str, str | None] = {}
         self.compared: set[tuple[str, str]] = set()
         self.succeeded: set[str] = set()
         self.counts: collections.Counter[str] = collections.Counter()
@@ -102,7 +106,10 @@ class Comparison:
             comparable(side.with_symbols(one)) for side, one in zip(self.sides, responses, strict=True)
         )
         if theirs != ours:
-            case = Case(call, request, theirs, ours, self.passwords.get(request.get("name"), "") is None)
+            name = request.get("name")
+            case = Case(
+                call, request, theirs, ours, self.passwords.get(name, "") is None, self.wanted.get(name)
+            )
             reason = next((name for name, explains in ACCEPTED.items() if explains(case)), None)
             if reason is None:
                 state = "enabled" if self.is_enabled else "disabled"
@@ -136,6 +143,9 @@ class Comparison:
     def record(self, call: str, request: Json) -> None:
         """Follows the state of the clusters after a successful call."""
         name = request.get("name", "")
+        if call in ("Auth/UserAdd", "Auth/UserChangePassword"):
+            wanted = request.get("password") or (HASHED_PASSWORD if request.get("hashedPassword") else None)
+            self.wanted[name] = None if request.get("options", {}).get("no_password") else wanted
         match call:
             case "Auth/AuthEnable" if not self.is_enabled:
                 self.is_enabled, self.enablings = True, self.enablings + 1
@@ -375,6 +385,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     seed = parser.parse_args().seed
+    version = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
+    if "Version: 3.5." not in version:
+        print(
+            f"SKIPPED: the accepted differences are those to etcd 3.5, but this is {version.splitlines()[0]}"
+        )
+        sys.exit(EXIT_SKIPPED)
     print(f"seed {seed}", flush=True)
     for _ in range(ATTEMPTS):
         try:

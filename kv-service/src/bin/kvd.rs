@@ -63,7 +63,8 @@ fn main() -> ExitCode {
 }
 
 fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
-    if let Err(error) = logging::start_with(&settings.log, settings.log_format, &invocation.extra) {
+    let start_log = if invocation.is_etcd() { logging::start_as_etcd } else { logging::start };
+    if let Err(error) = start_log(&settings.log, settings.log_format) {
         usage(&format!("--log: {error}"));
     }
     for warning in invocation.warnings() {

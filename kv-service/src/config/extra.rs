@@ -51,7 +51,7 @@ pub struct ExtraSettings {
     /// Only nodes with the same token form a new cluster together. The token is no secret
     #[arg(long, env = "KV_CLUSTER_TOKEN", value_name = "TEXT")]
     pub cluster_token: Option<String>,
-    /// Join a cluster, restart, publish the name and the client URLs, accept port 0, and log as etcd does
+    /// Join a cluster, restart, publish the name and the client URLs, and accept port 0 as etcd does
     #[arg(long, env = "KV_ETCD_MEMBERSHIP")]
     pub etcd_membership: bool,
     /// Let a new node that lists only itself create its cluster at once, even if another cluster expects a member

@@ -15,8 +15,6 @@ use tracing_subscriber::fmt::format::{DefaultFields, Format, Json, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::ExtraSettings;
-
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
@@ -31,14 +29,18 @@ pub enum LogFormat {
 /// # Errors
 /// Fails if `filter` is invalid.
 pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
-    start_with(filter, format, &ExtraSettings::default())
+    start_with(filter, format, false)
 }
 
-/// Like [`start`], with further settings.
+/// Like [`start`]. The JSON format has the fields of etcd's log.
 ///
 /// # Errors
 /// The errors of [`start`].
-pub fn start_with(filter: &str, format: LogFormat, extra: &ExtraSettings) -> Result<(), ParseError> {
+pub fn start_as_etcd(filter: &str, format: LogFormat) -> Result<(), ParseError> {
+    start_with(filter, format, true)
+}
+
+fn start_with(filter: &str, format: LogFormat, is_etcd: bool) -> Result<(), ParseError> {
     let filter = EnvFilter::try_new(with_current_targets(filter))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
     match format {
@@ -47,7 +49,7 @@ pub fn start_with(filter: &str, format: LogFormat, extra: &ExtraSettings) -> Res
         }
         LogFormat::Json => {
             let builder = builder.json().flatten_event(true).with_writer(|| PrintableJson);
-            match extra.etcd_membership {
+            match is_etcd {
                 true => builder.map_event_format(|own| EtcdFields(own.with_level(false))).init(),
                 false => builder.init(),
             }

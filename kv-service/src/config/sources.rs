@@ -46,6 +46,12 @@ pub struct Invocation {
 }
 
 impl Invocation {
+    /// Whether the command line has the flags of etcd, as with `kvd etcd`.
+    #[must_use]
+    pub const fn is_etcd(&self) -> bool {
+        self.etcd.is_some()
+    }
+
     /// Parses a command line, which starts with the name of the program. Reads the environment
     /// variables and the settings file. `kvd etcd`, and a program with the name `etcd`, give [`Command::Run`].
     ///

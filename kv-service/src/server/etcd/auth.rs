@@ -237,6 +237,11 @@ pub(crate) async fn roles(mut call: Call, _: AuthRoleListRequest) -> Result<Auth
 
 pub(crate) async fn role(mut call: Call, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse, Status> {
     let (header, list) = list(&mut call).await?;
+    if request.role == ROOT {
+        call.api.check_operator().await?;
+        let everything = Permission { read: true, write: true, ..Permission::default() };
+        return Ok(AuthRoleGetResponse { header, perm: vec![theirs(everything)] });
+    }
     let Some((_, permissions)) = list.roles.into_iter().find(|(name, _)| *name == request.role) else {
         call.api.check_operator().await?;
         return Err(errors::access(AccessError::RoleUnknown));
@@ -266,7 +271,7 @@ pub(crate) async fn forbid(
     request: AuthRoleRevokePermissionRequest,
 ) -> Result<AuthRoleRevokePermissionResponse, Status> {
     permissions_of(&*administer(&mut call).await?, &request.role)?;
-    require(!request.key.is_empty(), AccessError::PermissionUnknown)?;
+    require(!request.key.is_empty() || !request.range_end.is_empty(), AccessError::PermissionUnknown)?;
     let (start, end) = range(&request.key, &request.range_end);
     let forbidden = AccessChange::Forbid { role: request.role, start, end };
     Ok(AuthRoleRevokePermissionResponse { header: change(call, forbidden).await? })

@@ -43,9 +43,10 @@ pub(crate) fn serves(path: &str) -> bool {
 }
 
 /// In etcd, each error of these calls has the code `Unknown`, so clients tell them apart by their texts. A temporary
-/// error keeps its code, with which clients repeat the call.
+/// error keeps its code, with which clients repeat the call or log in again.
 pub(crate) fn as_in_etcd(status: Status) -> Status {
-    let is_temporary = errors::is_temporary(&status) || status.code == Code::DeadlineExceeded;
+    let is_temporary = errors::is_temporary(&status)
+        || [Code::DeadlineExceeded, Code::Unauthenticated].contains(&status.code);
     if is_temporary { status } else { Status { code: Code::Unknown, ..status } }
 }
 

@@ -42,8 +42,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
 }
 
 async fn metrics(api: &Api, headers: &HeaderMap) -> Response<Outgoing> {
-    let is_open_metrics =
-        prefers_open_metrics(headers).unwrap_or(!api.service.parts().profile.is_like_etcd());
+    let is_open_metrics = prefers_open_metrics(headers).unwrap_or(true);
     let Some(page) = api.service.metrics(ETCD_VERSION, is_open_metrics).await else {
         return text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n");
     };

@@ -89,7 +89,6 @@ async fn wrong_arguments_get_the_errors_of_etcd(root: &Caller) {
         ("auth/user/grant", json!({ "user": "none", "role": "none" }), 9, "user name not found"),
         ("auth/user/grant", json!({ "user": "ann" }), 9, "role name not found"),
         ("auth/user/revoke", json!({ "name": "ann" }), 9, "role is not granted to the user"),
-        ("auth/role/get", json!({ "role": "root" }), 9, "role name not found"),
         ("auth/role/delete", json!({}), 9, "role name not found"),
         ("auth/role/revoke", json!({}), 9, "role name not found"),
         ("auth/role/grant", permission("", ""), 3, "invalid auth management"),
@@ -99,6 +98,11 @@ async fn wrong_arguments_get_the_errors_of_etcd(root: &Caller) {
         ("maintenance/downgrade", json!({ "action": "CANCEL" }), 9, "no inflight downgrade job"),
     ])
     .await;
+    let everything = json!([{ "permType": "READWRITE", "key": base64("\0"), "range_end": base64("\0") }]);
+    assert_eq!(root.succeeds("auth/role/get", json!({ "role": "root" })).await["perm"], everything);
+    // Release 0.1.2 also grants all keys with an empty start, so the same arguments must revoke them.
+    root.succeeds("auth/role/grant", permission("\0", "\0")).await;
+    root.succeeds("auth/role/revoke", json!({ "role": "app", "range_end": base64("\0") })).await;
 }
 
 async fn a_user_without_a_password_cannot_log_in(root: &Caller) {

@@ -147,7 +147,7 @@ async fn a_scraper_gets_the_format_that_it_accepts() {
         exchange(&TcpConnector, &node.client, &request("GET", "/metrics", accepted.as_bytes(), b""), PATIENCE)
             .await
     };
-    for accepted in ["", "accept: */*\r\n", "accept: text/plain;version=0.0.4\r\n"] {
+    for accepted in ["accept: text/*\r\n", "accept: text/plain;version=0.0.4\r\n"] {
         let text = page(accepted).await;
         for part in [
             "content-type: text/plain; version=0.0.4",
@@ -162,11 +162,13 @@ async fn a_scraper_gets_the_format_that_it_accepts() {
             );
         }
     }
-    let text = page("accept: application/openmetrics-text,text/plain;q=0.5\r\n").await;
-    assert!(
-        text.contains("content-type: application/openmetrics-text") && text.ends_with("# EOF\n"),
-        "{text}"
-    );
+    for accepted in ["", "accept: */*\r\n", "accept: application/openmetrics-text,text/plain;q=0.5\r\n"] {
+        let text = page(accepted).await;
+        assert!(
+            text.contains("content-type: application/openmetrics-text") && text.ends_with("# EOF\n"),
+            "{text}"
+        );
+    }
 }
 
 #[tokio::test]
