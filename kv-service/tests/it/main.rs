@@ -54,5 +54,6 @@ mod survival;
 #[path = "../../testkit/mod.rs"]
 mod testkit;
 mod tutorial;
+mod undo;
 mod users;
 mod watches;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, txn, watch,
-    write,
+    access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, txn, undo,
+    watch, write,
 };
 use crate::options::{Global, ShellArgs};
 
@@ -59,6 +59,8 @@ pub(crate) enum Command {
     Lock(lock::LockArgs),
     /// Take part in an election, or print its winner
     Elect(lock::ElectArgs),
+    /// Put a key, or all keys with a prefix, back as they were at an earlier revision
+    Undo(undo::UndoArgs),
     /// Remove the history before a revision
     Compact {
         /// Oldest revision that can still be read; the output of each write shows its revision
@@ -109,6 +111,7 @@ impl Command {
             Self::Append(_)
             | Self::Incr(_)
             | Self::Txn(_)
+            | Self::Undo(_)
             | Self::Import(_)
             | Self::Lock(_)
             | Self::Elect(_) => true,

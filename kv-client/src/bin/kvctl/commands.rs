@@ -14,5 +14,6 @@ pub(crate) mod read;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod txn;
+pub(crate) mod undo;
 pub(crate) mod watch;
 pub(crate) mod write;
