@@ -19,7 +19,6 @@ use x509_cert::der::Encode;
 use x509_cert::der::asn1::BitString;
 use x509_cert::der::oid::db::rfc5280::{
     ID_CE_CRL_DISTRIBUTION_POINTS, ID_CE_KEY_USAGE, ID_CE_NAME_CONSTRAINTS, ID_CE_POLICY_CONSTRAINTS,
-    ID_CE_POLICY_MAPPINGS,
 };
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
@@ -86,9 +85,11 @@ impl Search<'_> {
             let at = self.anchors.iter().position(|anchor| ptr::eq(anchor, path.anchor()));
             let (mut issuers, at) = issuers.zip(at).ok_or(Error::UnknownIssuer)?;
             // webpki ignores these extensions unless they are critical.
-            if issuers.iter().chain([&&self.chain[0]]).any(|used| {
-                used.has_extension(ID_CE_POLICY_CONSTRAINTS) || used.has_extension(ID_CE_POLICY_MAPPINGS)
-            }) {
+            if issuers
+                .iter()
+                .chain([&&self.chain[0]])
+                .any(|used| used.has_extension(ID_CE_POLICY_CONSTRAINTS) || used.maps_any_policy())
+            {
                 return Err(Error::UnsupportedCriticalExtension);
             }
             issuers.push(&self.authorities[at]);
@@ -121,7 +122,12 @@ impl Search<'_> {
     }
 
     fn validate(&self, intermediates: &[&Certificate], authority: &Certificate) -> certval::Result<()> {
-        if intermediates.iter().chain([&authority]).any(|issuer| may_miss_exclusion(issuer, &self.chain[0])) {
+        let (own, issuers) = (&self.chain[0], || intermediates.iter().chain([&authority]));
+        // certval checks no name of a certificate if it cannot decode one of them.
+        let hides_names = intermediates.iter().chain([&own]).any(|used| used.has_undecodable_name);
+        if issuers().any(|issuer| {
+            may_miss_exclusion(issuer, own) || hides_names && issuer.has_extension(ID_CE_NAME_CONSTRAINTS)
+        }) {
             return Err(certval::Error::PathValidation(PathValidationStatus::NameConstraintsViolation));
         }
         let mut environment = PkiEnvironment::new();

@@ -10,7 +10,7 @@ use x509_cert::der::oid::db::{rfc4519, rfc5280};
 use x509_cert::der::{self, DateTime, Decode, DecodeOwned, Encode, Reader, Tag, Tagged};
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{KeyUsage, NameConstraints};
+use x509_cert::ext::pkix::{KeyUsage, NameConstraints, PolicyMappings};
 use x509_cert::name::Name;
 
 use super::flaw::{Flaw, Reason};
@@ -37,6 +37,7 @@ pub(super) struct Certificate {
     purposes: Vec<Any>,
     /// The alternative names, without those that cannot be decoded, which identify no caller.
     names: Vec<GeneralName>,
+    pub(super) has_undecodable_name: bool,
 }
 
 /// The basic constraints. The type of x509-cert has no path length above 255, but some tools write 2^31 - 1.
@@ -65,15 +66,17 @@ impl Certificate {
     pub(super) fn parse(der: &[u8]) -> Result<Self, Flaw> {
         let decode = || {
             let fields = CertificateInner::<Raw>::from_der(der)?.tbs_certificate().clone();
+            let listed = items(&fields, rfc5280::ID_CE_SUBJECT_ALT_NAME)?;
+            let names: Vec<_> =
+                listed.iter().filter_map(|name| GeneralName::from_der(&name.to_der().ok()?).ok()).collect();
             Ok(Self {
                 der: der.to_vec().into(),
                 public_key: fields.subject_public_key_info().to_der()?.into(),
                 constraints: extension(&fields)?,
                 key_usage: extension(&fields)?,
                 purposes: items(&fields, rfc5280::ID_CE_EXT_KEY_USAGE)?,
-                names: (items(&fields, rfc5280::ID_CE_SUBJECT_ALT_NAME)?.iter())
-                    .filter_map(|name| GeneralName::from_der(&name.to_der().ok()?).ok())
-                    .collect(),
+                has_undecodable_name: names.len() < listed.len(),
+                names,
                 fields,
             })
         };
@@ -124,6 +127,14 @@ impl Certificate {
 
     pub(super) fn has_extension(&self, id: ObjectIdentifier) -> bool {
         self.extensions().iter().any(|extension| extension.extn_id == id)
+    }
+
+    /// Whether a policy mapping names `anyPolicy`, which makes the certificate invalid. `[RFC 5280 §6.1.4]`
+    pub(super) fn maps_any_policy(&self) -> bool {
+        let Ok(Some(PolicyMappings(pairs))) = extension(&self.fields) else { return false };
+        pairs.iter().any(|pair| {
+            [pair.issuer_domain_policy, pair.subject_domain_policy].contains(&rfc5280::ANY_POLICY)
+        })
     }
 
     /// The names that the name constraints permit and those that they exclude, or `None` if there are no valid ones.
