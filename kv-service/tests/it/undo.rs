@@ -70,6 +70,7 @@ async fn an_undo_shows_its_changes_and_makes_them_only_when_asked() {
 
     let done = undo(&cluster, &format!("{words} --yes -o json")).await.succeeds();
     assert_eq!(done.out.lines().next(), Some(r#"{"action":"revert","key":"a/changed"}"#));
+    assert!(done.err.contains(&format!("repeat with --as-of {}", revision + 5)), "{done:?}");
     expected.insert("b".into(), ("new".into(), 0));
     assert_eq!(state(&client).await, expected);
     assert_eq!(undo(&cluster, &format!("{words} --yes")).await.succeeds().out, "");

@@ -1,16 +1,18 @@
 //! The command `undo`, which gives keys the values that they had at an earlier revision.
 //!
 //! Invariant (no lost write): each change compares its key with the state at `--as-of`, in the transaction that makes
-//! the change. So a key that a client has changed since then keeps that change.
+//! the change. So a key that a client has changed since then keeps that change. A key that is absent at both
+//! times counts as unchanged, because a comparison cannot see a deleted version.
 
 mod plan;
 
 use std::io::{self, BufWriter, Write};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::{Args, value_parser};
 use kv_client::command::{
-    Comparison, MAX_VALUE_BYTES, Operation, OperationResult, Put, RangeQuery, Target, Transaction, prefix_end,
+    Comparison, KEPT_RESULT_BYTES, MAX_VALUE_BYTES, Operation, OperationResult, Put, RangeQuery, Target,
+    Transaction, prefix_end,
 };
 use kv_client::{Client, Error, Rejection};
 use serde::Serialize;
@@ -22,7 +24,10 @@ use crate::value::Key;
 use plan::{Action, Change};
 
 /// The results of this many changes are short enough for the session, which needs them after a lost answer.
-const CHANGES_PER_TRANSACTION: usize = 200;
+const CHANGES_PER_TRANSACTION: usize = 100;
+
+// A guarded delete has the longest result: a flag and a count.
+const _: () = assert!(CHANGES_PER_TRANSACTION * (1 + size_of::<u64>()) <= KEPT_RESULT_BYTES);
 
 #[derive(Debug, Args)]
 pub(crate) struct UndoArgs {
@@ -66,16 +71,28 @@ pub(crate) async fn undo(client: &Client, output: Option<Format>, args: UndoArgs
     let (as_of, mut changes) = plan::compare(client, query, as_of).await.with_context(|| {
         format!("cannot compare the keys with revision {revision}, so nothing was changed")
     })?;
-    if yes {
-        apply(client, &mut changes)
-            .await
-            .context("the undo is incomplete, and repeating the command continues it")?;
+    let output = Format::or_default(output);
+    if yes && !changes.is_empty() {
+        eprintln!(
+            "undoing the changes through revision {as_of}: after an interruption, repeat with --as-of {as_of}"
+        );
+        if let Err((done, error)) = apply(client, &mut changes).await {
+            // The error of the cluster matters more than one of the output.
+            drop(print(output, &changes[..done]));
+            if done == 0 {
+                return Err(error.into());
+            }
+            bail!(
+                "the undo has stopped after {done} of {} keys: {error}; repeat with --as-of {as_of}",
+                changes.len()
+            );
+        }
     }
     let counts =
         Action::ALL.map(|action| (changes.iter().filter(|change| change.action == action).count(), action));
     let counts = counts.iter().filter(|(count, _)| *count > 0);
     let summary: Vec<_> = counts.map(|(count, action)| format!("{} {count}", action.name())).collect();
-    let printed = print(Format::or_default(output), &changes);
+    let printed = print(output, &changes);
     match (summary.join(", "), yes) {
         (summary, _) if summary.is_empty() => {
             eprintln!("the keys at revision {as_of} are as at revision {revision}")
@@ -101,18 +118,18 @@ fn print(output: Format, changes: &[Change]) -> io::Result<()> {
     out.flush()
 }
 
-/// Makes the changes, and records those that had to be left out.
-async fn apply(client: &Client, mut changes: &mut [Change]) -> Result<(), Error> {
-    while !changes.is_empty() {
+/// Makes the changes, and records those that had to be left out. An error comes with the number of finished changes.
+async fn apply(client: &Client, changes: &mut [Change]) -> Result<(), (usize, Error)> {
+    let mut done = 0;
+    while done < changes.len() {
         let mut bytes = 0;
         let fits = |change: &&Change| {
             bytes += 2 * change.key.len() + change.value.len();
             bytes <= MAX_VALUE_BYTES
         };
-        let count = changes.iter().take(CHANGES_PER_TRANSACTION).take_while(fits).count().max(1);
-        let batch;
-        (batch, changes) = changes.split_at_mut(count);
-        apply_together(client, batch).await?;
+        let count = changes[done..].iter().take(CHANGES_PER_TRANSACTION).take_while(fits).count().max(1);
+        apply_together(client, &mut changes[done..done + count]).await.map_err(|error| (done, error))?;
+        done += count;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use bytes::Bytes;
 use kv_client::command::RangeQuery;
-use kv_client::{Client, Error, Record, Rejection};
+use kv_client::{Cause, Client, Error, Record, Rejection};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
@@ -79,7 +79,7 @@ pub(super) async fn compare(
             new = news.next().await?;
         }
     }
-    skip_ended_leases(client, &mut changes).await;
+    skip_ended_leases(client, &mut changes).await?;
     Ok((as_of, changes))
 }
 
@@ -103,16 +103,20 @@ fn change(old: Option<&Record>, new: Option<&Record>) -> Option<Change> {
     })
 }
 
-/// Other errors are ignored, because the user may lack the permission to see a lease. The write checks each lease again.
-async fn skip_ended_leases(client: &Client, changes: &mut [Change]) {
+async fn skip_ended_leases(client: &Client, changes: &mut [Change]) -> Result<(), Error> {
     let mut has_ended = BTreeMap::from([(0, false)]);
     for change in changes {
         if let Entry::Vacant(unknown) = has_ended.entry(change.lease) {
-            let shown = client.show_lease(change.lease).await;
-            unknown.insert(matches!(shown, Err(Error::Rejected(Rejection::LeaseUnknown { .. }))));
+            unknown.insert(match client.show_lease(change.lease).await {
+                Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => true,
+                // The user may lack the permission to see the lease. The write checks each lease again.
+                Ok(_) | Err(Error::NotApplied(Cause::Refused(_))) => false,
+                Err(error) => return Err(error),
+            });
         }
         if has_ended[&change.lease] {
             change.action = Action::LeaseEnded;
         }
     }
+    Ok(())
 }
