@@ -33,7 +33,7 @@ use_release() {
 extract() {
     apt-get "${options[@]}" download "$@"
     for package in *.deb; do dpkg -x "$package" .; done
-    rm -r lists cache ./*.deb
+    rm -r lists cache
 }
 
 # Unpacks the programs of the packages $3… of the Debian release $2 in the folder $1.
@@ -94,6 +94,7 @@ kubernetes_source() {
         golang-go golang-etcd-server-dev golang-k8s-apiserver-dev | awk '/^Inst golang-/ { print $2 }' | grep -Ev "$unused")
     version=$(apt-cache "${options[@]}" show golang-k8s-apiserver-dev | sed -n 's/^Version: //p')
     extract "${packages[@]}"
+    rm ./*.deb
     ln -s usr/lib/go-1.* go
     echo "$version" > version
 }
