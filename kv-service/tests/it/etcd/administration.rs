@@ -158,7 +158,7 @@ async fn locks_elections_and_maintenance_have_the_details_of_etcd() {
     let without_lease = json!({ "leader": { "key": won["leader"]["key"], "rev": won["leader"]["rev"] } });
     client.succeeds("election/proclaim", without_lease).await;
     let leader = client.succeeds("election/leader", json!({ "name": base64("a") })).await;
-    assert!(leader["kv"]["lease"].is_string(), "the key would stay for ever: {leader}");
+    assert!(leader["kv"]["lease"].is_string(), "the key would stay permanently: {leader}");
 
     let own = json!({ "targetID": won["header"]["member_id"] });
     assert_eq!(client.call("maintenance/transfer-leadership", own).await, json!({}));

@@ -88,7 +88,7 @@ pub(super) async fn win(
     Ok((header, LeaderKey { name, key, rev: created.cast_signed(), lease: lease.cast_signed() }))
 }
 
-/// Grants a lease if the client names none, so that its key does not stay for ever.
+/// Grants a lease if the client names none, so that its key does not stay permanently.
 pub(super) async fn lease_or_new(call: &mut Call, lease: i64) -> Result<u64, Status> {
     if lease != 0 {
         return Ok(lease.cast_unsigned());
