@@ -5,9 +5,10 @@ FROM rust:1.95-slim-trixie AS build
 WORKDIR /source
 COPY . .
 RUN cargo build --locked --release --bin kvd --bin kvctl
-# The image contains only the programs and the system libraries that they load.
+# The image contains only the programs, the system libraries that they load, and the authorities of the system.
 RUN set -e; \
     mkdir -p /image/usr/bin /image/etc /data; \
+    cp --parents /etc/ssl/certs/ca-certificates.crt /image; \
     echo 'hosts: files dns' > /image/etc/nsswitch.conf; \
     for program in kvd kvctl; do \
         strip --strip-debug -o /image/usr/bin/$program target/release/$program; \

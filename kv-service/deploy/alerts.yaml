@@ -159,6 +159,27 @@ groups:
             Run kvctl doctor, which names both clusters. If the node has lost its data folder and has created an empty
             cluster, stop it at once, and replace the member.
 
+      - alert: KvdBackupFailing
+        expr: kv_backup_failing == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The continuous backup of {{ $labels.instance }} fails, or is more than 30 s behind.
+          remedy: >-
+            Run kvctl doctor, which shows the error. Repair the target, or give it more space. The backup then continues
+            without a restart.
+
+      - alert: KvdBackupOnSomeNodes
+        expr: kv_backup_enabled == 0 and on (job) max by (job) (kv_backup_enabled) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} has no target, so the continuous backup stops while it leads.
+          remedy: >-
+            Restart the node with the backup-to of the other nodes.
+
       - alert: KvdCertificateExpires
         expr: kv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels:

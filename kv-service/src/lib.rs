@@ -19,6 +19,8 @@
 #![doc = include_str!("../README.md")]
 
 #[cfg(feature = "server")]
+mod archive;
+#[cfg(feature = "server")]
 pub mod config;
 #[cfg(feature = "server")]
 pub mod daemon;

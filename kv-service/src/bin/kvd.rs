@@ -11,7 +11,7 @@ use clap::CommandFactory;
 use kv_client::escape::printable;
 use kv_client::input::text::first_line;
 use kv_client::manual;
-use kv_service::backup::{self, Backup, BackupError, NewNode, RestoreOptions};
+use kv_service::backup::{self, Backup, BackupError, ContinuousBackup, NewNode, RestoreOptions};
 use kv_service::config::{
     Cli, Command, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings, SnapshotCommand,
 };
@@ -148,10 +148,27 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
         }
     };
     let flags = &invocation.restore;
-    let read =
-        if flags.verify.skip_hash_check { Backup::read_without_hash(file) } else { Backup::read(file) };
+    let has_moment = flags.moment.to_revision.is_some() || flags.moment.to_time.is_some();
+    let progress = |line: &str| _ = writeln!(io::stderr(), "{line}");
+    let read = match ContinuousBackup::open(file)? {
+        Some(target) if config.is_none() && !has_moment => {
+            let (text, is_intact) = target.verify(&progress);
+            println!("{text}");
+            return Ok(if is_intact { ExitCode::SUCCESS } else { EXIT_DAMAGED.into() });
+        }
+        Some(target) => target.read(&flags.moment, &progress),
+        None if has_moment && file.exists() => {
+            usage("a file has only one moment: remove --to-revision and --to-time")
+        }
+        None if flags.verify.skip_hash_check => Backup::read_without_hash(file),
+        None => Backup::read(file),
+    };
     let backup = match read {
-        Err(error @ (BackupError::Damaged { .. } | BackupError::Length { .. })) => {
+        Err(
+            error @ (BackupError::Damaged { .. }
+            | BackupError::Length { .. }
+            | BackupError::Incomplete { .. }),
+        ) => {
             report(&error);
             return Ok(EXIT_DAMAGED.into());
         }

@@ -6,7 +6,7 @@ use clap::{Args, Parser, Subcommand};
 use kv_client::format::Format;
 
 use super::extra::flags_of;
-use super::{DataDir, ExtraSettings, RestoreArgs, Settings, TlsSettings, VerifyArgs};
+use super::{DataDir, ExtraSettings, MomentArgs, RestoreArgs, Settings, TlsSettings, VerifyArgs};
 
 /// `kvd`: a node of the replicated key-value store.
 #[derive(Clone, Debug, Parser)]
@@ -128,11 +128,12 @@ pub struct ExtraRecoverArgs {
 pub enum SnapshotCommand {
     /// Read a backup or a snapshot of etcd, check all of it, and print what it contains
     ///
+    /// For the target of a continuous backup, lists the moments that can be restored.
     /// Needs as much memory as the node. Exit codes: 0 success, 1 the file cannot be read, 2 wrong
     /// usage, 8 the file is damaged.
-    #[command(args = flags_of::<VerifyArgs>())]
+    #[command(args = flags_of::<VerifyArgs>(), args = flags_of::<MomentArgs>())]
     Verify {
-        /// The backup.
+        /// The backup: a file, or the target of a continuous backup.
         file: PathBuf,
     },
     /// Create the data folder of a new cluster from a backup, or from a snapshot of etcd
@@ -143,7 +144,7 @@ pub enum SnapshotCommand {
     /// one member.
     #[command(args = flags_of::<RestoreArgs>())]
     Restore {
-        /// The backup.
+        /// The backup: a file, or the target of a continuous backup.
         file: PathBuf,
         /// The settings.
         #[command(flatten)]

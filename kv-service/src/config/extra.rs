@@ -1,15 +1,20 @@
 //! The settings that the released type [`Settings`](super::Settings) has no fields for.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 
 use super::{Address, ByteSize, ListenSettings, Url};
+use crate::archive::{self, Location};
 use crate::membership::Profile;
 use crate::replica::remedies::Mode;
 use crate::service::RequestLimits;
 
 const MOST_THREADS: u64 = 1024;
+
+/// A mistake on a Friday evening can be undone on Monday.
+const DEFAULT_BACKUP_RETENTION: Duration = Duration::from_hours(72);
 
 /// Further settings of a node. Unlike [`Settings`](super::Settings), this type can get new fields.
 #[derive(Clone, Debug, Default, Args)]
@@ -45,6 +50,12 @@ pub struct ExtraSettings {
     /// Count --token-ttl from the login, so that a token also expires while it is in use
     #[arg(long, env = "KV_TOKEN_TTL_FROM_LOGIN")]
     pub token_ttl_from_login: bool,
+    /// Folder, or s3://BUCKET/PREFIX, in which the cluster keeps a continuous backup. Use the same value on all nodes
+    #[arg(long, env = "KV_BACKUP_TO", value_name = "TARGET")]
+    pub backup_to: Option<PathBuf>,
+    /// Time for which each moment can be restored from --backup-to [default: 3d]
+    #[arg(long, env = "KV_BACKUP_RETENTION", value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub backup_retention: Option<Duration>,
     /// The permissions of Unix sockets. Without them, the umask of the process applies.
     #[arg(skip)]
     pub socket_mode: Option<u32>,
@@ -84,6 +95,14 @@ impl ExtraSettings {
         }
     }
 
+    pub(crate) fn archive(&self, data_folder: &Path) -> Option<archive::Settings> {
+        Some(archive::Settings {
+            target: self.backup_to.clone()?,
+            retention: self.backup_retention.unwrap_or(DEFAULT_BACKUP_RETENTION),
+            data_folder: data_folder.to_owned(),
+        })
+    }
+
     pub(crate) fn profile(&self) -> Profile {
         Profile {
             mode: if self.etcd_membership { Mode::Etcd } else { Mode::Kvd },
@@ -111,9 +130,13 @@ impl ExtraSettings {
             ("max-txn-ops", self.max_txn_ops == Some(0)),
             ("history-revisions", self.history_revisions == Some(0)),
             ("token-ttl", self.token_ttl == Some(Duration::ZERO)),
+            ("backup-retention", self.backup_retention == Some(Duration::ZERO)),
         ];
         if let Some((flag, _)) = zeros.iter().find(|(_, is_zero)| *is_zero) {
             return Err(format!("--{flag} is 0 (expected more): remove the setting to get its default"));
+        }
+        if let Some(target) = &self.backup_to {
+            Location::parse(target).map_err(|reason| format!("--backup-to {reason}"))?;
         }
         let listen = &mut self.listen;
         for (flag, urls) in [

@@ -18,8 +18,8 @@ use kv_client::input::arguments::{innermost, printable_error};
 use super::etcd::{self, Translation};
 use super::file::{Kind, SettingsFile};
 use super::{
-    Address, Cli, Command, Config, ConfigError, ExtraRecoverArgs, ExtraSettings, RestoreArgs, Settings,
-    SnapshotCommand, VerifyArgs, plausibility, values,
+    Address, Cli, Command, Config, ConfigError, ExtraRecoverArgs, ExtraSettings, MomentArgs, RestoreArgs,
+    Settings, SnapshotCommand, VerifyArgs, plausibility, values,
 };
 use crate::replica::data_folder::LOG;
 
@@ -127,7 +127,8 @@ impl Invocation {
                 extra = ExtraSettings::from_arg_matches(flags)?.checked().map_err(invalid)?;
             }
             Command::Snapshot(SnapshotCommand::Verify { .. }) => {
-                restore.verify = VerifyArgs::from_arg_matches(flags)?
+                restore.verify = VerifyArgs::from_arg_matches(flags)?;
+                restore.moment = MomentArgs::from_arg_matches(flags)?;
             }
             Command::Snapshot(SnapshotCommand::Restore { args, .. }) => {
                 let is_set = |id: &str| {

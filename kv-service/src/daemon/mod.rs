@@ -38,6 +38,7 @@ pub use crate::replica::data_folder::FolderError;
 pub use certificates::CertificateFindings;
 pub use error::RunError;
 
+use crate::archive::Archiver;
 use crate::config::{Config, ExtraSettings, port_zero};
 use crate::limits::{FAILED_STEP_BACKOFF, QUIET_START_TIME};
 use crate::replica::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
@@ -48,6 +49,7 @@ use crate::replica::{Host, Os, calls};
 use crate::server::{Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::Store;
+use crate::store::journal::Journal;
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::workers::Workers;
 use descriptors::Connections;
@@ -138,6 +140,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     /// The background tasks, which run while [`serve`](Self::serve) polls them.
     background: Pin<Box<dyn Future<Output = Ended> + Send>>,
     peers: calls::Server,
+    archiver: Option<Archiver>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     folder: DataFolder<F>,
 }
@@ -155,7 +158,8 @@ impl<F: Fs> Daemon<F> {
             (ports.network.connector(), node::channels(), watch::channel(None));
         let Opening { folder, opened, local, profile, transport, ancestors } =
             Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, &note).await?;
-        let (election_timeout, shared_settings) = (config.raft.election_timeout, config.shared_settings());
+        let (election_timeout, shared_settings) =
+            (config.raft.election_timeout, settings::shared(&config, extra));
         let advertised = extra.listen.advertised(&config);
         let limits = Connections::of_process(config.max_clients, &extra.listen);
         let shared = Shared { clock: ClusterClock::on(host.clock()), workers, ..Shared::default() };
@@ -170,9 +174,12 @@ impl<F: Fs> Daemon<F> {
             raft: config.raft,
             snapshots: config.snapshots,
         };
-        let store = shared_store(&shared);
+        let archive = extra.archive(&config.dir).map(|settings| (settings, Journal::default()));
+        let store = shared_store(&shared).with_journal(archive.as_ref().map(|(_, journal)| journal.clone()));
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(host, store, node::ExtraParts::default())?;
+        let archiver = archive.map(|(settings, journal)| Archiver::start(settings, node.clone(), journal));
+        let archiver = archiver.transpose().map_err(StartError::Threads)?;
 
         let (stopping, stop) = watch::channel(false);
         let (mode, founds_alone) =
@@ -200,14 +207,25 @@ impl<F: Fs> Daemon<F> {
             election_timeout,
             stopping: stop.clone(),
             tls: ports.network.tls(),
+            backup: archiver.as_ref().map(Archiver::health),
         }));
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
         let server = settings::server(context, ports.client, metrics, limits, extra);
         let peers = calls::Server::start(streams, Arc::clone(&service));
         let background =
             Box::pin(background::run(service, folder.fs().clone(), config.limits, log_reserve, note));
-        let mut daemon =
-            Self { node, task, server, stopping, election_timeout, mode, background, peers, folder };
+        let mut daemon = Self {
+            node,
+            task,
+            server,
+            stopping,
+            election_timeout,
+            mode,
+            background,
+            peers,
+            archiver,
+            folder,
+        };
         if founds_alone {
             daemon.await_foundation().await?;
         }
@@ -246,6 +264,9 @@ impl<F: Fs> Daemon<F> {
         self.node.shutdown().await;
         let ended = self.task.await;
         clients.drain(CLOSE_TIMEOUT).await;
+        if let Some(archiver) = self.archiver {
+            archiver.stop().await;
+        }
         match ended {
             Ok(Ok(())) => {
                 tracing::info!("stopped");

@@ -82,6 +82,7 @@ pub(crate) use request::{Caller, Request, RequestContext, RequestLimits};
 pub(crate) use settings::Settings;
 pub(crate) use status::member_status;
 
+use crate::archive;
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::membership::Profile;
 use crate::membership::url::Advertised;
@@ -153,6 +154,8 @@ pub(crate) struct Parts {
     pub(crate) stopping: Receiver<bool>,
     /// The certificates of the node.
     pub(crate) tls: Vec<Arc<Tls>>,
+    /// The state of the continuous backup, if the node has a target.
+    pub(crate) backup: Option<archive::Health>,
 }
 
 /// The state that the service shares with the other tasks of the node.

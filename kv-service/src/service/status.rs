@@ -56,6 +56,7 @@ impl Service {
             peers,
             certificate_ends: self.parts.tls.iter().filter_map(|tls| tls.expires_at()).min(),
             has_foreign_callers: self.foreign_callers().is_some(),
+            backup: self.parts.backup.as_ref().map(|backup| backup.report()),
             has_diverged: self.has_diverged.load(Ordering::Relaxed),
         };
         Some(if is_open_metrics { page.open_metrics() } else { page.prometheus_text() })
@@ -124,7 +125,8 @@ impl Service {
             Ok(Err(_)) | Err(_) => (StoreStatus::default(), Some("a snapshot is being loaded".to_owned())),
         };
         let note = self.parts.note.borrow().clone().or_else(|| ailment(&status.raft)).or(loading);
-        let note = note.or_else(|| self.foreign_callers());
+        let note =
+            note.or_else(|| self.foreign_callers()).or_else(|| self.parts.backup.as_ref()?.report().problem);
         let observation = self.observed.borrow().clone();
         let (lacks_room, quota) = (self.lacks_room(), self.parts.quota);
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };

@@ -69,14 +69,17 @@ pub(crate) enum ReadError {
     Newer(u8),
 }
 
-/// Reads a backup of `length` bytes, and verifies all of it.
-pub(crate) fn read(mut file: impl Read, length: u64) -> Result<Store, ReadError> {
+/// Passes the state in a backup of `length` bytes to `consume`, and then checks the hash of the file.
+fn verified<T>(
+    mut file: impl Read,
+    length: u64,
+    consume: impl FnOnce(&mut dyn Read) -> T,
+) -> Result<T, ReadError> {
     let hashed = length.checked_sub(HASH_BYTES).filter(|hashed| hashed % BLOCK_BYTES == 0);
     let mut state =
         Hashing { inner: (&mut file).take(hashed.ok_or(ReadError::Length)?), hash: Sha256::new() };
-    let mut store = Store::new();
-    let restored = store.restore(&mut state);
-    // A failed `restore` can leave bytes unread. The hash covers all bytes, so the rest is read here.
+    let consumed = consume(&mut state);
+    // `consume` can leave bytes unread. The hash covers all bytes, so the rest is read here.
     io::copy(&mut state, &mut io::sink()).map_err(ReadError::Io)?;
     let found = state.hash.finalize();
     let mut expected = [0; HASH_BYTES as usize];
@@ -84,6 +87,18 @@ pub(crate) fn read(mut file: impl Read, length: u64) -> Result<Store, ReadError>
     if *found != expected {
         return Err(ReadError::Damaged("its contents do not match its SHA-256 hash".to_owned()));
     }
+    Ok(consumed)
+}
+
+/// Checks the hash of a backup of `length` bytes, without the memory for its state.
+pub(crate) fn check(file: impl Read, length: u64) -> Result<(), ReadError> {
+    verified(file, length, |_| ())
+}
+
+/// Reads a backup of `length` bytes, and verifies all of it.
+pub(crate) fn read(file: impl Read, length: u64) -> Result<Store, ReadError> {
+    let mut store = Store::new();
+    let restored = verified(file, length, |state| store.restore(state))?;
     restored.map_err(|error| match error.downcast_ref() {
         Some(&RestoreError::Newer { number: 0, version, .. }) if version > SNAPSHOT_FORMAT => {
             ReadError::Newer(version)

@@ -37,6 +37,7 @@ mod entry;
 mod extra;
 pub(crate) mod format_0;
 mod hash;
+pub(crate) mod journal;
 mod keys;
 mod query;
 mod record;
@@ -176,6 +177,7 @@ pub struct Store {
     shared: SharedAccess,
     backlog: Backlog,
     alarms: SharedAlarms,
+    journal: Option<journal::Journal>,
 }
 
 impl Store {
@@ -506,6 +508,9 @@ impl StateMachine for Store {
         // changes do not accumulate, although a large deletion removes only a few.
         let added = self.state.keys.count_changes_after(before).min(cost::RELEASED_IN_BACKGROUND);
         self.state.keys.release(released + 2 * added);
+        if let Some(journal) = &self.journal {
+            journal.record(batch, &self.state);
+        }
         Ok(())
     }
 
@@ -528,6 +533,7 @@ impl StateMachine for Store {
         *self = Self::sharing(self.shared.clone())
             .with_backlog(self.backlog.clone())
             .with_alarms(self.alarms.clone())
+            .with_journal(self.journal.clone())
             .with_activity(Arc::clone(&activity));
         let restored = read_state(reader);
         activity.is_restoring.store(false, Ordering::Relaxed);

@@ -1,6 +1,7 @@
 //! Backups: files with the complete state of a store. `kvctl snapshot save` creates them, and
 //! `kvd snapshot restore` creates a new cluster from one, or from a snapshot of etcd.
 
+mod continuous;
 mod etcd;
 mod file;
 mod options;
@@ -13,6 +14,8 @@ use raft_core::storage::StoreError;
 
 use crate::replica::data_folder::FolderError;
 
+#[doc(hidden)]
+pub use continuous::ContinuousBackup;
 pub use file::Backup;
 pub use options::RestoreOptions;
 pub use restore::{NewNode, Restored, restore, restore_with};
@@ -47,6 +50,13 @@ pub enum BackupError {
         /// The file.
         path: PathBuf,
         /// What is wrong.
+        reason: String,
+    },
+    /// An object of a continuous backup is missing or damaged.
+    #[error("cannot restore this moment: {reason}")]
+    #[non_exhaustive]
+    Incomplete {
+        /// The objects, and the newest moment that can be restored.
         reason: String,
     },
     /// A newer program has created the backup.

@@ -29,7 +29,9 @@ const VERSION: &str = "3.6.0";
 
 /// The settings that keep their variables `KV_…`, because no flag of etcd expresses them. The other
 /// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
-pub(super) const TUNING: [&str; 13] = [
+pub(super) const TUNING: [&str; 15] = [
+    "backup-retention",
+    "backup-to",
     "client-threads",
     "create-at-once",
     "history-size",

@@ -8,7 +8,7 @@ use clap::Args;
 use super::cluster::{self, DEFAULT_TOKEN, MEMBERS, Members, OWN_URLS};
 use super::given::Given;
 use super::table;
-use crate::config::Settings;
+use crate::config::{MomentArgs, Settings};
 
 /// Further options of [`SnapshotCommand::Verify`](crate::config::SnapshotCommand::Verify).
 #[derive(Clone, Debug, Default, Args)]
@@ -59,6 +59,9 @@ pub struct RestoreArgs {
     /// Ignored: the store is in memory
     #[arg(long, value_name = "BYTES")]
     initial_memory_map_size: Option<u64>,
+    /// The moment of a continuous backup.
+    #[command(flatten)]
+    pub moment: MomentArgs,
     /// The names and the peer addresses of the new cluster. Empty without the flags of `etcdutl`.
     #[arg(skip)]
     pub members: Vec<(String, String)>,

@@ -16,6 +16,7 @@ use rustix::process::{Resource, getrlimit};
 use super::process::Usage;
 use super::writer::{Writer, to_prometheus_text};
 use super::{GrpcCalls, Kind, Node, REASONS, Requests};
+use crate::archive::Report;
 use crate::service::Budget;
 use crate::store::Activity;
 
@@ -45,6 +46,8 @@ pub(crate) struct Page {
     pub(crate) has_diverged: bool,
     /// Whether another cluster expects one of its members at the address of this node.
     pub(crate) has_foreign_callers: bool,
+    /// The state of the continuous backup, if the node has a target.
+    pub(crate) backup: Option<Report>,
 }
 
 impl Page {
@@ -147,6 +150,19 @@ impl Page {
         to.gauge("kv_disk_free_bytes", "The free space of the disk with the data folder", disk.free_bytes)?;
         to.gauge("kv_disk_size_bytes", "The size of the disk with the data folder", disk.size_bytes)?;
         to.histogram("etcd_disk_wal_fsync_duration_seconds", "The same as kv_log_sync_seconds", &log.syncs)
+    }
+
+    fn backup(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let backup = self.backup.as_ref();
+        to.gauge(
+            "kv_backup_enabled",
+            "1 if the node has a target for the continuous backup",
+            backup.is_some(),
+        )?;
+        let help = "1 if the node cannot use that target, or the backup is more than 30 s behind";
+        to.gauge("kv_backup_failing", help, backup.is_some_and(|backup| backup.problem.is_some()))?;
+        let help = "On the leader: the age of the oldest write that the target may lack";
+        to.gauge("kv_backup_lag_seconds", help, backup.map_or(Duration::ZERO, |backup| backup.lag))
     }
 
     fn store(&self, to: &mut Writer<'_>) -> fmt::Result {
@@ -262,6 +278,7 @@ impl Collector for Page {
         self.requests(to)?;
         self.store(to)?;
         self.disk(to)?;
+        self.backup(to)?;
         self.network(to)?;
         self.links(to)?;
         self.grpc_calls.write(to)?;

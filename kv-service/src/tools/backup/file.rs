@@ -19,9 +19,15 @@ pub struct Backup {
     pub(super) is_of_etcd: bool,
     /// What the store could not take over from etcd.
     pub(super) warnings: Vec<String>,
+    /// For a moment of a continuous backup: the highest revision in its target.
+    pub(super) used_revision: Option<u64>,
 }
 
 impl Backup {
+    pub(super) fn new(path: &Path, store: Store, warnings: Vec<String>) -> Self {
+        Self { path: path.to_owned(), store, is_of_etcd: false, warnings, used_revision: None }
+    }
+
     /// Reads a backup or a snapshot of etcd, and verifies all of it. Needs as much memory as a node that holds
     /// the same state.
     ///
@@ -65,7 +71,7 @@ impl Backup {
         if is_of_etcd && !checks_hash {
             warnings.push("the hash was not checked, so damaged values stay undetected".to_owned());
         }
-        Ok(Self { path: path.to_owned(), store, is_of_etcd, warnings })
+        Ok(Self { is_of_etcd, ..Self::new(path, store, warnings) })
     }
 
     /// The file.

@@ -22,7 +22,8 @@ use super::{Backup, BackupError, RestoreOptions};
 use crate::CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
 use crate::replica::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
-use crate::store::{Stats, Store};
+use crate::store::journal::now_ms;
+use crate::store::{LEAST_SKIPPED, Stats, Store};
 
 /// The folder that contains the new files until they are complete.
 const UNFINISHED: &str = "restore.part";
@@ -75,6 +76,7 @@ pub fn restore_with(
     node: &NewNode,
     options: &RestoreOptions,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
+    let options = &after_used_revisions(&backup, options);
     let checked = options.check(&node.name, &node.peer_address, backup.store.stats().revision);
     checked.map_err(|reason| BackupError::Options { reason })?;
     let mut text: String =
@@ -118,6 +120,21 @@ pub fn restore_with(
         printable(&node.dir.to_string_lossy())
     );
     Ok(text)
+}
+
+/// Makes the restore of a moment start after all revisions in its target, whatever the options are.
+fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
+    let mut options = options.clone();
+    let Some(used) = backup.used_revision else { return options };
+    // All members must choose the same revision, even if the target grows between their restores.
+    let rounded = used.next_multiple_of(LEAST_SKIPPED) + LEAST_SKIPPED;
+    let first = match options.bump_revision {
+        0 if options.initial_cluster.len() > 1 => rounded,
+        0 => rounded.max(now_ms() * 1000),
+        bump => used.saturating_add(bump),
+    };
+    options.bump_revision = first - backup.store.stats().revision;
+    options
 }
 
 /// Whether the revisions depend only on the file and the options, as with `etcdutl`.

@@ -1,0 +1,66 @@
+//! Stores and checks full backups, and decides when the next one is due.
+
+use std::io::{self, BufReader};
+use std::time::Duration;
+
+use raft_core::state_machine::StateMachine;
+
+use super::catalog::{Chain, Object};
+use super::target::Target;
+use crate::store::Store;
+use crate::store::backup::{self, Contents, ReadError};
+use crate::store::journal::Moment;
+
+/// The entries after a full backup can have this size, even if the store is small.
+const MIN_ENTRIES_BYTES: u64 = 256 << 20;
+
+/// The number of full backups in the time of the retention.
+const BACKUPS_PER_RETENTION: u32 = 3;
+
+/// What a chain needs next.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Need {
+    /// No full backup leads to the end of the chain.
+    First,
+    /// The newest full backup is old, or a restore would apply too many entries.
+    Next,
+    /// The next full backup is due after entries of this size.
+    After(u64),
+}
+
+/// The size of the entries after a full backup at which the next one is due.
+pub(super) fn entries_bytes(full: &Object) -> u64 {
+    MIN_ENTRIES_BYTES.max(2 * full.bytes)
+}
+
+pub(super) fn need(chain: &Chain, now_ms: u64, retention: Duration) -> Need {
+    let newest = chain.fulls.last().and_then(|full| Some((full, chain.entries_after(full.end.index)?)));
+    let Some((full, entries)) = newest else { return Need::First };
+    let age = Duration::from_millis(now_ms.saturating_sub(full.end.time_ms));
+    let bytes = entries.iter().map(|object| object.bytes).sum();
+    match entries_bytes(full).checked_sub(bytes).filter(|left| *left > 0) {
+        Some(left) if entries.is_empty() || age < retention / BACKUPS_PER_RETENTION => Need::After(left),
+        _ => Need::Next,
+    }
+}
+
+/// Stores a copy of the store from the moment `end`, and reads it back.
+pub(super) fn store(target: &dyn Target, chain: &str, store: Store, end: Moment) -> io::Result<Object> {
+    let contents = Contents::of(store.without_secret().freeze())?;
+    let object = Object::new(chain, 0, end, contents.length());
+    target.create(&object.key, object.bytes, &|out| backup::write(&contents, out))?;
+    drop(contents);
+    if !is_intact(target, &object)? {
+        target.remove(&[&object.key])?;
+        return Err(io::Error::other(format!("the target has damaged the new object {}", object.key)));
+    }
+    Ok(object)
+}
+
+/// Reads the whole object, and compares it with its hash.
+pub(super) fn is_intact(target: &dyn Target, full: &Object) -> io::Result<bool> {
+    match backup::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
+        Err(ReadError::Io(error)) => Err(error),
+        checked => Ok(checked.is_ok()),
+    }
+}

@@ -1,0 +1,108 @@
+//! The place where a continuous backup keeps its objects.
+//!
+//! All calls block. A node makes them on threads of their own, so a target that hangs delays nothing else.
+
+mod folder;
+#[cfg(feature = "s3")]
+mod s3;
+
+use std::fmt;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+
+use folder::Folder;
+
+/// Writes the contents of an object.
+pub(crate) type Contents<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
+
+/// A key is a path with `/` between its parts.
+pub(crate) trait Target: Send + Sync {
+    /// Returns the keys and the lengths of the objects below a folder, which need not exist. Fails if the target is absent.
+    fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>>;
+
+    fn exists(&self, key: &str) -> io::Result<bool>;
+
+    fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>>;
+
+    /// Stores an object of this length durably. It appears whole, or not at all.
+    fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()>;
+
+    /// Removes objects, which need not exist.
+    fn remove(&self, keys: &[&str]) -> io::Result<()>;
+
+    /// Removes what interrupted calls of [`create`](Self::create) in other processes have left below a folder.
+    fn remove_unfinished(&self, _folder: &str) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The address of a target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Location {
+    Folder(PathBuf),
+    /// The prefix has no `/` at its ends, and can be empty.
+    Bucket {
+        name: String,
+        prefix: String,
+    },
+}
+
+impl Location {
+    pub(crate) fn parse(path: &Path) -> Result<Self, String> {
+        let text = path.to_string_lossy();
+        let Some(rest) = text.strip_prefix("s3://") else {
+            return match text.split('/').next() {
+                _ if text.is_empty() => Err("is empty (expected a folder, or s3://BUCKET/PREFIX)".to_owned()),
+                Some(scheme) if scheme.ends_with(':') => {
+                    Err(format!("starts with {scheme} (expected a folder, or s3://BUCKET/PREFIX)"))
+                }
+                _ => Ok(Self::Folder(path.to_owned())),
+            };
+        };
+        let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+        let is_plain =
+            |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._=".contains(&byte));
+        let parts: Vec<_> = prefix.split('/').filter(|part| !part.is_empty()).collect();
+        if name.is_empty()
+            || !parts.iter().chain([&name]).all(|part| is_plain(part) && ![".", ".."].contains(part))
+        {
+            return Err("has an unusable bucket or prefix (expected letters, digits, -, ., _ and =; the endpoint and the \
+                        keys belong in the variables AWS_…)"
+                .to_owned());
+        }
+        if !cfg!(feature = "s3") {
+            return Err("is a bucket, but this program was built without the feature s3".to_owned());
+        }
+        Ok(Self::Bucket { name: name.to_owned(), prefix: parts.join("/") })
+    }
+
+    /// Makes no request. A node passes its data folder, so that the target leaves enough disk space for it.
+    pub(crate) fn open(&self, data_folder: Option<&Path>) -> io::Result<Box<dyn Target>> {
+        match self {
+            Self::Folder(root) => Ok(Box::new(Folder::new(root, data_folder))),
+            #[cfg(feature = "s3")]
+            Self::Bucket { name, prefix } => Ok(Box::new(s3::Bucket::new(name, prefix)?)),
+            #[cfg(not(feature = "s3"))]
+            Self::Bucket { .. } => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    /// Creates the folder of the target, unless this node has used it before. A folder that has disappeared is probably
+    /// on a disk that is not mounted, and a new one would hide that.
+    pub(super) fn create_once(&self, data_folder: &Path) -> io::Result<()> {
+        match self {
+            Self::Folder(root) => folder::create_once(root, data_folder),
+            Self::Bucket { .. } => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Folder(root) => root.components().as_path().display().fmt(f),
+            Self::Bucket { name, prefix } if prefix.is_empty() => write!(f, "s3://{name}"),
+            Self::Bucket { name, prefix } => write!(f, "s3://{name}/{prefix}"),
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! A target in the file system. Only the owner can read its files.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufWriter, ErrorKind, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use raft_core::fs::{Fs, StdFs, folder_above};
+
+use super::{Contents, Target};
+use crate::replica::data_folder::SNAPSHOTS;
+
+/// The file in the data folder that has the path of the target that the node has found or created last.
+const USED: &str = "backup-folder";
+
+/// The end of the name of an unfinished file.
+const UNFINISHED: &str = ".part";
+
+/// The end of the names of the unfinished files of this process.
+static OWN: LazyLock<String> = LazyLock::new(|| format!(".{:08x}{UNFINISHED}", rand::random::<u32>()));
+
+/// A file is synced after this many bytes, so that the syncs of a log on the same disk never wait for more.
+const MAX_UNSYNCED_BYTES: usize = 8 << 20;
+
+/// On the disk of the data folder, the target leaves this much for the log, or a quarter of a smaller disk.
+const LOG_RESERVE_BYTES: u64 = 1 << 30;
+
+/// The folders of clusters and of chains.
+const LEVELS: usize = 2;
+
+pub(super) struct Folder {
+    root: PathBuf,
+    data_folder: Option<PathBuf>,
+}
+
+pub(super) fn create_once(root: &Path, data_folder: &Path) -> io::Result<()> {
+    let (used, path) = (data_folder.join(USED), root.as_os_str().as_bytes());
+    if fs::read(&used).is_ok_and(|known| known == path) {
+        return Ok(());
+    }
+    create_folder(root)
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot create the folder: {error}")))?;
+    // A full data folder must not stop the backup. The next start writes the file again.
+    _ = fs::write(used, path);
+    Ok(())
+}
+
+/// The folder above must exist.
+fn create_folder(path: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        created => created.and_then(|()| folder_above(path).map_or(Ok(()), |above| StdFs.sync_dir(above))),
+    }
+}
+
+/// Returns `None` for a file that does not exist, because another node can remove files at any time.
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Folder {
+    pub(super) fn new(root: &Path, data_folder: Option<&Path>) -> Self {
+        Self { root: root.to_owned(), data_folder: data_folder.map(Path::to_owned) }
+    }
+
+    fn walk(&self, folder: &str, found: &mut Vec<(String, u64)>) -> io::Result<()> {
+        for entry in if_present(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
+            let entry = entry?;
+            // The file system keeps `lost+found` from other users.
+            let Some(name) = entry.file_name().into_string().ok().filter(|name| name != "lost+found") else {
+                continue;
+            };
+            let key = if folder.is_empty() { name } else { format!("{folder}/{name}") };
+            match if_present(fs::metadata(entry.path()))? {
+                Some(metadata) if metadata.is_file() => found.push((key, metadata.len())),
+                Some(metadata) if metadata.is_dir() && key.matches('/').count() < LEVELS => {
+                    self.walk(&key, found)?
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses an object that would take the space of the node's log, or of its next snapshot.
+    fn check_space(&self, bytes: u64) -> io::Result<()> {
+        let Some(data) = &self.data_folder else { return Ok(()) };
+        if fs::metadata(data)?.dev() != fs::metadata(&self.root)?.dev() {
+            return Ok(());
+        }
+        let snapshots = fs::read_dir(data.join(SNAPSHOTS)).into_iter().flatten().flatten();
+        let snapshot = snapshots.filter_map(|file| Some(file.metadata().ok()?.len())).max().unwrap_or(0);
+        let disk = rustix::fs::statvfs(data)?;
+        let [free, size] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+        let reserve = 3 * snapshot + LOG_RESERVE_BYTES.min(size / 4);
+        if free < reserve + bytes {
+            let (free, reserve) = (free >> 20, reserve >> 20);
+            let text =
+                format!("its disk has {free} MiB free, and the data folder on that disk needs {reserve} MiB");
+            return Err(io::Error::new(ErrorKind::StorageFull, text));
+        }
+        Ok(())
+    }
+}
+
+impl Target for Folder {
+    fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+        let mut found = Vec::new();
+        self.walk(folder, &mut found)?;
+        fs::read_dir(&self.root).map(|_| found)
+    }
+
+    fn exists(&self, key: &str) -> io::Result<bool> {
+        self.root.join(key).try_exists()
+    }
+
+    fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>> {
+        Ok(Box::new(File::open(self.root.join(key))?))
+    }
+
+    fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
+        self.check_space(bytes)?;
+        let mut folder = self.root.clone();
+        for name in Path::new(key).parent().into_iter().flatten() {
+            folder.push(name);
+            create_folder(&folder)?;
+        }
+        let unfinished_key = format!("{key}{}", *OWN);
+        let unfinished = self.root.join(&unfinished_key);
+        let write = || {
+            let file =
+                File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
+            let mut out = BufWriter::with_capacity(256 << 10, Syncing { file, unsynced: 0 });
+            contents(&mut out)?;
+            out.into_inner()?.file.sync_all()?;
+            fs::rename(&unfinished, self.root.join(key))?;
+            StdFs.sync_dir(&folder)
+        };
+        write().inspect_err(|_| _ = self.remove(&[&unfinished_key]))
+    }
+
+    fn remove(&self, keys: &[&str]) -> io::Result<()> {
+        for path in keys.iter().map(|key| self.root.join(key)) {
+            if_present(fs::remove_file(&path))?;
+            // This fails until the chain is empty.
+            _ = path.parent().map(fs::remove_dir);
+        }
+        Ok(())
+    }
+
+    fn remove_unfinished(&self, folder: &str) -> io::Result<()> {
+        let listed = self.list(folder)?;
+        let keys = listed.iter().map(|(key, _)| key.as_str());
+        self.remove(
+            &keys.filter(|key| key.ends_with(UNFINISHED) && !key.ends_with(&*OWN)).collect::<Vec<_>>(),
+        )
+    }
+}
+
+struct Syncing {
+    file: File,
+    unsynced: usize,
+}
+
+impl Write for Syncing {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unsynced >= MAX_UNSYNCED_BYTES {
+            self.flush()?;
+        }
+        let written = self.file.write(bytes)?;
+        self.unsynced += written;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.unsynced = 0;
+        self.file.sync_data()
+    }
+}
