@@ -74,6 +74,11 @@ kubernetes() {
     micromamba create --yes --quiet --prefix "$PWD/$1" --channel conda-forge kubernetes-server kubernetes-client
 }
 
+# The tests of the continuous backup use this server for S3.
+seaweedfs() {
+    micromamba create --yes --quiet --prefix "$PWD/$1" --channel conda-forge seaweedfs
+}
+
 # The build of the Rust library needs the program protoc and its standard definitions.
 rust() {
     ls /usr/include/google/protobuf/descriptor.proto ||
@@ -119,6 +124,7 @@ provide grpc grpc
 provide proxies proxies
 provide postgresql postgresql
 provide kubernetes kubernetes
+provide seaweedfs seaweedfs
 provide rust rust
 # The Rust client is a part of this repository, so a failed build is an error.
 if [ -e rust ]; then

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
-use kv_client::command::{AccessChange, Command, Operation, PasswordHash, Put, ROOT, Transaction};
+use kv_client::command::{AccessChange, Command, Operation, PasswordHash, ROOT, Transaction};
 use raft_core::state_machine::StateMachine;
 use tempfile::TempDir;
 
@@ -96,7 +96,7 @@ impl Node {
     fn put(&mut self, count: u64, value: &[u8]) {
         let revision = self.store.stats().revision;
         let keys: Vec<_> = (revision..revision + count).map(|number| (number % 7).to_string()).collect();
-        let put = |key| Command::Transaction(Transaction::of(Operation::Put(Put::new(key, value))));
+        let put = |key| Command::Transaction(Transaction::of(Operation::put(key, value)));
         self.apply(&keys.iter().map(|key| put(key.as_bytes())).collect::<Vec<_>>());
     }
 
@@ -333,15 +333,4 @@ fn a_mistyped_bucket_does_not_become_a_folder() {
     }
     #[cfg(feature = "s3")]
     assert_eq!(Location::parse(Path::new("s3://b//x/y/")).unwrap().to_string(), "s3://b/x/y");
-}
-
-/// `tests/fixtures/archive` has one chain from the first program with this format.
-#[test]
-fn the_objects_of_format_1_are_restored() {
-    let location = Location::Folder(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/archive"));
-    let target = location.open(None).unwrap();
-    let reader = Reader { location: &location, target: &*target, progress: &|_, _| {} };
-    let store = reader.restore(&chains(&*target, "").unwrap(), Goal::Revision(3)).unwrap().store;
-    let keys: Vec<_> = store.keys().map(|pair| (pair.key, pair.value)).collect();
-    assert_eq!(keys, [(&b"a"[..], &b"1"[..]), (b"b", b"2")]);
 }

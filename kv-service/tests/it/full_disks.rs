@@ -25,19 +25,19 @@ const REFUSAL: Duration = Duration::from_secs(6);
 const RECOVERY: Duration = Duration::from_secs(60);
 
 /// A file system in memory with a limited size. Dropping this value unmounts the file system.
-struct SmallDisk(PathBuf);
+pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Mounts a file system with a size of `mebibytes` MiB at `path`. Returns `None` if this
     /// process has no permission to mount file systems.
-    fn mount(path: &Path, mebibytes: u64) -> Option<Self> {
+    pub(crate) fn mount(path: &Path, mebibytes: u64) -> Option<Self> {
         fs::create_dir_all(path).expect("a folder of the test");
         let size = format!("size={mebibytes}m");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path).output();
         mounted.is_ok_and(|output| output.status.success()).then(|| Self(path.to_owned()))
     }
 
-    fn resize(&self, mebibytes: u64) {
+    pub(crate) fn resize(&self, mebibytes: u64) {
         let options = format!("remount,size={mebibytes}m");
         assert!(
             Command::new("mount")

@@ -8,6 +8,7 @@ mod certificates;
 mod cluster;
 mod compat;
 mod configuration;
+mod continuous_backup;
 mod embedded;
 mod encryption;
 mod etcd;

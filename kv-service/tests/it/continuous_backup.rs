@@ -1,0 +1,214 @@
+//! Backs up clusters continuously while their targets and leaders fail, and restores moments.
+
+mod faults;
+mod s3_server;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, Node, eventually, free_addresses, kvd};
+use crate::full_disks::SmallDisk;
+use crate::metrics::scrape;
+use crate::operator::Said;
+use crate::testkit::node::wrap;
+
+/// Runs `kvd snapshot` with the variables of `program`.
+fn snapshot(program: &Command, arguments: &[&str]) -> Said {
+    let output = wrap(Command::new("env"), program).arg("snapshot").args(arguments).output();
+    Said::of(output.expect("kvd starts"), Duration::ZERO)
+}
+
+/// Returns the only member of a new cluster, which has not started yet, and the result of its restore.
+fn restore(cluster: &Cluster, target: &str, moment: &[&str]) -> (Node, Said) {
+    let (program, addresses) = (&cluster.nodes[0].program, free_addresses(2));
+    let name = format!("restored-{:x}", rand::random::<u32>());
+    let node = Node::new(program, cluster.scratch(), name, &addresses[0], &addresses[1]);
+    let flags =
+        ["--dir", text(&node.dir), "--name", &node.name, "--client", &node.client, "--peer", &node.peer];
+    let said = snapshot(program, &[&["restore", target], &flags[..], moment].concat());
+    (node, said)
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("the folder of a test")
+}
+
+/// Plans a cluster with a target in its own folder.
+fn with_folder(count: usize, flags: &[&str]) -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::plan(count, flags);
+    let target = cluster.scratch().join("target");
+    cluster.nodes.iter_mut().for_each(|node| node.add_flags(&["--backup-to", text(&target)]));
+    (cluster, target)
+}
+
+/// The files two folders below the target, in the order of their names.
+fn objects(target: &Path, suffix: &str) -> Vec<PathBuf> {
+    let below =
+        |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut found: Vec<_> = below(target.to_owned()).flat_map(below).flat_map(below).collect();
+    found.retain(|path| text(path).ends_with(suffix));
+    found.sort();
+    found
+}
+
+async fn has_revision(program: &Command, target: &str, revision: u64) {
+    eventually(&format!("revision {revision} in the backup"), async || {
+        sleep(Duration::from_millis(200)).await;
+        snapshot(program, &["verify", target, "--to-revision", &revision.to_string()])
+            .code
+            .filter(|code| *code == 0)
+    })
+    .await;
+}
+
+/// Waits until the metric shows whether the backup fails, and returns the note in the status.
+async fn fails(node: &Node, is_failing: bool) -> String {
+    node.serves().await;
+    eventually(&format!("kv_backup_failing = {is_failing}"), async || {
+        sleep(Duration::from_millis(100)).await;
+        let is_shown = scrape(&node.client).await["kv_backup_failing"] == f64::from(is_failing);
+        let note = node.serves().await.note;
+        (is_shown && note.is_some() == is_failing).then(|| note.unwrap_or_default())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alone() {
+    let (mut cluster, target) = with_folder(1, &[]);
+    cluster.nodes[0].start();
+    let (client, program) = (cluster.client(), kvd());
+    cluster.nodes[0].says("stored a full backup").await;
+    client.put("key", "value").await.unwrap();
+    sleep(Duration::from_millis(5)).await;
+    let before = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    sleep(Duration::from_millis(5)).await;
+    let deleted = client.delete("key").await.unwrap().revision;
+    assert!(cluster.nodes[0].terminate().await.success());
+    let listed = snapshot(&program, &["verify", text(&target)]).succeeds();
+    assert!(
+        listed.out.contains("from revision 1 at") && listed.out.contains("to revision 3 at"),
+        "{listed:?}"
+    );
+    let old = objects(&target, "");
+    snapshot(&program, &["verify", text(&old[1]), "--to-revision", "2"]).fails(2, &["only one moment"]);
+    restore(&cluster, text(&target), &["--to-revision", "4"]).1.fails(1, &["revision 3 at"]);
+
+    let (mut copy, said) = restore(&cluster, text(&target), &["--to-time", &before]);
+    assert!(said.succeeds().err.contains("reached revision 2 at"));
+    copy.start_with(&["--backup-to", text(&target), "--backup-retention", "1s"]);
+    let found = copy.own_client().get("key").await.unwrap();
+    assert!(found.value.is_some_and(|value| value.bytes == "value") && found.revision > deleted);
+    copy.says("stored a full backup").await;
+    let first = objects(&target, ".kvd").into_iter().find(|path| !old.contains(path)).unwrap();
+    let last = copy.own_client().put("key", "later").await.unwrap().revision;
+    eventually("the retention", async || (!first.exists()).then_some(())).await;
+    assert!(old.iter().all(|path| path.exists()));
+    has_revision(&program, text(&target), last).await;
+
+    restore(&cluster, text(&target), &[]).1.fails(1, &["several clusters"]);
+    let old_cluster = old[0].ancestors().nth(2).unwrap();
+    let (mut again, said) = restore(&cluster, text(old_cluster), &[]);
+    said.succeeds();
+    again.start();
+    let found = again.own_client().get("key").await.unwrap();
+    assert!(found.value.is_none() && found.revision > last);
+
+    let newest = objects(&target, ".entries").into_iter().rfind(|path| old.contains(path)).unwrap();
+    fs::write(&newest, "damaged").unwrap();
+    restore(&cluster, text(old_cluster), &[]).1.fails(8, &[text(&newest), "can be restored is revision"]);
+    assert_eq!(snapshot(&program, &["verify", text(&target)]).code, Some(8));
+}
+
+#[tokio::test]
+async fn members_that_restore_a_moment_together_start_after_all_revisions_of_the_target() {
+    let (mut cluster, target) = with_folder(3, &["--etcd-membership"]);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let (client, program) = (cluster.client(), kvd());
+    cluster.nodes[cluster.leader().await].says("stored a full backup").await;
+    let wanted = client.put("key", "value").await.unwrap().revision.to_string();
+    client.skip_revisions(5_000_000_000).await.unwrap();
+    let last = client.put("key", "wrong").await.unwrap().revision;
+    has_revision(&program, text(&target), last).await;
+    let members: Vec<_> =
+        cluster.nodes.iter().map(|node| format!("{}=http://{}", node.name, node.peer)).collect();
+    cluster.nodes.iter_mut().for_each(Node::wipe);
+    for node in &mut cluster.nodes {
+        let own = ["--data-dir", text(&node.dir), "--name", &node.name, "--peer", &node.peer];
+        let all =
+            ["restore", text(&target), "--to-revision", &wanted, "--initial-cluster", &members.join(",")];
+        snapshot(&program, &[&all[..], &own].concat()).succeeds();
+        node.start();
+    }
+    let found = cluster.client().get("key").await.unwrap();
+    assert!(found.value.is_some_and(|value| value.bytes == "value") && found.revision > last);
+}
+
+#[tokio::test]
+async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
+    let (mut cluster, target) = with_folder(1, &[]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].says("stored a full backup").await;
+    fs::remove_dir_all(&target).unwrap();
+    assert!(fails(&cluster.nodes[0], true).await.contains(text(&target)));
+    // A restart must not hide the absent disk behind a new folder.
+    cluster.nodes[0].restart_with(&[]);
+    let revision = cluster.client().put("key", "value").await.unwrap().revision;
+    assert!(fails(&cluster.nodes[0], true).await.contains("No such file"));
+    let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
+    assert!(doctor.code == Some(1) && doctor.out.contains("the backup to"), "{doctor:?}");
+    fs::create_dir(&target).unwrap();
+    fails(&cluster.nodes[0], false).await;
+    has_revision(&kvd(), text(&target), revision).await;
+}
+
+#[tokio::test]
+async fn a_full_target_stops_no_write_even_on_the_disk_of_the_data() {
+    for is_shared in [false, true] {
+        let mut cluster =
+            Cluster::plan(1, &["--log-retain", "4", "--snapshot-bytes", "2MiB", "--history-size", "1MiB"]);
+        let small = if is_shared { cluster.nodes[0].dir.clone() } else { cluster.scratch().join("disk") };
+        let Some(disk) = SmallDisk::mount(&small, if is_shared { 48 } else { 4 }) else {
+            return eprintln!("SKIPPED: mounting a small file system needs root");
+        };
+        let (target, client) = (small.join("target"), cluster.client());
+        cluster.nodes[0].start_with(&["--backup-to", text(&target)]);
+        cluster.nodes[0].says("stored a full backup").await;
+        let mut revision = 0;
+        for _ in 0..if is_shared { 200 } else { 24 } {
+            revision = client.put("key", vec![7; 256 << 10]).await.unwrap().revision;
+        }
+        let note = fails(&cluster.nodes[0], true).await;
+        assert!(note.contains(if is_shared { "the data folder on that disk" } else { "No space" }), "{note}");
+        disk.resize(256);
+        fails(&cluster.nodes[0], false).await;
+        has_revision(&kvd(), text(&target), revision).await;
+    }
+}
+
+#[tokio::test]
+async fn doctor_names_a_node_without_the_target() {
+    let (mut cluster, _) = with_folder(2, &[]);
+    cluster.nodes[1].flags.clear();
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.leader().await;
+    let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
+    assert!(doctor.out.contains("--backup-to differs") && doctor.out.contains("none on n2"), "{doctor:?}");
+}
+
+/// The fixture has the puts `a=1` and `b=2`, and then a delete of `a`.
+#[test]
+fn a_target_of_format_1_is_restored() {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/target-1.tar.gz");
+    assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(&folder).status().unwrap().success());
+    for (revision, keys) in [("1", 0), ("3", 2), ("4", 1)] {
+        let said =
+            snapshot(&kvd(), &["verify", text(&folder.path().join("archive")), "--to-revision", revision]);
+        assert!(said.out.contains(&format!("keys       {keys}\n")), "{said:?}");
+    }
+}
