@@ -26,7 +26,8 @@ pub use membership::{ChangeRefusal, MemberChange, MoveRefusal, WishedMember, Wis
 pub use reply::{Answer, BadRequest, Leader, Member, Reason, Refusal, Reply};
 pub use request::{Body, Consistency, Request};
 pub use status::{
-    DiskStatus, LogStatus, MemberRole, MemberStatus, NodeStatus, Role, StateHash, StoreStatus, times,
+    BACKUP_NOTE, DiskStatus, LogStatus, MemberRole, MemberStatus, NodeStatus, Role, StateHash, StoreStatus,
+    times,
 };
 pub use watch::WatchQuery;
 

@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Durations;
 
+/// The start of a [`NodeStatus::note`] about the continuous backup. Such a problem makes no request fail.
+#[doc(hidden)]
+pub const BACKUP_NOTE: &str = "the backup to";
+
 /// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -18,9 +18,9 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::catalog::chains;
-use super::full::{self, Need};
+use super::full::{self, Checks, Need};
 use super::health::{Health, Work};
-use super::retention::Retention;
+use super::retention;
 use super::shipping::Position;
 use super::target::{Location, Target};
 use crate::store::Store;
@@ -231,14 +231,18 @@ impl Shared {
 
     /// Also runs while no entries can be stored, because a full target needs the retention to make space.
     fn run_full_backups(&self) {
-        let mut retention = Retention::default();
+        while self.wait(POLL_INTERVAL, || false)
+            && !matches!(self.read(Consistency::Linearizable, |_| ()), Ok(Some(())))
+        {}
+        self.journal.set_caught_up();
+        let mut checks = Checks::default();
         let leading = || self.target.get().zip(self.leadership());
         while self.wait(Duration::MAX, || leading().is_some()) {
             let (Some((target, (_, cluster))), current) = (leading(), self.current()) else { continue };
             let shipped_bytes =
                 || current.as_ref().map_or(0, |current| current.shipped_bytes.load(Ordering::Relaxed));
             let (began, before) = (Instant::now(), shipped_bytes());
-            let result = self.review(&**target, &cluster, current.as_deref(), &mut retention);
+            let result = self.review(&**target, &cluster, current.as_deref(), &mut checks);
             self.health.record(Work::FullBackups, result.as_ref().err().map(ToString::to_string));
             let is_replaced =
                 || self.current().as_ref().map(Arc::as_ptr) != current.as_ref().map(Arc::as_ptr);
@@ -261,24 +265,32 @@ impl Shared {
         target: &dyn Target,
         cluster: &str,
         current: Option<&Current>,
-        retention: &mut Retention,
+        checks: &mut Checks,
     ) -> io::Result<u64> {
-        let (mut listed, keep) = (chains(target, cluster)?, self.settings.retention);
+        let (listed, keep) = (chains(target, cluster)?, self.settings.retention);
         let cutoff_ms = now_ms().saturating_sub(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
-        let removal = retention.apply(target, &mut listed, current.map(|current| &*current.chain), cutoff_ms);
         let removal =
-            removal.map_err(|error| io::Error::other(format!("cannot remove old objects: {error}")));
+            retention::apply(target, checks, &listed, current.map(|current| &*current.chain), cutoff_ms)
+                .map_err(|error| io::Error::other(format!("cannot remove old objects: {error}")));
         let Some(current) = current else { return removal.map(|()| u64::MAX) };
         // A target that forbids the removal still gets its full backups.
         let own = listed.iter().find(|chain| chain.folder == current.chain);
         let need = own.map_or(Need::First, |chain| full::need(chain, now_ms(), keep));
         current.has_full.store(need != Need::First, Ordering::Relaxed);
-        if let Need::After(bytes) = need {
-            return removal.map(|()| bytes);
+        if let (Need::After(bytes), Some(newest)) = (need, own.and_then(|chain| chain.fulls.last())) {
+            // The leader that has stored it may have ended before its own check.
+            if checks.is_newest_intact(target, newest)? {
+                return removal.map(|()| bytes);
+            }
+            current.has_full.store(false, Ordering::Relaxed);
         }
         let copy = self.read(Consistency::Serializable, |store| (store.clone(), Moment::now(store)))?;
         let (store, end) = copy.ok_or_else(|| io::Error::other("the store is not available"))?;
         let object = full::store(target, &current.chain, store, end)?;
+        if !checks.is_newest_intact(target, &object)? {
+            target.remove(&[&object.key])?;
+            return Err(io::Error::other(format!("the target has damaged the new object {}", object.key)));
+        }
         tracing::info!(revision = end.revision, bytes = object.bytes, "stored a full backup");
         current.has_full.store(true, Ordering::Relaxed);
         removal.map(|()| full::entries_bytes(&object))

@@ -102,7 +102,7 @@ impl Chain {
         self.folder.rsplit_once('/').map_or("", |(cluster, _)| cluster)
     }
 
-    pub(super) fn objects(&self) -> impl Iterator<Item = &Object> {
+    pub(crate) fn objects(&self) -> impl Iterator<Item = &Object> {
         self.fulls.iter().chain(&self.entries)
     }
 

@@ -8,12 +8,11 @@
 use std::io::{self, Read};
 
 use bytes::{Buf, Bytes};
-use raft_core::block::Block;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::catalog::Object;
 use super::target::Target;
-use crate::store::journal::{self, Segment};
+use crate::store::journal::{self, Record, Segment};
 
 const MAGIC: &[u8] = b"kvd log";
 const FORMAT: u8 = 1;
@@ -22,8 +21,8 @@ const FRAME_BYTES: usize = MAGIC.len() + 1 + 2 * HASH_BYTES;
 
 /// The contents of an object.
 pub(super) struct Entries {
-    /// Consecutive blocks, each with the time of its apply.
-    pub(super) blocks: Vec<(u64, Block)>,
+    /// They follow each other without a gap.
+    pub(super) records: Vec<Record>,
     /// The state hash after the last entry.
     pub(super) hash: u128,
 }
@@ -61,11 +60,12 @@ pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> 
         return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     }
     let hash = bytes.split_off(bytes.len() - HASH_BYTES).get_u128_le();
-    let blocks = journal::blocks(bytes).map_err(|reason| damaged(&reason))?;
-    let follow =
-        |next, (_, block): &(u64, Block)| (block.first_index().0 == next).then(|| block.last_index().0 + 1);
-    if blocks.iter().try_fold(object.first, follow) != Some(object.end.index + 1) {
+    let records = journal::decode(bytes).map_err(|error| damaged(&error.to_string()))?;
+    let follow = |next, Record { block, .. }: &Record| {
+        (block.first_index().0 == next).then(|| block.last_index().0 + 1)
+    };
+    if records.iter().try_fold(object.first, follow) != Some(object.end.index + 1) {
         return Err(damaged("it has other entries than its name states"));
     }
-    Ok(Entries { blocks, hash })
+    Ok(Entries { records, hash })
 }

@@ -1,5 +1,6 @@
 //! Stores and checks full backups, and decides when the next one is due.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufReader};
 use std::time::Duration;
 
@@ -44,23 +45,48 @@ pub(super) fn need(chain: &Chain, now_ms: u64, retention: Duration) -> Need {
     }
 }
 
-/// Stores a copy of the store from the moment `end`, and reads it back.
+/// What this process has learned by reading full backups back.
+#[derive(Debug, Default)]
+pub(super) struct Checks {
+    /// The node reads a damaged object only once.
+    damaged: BTreeSet<String>,
+    /// The last object that was intact as the newest one of its chain.
+    newest: String,
+}
+
+impl Checks {
+    /// Reads the whole object, and compares it with its hash.
+    pub(super) fn is_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
+        if self.damaged.contains(&full.key) {
+            return Ok(false);
+        }
+        match backup::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
+            Ok(()) => Ok(true),
+            Err(ReadError::Io(error)) => Err(error),
+            Err(_) => {
+                tracing::error!(
+                    "the object {} of the backup is damaged, so the node does not rely on it",
+                    full.key
+                );
+                self.damaged.insert(full.key.clone());
+                Ok(false)
+            }
+        }
+    }
+
+    /// Like [`is_intact`](Self::is_intact), but reads an intact object only once.
+    pub(super) fn is_newest_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
+        if self.newest != full.key && self.is_intact(target, full)? {
+            self.newest.clone_from(&full.key);
+        }
+        Ok(self.newest == full.key)
+    }
+}
+
+/// Stores a copy of the store from the moment `end`.
 pub(super) fn store(target: &dyn Target, chain: &str, store: Store, end: Moment) -> io::Result<Object> {
     let contents = Contents::of(store.without_secret().freeze())?;
     let object = Object::new(chain, 0, end, contents.length());
     target.create(&object.key, object.bytes, &|out| backup::write(&contents, out))?;
-    drop(contents);
-    if !is_intact(target, &object)? {
-        target.remove(&[&object.key])?;
-        return Err(io::Error::other(format!("the target has damaged the new object {}", object.key)));
-    }
     Ok(object)
-}
-
-/// Reads the whole object, and compares it with its hash.
-pub(super) fn is_intact(target: &dyn Target, full: &Object) -> io::Result<bool> {
-    match backup::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
-        Err(ReadError::Io(error)) => Err(error),
-        checked => Ok(checked.is_ok()),
-    }
 }

@@ -3,6 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use kv_client::protocol::BACKUP_NOTE;
+
 /// With a longer lag, the node reports a problem.
 const MAX_LAG_TIME: Duration = Duration::from_secs(30);
 
@@ -67,12 +69,12 @@ impl Health {
         let (target, lag) = (&state.target, state.complete_at.elapsed());
         let problem = match state.errors.iter().flatten().next() {
             Some(error) => Some(format!(
-                "the backup to {target} fails: {error}. Repair the target, or correct --backup-to. The backup then \
-                 continues by itself"
+                "{BACKUP_NOTE} {target} fails: {error}. Mount, create or repair the target, and the backup continues \
+                 by itself"
             )),
             None => (lag > MAX_LAG_TIME).then(|| {
                 format!(
-                    "the backup to {target} is {} s behind: unless a large full backup is in progress, check whether the \
+                    "{BACKUP_NOTE} {target} is {} s behind: unless a large full backup is in progress, check whether the \
                      target is slow or hangs",
                     lag.as_secs()
                 )

@@ -12,7 +12,7 @@ use super::entries::{self, Entries};
 use super::target::{Location, Target};
 use crate::store::Store;
 use crate::store::backup::{self, ReadError};
-use crate::store::journal::Moment;
+use crate::store::journal::{Moment, Record};
 
 /// The number of objects that are fetched at once.
 const PARALLEL_READS: usize = 16;
@@ -71,12 +71,15 @@ pub(crate) struct Replayed {
     pub(crate) moment: Moment,
     /// Unusable objects that the replay has done without.
     pub(crate) problems: Vec<String>,
+    /// The last of the following revisions that may be older than the time of the goal, because their records are late.
+    pub(crate) undated: Option<u64>,
 }
 
 impl Reader<'_> {
     /// Starts from the newest full backup before the goal. If that fails, tries the older ones.
     pub(crate) fn restore(&self, chains: &[Chain], goal: Goal) -> Result<Replayed, Stopped> {
-        let mut stopped = Stopped::default();
+        let (mut stopped, reaches_goal) =
+            (Stopped::default(), |chain: &Chain| goal.locate(chain.end()).is_ge());
         let fulls = chains.iter().flat_map(|chain| chain.fulls.iter().map(move |full| (chain, full)));
         let mut fulls: Vec<_> = fulls.filter(|(_, full)| goal.locate(full.end).is_le()).collect();
         fulls.sort_by_key(|(_, full)| (full.end.time_ms, full.end.index));
@@ -93,10 +96,11 @@ impl Reader<'_> {
                 [stopped.newest, Some(replayed.moment)].into_iter().flatten().max_by_key(|at| at.time_ms);
             stopped.newest = newest;
             // The older full backups of this chain need the same entries.
-            fulls.retain(|(other, _)| {
-                other.folder != chain.folder && other.end().time_ms > replayed.moment.time_ms
-            });
+            fulls.retain(|(other, _)| other.folder != chain.folder && reaches_goal(other));
         }
+        stopped.problems.extend(
+            chains.iter().find(|chain| reaches_goal(chain)).and_then(|chain| self.missing_full(chain)),
+        );
         Err(stopped)
     }
 
@@ -108,7 +112,7 @@ impl Reader<'_> {
                 Ok(replayed) if stopped.problems.is_empty() => return Ok(replayed),
                 Ok(replayed) => stopped.newest = Some(replayed.moment),
                 Err(Stopped { problems, newest }) => {
-                    stopped.problems.extend(problems.into_iter().chain(self.missing_full(chain)));
+                    stopped.problems.extend(problems);
                     stopped.newest = newest;
                 }
             }
@@ -137,13 +141,13 @@ impl Reader<'_> {
                 (until, is_open) = (full.end.index, true);
             }
         }
-        survey.problems.extend(chains.last().and_then(|chain| self.missing_full(chain)));
+        survey.problems.extend(chains.iter().filter_map(|chain| self.missing_full(chain)));
         survey.ranges.reverse();
         survey
     }
 
     fn missing_full(&self, chain: &Chain) -> Option<String> {
-        let problem = "is missing: the full backup of this chain was removed, or is not finished yet";
+        let problem = "is missing: the full backup of this chain was removed, or is not finished";
         chain.fulls.is_empty().then(|| format!("{}/{}/*.kvd {problem}", self.location, chain.folder))
     }
 
@@ -174,7 +178,7 @@ impl Reader<'_> {
             }
         };
         let store = read().map_err(|error| self.problem(full, &error))?;
-        Ok(Replayed { store, moment: full.end, problems: Vec::new() })
+        Ok(Replayed { store, moment: full.end, problems: Vec::new(), undated: None })
     }
 
     /// Applies the entries of a chain. Returns the last state that is proven, and whether it is the goal.
@@ -229,13 +233,18 @@ impl Reader<'_> {
 fn advance(replayed: &mut Replayed, entries: &Entries, goal: Goal) -> io::Result<bool> {
     let (mut store, mut moment) = (replayed.store.clone(), replayed.moment);
     let (mut before_goal, mut is_past) = (moment, false);
-    for (time_ms, block) in &entries.blocks {
+    let (mut undated, mut is_undated) = (None, matches!(goal, Goal::Time(_)));
+    for Record { time_ms, is_late, block } in &entries.records {
         let first = moment.index + 1;
         for (index, revision) in (first..).zip(apply(&mut store, block, u64::MAX)?) {
             // The reply to a repeated request has the revision of the first one.
             moment = Moment { index, revision: revision.max(moment.revision), time_ms: *time_ms };
             is_past |= goal.locate(moment).is_gt();
             before_goal = if is_past { before_goal } else { moment };
+            is_undated &= *is_late || !is_past;
+            if is_undated && moment.revision > before_goal.revision {
+                undated = Some(moment.revision);
+            }
         }
     }
     if store.checkpoint().hash != entries.hash {
@@ -244,13 +253,13 @@ fn advance(replayed: &mut Replayed, entries: &Entries, goal: Goal) -> io::Result
         return Err(io::Error::new(ErrorKind::InvalidData, reason));
     }
     if is_past {
-        for (_, block) in &entries.blocks {
+        for Record { block, .. } in &entries.records {
             apply(&mut replayed.store, block, before_goal.index)?;
         }
     } else {
         replayed.store = store;
     }
-    replayed.moment = before_goal;
+    (replayed.moment, replayed.undated) = (before_goal, undated);
     Ok(is_past)
 }
 

@@ -3,49 +3,32 @@
 //! The *base* is the newest full backup from before that time. Only objects from before the base are removed, and only
 //! after the base was read back. So the newest intact full backup, and all entries after it, always stay.
 
-use std::collections::BTreeSet;
 use std::io;
 
 use super::catalog::{Chain, Object};
-use super::full;
+use super::full::Checks;
 use super::target::Target;
 
-/// Remembers the damaged full backups, so that the node reads each of them only once.
-#[derive(Debug, Default)]
-pub(super) struct Retention {
-    damaged: BTreeSet<String>,
-}
-
-impl Retention {
-    /// `chains` are those of this cluster, and `current` is the one that grows. Takes the damaged full backups out of
-    /// `chains`.
-    pub(super) fn apply(
-        &mut self,
-        target: &dyn Target,
-        chains: &mut [Chain],
-        current: Option<&str>,
-        cutoff_ms: u64,
-    ) -> io::Result<()> {
-        let listed = chains.to_vec();
-        loop {
-            chains.iter_mut().for_each(|chain| chain.fulls.retain(|full| !self.damaged.contains(&full.key)));
-            let fulls = chains.iter().flat_map(|chain| chain.fulls.iter().map(move |full| (chain, full)));
-            let old = fulls.filter(|(_, full)| full.end.time_ms <= cutoff_ms);
-            let Some((chain, base)) = old.max_by_key(|(_, full)| full.end.time_ms) else { return Ok(()) };
-            let expired = before(&listed, &chain.folder, base, current);
-            if expired.is_empty() {
-                return Ok(());
-            }
-            if full::is_intact(target, base)? {
-                return target.remove(&expired);
-            }
-            tracing::error!(
-                "the object {} of the backup is damaged, so the node keeps the older ones",
-                base.key
-            );
-            self.damaged.insert(base.key.clone());
+/// `chains` are those of this cluster, and `current` is the one that grows.
+pub(super) fn apply(
+    target: &dyn Target,
+    checks: &mut Checks,
+    chains: &[Chain],
+    current: Option<&str>,
+    cutoff_ms: u64,
+) -> io::Result<()> {
+    let fulls = chains.iter().flat_map(|chain| chain.fulls.iter().map(move |full| (chain, full)));
+    let mut old: Vec<_> = fulls.filter(|(_, full)| full.end.time_ms <= cutoff_ms).collect();
+    old.sort_by_key(|(_, full)| full.end.time_ms);
+    for (chain, base) in old.into_iter().rev() {
+        let expired = before(chains, &chain.folder, base, current);
+        if expired.is_empty() {
+            break;
+        } else if checks.is_intact(target, base)? {
+            return target.remove(&expired);
         }
     }
+    Ok(())
 }
 
 /// Returns the keys of the objects before `base`, which belongs to the chain `own`. Full backups come first, and

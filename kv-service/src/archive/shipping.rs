@@ -2,13 +2,12 @@
 
 use std::io;
 
-use raft_core::block::Block;
 use raft_core::types::EntryId;
 
 use super::catalog::{Chain, Object};
 use super::entries;
 use super::target::Target;
-use crate::store::journal::{self, Dropped, Journal};
+use crate::store::journal::{self, Dropped, Journal, Record};
 
 /// The end of the chain that this leader extends.
 #[derive(Debug)]
@@ -18,13 +17,13 @@ pub(super) struct Position {
 }
 
 /// The id and the checksum of an entry.
-fn entry_at(blocks: &[(u64, Block)], index: u64) -> Option<(EntryId, u32)> {
-    let (_, block) = blocks.iter().find(|(_, block)| block.last_index().0 >= index)?;
+fn entry_at(records: &[Record], index: u64) -> Option<(EntryId, u32)> {
+    let Record { block, .. } = records.iter().find(|record| record.block.last_index().0 >= index)?;
     block.entries().find(|entry| entry.id.index.0 == index).map(|entry| (entry.id, entry.crc))
 }
 
 impl Position {
-    /// Continues the newest of the cluster's `chains`, or starts a new one. The journal must have every entry that was
+    /// Continues one of the cluster's `chains`, or starts a new one. The journal must have every entry that was
     /// committed when they were listed.
     pub(super) fn find(
         target: &dyn Target,
@@ -35,12 +34,13 @@ impl Position {
         let end = |chain: &Chain| chain.entries.iter().max_by_key(|object| object.end).cloned();
         let ends =
             chains.iter().filter_map(|chain| Some(Self { chain: chain.folder.clone(), last: end(chain)? }));
-        let newest = ends.max_by_key(|position| position.last.end.time_ms);
-        let stored = newest.as_ref().map(|position| position.last.end.revision);
-        if let Some(newest) = newest
-            && newest.is_in(target, journal)?
-        {
-            return Ok(newest);
+        let mut ends: Vec<_> = ends.collect();
+        ends.sort_by_key(|position| position.last.end);
+        let stored = ends.last().map(|position| position.last.end.revision);
+        for position in ends.into_iter().rev() {
+            if position.is_in(target, journal)? {
+                return Ok(position);
+            }
         }
         let segment = journal.segment(journal.last()).ok().flatten();
         let segment = segment.ok_or_else(|| io::Error::other("the node has applied no entry yet"))?;
@@ -67,8 +67,8 @@ impl Position {
             }
             stored => stored?,
         };
-        let own = journal::blocks(segment.records).map_err(io::Error::other)?;
-        Ok(entry_at(&own, index) == entry_at(&stored.blocks, index))
+        let own = journal::decode(segment.records).map_err(io::Error::other)?;
+        Ok(entry_at(&own, index) == entry_at(&stored.records, index))
     }
 
     /// The index of the first entry that the target lacks.

@@ -9,9 +9,8 @@ use raft_core::state_machine::StateMachine;
 use tempfile::TempDir;
 
 use super::catalog::arrange;
-use super::full::{self, Need};
+use super::full::{self, Checks, Need};
 use super::replay::Replayed;
-use super::retention::Retention;
 use super::shipping::Position;
 use super::*;
 use crate::store::journal::{Journal, Moment, now_ms};
@@ -61,8 +60,8 @@ impl Place {
     }
 
     fn retain_from(&self, cutoff_ms: u64) {
-        let mut chains = self.chains();
-        Retention::default().apply(&*self.target, &mut chains, None, cutoff_ms).expect("the folder exists");
+        retention::apply(&*self.target, &mut Checks::default(), &self.chains(), None, cutoff_ms)
+            .expect("the folder exists");
     }
 }
 
@@ -161,6 +160,24 @@ fn each_revision_and_time_is_restored_across_two_leaders() {
 }
 
 #[test]
+fn a_time_before_entries_that_a_node_has_applied_again_is_not_exact() {
+    let place = Place::new();
+    let mut node = Node::leading(&place);
+    let before = now_ms();
+    sleep(Duration::from_millis(2));
+    node.put(3, b"late");
+    let after = now_ms();
+    sleep(Duration::from_millis(2));
+    node.journal.set_caught_up();
+    node.grow(&place, 1);
+    let restore = |goal| place.restore(goal).map(|at| (at.moment.revision, at.undated)).unwrap();
+    assert_eq!(
+        [Goal::Time(before), Goal::Time(after), Goal::Revision(3)].map(restore),
+        [(2, Some(5)), (5, None), (3, None)]
+    );
+}
+
+#[test]
 fn the_target_is_private_and_has_no_secret_of_the_tokens() {
     let (place, secret) = (Place::new(), *b"0123456789abcdefghijklmnopqrstuv");
     let mut node = Node::leading(&place);
@@ -254,7 +271,7 @@ fn a_leader_that_lacks_the_end_of_the_chain_starts_a_new_one() {
     new.put(25, b"again");
     new.ship(&place);
     let unfinished = place.reader().restore_newest(&place.chains()).err().unwrap();
-    assert!(unfinished.problems[0].contains("not finished yet"), "{unfinished:?}");
+    assert!(unfinished.problems[0].contains("not finished"), "{unfinished:?}");
     assert_eq!(unfinished.newest.unwrap().revision, 22);
     new.full(&place);
 
@@ -269,6 +286,9 @@ fn a_leader_that_lacks_the_end_of_the_chain_starts_a_new_one() {
     assert_eq!(place.ranges(), (vec![(2, 22), (27, 27), (104, 104)], Vec::new()));
     let between = place.restore(Goal::Revision(50)).err().unwrap();
     assert_eq!((between.problems.len(), between.newest.unwrap().revision), (0, 27));
+    fs::remove_file(place.path(&place.chains()[0].fulls[0])).unwrap();
+    assert_eq!(place.restore(Goal::Revision(5)).err().unwrap().problems, place.ranges().1);
+    assert_eq!(place.ranges().1.len(), 1);
 }
 
 #[test]

@@ -6,11 +6,13 @@
 //! ```text
 //! record  time of the apply in milliseconds since 1970, u64 little-endian | header, table and payload of a block
 //! ```
+//! The highest bit of the time marks a *late* record: the node has applied it while it caught up after its start.
 //!
 //! Invariant (no secret): each secret for tokens is zero in the records, in the hash of a segment, and in
 //! [`Store::without_secret`]. So a reader of the backup cannot sign tokens for the running cluster.
 
 use std::collections::VecDeque;
+use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::UNIX_EPOCH;
 
@@ -26,6 +28,8 @@ const MAX_JOURNAL_BYTES: usize = 64 << 20;
 
 /// A segment ends when it has this size. Its buffer is then at most 8 MiB long, unless one batch is longer than the rest.
 const MAX_SEGMENT_BYTES: usize = 7 << 20;
+
+const LATE: u64 = 1 << 63;
 
 const BLANK: [u8; 32] = [0; 32];
 
@@ -47,6 +51,14 @@ impl Moment {
 
 pub(crate) fn now_ms() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}
+
+#[derive(Debug)]
+pub(crate) struct Record {
+    pub(crate) time_ms: u64,
+    /// Whether the entries can be much older than this time.
+    pub(crate) is_late: bool,
+    pub(crate) block: Block,
 }
 
 /// Consecutive records, and the state after them.
@@ -86,6 +98,7 @@ struct Segments {
     closed_bytes: usize,
     open: Option<Segment<Vec<u8>>>,
     last: u64,
+    has_caught_up: bool,
 }
 
 impl Segments {
@@ -115,15 +128,16 @@ impl Journal {
         let mut segments = self.segments();
         if first != segments.last + 1 {
             // The node has loaded a snapshot.
-            *segments = Segments::default();
+            *segments = Segments { has_caught_up: segments.has_caught_up, ..Segments::default() };
         }
         let (first, mut records) =
             segments.open.take().map_or((first, Vec::new()), |open| (open.first, open.records));
         let end = Moment { index: state.applied.0, revision: state.keys.revision(), time_ms: now_ms() };
+        let time = if segments.has_caught_up { end.time_ms } else { end.time_ms | LATE };
         for block in batch {
             match block.entries().any(|entry| secret_of(&entry).is_some()) {
-                true => block.entries().for_each(|entry| append(&mut records, end.time_ms, &blanked(&entry))),
-                false => append(&mut records, end.time_ms, block),
+                true => block.entries().for_each(|entry| append(&mut records, time, &blanked(&entry))),
+                false => append(&mut records, time, block),
             }
         }
         let (is_full, access_sum) = (records.len() >= MAX_SEGMENT_BYTES, state.access_sum);
@@ -133,6 +147,11 @@ impl Journal {
         if is_full {
             segments.close();
         }
+    }
+
+    /// From now on, the node applies each entry soon after its commit.
+    pub(crate) fn set_caught_up(&self) {
+        self.segments().has_caught_up = true;
     }
 
     /// The index of the last applied entry, or 0 before the first one.
@@ -160,28 +179,28 @@ impl Journal {
     }
 }
 
-fn append(records: &mut Vec<u8>, time_ms: u64, block: &Block) {
+fn append(records: &mut Vec<u8>, time: u64, block: &Block) {
     // A capacity that is a power of two stays below the bound of `MAX_SEGMENT_BYTES`.
     let needed = records.len() + 8 + block.header().encoded_len() + block.encoded_bytes();
     records.reserve_exact(needed.next_power_of_two() - records.len());
-    records.extend_from_slice(&time_ms.to_le_bytes());
+    records.extend_from_slice(&time.to_le_bytes());
     block.header().encode(records);
     records.extend_from_slice(block.table());
     records.extend_from_slice(block.payload());
 }
 
-/// Returns the blocks in these records, each with its time.
-pub(crate) fn blocks(mut records: Bytes) -> Result<Vec<(u64, Block)>, String> {
-    let mut blocks = Vec::new();
-    while !records.is_empty() {
-        let time_ms = records.try_get_u64_le().map_err(|error| error.to_string())?;
-        let (header, length) = BlockHeader::decode(&records).map_err(|error| error.to_string())?;
-        records.advance(length);
-        let mut take = |length: usize| records.split_to(length.min(records.len()));
+pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Record>, Box<dyn Error + Send + Sync>> {
+    let mut records = Vec::new();
+    while !bytes.is_empty() {
+        let time = bytes.try_get_u64_le()?;
+        let (header, length) = BlockHeader::decode(&bytes)?;
+        bytes.advance(length);
+        let mut take = |length: usize| bytes.split_to(length.min(bytes.len()));
         let (table, payload) = (take(header.table_bytes()), take(header.payload_bytes as usize));
-        blocks.push((time_ms, Block::from_parts(header, table, payload).map_err(|error| error.to_string())?));
+        let block = Block::from_parts(header, table, payload)?;
+        records.push(Record { time_ms: time & !LATE, is_late: time & LATE != 0, block });
     }
-    Ok(blocks)
+    Ok(records)
 }
 
 fn secret_of(entry: &EntryRef<'_>) -> Option<[u8; 32]> {

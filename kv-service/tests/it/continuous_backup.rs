@@ -164,6 +164,11 @@ async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
     fs::create_dir(&target).unwrap();
     fails(&cluster.nodes[0], false).await;
     has_revision(&kvd(), text(&target), revision).await;
+
+    // The next leader replaces a full backup that is damaged.
+    fs::write(&objects(&target, ".kvd")[0], "damaged").unwrap();
+    cluster.nodes[0].restart_with(&[]);
+    has_revision(&kvd(), text(&target), revision).await;
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kv_client::escape::printable;
-use kv_client::protocol::{HelloRefusal, NodeStatus, Refusal, Role};
+use kv_client::protocol::{BACKUP_NOTE, HelloRefusal, NodeStatus, Refusal, Role};
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 use tokio::task::JoinSet;
 
@@ -99,7 +99,9 @@ pub(crate) fn remedy(asked: &[Asked]) -> String {
         Some(leader) => status.node_id == leader.node_id,
         None => voters.iter().any(|voter| voter.node_id == status.node_id),
     };
-    let note = answers().filter(matters).find_map(|status| Some((&status.name, status.note.as_ref()?)));
+    let note = answers().filter(matters).find_map(|status| {
+        Some((&status.name, status.note.as_ref().filter(|note| !note.starts_with(BACKUP_NOTE))?))
+    });
     match (note, leader) {
         (Some((name, note)), _) => format!("{}: {}", printable(name), printable(note)),
         (None, Some(leader)) => format!("{} leads: try again, or use a longer --timeout", printable(&leader.name)),

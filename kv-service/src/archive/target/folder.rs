@@ -16,7 +16,7 @@ use crate::replica::data_folder::SNAPSHOTS;
 const USED: &str = "backup-folder";
 
 /// The end of the name of an unfinished file.
-const UNFINISHED: &str = ".part";
+const UNFINISHED: &str = ".kvd-unfinished";
 
 /// The end of the names of the unfinished files of this process.
 static OWN: LazyLock<String> = LazyLock::new(|| format!(".{:08x}{UNFINISHED}", rand::random::<u32>()));

@@ -11,7 +11,8 @@ use kv_client::escape::printable;
 use super::{Backup, BackupError};
 use crate::archive::{self, Chain, Goal, Location, Object, Reader, Stopped, Survey, Target, Time};
 use crate::config::MomentArgs;
-use crate::store::journal::Moment;
+use crate::store::LEAST_SKIPPED;
+use crate::store::journal::{Moment, now_ms};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,6 +23,29 @@ pub struct ContinuousBackup {
     target: Box<dyn Target>,
     /// The chains of each cluster, by its folder.
     clusters: BTreeMap<String, Vec<Chain>>,
+}
+
+/// Two revisions after all that the clusters of a target have used.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Unused {
+    /// The highest revision in the target.
+    pub(super) after: u64,
+    /// A revision that a later restore cannot choose again.
+    pub(super) unique: u64,
+}
+
+impl Unused {
+    /// No cluster creates more than one revision in a microsecond. So the time in microseconds, plus the largest lead
+    /// of a revision over its time, also exceeds the lost revisions, and those of earlier restores.
+    fn of<'a>(chains: impl Iterator<Item = &'a Chain>, now_ms: u64) -> Self {
+        let (mut after, mut lead) = (0, 0);
+        for Moment { revision, time_ms, .. } in chains.flat_map(Chain::objects).map(|object| object.end) {
+            (after, lead) = (after.max(revision), lead.max(revision.saturating_sub(time_ms * 1000)));
+        }
+        // The clock of this machine can be behind.
+        let unique = Some(now_ms * 1000 + lead).filter(|unique| *unique > after);
+        Self { after, unique: unique.unwrap_or(after + LEAST_SKIPPED) }
+    }
 }
 
 fn shown(moment: Moment) -> String {
@@ -105,18 +129,59 @@ impl ContinuousBackup {
             moment.to_time.map(|time| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64);
         let goal = moment.to_revision.map(Goal::Revision).or(time.map(Goal::Time));
         let chains = self.cluster_with(goal)?;
+        if goal.is_none() {
+            self.check_order(chains)?;
+        }
         let restore = |reader: &Reader<'_>| match goal {
             Some(goal) => reader.restore(chains, goal),
             None => reader.restore_newest(chains),
         };
         let replayed = self.reading(progress, restore).map_err(|stopped| self.explain(chains, stopped))?;
         progress(&format!("reached {}", shown(replayed.moment)));
-        let warnings =
+        let unneeded =
             replayed.problems.iter().map(|problem| format!("{problem}; this moment does not need it"));
-        let revisions = self.clusters.values().flatten().map(|chain| chain.end().revision);
-        let mut backup = Backup::new(&self.path, replayed.store, warnings.collect());
-        backup.used_revision = revisions.max();
+        let undated = replayed.undated.map(|last| {
+            format!(
+                "a restart has lost the times of the revisions {} to {last}, so they are left out, although they may be \
+                 older than --to-time: use --to-revision to get them",
+                replayed.moment.revision + 1
+            )
+        });
+        let mut backup = Backup::new(&self.path, replayed.store, unneeded.chain(undated).collect());
+        backup.unused =
+            Some(Unused::of(self.clusters.values().flatten().chain(&self.neighbours()), now_ms()));
         Ok(backup)
+    }
+
+    /// If the path is the folder of one cluster, returns the chains of the whole target, as far as they can be listed.
+    fn neighbours(&self) -> Vec<Chain> {
+        let list = || {
+            let path = if self.path.is_dir() { self.path.canonicalize().ok()? } else { self.path.clone() };
+            let is_cluster =
+                path.file_name()?.to_str().is_some_and(|name| u128::from_str_radix(name, 16).is_ok());
+            let above =
+                Location::parse(path.parent().filter(|_| is_cluster && self.clusters.contains_key(""))?)
+                    .ok()?;
+            archive::chains(&*above.open(None).ok()?, "").ok()
+        };
+        list().unwrap_or_default()
+    }
+
+    /// The times and the indexes of the chains disagree if a clock was wrong, or if the disks were reset to an old copy.
+    fn check_order(&self, chains: &[Chain]) -> Result<(), BackupError> {
+        let ends = || chains.iter().map(Chain::end);
+        match ends().max().zip(ends().next_back()).filter(|(highest, latest)| highest.index != latest.index) {
+            None => Ok(()),
+            Some((highest, latest)) => Err(BackupError::Options {
+                reason: format!(
+                    "{} has no clear newest moment, because a clock was wrong, or the cluster has returned to an old copy \
+                     of its disks: choose {} or {}, with --to-revision or --to-time",
+                    self.location,
+                    shown(highest),
+                    shown(latest)
+                ),
+            }),
+        }
     }
 
     /// A restored copy writes to the same target, so the newest cluster need not be the one that the operator means.
@@ -128,19 +193,18 @@ impl ContinuousBackup {
             };
             self.clusters.len() == 1 || goal.is_none_or(is_within)
         };
-        if let [chains] = self.clusters.values().filter(has_goal).collect::<Vec<_>>()[..] {
-            return Ok(chains);
-        }
+        let count = match self.clusters.values().filter(has_goal).collect::<Vec<_>>()[..] {
+            [chains] => return Ok(chains),
+            [] => "no cluster",
+            _ => "several clusters",
+        };
         let describe = |(cluster, chains): (&String, &Vec<Chain>)| {
             let (first, last) = span(chains);
             format!("{} (from {} to {})", self.path_of(cluster), shown(first.unwrap_or(last)), shown(last))
         };
         let all: Vec<_> = self.clusters.iter().map(describe).collect();
-        let reason = format!(
-            "{} has the backups of several clusters: name one of {}",
-            self.location,
-            all.join(" or ")
-        );
+        let reason =
+            format!("{} has this moment of {count}: name one of {}", self.location, all.join(" or "));
         Err(BackupError::Options { reason })
     }
 
@@ -163,5 +227,40 @@ impl ContinuousBackup {
             },
             false => BackupError::Incomplete { reason: format!("{}; {advice}", problems.join("; ")) },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Opens a target that has empty full backups with these chains, indexes, revisions and seconds.
+    fn target(fulls: &[(&str, u64, u64, u64)]) -> (tempfile::TempDir, ContinuousBackup) {
+        let folder = tempfile::tempdir().unwrap();
+        for (chain, index, revision, second) in fulls {
+            let name = format!("{index:020}_r{revision}_1970-01-01T0000{second:02}.000Z.kvd");
+            fs::create_dir_all(folder.path().join(chain)).unwrap();
+            fs::write(folder.path().join(chain).join(name), "").unwrap();
+        }
+        let opened = ContinuousBackup::open(folder.path()).unwrap().unwrap();
+        (folder, opened)
+    }
+
+    #[test]
+    fn each_restore_gets_a_new_revision_even_if_the_target_is_ahead_of_the_clock() {
+        let (_folder, opened) = target(&[("a1/x", 5, 7, 1), ("b2/x", 9, 50_000_000, 10)]);
+        let unique = |now_ms| Unused::of(opened.clusters.values().flatten(), now_ms).unique;
+        assert_eq!([5_000, 11_000, 12_000].map(unique), [1_050_000_000, 51_000_000, 52_000_000]);
+        let one = ContinuousBackup::open(&opened.path.join("a1")).unwrap().unwrap();
+        assert_eq!(Unused::of(one.neighbours().iter(), 0).after, 50_000_000);
+    }
+
+    #[test]
+    fn the_newest_moment_is_not_guessed() {
+        let (_folder, opened) = target(&[("a1/x", 5, 5, 30), ("a1/y", 9, 9, 10)]);
+        let error = opened.read(&MomentArgs::default(), &|_| {}).unwrap_err().to_string();
+        assert!(error.contains("choose revision 9 at") && error.contains("or revision 5 at"), "{error}");
     }
 }

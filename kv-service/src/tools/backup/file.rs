@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use kv_client::escape::printable;
 
+use super::continuous::Unused;
 use super::{BackupError, etcd};
 use crate::store::backup::{self, ReadError};
 use crate::store::{SNAPSHOT_FORMAT, Store};
@@ -19,13 +20,13 @@ pub struct Backup {
     pub(super) is_of_etcd: bool,
     /// What the store could not take over from etcd.
     pub(super) warnings: Vec<String>,
-    /// For a moment of a continuous backup: the highest revision in its target.
-    pub(super) used_revision: Option<u64>,
+    /// For a moment of a continuous backup: where the revisions of the new cluster can start.
+    pub(super) unused: Option<Unused>,
 }
 
 impl Backup {
     pub(super) fn new(path: &Path, store: Store, warnings: Vec<String>) -> Self {
-        Self { path: path.to_owned(), store, is_of_etcd: false, warnings, used_revision: None }
+        Self { path: path.to_owned(), store, is_of_etcd: false, warnings, unused: None }
     }
 
     /// Reads a backup or a snapshot of etcd, and verifies all of it. Needs as much memory as a node that holds

@@ -18,11 +18,11 @@ use raft_core::storage::Write;
 use raft_core::types::{ClusterId, EntryId, HardState, LogIndex, Term, WriteId};
 use raft_log::LogOptions;
 
+use super::continuous::Unused;
 use super::{Backup, BackupError, RestoreOptions};
 use crate::CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
 use crate::replica::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
-use crate::store::journal::now_ms;
 use crate::store::{LEAST_SKIPPED, Stats, Store};
 
 /// The folder that contains the new files until they are complete.
@@ -61,8 +61,7 @@ pub struct Restored {
 /// # Errors
 /// [`BackupError`]: the node was not created. Remove any files that this call has left before you retry.
 pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
-    let Backup { mut store, .. } = backup;
-    store.start_new_cluster(CLUSTER_VERSION, None);
+    let store = start_new(backup);
     create(&node.dir, |_, unfinished| write(&store, node, unfinished))
 }
 
@@ -122,18 +121,18 @@ pub fn restore_with(
     Ok(text)
 }
 
-/// Makes the restore of a moment start after all revisions in its target, whatever the options are.
+/// Makes a moment that is restored with the options of `etcdutl` start after all revisions in its target.
 fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
     let mut options = options.clone();
-    let Some(used) = backup.used_revision else { return options };
-    // All members must choose the same revision, even if the target grows between their restores.
-    let rounded = used.next_multiple_of(LEAST_SKIPPED) + LEAST_SKIPPED;
-    let first = match options.bump_revision {
-        0 if options.initial_cluster.len() > 1 => rounded,
-        0 => rounded.max(now_ms() * 1000),
-        bump => used.saturating_add(bump),
-    };
-    options.bump_revision = first - backup.store.stats().revision;
+    if let Some(Unused { after, unique }) = backup.unused.filter(|_| keeps_revisions(backup, &options)) {
+        let first = match options.bump_revision {
+            // All members must choose the same revision, even if the target grows between their restores.
+            0 if options.initial_cluster.len() > 1 => after.next_multiple_of(LEAST_SKIPPED) + LEAST_SKIPPED,
+            0 => unique,
+            bump => after.saturating_add(bump),
+        };
+        options.bump_revision = first - backup.store.stats().revision;
+    }
     options
 }
 
@@ -144,12 +143,21 @@ const fn keeps_revisions(backup: &Backup, options: &RestoreOptions) -> bool {
 
 /// Returns the state with which the new cluster starts.
 fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
-    match keeps_revisions(&backup, options) {
-        true => backup.store.continue_in_new_cluster(CLUSTER_VERSION, options.bump_revision),
-        false => backup.store.start_new_cluster(CLUSTER_VERSION, None),
-    }
-    backup.store.hold_leases(options.hold_leases);
-    backup.store
+    let mut store = if keeps_revisions(&backup, options) {
+        backup.store.continue_in_new_cluster(CLUSTER_VERSION, options.bump_revision);
+        backup.store
+    } else {
+        start_new(backup)
+    };
+    store.hold_leases(options.hold_leases);
+    store
+}
+
+/// Returns the state with a revision that no other cluster has used.
+fn start_new(Backup { mut store, unused, .. }: Backup) -> Store {
+    let bump = unused.map(|unused| unused.unique - store.stats().revision);
+    store.start_new_cluster(CLUSTER_VERSION, bump);
+    store
 }
 
 /// Creates the data folder `dir`. `write` gets this folder, and the temporary one for the log and the snapshot.
