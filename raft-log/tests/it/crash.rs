@@ -1,7 +1,7 @@
 //! Crashes the log at every operation of several scripts, with many possible states of the disk after each
 //! crash. Another test shows that each sync in the code is necessary.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -11,7 +11,7 @@ use raft_core::testing::sim_fs::{OperationKind, PowerLoss, SyncSite};
 use raft_log::OpenError;
 
 use crate::support::{DIR, open_log};
-use crate::world::{Checked, Step, Violation, World, contents, snapshot};
+use crate::world::{Checked, Step, Violation, World, contents, find, snapshot};
 
 /// Together, these scripts use all features of the log, most of them more than once. A segment has space for
 /// two small batches.
@@ -101,7 +101,12 @@ fn aftermaths(fs: &SimFs) -> Vec<Aftermath> {
         slots: number % 4..number % 4 + 1,
     };
     let killed = Aftermath { name: "a kill".into(), fs: fs.kill(), slots: 0..4 };
-    fs.power_losses().into_iter().enumerate().map(cut).chain([killed]).collect()
+    // Most sectors of a page contain only padding, so many power cuts leave the same files. All bytes are durable
+    // after a power cut, so equal files have equal results.
+    let mut seen = BTreeSet::new();
+    let is_new =
+        |left: &Aftermath| left.fs.image(DIR).map_or(true, |files| seen.insert((left.slots.start, files)));
+    fs.power_losses().into_iter().enumerate().map(cut).filter(is_new).chain([killed]).collect()
 }
 
 /// Runs `with` once for each operation of a script, each time with that operation's number and a new disk.
@@ -142,12 +147,16 @@ fn crash_everywhere(script: &[Step], omitted: Option<SyncSite>) -> Result<BTreeS
     Ok(sites)
 }
 
+type Reached = BTreeMap<SyncSite, Vec<&'static [Step]>>;
+
 /// The result of `crash_everywhere` for all scripts, with every sync enabled. On success, lists the call
-/// sites of all syncs.
-static UNCHANGED_CODE: LazyLock<Result<BTreeSet<SyncSite>, Violation>> = LazyLock::new(|| {
-    let mut sites = BTreeSet::new();
+/// sites of all syncs, each with the scripts that reach it.
+static UNCHANGED_CODE: LazyLock<Result<Reached, Violation>> = LazyLock::new(|| {
+    let mut sites = Reached::new();
     for (name, script) in SCRIPTS {
-        sites.extend(crash_everywhere(script, None).map_err(|found| format!("{name}: {found}"))?);
+        for site in crash_everywhere(script, None).map_err(|found| format!("{name}: {found}"))? {
+            sites.entry(site).or_default().push(script);
+        }
     }
     Ok(sites)
 });
@@ -206,8 +215,7 @@ fn check_damage_to_the_last_entry(world: &World, left: &SimFs) -> Checked {
     let Some(last) = world.recovered().entries.last() else { return Ok(()) };
     let fs = left.kill();
     for (name, bytes) in fs.image(DIR).unwrap_or_default() {
-        let found = bytes.windows(last.payload.len()).position(|window| window == last.payload);
-        if let Some(at) = found {
+        if let Some(at) = find(&bytes, &last.payload) {
             fs.flip_bit(Path::new(DIR).join(name), at * 8).map_err(|error| error.to_string())?;
         }
     }
@@ -226,10 +234,10 @@ fn a_crash_loses_nothing_durable_and_leaves_a_prefix_of_the_writes() {
 
 #[test]
 fn every_sync_is_necessary() {
-    let sites = UNCHANGED_CODE.iter().flatten().filter(|site| site.file().contains("raft-log/src"));
+    let sites = UNCHANGED_CODE.iter().flatten().filter(|(site, _)| site.file().contains("raft-log/src"));
     let mut needed = 0;
-    for site in sites {
-        let found = SCRIPTS.iter().find_map(|(_, script)| crash_everywhere(script, Some(site)).err());
+    for (site, scripts) in sites {
+        let found = scripts.iter().find_map(|script| crash_everywhere(script, Some(site)).err());
         let found = found.unwrap_or_else(|| panic!("no crash does harm without the sync at {site}"));
         eprintln!("without the sync at {site}: {found}");
         needed += 1;

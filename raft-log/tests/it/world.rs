@@ -142,6 +142,11 @@ pub(crate) fn block(last: EntryId, term: Term, count: u64, bytes: usize) -> Bloc
     builder.finish(last.index.next(), term).unwrap()
 }
 
+/// Returns the offset of the first copy of `payload`. Checks its first byte first, which is many times faster.
+pub(crate) fn find(bytes: &[u8], payload: &[u8]) -> Option<usize> {
+    (0..bytes.len()).find(|&at| bytes[at] == payload[0] && bytes[at..].starts_with(payload))
+}
+
 /// A block that contains only `entry`.
 fn block_of(entry: &Entry) -> Block {
     let mut builder = BlockBuilder::new();
@@ -292,8 +297,7 @@ impl World {
     fn rot(&mut self, entry: &Entry, at: impl Fn(usize) -> usize) -> Checked {
         self.is_damaged = true;
         for (name, bytes) in self.fs.image(DIR).map_err(show)? {
-            let found = bytes.windows(entry.payload.len()).position(|window| window == entry.payload);
-            if let Some(found) = found {
+            if let Some(found) = find(&bytes, &entry.payload) {
                 return self.fs.flip_bit(Path::new(DIR).join(name), at(found) * 8).map_err(show);
             }
         }
