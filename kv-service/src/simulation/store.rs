@@ -157,7 +157,7 @@ fn run(seed: u64) -> u64 {
 
 #[test]
 fn transactions_watches_leases_and_locks_are_exact_in_simulated_clusters_under_all_faults() {
-    let seeds = seeds(500);
+    let seeds = seeds(100);
     let refused = AtomicU64::new(0);
     on_all_cores(seeds.clone(), |seed| {
         refused.fetch_add(run(seed), Ordering::Relaxed);

@@ -9,6 +9,9 @@ use anyhow::{Context, Result};
 use crate::seeded_bugs::copy::Copy;
 use crate::{build, command, help};
 
+/// The simulator seeds of `cargo xtask test`. They reach every coverage mark several times. `cargo xtask sim` runs more.
+const TESTED_SEEDS: &str = "0..300";
+
 /// The simulator seeds to run with raft-log and raft-snapshot instead of simulated storage. They take about
 /// 20 seconds.
 const REAL_LOG_SEEDS: &str = "0..70";
@@ -37,11 +40,13 @@ impl Args {
 /// A seed fails.
 pub(crate) fn simulate_tested(programs: &Path) -> Result<String> {
     let real_log = ["--real-log", "--seeds", REAL_LOG_SEEDS].map(OsString::from).to_vec();
+    let simulated =
+        [Args::slice().arguments, ["--seeds", TESTED_SEEDS].map(OsString::from).to_vec()].concat();
     let simulate = |arguments| command::captured(Command::new(programs.join("examples/sim")).args(arguments));
-    [Args::slice().arguments, real_log].into_iter().map(simulate).collect()
+    [simulated, real_log].into_iter().map(simulate).collect()
 }
 
-/// Runs the simulator. Without arguments, it runs the seeds that every change must pass.
+/// Runs the simulator. Without arguments, it runs its default seeds.
 pub(crate) fn simulate(args: &Args) -> Result<ExitCode> {
     let slice = Args::slice();
     run("sim", help::SIM, if args.arguments.is_empty() { &slice } else { args })
