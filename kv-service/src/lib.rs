@@ -67,5 +67,13 @@ pub mod logging {
 ///
 /// In version 2, a compaction keeps the changes of its own revision, and a write returns all of its
 /// results or changes nothing. Version 3 adds wide transactions, the order of the changes in a revision, alarms,
-/// and the password hashes of etcd.
-pub const CLUSTER_VERSION: u32 = 3;
+/// and the password hashes of etcd. In version 4, `kvd etcd` saves snapshots in etcd's format. Entries and data
+/// folders have the same format as in version 3.
+///
+/// A cluster of [`replica`]s stays at version 3.
+pub const CLUSTER_VERSION: u32 = 4;
+
+/// The newest cluster version of the previous release. A restored cluster starts with it, and so does a new cluster
+/// on trial. The reports of the members then raise the version, unless `--upgrade-trial` holds it.
+#[cfg(feature = "server")]
+const PREVIOUS_CLUSTER_VERSION: u32 = 3;

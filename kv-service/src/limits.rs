@@ -567,8 +567,7 @@ pub(crate) const MAX_CONNECTIONS_WHILE_WAITING: usize = 64;
 /// The pause before a node tries again to publish its profile.
 pub(crate) const PROFILE_PUBLISH_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The pause before the next attempt to report the version, for example while another change of the members
-/// is in progress.
+/// The longest pause between two attempts to report the version.
 pub(crate) const VERSION_REPORT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The maximum total length of the peer URLs of one member.

@@ -212,7 +212,8 @@ pub struct MemberStatus {
     pub voter: bool,
     /// The role of the member.
     pub role: MemberRole,
-    /// The newest cluster version that the member supports.
+    /// The newest cluster version that the member allows. During the trial of an upgrade, its program supports a
+    /// newer one.
     pub newest_version: u32,
     /// The address (`host:port`) for connections from other members.
     pub peer_address: String,

@@ -73,6 +73,10 @@ pub struct ExtraSettings {
     /// until the node has started once without it
     #[arg(long, env = "KV_FORCE_NEW_CLUSTER")]
     pub force_new_cluster: bool,
+    /// Hold the cluster version and the data format after an upgrade, so that each node can return to the old kvd.
+    /// kvctl upgrade finish ends the trial. Use the same value on all members
+    #[arg(long, env = "KV_UPGRADE_TRIAL")]
+    pub upgrade_trial: bool,
     /// Number of learners at which the etcd API refuses to add another [default: unlimited]
     #[arg(long, env = "KV_MAX_LEARNERS", value_name = "COUNT")]
     pub max_learners: Option<u32>,
@@ -108,6 +112,7 @@ impl ExtraSettings {
             mode: if self.etcd_membership { Mode::Etcd } else { Mode::Kvd },
             creates_at_once: self.create_at_once,
             has_moved: false,
+            is_on_trial: self.upgrade_trial,
             token: self.cluster_token.clone(),
             max_learners: self.max_learners.map(|count| count as usize),
             peer_urls: self.listen.peer_urls.iter().map(Url::to_string).collect(),

@@ -114,7 +114,7 @@ impl Config {
     }
 
     /// The settings that must be the same on all members, keyed by the names of their flags.
-    pub(crate) fn shared_settings(&self) -> BTreeMap<String, String> {
+    pub(crate) fn shared_settings(&self, extra: &ExtraSettings) -> BTreeMap<String, String> {
         let time = |time: Duration| humantime::format_duration(time).to_string();
         let drift =
             self.raft.lease.map_or_else(|| "none".to_owned(), |lease| lease.max_drift_permille.to_string());
@@ -125,8 +125,11 @@ impl Config {
             ("quota", format!("{} B", self.limits.quota)),
             ("snapshot-every", self.snapshots.alignment.to_string()),
             ("snapshot-bytes", format!("{} B", self.snapshots.every_bytes)),
+            ("upgrade-trial", extra.upgrade_trial.to_string()),
+            ("backup-to", extra.backup_to.as_ref().map_or_else(|| "none".to_owned(), |to| to.display().to_string())),
         ];
-        settings.map(|(name, value)| (name.to_owned(), value)).into()
+        let retention = extra.archive(&self.dir).map(|archive| ("backup-retention", time(archive.retention)));
+        settings.into_iter().chain(retention).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
     fn unchecked(settings: Settings) -> Self {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use raft_core::fs::Fs;
 use raft_log::Reserve;
 
-use crate::CLUSTER_VERSION;
 use crate::replica::bootstrap::{Ended, Newcomer, Note, find_survivor, join_cluster};
 use crate::replica::data_folder::format::follow_cluster_version;
 use crate::replica::disk_space;
@@ -55,6 +54,7 @@ async fn tasks(
                 connector: Arc::clone(connector),
                 peers: forwarder.calls.peers().clone(),
                 creates_at_once: profile.creates_at_once,
+                newest_version: profile.founding_version(),
             };
             join_cluster(newcomer, node.clone(), &note).await;
         }
@@ -62,7 +62,7 @@ async fn tasks(
     };
     tokio::join!(
         membership,
-        upgrade::report(Arc::clone(&service), local.node_id, CLUSTER_VERSION),
+        upgrade::run(Arc::clone(&service)),
         clock::run(clock.clone(), node.clone(), *election_timeout),
         service.run_retention(limits),
         health.run(node.clone(), watches.clone(), *election_timeout),

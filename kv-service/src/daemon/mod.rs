@@ -159,7 +159,7 @@ impl<F: Fs> Daemon<F> {
         let Opening { folder, opened, local, profile, transport, ancestors } =
             Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, &note).await?;
         let (election_timeout, shared_settings) =
-            (config.raft.election_timeout, settings::shared(&config, extra));
+            (config.raft.election_timeout, config.shared_settings(extra));
         let advertised = extra.listen.advertised(&config);
         let limits = Connections::of_process(config.max_clients, &extra.listen);
         let shared = Shared { clock: ClusterClock::on(host.clock()), workers, ..Shared::default() };

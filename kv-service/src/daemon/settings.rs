@@ -1,12 +1,11 @@
 //! Passes the further settings to the service and to the server.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use raft_net::connector::Listener;
 
 use super::descriptors::Connections;
-use crate::config::{Config, ExtraSettings};
+use crate::config::ExtraSettings;
 use crate::server::{Monitoring, Policy, Server, ServerContext, Tokens};
 use crate::service::Settings;
 
@@ -15,17 +14,6 @@ pub(super) const fn of_service(extra: &ExtraSettings) -> Settings {
         watch_progress_interval: extra.watch_progress_interval,
         history_revisions: extra.history_revisions,
     }
-}
-
-/// The settings that must be equal on all members. Only the leader stores the continuous backup.
-pub(super) fn shared(config: &Config, extra: &ExtraSettings) -> BTreeMap<String, String> {
-    let (mut all, archive) = (config.shared_settings(), extra.archive(&config.dir));
-    let target =
-        archive.as_ref().map_or_else(|| "none".to_owned(), |archive| archive.target.display().to_string());
-    all.insert("backup-to".to_owned(), target);
-    let retention = archive.map(|archive| humantime::format_duration(archive.retention).to_string());
-    all.extend(retention.map(|time| ("backup-retention".to_owned(), time)));
-    all
 }
 
 pub(super) fn server(

@@ -3,9 +3,9 @@
 use raft_net::Local;
 
 use super::roster::{Applicant, Port};
-use crate::CLUSTER_VERSION;
 use crate::replica::bootstrap::Statement;
 use crate::replica::remedies::Mode;
+use crate::{CLUSTER_VERSION, PREVIOUS_CLUSTER_VERSION};
 
 /// The token of etcd's nodes that have none of their own.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
@@ -25,6 +25,8 @@ pub(crate) struct Profile {
     pub(crate) creates_at_once: bool,
     /// Whether the data folder has other addresses for this member than its settings.
     pub(crate) has_moved: bool,
+    /// Whether the node keeps the cluster version from rising.
+    pub(crate) is_on_trial: bool,
 }
 
 impl Profile {
@@ -36,6 +38,11 @@ impl Profile {
             peer: Port { address: local.peer_address.clone(), urls: self.peer_urls.clone() },
             client: Port { address: local.client_address.clone(), urls: self.client_urls.clone() },
         }
+    }
+
+    /// The newest version that the node allows for a cluster that it creates.
+    pub(crate) const fn founding_version(&self) -> u32 {
+        if self.is_on_trial { PREVIOUS_CLUSTER_VERSION } else { CLUSTER_VERSION }
     }
 
     /// Whether the node joins only under a reserved id, and publishes its name and its client address at each start.

@@ -44,13 +44,15 @@ pub(crate) struct Newcomer {
     pub(crate) peers: Peers,
     /// See [`Folder::Identified`].
     pub(crate) creates_at_once: bool,
+    /// The newest version that the node allows for a cluster that it creates.
+    pub(crate) newest_version: u32,
 }
 
 /// Contacts the listed nodes, and creates a cluster if the decision says so. Returns when this node has created a
 /// cluster, has been contacted by one that lists it, or has stopped.
 pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: NodeHandle<M>, note: &Note) {
-    let Newcomer { mode, local, connector, peers, creates_at_once } = newcomer;
-    let (own, began) = (&Introduction::of(&local), Instant::now());
+    let Newcomer { mode, local, connector, peers, creates_at_once, newest_version } = newcomer;
+    let (own, began) = (&Introduction { newest_version, ..Introduction::of(&local) }, Instant::now());
     let mut contacts = Contacts::new(&connector, &local, own.others().cloned().collect());
     let (mut observed, mut herald) = (node.observe(), Herald::new(note, mode, false));
     let mut first_caller = None;

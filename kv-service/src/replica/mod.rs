@@ -227,6 +227,7 @@ impl<M: StateMachine> Replica<M> {
             connector: Arc::clone(&connector),
             peers: forwarder.calls.peers().clone(),
             creates_at_once: extra.create_at_once,
+            newest_version: Mode::Library.newest_version(),
         };
         tasks.spawn(follow_cluster(newcomer, node.clone(), Arc::downgrade(&folder), note));
         let proposer = Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout };

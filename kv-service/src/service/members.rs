@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Service;
 use super::reply::{Answered, Reply};
+use super::upgrade::without_raise;
 use crate::replica::reconfiguration::{self, Unchanged};
 use crate::store::Rights;
 use crate::tasks::workers::spawn;
@@ -90,7 +91,10 @@ impl Service {
         let changes = changes.map_err(Refusal::MembersUnchanged)?;
         tracing::info!(?changes, force, "a client requests a change of the members");
         let silence = (!force).then_some(self.parts.election_timeout);
-        let plan = |_: &_| Ok::<_, Infallible>((changes.clone(), BTreeMap::new()));
+        let plan = |members: &_| {
+            let changes = changes.iter().map(|change| without_raise(members, change.clone()));
+            Ok::<_, Infallible>((changes.collect(), BTreeMap::new()))
+        };
         // The client repeats an early change itself. A wait here would make the outcome unknown at its deadline.
         let changed = reconfiguration::change_members(&self.parts.node, silence, Instant::now(), plan).await;
         let id = changed.map_err(|error| self.change_refusal(error))?;

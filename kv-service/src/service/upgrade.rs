@@ -1,52 +1,77 @@
-//! Reports to the cluster which versions this program supports.
+//! Reports to the cluster which version this member allows.
 //!
-//! The cluster version is a part of the configuration. The cluster version determines which commands the log
-//! may contain. The configuration also contains the newest version that each member supports. Once all
-//! members have reported a newer version, the cluster version increases, in the entry that records the last
-//! report. The cluster version never decreases, and the cluster refuses members with older programs.
+//! The configuration contains the cluster version, and a version for each member. The entry that raises the lowest
+//! version of the members also raises the cluster version. The cluster version never decreases, and the cluster
+//! refuses members with older programs.
 //!
-//! To upgrade a cluster, the operator restarts one node after the other with the new program. After
-//! the last restart, the cluster accepts the commands of the new version.
+//! A member reports the newest version of its program, so the last restart of a rolling upgrade raises the cluster
+//! version. With `--upgrade-trial`, it reports the current cluster version instead. `kvctl upgrade finish` then raises
+//! the versions of all members in one entry, after which the setting holds the new version.
+//!
+//! Invariant (raised on request): only [`MemberChange::Upgrade`] raises the version of a member above the cluster
+//! version. Otherwise adding a member, or publishing its URLs, could end a trial.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
-use kv_client::protocol::{Body, MemberChange};
+use kv_client::protocol::{Body, MemberChange, Refusal};
+use raft_core::configuration::{self, Configuration, Member};
 use raft_core::node::Observation;
 use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::{Caller, Request, RequestContext, Service, Share};
-use crate::limits::VERSION_REPORT_BACKOFF;
+use crate::CLUSTER_VERSION;
+use crate::limits::{MEMBER_CHANGE_BACKOFF, VERSION_REPORT_BACKOFF};
 
-/// Records `newest_version` for this node in the configuration. Returns when the configuration
-/// contains this version, or when the node has stopped.
-pub(crate) async fn report(service: Arc<Service>, id: NodeId, newest_version: u32) {
-    let mut observed = service.observe();
-    let reported = |seen: &Observation| Some(seen.configuration.as_ref()?.member(id)?.newest_version);
-    while observed.wait_for(|seen| seen.leader.is_some() && reported(seen).is_some()).await.is_ok() {
-        if reported(&observed.borrow_and_update()) == Some(newest_version) {
-            return;
-        }
-        let changes = vec![MemberChange::Upgrade { id: id.get(), newest_version }];
-        // `force` skips the check that enough voters are reachable. That is safe: the voters stay the same.
-        let body = Body::ChangeMembers { changes, force: true };
-        let began = Instant::now();
-        let context = RequestContext {
-            began,
-            deadline: began + service.time_limit(0),
-            caller: Caller { user: UserId::CLUSTER, forwards: true, ..Caller::default() },
-            share: Share::none(),
-        };
-        let request =
-            Request::new(body, Bytes::new(), context).expect("a change of the members has no command");
-        match service.call(request, &service.peers).await.result {
-            Ok(_) => tracing::info!(newest_version, "reported the newest cluster version of this program"),
-            Err(refusal) => {
-                tracing::debug!(%refusal, "cannot report the version of this program yet; retrying")
+/// Keeps the version of this member in the configuration correct, until the node stops.
+pub(crate) async fn run(service: Arc<Service>) {
+    let (id, is_on_trial) = (service.local().node_id, service.parts.profile.is_on_trial);
+    let correction = |seen: &Observation| {
+        let members =
+            seen.configuration.as_ref().filter(|_| seen.leader.is_some() && seen.configuration_committed)?;
+        let allowed = if is_on_trial { members.cluster_version() } else { CLUSTER_VERSION };
+        (members.member(id)?.newest_version != allowed).then_some(allowed)
+    };
+    let (mut observed, mut pause) = (service.observe(), MEMBER_CHANGE_BACKOFF);
+    while let Some(version) =
+        observed.wait_for(|seen| correction(seen).is_some()).await.ok().and_then(|seen| correction(&seen))
+    {
+        match report(&service, id, version).await {
+            Ok(()) => {
+                tracing::info!(version, is_on_trial, "reported the cluster version that this node allows")
             }
+            Err(refusal) => tracing::debug!(%refusal, "cannot report the version of this node yet; retrying"),
         }
-        sleep(VERSION_REPORT_BACKOFF).await;
+        // The members of a new cluster all report at once, and the leader accepts one change at a time.
+        sleep(pause).await;
+        pause = VERSION_REPORT_BACKOFF.min(2 * pause);
     }
+}
+
+/// Asks the leader to record `newest_version` for a member.
+pub(crate) async fn report(service: &Arc<Service>, id: NodeId, newest_version: u32) -> Result<(), Refusal> {
+    let changes = vec![MemberChange::Upgrade { id: id.get(), newest_version }];
+    // `force` skips the check that enough voters are reachable. That is safe: the voters stay the same.
+    let body = Body::ChangeMembers { changes, force: true };
+    let began = Instant::now();
+    let context = RequestContext {
+        began,
+        deadline: began + service.time_limit(0),
+        caller: Caller { user: UserId::CLUSTER, forwards: true, ..Caller::default() },
+        share: Share::none(),
+    };
+    let request = Request::new(body, Bytes::new(), context).expect("a change of the members has no command");
+    service.call(request, &service.peers).await.result.map(drop)
+}
+
+/// Keeps a change that adds or edits a member from raising its version. Enforces invariant `raised on request`.
+pub(super) fn without_raise(
+    members: &Configuration,
+    change: configuration::MemberChange,
+) -> configuration::MemberChange {
+    let configuration::MemberChange::Put(member) = change else { return change };
+    let most = members.member(member.id).map_or(members.cluster_version(), |known| known.newest_version);
+    configuration::MemberChange::Put(Member { newest_version: member.newest_version.min(most), ..member })
 }

@@ -54,6 +54,7 @@ mod supervision;
 mod survival;
 #[path = "../../testkit/mod.rs"]
 mod testkit;
+mod trial;
 mod tutorial;
 mod undo;
 mod users;

@@ -105,6 +105,20 @@ async fn each_replica_executes_and_reads_from_its_start_on() {
     );
 }
 
+#[tokio::test]
+async fn a_cluster_of_replicas_has_the_version_of_the_previous_release() {
+    let site = Site::new(3);
+    let replica = site
+        .start(0, "", |options, extra| {
+            *options =
+                Options::new(site.dir.path(), site.addresses[0].parse().unwrap(), &site.addresses[..1]);
+            extra.create_at_once = true;
+        })
+        .await;
+    assert_eq!(replica.execute(&1).await, Ok(1));
+    assert_eq!(replica.node().observe().borrow().configuration.as_ref().unwrap().cluster_version(), 3);
+}
+
 /// Passes connections to `to`, and ends all of them at each notification.
 async fn proxy(listener: TcpListener, to: String, cut: Arc<Notify>) {
     while let Ok((mut client, _)) = listener.accept().await {

@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand};
 
 use crate::commands::{
     access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, txn, undo,
-    watch, write,
+    upgrade, watch, write,
 };
 use crate::options::{Global, ShellArgs};
 
@@ -79,6 +79,9 @@ pub(crate) enum Command {
     /// Move leadership to another node
     #[command(subcommand)]
     Leader(leader::LeaderCommand),
+    /// End the trial of an upgrade
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
     /// Import key-value pairs from a file of JSON lines, or from a running etcd
     Import(import::ImportArgs),
     /// Export all key-value pairs as JSON lines, sorted by key
@@ -126,6 +129,7 @@ impl Command {
             | Self::Doctor(_)
             | Self::Member(_)
             | Self::Leader(_)
+            | Self::Upgrade(_)
             | Self::Export(_)
             | Self::User(_)
             | Self::Role(_)

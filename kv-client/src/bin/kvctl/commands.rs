@@ -15,5 +15,6 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod txn;
 pub(crate) mod undo;
+pub(crate) mod upgrade;
 pub(crate) mod watch;
 pub(crate) mod write;

@@ -78,6 +78,11 @@ pub(crate) struct NotFinished {
     pub(crate) stands: String,
 }
 
+/// The cluster version cannot rise, for this reason.
+#[derive(Debug, thiserror::Error)]
+#[error("the cluster version is unchanged: {0}")]
+pub(crate) struct TrialContinues(pub(crate) String);
+
 /// A condition or an operation of a transaction is invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read \"{0}\": see kvctl txn --help")]
@@ -157,7 +162,10 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     if find::<KeyNotFound>(error).is_some() || find::<NoSuchMember>(error).is_some() {
         return Kind::KeyNotFound;
     }
-    if find::<ConditionsFailed>(error).is_some() || find::<LockTaken>(error).is_some() {
+    if find::<ConditionsFailed>(error).is_some()
+        || find::<LockTaken>(error).is_some()
+        || find::<TrialContinues>(error).is_some()
+    {
         return Kind::ConditionFailed;
     }
     if find::<Usage>(error).is_some() || find::<InvalidStep>(error).is_some() {

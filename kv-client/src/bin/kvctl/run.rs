@@ -7,7 +7,7 @@ use crate::cli::Command;
 use crate::commands::lease::LeaseCommand;
 use crate::commands::{
     access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, status, txn,
-    undo, watch, write,
+    undo, upgrade, watch, write,
 };
 use crate::options::Global;
 use crate::signals::Signals;
@@ -86,6 +86,7 @@ async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, com
         Command::Doctor(args) => return doctor::doctor(client, global, args).await,
         Command::Member(command) => return member::member(client, global, command).await,
         Command::Leader(command) => leader::leader(client, global, command).await?,
+        Command::Upgrade(command) => upgrade::upgrade(client, global, command).await?,
         Command::Import(args) => import::import(client, global, args).await?,
         Command::Export(args) => export::export(client, global, args).await?,
         Command::User(command) => access::user(client, global.output, command).await?,

@@ -10,8 +10,6 @@ use raft_core::types::{ClusterId, NodeId};
 use raft_net::Local;
 use raft_net::handshake::{Hello, NodeLabel};
 
-use crate::CLUSTER_VERSION;
-
 /// A fact about a node beside its addresses. The texts are part of the peer protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Statement {
@@ -75,8 +73,7 @@ pub(crate) struct Introduction {
 
 impl Introduction {
     pub(crate) fn of(local: &Local) -> Self {
-        let hello = local.hello(raft_net::handshake::Lane::Greeting, None);
-        Self { newest_version: CLUSTER_VERSION, ..Self::said(&hello) }
+        Self::said(&local.hello(raft_net::handshake::Lane::Greeting, None))
     }
 
     pub(crate) fn said(Hello { opening, body }: &Hello) -> Self {

@@ -474,7 +474,7 @@ async fn commands_of_a_newer_version_are_refused_until_all_members_support_it() 
         reply(&mut client).await.result
     };
     assert_eq!(write().await, Err(Refusal::NotSupportedYet { needed: 1, found: 0 }));
-    report(Arc::clone(&node.context.service), id, 2).await;
+    report(&node.context.service, id, 2).await.unwrap();
     let configuration =
         node.context.service.observe().borrow().configuration.clone().expect("it was founded");
     assert_eq!(configuration.cluster_version(), 2);

@@ -18,6 +18,7 @@ use crate::replica::calls::forward::Repeat;
 use crate::replica::reconfiguration::{Unchanged, change_members, is_early};
 use crate::service::forward::{Route, margin_before, millis_until};
 use crate::service::peers::{PeerRequest, is_temporary};
+use crate::service::upgrade::without_raise;
 use crate::service::{Answered, Service};
 
 impl Service {
@@ -87,7 +88,7 @@ impl Service {
             let is_new = members.cluster_version() >= HAS_NOTES && details != Details::of(members, member.id);
             let notes = is_new.then(|| (member.id, details.encode())).into_iter().collect();
             edited = Ok(member.id);
-            Ok((vec![MemberChange::Put(member)], notes))
+            Ok((vec![without_raise(members, MemberChange::Put(member))], notes))
         };
         match change_members(&self.parts.node, None, margin_before(deadline), plan).await {
             Ok(entry) => tracing::info!(%entry, ?edit, "the members have changed"),

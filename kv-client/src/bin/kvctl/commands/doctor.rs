@@ -13,6 +13,7 @@ use kv_client::protocol::{Durations, HelloRefusal, MemberStatus, NodeStatus, Rol
 use kv_client::{Client, Expect, NodeError, Problem};
 use tokio::time::{Instant, sleep};
 
+use super::upgrade::Trial;
 use crate::diagnosis;
 use crate::diagnosis::{Asked, ask_all, check_login};
 use crate::exit::Kind;
@@ -95,6 +96,10 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let nodes = pairs(before, after, &own_clock_ms);
     if !nodes.iter().any(|node| node.after.role == Role::Leader) {
         println!("The cluster has no leader: {remedy}\n");
+    }
+    // A trial is the operator's choice, so it is no finding.
+    if let Some(trial) = Trial::of(nodes.iter().map(|node| &node.after)) {
+        println!("{}\n", printable(&trial.to_string()));
     }
     findings.extend(examine(&nodes));
     for finding in &findings {

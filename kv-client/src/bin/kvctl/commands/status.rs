@@ -10,6 +10,7 @@ use kv_client::{Client, NodeError, Problem};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::upgrade::Trial;
 use crate::diagnosis::{self, Asked, ask_all, check_login};
 use crate::exit::Kind;
 use crate::format::{self, Format};
@@ -133,6 +134,7 @@ fn document(rows: &[Row], mismatches: &[Mismatch]) -> Value {
         "cluster_id": cluster_id,
         "nodes": rows.iter().map(node_document).collect::<Vec<_>>(),
         "hash_mismatches": mismatches,
+        "upgrade_trial": Trial::of(rows.iter().flat_map(|row| &row.status)),
     })
 }
 
@@ -179,6 +181,9 @@ fn print_table(out: &mut impl Write, rows: &[Row]) -> Result<()> {
             Err(error) => format!("{} does not answer: {}", row.name(), error.problem),
         };
         writeln!(out, "{}", printable(&remark))?;
+    }
+    if let Some(trial) = Trial::of(rows.iter().flat_map(|row| &row.status)) {
+        writeln!(out, "{}", printable(&trial.to_string()))?;
     }
     Ok(())
 }

@@ -1,0 +1,169 @@
+//! The command `upgrade`, and the state of an upgrade on trial.
+
+use std::collections::BTreeSet;
+use std::{fmt, io};
+
+use anyhow::Result;
+use clap::Subcommand;
+use kv_client::Client;
+use kv_client::protocol::{MemberChange, MemberStatus, NodeStatus};
+use serde::Serialize;
+use serde_json::json;
+
+use super::member::{Roster, parse_id};
+use crate::diagnosis::ask_all;
+use crate::exit::TrialContinues;
+use crate::format::{self, Format};
+use crate::options::Global;
+
+/// The name of the setting in [`NodeStatus::shared_settings`].
+const SETTING: &str = "upgrade-trial";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// End the trial of an upgrade, and raise the cluster version. No node can then return to the old kvd
+    ///
+    /// The nodes keep running, and keep the setting --upgrade-trial for the next upgrade. Exit code 4:
+    /// a member does not answer or runs an older kvd, and the trial continues.
+    Finish,
+}
+
+/// An upgrade that `--upgrade-trial` keeps reversible.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Trial {
+    cluster_version: u32,
+    /// The version to which the upgrade leads.
+    newest_version: u32,
+    /// The names of the nodes that have the setting.
+    held_by: BTreeSet<String>,
+}
+
+impl Trial {
+    /// Returns `None` unless one of these nodes holds a cluster version below that of its program.
+    pub(crate) fn of<'a>(nodes: impl Iterator<Item = &'a NodeStatus> + Clone) -> Option<Self> {
+        // A node that lags, or that waits to be added, has an older version.
+        let cluster_version = nodes.clone().map(|node| node.cluster_version).max()?;
+        let holders = nodes.filter(|node| {
+            node.shared_settings.get(SETTING).is_some_and(|value| value == "true")
+                && node.members.iter().any(|member| member.node_id == node.node_id)
+                && node.newest_version > cluster_version
+        });
+        let newest_version = holders.clone().map(|node| node.newest_version).max()?;
+        Some(Self {
+            cluster_version,
+            newest_version,
+            held_by: holders.map(|node| node.name.clone()).collect(),
+        })
+    }
+}
+
+impl fmt::Display for Trial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { cluster_version, newest_version, held_by } = self;
+        write!(
+            f,
+            "The upgrade is on trial: --{SETTING} on {} holds cluster version {cluster_version}, so each node can \
+             return to the old kvd. To end the trial and get version {newest_version}, run kvctl upgrade finish.",
+            held_by.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+        )
+    }
+}
+
+pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCommand) -> Result<()> {
+    let UpgradeCommand::Finish = command;
+    let Roster { leader } = Roster::of(client, global).await?;
+    let asked = ask_all(client, &global.endpoints).await;
+    let nodes: Vec<_> = asked.into_iter().filter_map(|node| node.status.ok()).collect();
+    let (before, version) = (leader.cluster_version, common_version(&leader, &nodes)?);
+    if version > before {
+        // All versions rise in one entry, because a node on trial takes back a version above that of the cluster.
+        let raise = |member: &MemberStatus| {
+            parse_id(&member.node_id).map(|id| MemberChange::Upgrade { id, newest_version: version })
+        };
+        let changes = leader.members.iter().map(raise).collect::<Result<_, _>>()?;
+        let changed = client.change_members(changes, false).await;
+        // The version shows the result even if the reply is lost, or another operator was faster.
+        if Roster::of(client, global).await?.leader.cluster_version < version {
+            changed?;
+            return Err(
+                TrialContinues("the members have changed meanwhile: repeat the command".into()).into()
+            );
+        }
+    }
+    match global.output {
+        Some(Format::Json) => format::json(
+            &mut io::stdout().lock(),
+            &json!({ "cluster_version": version, "previous_cluster_version": before }),
+        )?,
+        _ if version > before => println!("the upgrade is final: the cluster version is {version}"),
+        _ => println!("no upgrade is on trial: the cluster version is {version}, the newest of its members"),
+    }
+    Ok(())
+}
+
+/// Returns the newest cluster version of the running programs, if all members have the same.
+fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, TrialContinues> {
+    let mut versions = Vec::new();
+    for MemberStatus { node_id, name, client_address, .. } in &leader.members {
+        let node = nodes.iter().find(|node| node.node_id == *node_id).ok_or_else(|| {
+            let problem = match client_address.as_str() {
+                "" => "has not started".to_owned(),
+                address => format!("does not answer at {address}"),
+            };
+            TrialContinues(format!(
+                "{name} {problem}, so its program is unknown: start or remove that member"
+            ))
+        })?;
+        versions.push((node.newest_version, name.as_str()));
+    }
+    let newest = versions.iter().map(|(version, _)| *version).fold(leader.cluster_version, u32::max);
+    let older = versions.iter().filter(|(version, _)| *version < newest);
+    let older: Vec<_> = older.map(|(version, name)| format!("{version} on {name}")).collect();
+    if !older.is_empty() {
+        return Err(TrialContinues(format!(
+            "kvd supports only cluster version {} (expected {newest}): upgrade all members first",
+            older.join(", ")
+        )));
+    }
+    Ok(newest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The nodes of a cluster with version 3. Each pair has the version of the program, and the setting.
+    fn cluster<const N: usize>(nodes: [(u32, bool); N]) -> [NodeStatus; N] {
+        let name = |at: usize| format!("n{}", at + 1);
+        let member = |at| MemberStatus { node_id: name(at), name: name(at), ..MemberStatus::default() };
+        std::array::from_fn(|at| NodeStatus {
+            node_id: name(at),
+            name: name(at),
+            cluster_version: 3,
+            newest_version: nodes[at].0,
+            shared_settings: [(SETTING.to_owned(), nodes[at].1.to_string())].into(),
+            members: (0..N).map(member).collect(),
+            ..NodeStatus::default()
+        })
+    }
+
+    #[test]
+    fn a_trial_runs_while_a_member_with_the_setting_has_a_newer_program() {
+        let mut nodes = cluster([(4, true), (4, false), (3, true)]);
+        let held_by = ["n1".to_owned()].into();
+        assert_eq!(Trial::of(nodes.iter()), Some(Trial { cluster_version: 3, newest_version: 4, held_by }));
+        assert_eq!(Trial::of(nodes[1..].iter()), None);
+        nodes[1].cluster_version = 4;
+        assert_eq!(Trial::of(nodes.iter()), None, "n1 only lags");
+    }
+
+    #[test]
+    fn a_trial_ends_only_if_all_members_run_the_new_program() {
+        let nodes = cluster([(4, true), (4, false), (3, false)]);
+        let error = |running| common_version(&nodes[0], running).unwrap_err().to_string();
+        assert!(error(&nodes[..]).contains("version 3 on n3 (expected 4)"));
+        assert!(error(&nodes[..2]).contains("n3 has not started"));
+        let nodes = cluster([(4, true), (4, false)]);
+        assert_eq!(common_version(&nodes[0], &nodes).unwrap(), 4);
+    }
+}
