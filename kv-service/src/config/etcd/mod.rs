@@ -29,7 +29,7 @@ const VERSION: &str = "3.6.0";
 
 /// The settings that keep their variables `KV_…`, because no flag of etcd expresses them. The other
 /// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
-pub(super) const TUNING: [&str; 15] = [
+pub(super) const TUNING: [&str; 16] = [
     "backup-retention",
     "backup-to",
     "client-threads",
@@ -45,6 +45,7 @@ pub(super) const TUNING: [&str; 15] = [
     "request-timeout",
     "snapshot-bytes",
     "snapshot-every",
+    "upgrade-trial",
 ];
 
 /// If a command line has etcd's flags, returns the subcommand that it stands for, and these flags.
