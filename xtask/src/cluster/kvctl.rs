@@ -38,6 +38,7 @@ pub(crate) struct NodeStatus {
     pub(crate) term: Option<u64>,
     pub(crate) commit_index: Option<u64>,
     pub(crate) applied_index: Option<u64>,
+    pub(crate) snapshot_index: Option<u64>,
     pub(crate) cluster_version: u32,
     /// The newest cluster version that the node supports.
     pub(crate) newest_version: u32,

@@ -2,6 +2,7 @@
 //!
 //! Invariant (own-starts): a failed launch stops the processes that it started, and no others.
 
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -64,8 +65,15 @@ impl<'a> Launch<'a> {
     /// [`abort`](Self::abort).
     pub(crate) fn start(&mut self, position: usize) -> Result<(), Failure> {
         let (kvd, peers) = (self.cluster.bin_dir.join("kvd"), self.cluster.peers());
-        let node = &mut self.cluster.nodes[position];
-        self.started.push(node.start(position, &kvd, &peers)?);
+        self.start_with(position, self.cluster.nodes[position].command(&kvd, &peers))
+    }
+
+    /// Like [`start`](Self::start), with another command.
+    ///
+    /// # Errors
+    /// The errors of [`start`](Self::start).
+    pub(crate) fn start_with(&mut self, position: usize, command: Command) -> Result<(), Failure> {
+        self.started.push(self.cluster.nodes[position].start(position, command)?);
         Ok(self.cluster.save(self.lock)?)
     }
 

@@ -73,24 +73,30 @@ impl Node {
         self.process.filter(|process| process.is_running())
     }
 
+    /// Creates the command `kvd run` of the node.
+    pub(crate) fn command(&self, kvd: &Path, join: &str) -> Command {
+        let mut command = Command::new(kvd);
+        command.args(["run", "--name", &self.name, "--dir"]).arg(&self.data_dir);
+        command.args(["--client", &self.client_address, "--peer", &self.peer_address, "--join", join]);
+        command.args(&self.flags);
+        command
+    }
+
     /// Starts the process of the node in its own process group, so that it survives both Ctrl-C in the
     /// terminal and the exit of xtask.
     ///
     /// # Errors
     /// The folder is not writable, or the program cannot be started.
-    pub(crate) fn start(&mut self, position: usize, kvd: &Path, join: &str) -> Result<Started> {
+    pub(crate) fn start(&mut self, position: usize, mut command: Command) -> Result<Started> {
         fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {}", self.dir.display()))?;
         let open = OpenOptions::new().create(true).append(true).open(&self.log_file);
         let log = open.with_context(|| format!("cannot write {}", self.log_file.display()))?;
         let log_start = log.metadata().map_or(0, |metadata| metadata.len());
-        let mut command = Command::new(kvd);
-        command.args(["run", "--name", &self.name, "--dir"]).arg(&self.data_dir);
-        command.args(["--client", &self.client_address, "--peer", &self.peer_address, "--join", join]);
-        command.args(&self.flags);
         command::echo(&command);
         let output = log.try_clone().context("cannot share the log file")?;
         command.stdin(Stdio::null()).stdout(output).stderr(log).process_group(0);
-        let child = command.spawn().with_context(|| format!("cannot start {}", kvd.display()))?;
+        let child =
+            command.spawn().with_context(|| format!("cannot start {}", command.get_program().display()))?;
         self.process = Some(Process::of(child.id())?);
         Ok(Started { position, child, log_start })
     }

@@ -20,6 +20,7 @@ const WAITING_TESTS: usize = 4;
 const LOWEST_PRIORITY: i32 = 19;
 
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("programs").args(["upgrade", "conformance", "clients"]))]
 pub(crate) struct Args {
     /// Test only this crate; can be repeated
     #[arg(short, long = "package", value_name = "CRATE")]
@@ -29,9 +30,9 @@ pub(crate) struct Args {
     #[command(flatten)]
     upgrade: upgrade::UpgradeArgs,
     /// Run the storage tests of Kubernetes against kvd instead. Needs 2 GB for Go and the sources
-    #[arg(long, group = "programs", conflicts_with_all = ["clients", "packages", "arguments"])]
+    #[arg(long, conflicts_with_all = ["clients", "packages", "arguments"])]
     conformance: bool,
-    /// With --upgrade or --conformance, test the kvd and kvctl in this folder [default: build this tree]
+    /// With --upgrade, --conformance or --clients, test the programs in this folder [default: build this tree]
     #[arg(long, value_name = "DIR", requires = "programs")]
     bin_dir: Option<PathBuf>,
     /// Build and run the program of docs/library.md instead, from the last commit
@@ -84,7 +85,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         return crate_files::run();
     }
     if args.clients.is_set() {
-        return clients::run(&args.clients, &build::tested_programs()?);
+        return clients::run(&args.clients, &args.programs()?);
     }
     let mut test = cargo_test(&args.packages)?;
     test.args(&args.arguments);

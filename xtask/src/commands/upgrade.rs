@@ -2,6 +2,7 @@
 //!
 //! `release` builds the old programs, and `nodes` runs the cluster. `data` fills it, and `writers` write during
 //! the upgrade, also through the `gateway`. `subcommands` tests `kvctl` against nodes of the other version.
+//! `trial` also returns to the release.
 //! All files are in the folder `upgrade` of the target folder. The logs of a failed run stay there.
 
 mod data;
@@ -9,6 +10,7 @@ mod gateway;
 mod nodes;
 mod release;
 mod subcommands;
+mod trial;
 mod writers;
 
 use std::path::Path;
@@ -19,8 +21,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use self::data::Data;
-use self::nodes::Nodes;
-use self::writers::Writers;
+use self::nodes::{Flags, Nodes, Program};
+use self::writers::{Writers, Writes};
 use crate::cluster::LOOK_LIMIT;
 use crate::process::POLL;
 use crate::{command, workspace};
@@ -33,57 +35,75 @@ const LIMIT: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct UpgradeArgs {
-    /// Test a rolling upgrade from the last release instead. Needs the git history
-    #[arg(long, group = "programs", conflicts_with_all = ["clients", "packages", "arguments"])]
+    /// Test a rolling upgrade from the last release, and the return to it, instead. Needs the git history
+    #[arg(long, conflicts_with_all = ["clients", "packages", "arguments"])]
     pub(crate) upgrade: bool,
     /// Upgrade from this release
     #[arg(long, value_name = "VERSION", value_enum, default_value_t, requires = "upgrade")]
     from: release::Release,
 }
 
+/// The folders with `kvd` and `kvctl`.
+#[derive(Clone, Copy, Debug)]
+struct Programs<'a> {
+    old: &'a Path,
+    new: &'a Path,
+}
+
 /// `new` contains the `kvd` and the `kvctl` to which the test upgrades.
 pub(crate) fn run(args: &UpgradeArgs, new: &Path) -> Result<ExitCode> {
     let dir = workspace::target()?.join("upgrade");
-    let old = release::build(args.from.commit(), &dir)?;
-    test(&dir, &old, new).with_context(|| format!("upgrade (logs in {})", command::shown(&dir)))?;
-    println!("the upgrade from {} passed", args.from.commit());
+    let programs = Programs { old: &release::build(args.from.commit(), &dir)?, new };
+    let failed = |what: &str| format!("{what} (logs in {})", command::shown(&dir));
+    test(&dir, programs).with_context(|| failed("upgrade"))?;
+    trial::test(&dir, args.from, programs, Flags::Kvd).with_context(|| failed("trial under kvd run"))?;
+    if args.from.has_flags_of_etcd() {
+        trial::test(&dir, args.from, programs, Flags::Etcd)
+            .with_context(|| failed("trial under kvd etcd"))?;
+    }
+    println!("the upgrade from {0}, and the return to {0} from a trial, passed", args.from.commit());
     Ok(ExitCode::SUCCESS)
 }
 
-/// `old` and `new` are folders with `kvd` and `kvctl`.
-fn test(dir: &Path, old: &Path, new: &Path) -> Result<()> {
-    let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT)?;
-    nodes.start(old)?;
+/// Upgrades without a trial.
+fn test(dir: &Path, programs: Programs<'_>) -> Result<()> {
+    let Programs { old, new } = programs;
+    let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT, Flags::Kvd)?;
+    nodes.start(Program::plain(old))?;
     let data = Data::load(&nodes.kvctl(old))?;
     let backup = dir.join("old.backup");
     nodes.kvctl(old).run(&["snapshot", "save", &backup.to_string_lossy()])?;
     subcommands::check(&nodes.kvctl(new), "new-to-old", dir).context("new kvctl, old nodes")?;
 
-    let writers = Writers::start(old, new, &nodes.addresses());
-    replace_nodes(&mut nodes, &writers, old, new)?;
+    let writers = Writers::start("upgrade", programs, &nodes.addresses());
+    replace_nodes(&mut nodes, &writers, Program::plain(new))?;
     let written = writers.stop()?;
 
     until("the cluster version is the newest one", || has_newest_version(&nodes, new))?;
-    let pairs = until("all nodes have the same keys", || data::of_all_nodes(new, &nodes.addresses()))?;
-    for writes in written {
-        writes.check(&pairs)?;
-    }
-    data.check_history(&nodes.kvctl(old))?;
     subcommands::check(&nodes.kvctl(old), "old-to-new", dir).context("old kvctl, new nodes")?;
-    // The status fails if the hashes of the nodes differ.
-    nodes.kvctl(new).run(&["status"])?;
-    data.check(&nodes.kvctl(old)).context("upgraded cluster")?;
+    check_cluster(&nodes, programs, &data, &written).context("upgraded cluster")?;
     drop(nodes);
 
-    let mut restored = Nodes::plan(&dir.join("restored"), 1, RESTORED_PORT)?;
-    restored.restore(new, &backup)?;
+    let mut restored = Nodes::plan(&dir.join("restored"), 1, RESTORED_PORT, Flags::Kvd)?;
+    restored.restore(new, &backup, false)?;
     data.check(&restored.kvctl(old)).context("restored backup")
 }
 
-/// Replaces each node while it leads. Each mixed cluster runs with an old leader and with a new one.
-fn replace_nodes(nodes: &mut Nodes, writers: &Writers, old: &Path, new: &Path) -> Result<()> {
-    let write_under = |nodes: &Nodes, leader: usize, version: &str| {
-        let what = format!("all writers succeed at all nodes while the {version} n{} leads", leader + 1);
+/// Checks that each node has the data and all acknowledged writes.
+fn check_cluster(nodes: &Nodes, programs: Programs<'_>, data: &Data, written: &[Writes]) -> Result<()> {
+    let Programs { old, new } = programs;
+    let pairs = until("all nodes have the same keys", || data::of_all_nodes(new, &nodes.addresses()))?;
+    written.iter().try_for_each(|writes| writes.check(&pairs))?;
+    data.check_history(&nodes.kvctl(old))?;
+    // The status fails if the hashes of the nodes differ.
+    nodes.kvctl(new).run(&["status"])?;
+    data.check(&nodes.kvctl(old))
+}
+
+/// Replaces the program of each node while it leads. Each mixed cluster runs with a leader of either program.
+fn replace_nodes(nodes: &mut Nodes, writers: &Writers, program: Program<'_>) -> Result<()> {
+    let write_under = |nodes: &Nodes, leader: usize, when: &str| {
+        let what = format!("all writers succeed at all nodes while n{} leads {when} its restart", leader + 1);
         eprintln!("waiting until {what}");
         until(&what, || {
             nodes.move_leader(leader)?;
@@ -93,12 +113,12 @@ fn replace_nodes(nodes: &mut Nodes, writers: &Writers, old: &Path, new: &Path) -
         })
     };
     for position in 0..nodes.addresses().len() {
-        write_under(nodes, position, "old")?;
+        write_under(nodes, position, "before")?;
         nodes.stop(position)?;
-        // The other nodes compact their logs meanwhile, so the new program needs a snapshot from one of them.
-        data::fill(&nodes.kvctl(old), &format!("without-n{}", position + 1))?;
-        nodes.start(new)?;
-        write_under(nodes, position, "new")?;
+        // The other nodes compact their logs meanwhile, so the node needs a snapshot from one of them.
+        data::fill(&nodes.kvctl(program.bin_dir), &format!("without-n{}", position + 1))?;
+        nodes.start(program)?;
+        write_under(nodes, position, "after")?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use crate::cluster::Kvctl;
 
 /// The id of the lease. `kvctl` takes it in hexadecimal.
 pub(super) const LEASE: u64 = 0xa1;
-const PASSWORD: &str = "password\n";
+pub(super) const PASSWORD: &str = "password";
 /// Commands whose output must stay the same.
 const QUERIES: [&str; 4] = ["get data/ --prefix", "lease keys a1", "user list", "role list"];
 
@@ -38,20 +38,33 @@ impl Data {
         Ok(Self { answers: answers(kvctl)?, revision: first["mod_revision"].to_string() })
     }
 
-    /// A restored backup has no readable history, so this check is separate.
+    /// Expects the current answers from now on.
+    pub(super) fn refresh(&mut self, kvctl: &Kvctl) -> Result<()> {
+        self.answers = answers(kvctl)?;
+        Ok(())
+    }
+
+    /// A restored backup can lack the history, so this check is separate.
     pub(super) fn check_history(&self, kvctl: &Kvctl) -> Result<()> {
         kvctl.expect(&["get", "data/history", "--rev", &self.revision], "first")
     }
 
     /// Compares the answers with those of the old cluster.
-    ///
-    /// The test does not log in, because an unoptimised node hashes a password too slowly for the time limits.
     pub(super) fn check(&self, kvctl: &Kvctl) -> Result<()> {
         for ((query, old), new) in QUERIES.iter().zip(&self.answers).zip(answers(kvctl)?) {
             ensure!(new == *old, "kvctl {query}: found\n{new}\nexpected\n{old}");
         }
         Ok(())
     }
+}
+
+/// Checks that the password of a reader works.
+pub(super) fn check_login(kvctl: &Kvctl, user: &str) -> Result<()> {
+    // An unoptimised node needs seconds to hash a password.
+    let get = ["--user", user, "--password-file", "/dev/stdin", "--timeout", "1m", "get", "data/history"];
+    let value = kvctl.run_with_input(&get, PASSWORD)?;
+    ensure!(value.trim_end() == "second", "{user} has read {value:?}, expected \"second\"");
+    Ok(())
 }
 
 /// Writes enough entries for several segments and snapshots.

@@ -1,4 +1,4 @@
-//! Calls the etcd JSON gateway of a node. A follower forwards these calls to the leader.
+//! Calls the etcd JSON gateway and the pages of a node. A follower forwards writes to the leader.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde_json::{Value, json};
+use serde_json::{Deserializer, Value, json};
 
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -23,18 +23,48 @@ pub(super) fn keep_alive(address: &str, lease: u64) -> Result<()> {
     Ok(())
 }
 
-/// Uses HTTP/1.0, so that the reply has no chunks and ends with the connection.
+pub(super) fn add_user(address: &str, name: &str, password: &str, role: &str) -> Result<()> {
+    for (path, request) in [
+        ("auth/user/add", json!({ "name": name, "password": password })),
+        ("auth/user/grant", json!({ "user": name, "role": role })),
+    ] {
+        call(address, path, &request)?;
+    }
+    Ok(())
+}
+
+/// Returns the file that etcd's call `Snapshot` sends.
+pub(super) fn snapshot(address: &str) -> Result<Vec<u8>> {
+    let mut file = Vec::new();
+    for part in Deserializer::from_slice(&send(address, "POST /v3/maintenance/snapshot", "{}")?).into_iter() {
+        let part: Value = part?;
+        let blob =
+            part["result"]["blob"].as_str().with_context(|| format!("maintenance/snapshot: {part}"))?;
+        BASE64_STANDARD.decode_vec(blob, &mut file)?;
+    }
+    Ok(file)
+}
+
+pub(super) fn get(address: &str, path: &str) -> Result<Vec<u8>> {
+    send(address, &format!("GET {path}"), "")
+}
+
 fn call(address: &str, path: &str, request: &Value) -> Result<Value> {
-    let body = request.to_string();
+    let reply = send(address, &format!("POST /v3/{path}"), &request.to_string())?;
+    serde_json::from_slice(&reply).with_context(|| format!("{path}: {}", String::from_utf8_lossy(&reply)))
+}
+
+/// Returns the body of a successful reply. Uses HTTP/1.0, so that the reply has no chunks and ends with the connection.
+fn send(address: &str, target: &str, body: &str) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(LIMIT))?;
-    let request = format!(
-        "POST /v3/{path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
+    let request =
+        format!("{target} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes())?;
-    let mut reply = String::new();
-    stream.read_to_string(&mut reply)?;
-    let (_, body) = reply.split_once("\r\n\r\n").unwrap_or_default();
-    serde_json::from_str(body).with_context(|| format!("{path}: {reply}"))
+    let mut reply = Vec::new();
+    stream.read_to_end(&mut reply)?;
+    let is_success = reply.split(|byte| *byte == b' ').nth(1) == Some(b"200");
+    let head = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n").filter(|_| is_success);
+    let head = head.with_context(|| format!("{target}: {}", String::from_utf8_lossy(&reply)))?;
+    Ok(reply.split_off(head + 4))
 }

@@ -1,47 +1,109 @@
 //! A cluster whose nodes can run different programs.
 
+use std::io;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
+use super::until;
 use crate::cluster::{Cluster, Goal, Kvctl, LOOK_LIMIT, Launch, Location, Lock, Node, STOP_LIMIT};
 use crate::command;
+use crate::scratch::KillOnDrop;
 
 /// Small limits, so that a short test has many segments and snapshots.
-const FLAGS: &str = "--snapshot-bytes 32KiB --snapshot-every 64 --log-retain 16 --log-segment 64KiB";
+const VARIABLES: [(&str, &str); 4] = [
+    ("KV_SNAPSHOT_BYTES", "32KiB"),
+    ("KV_SNAPSHOT_EVERY", "64"),
+    ("KV_LOG_RETAIN", "16"),
+    ("KV_LOG_SEGMENT", "64KiB"),
+];
+
+/// The command line with which the nodes run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Flags {
+    Kvd,
+    Etcd,
+}
+
+/// The `kvd` of a folder, with or without `--upgrade-trial`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Program<'a> {
+    pub(super) bin_dir: &'a Path,
+    is_on_trial: bool,
+}
+
+impl<'a> Program<'a> {
+    pub(super) const fn plain(bin_dir: &'a Path) -> Self {
+        Self { bin_dir, is_on_trial: false }
+    }
+
+    pub(super) const fn on_trial(bin_dir: &'a Path) -> Self {
+        Self { bin_dir, is_on_trial: true }
+    }
+}
 
 /// Dropping the cluster stops its nodes, and keeps their files.
 pub(super) struct Nodes {
     cluster: Cluster,
     lock: Lock,
+    flags: Flags,
 }
 
 impl Nodes {
     /// Describes a new cluster in `dir`. Stops and removes the cluster of an earlier run.
-    pub(super) fn plan(dir: &Path, count: u16, base_port: u16) -> Result<Self> {
+    pub(super) fn plan(dir: &Path, count: u16, base_port: u16, flags: Flags) -> Result<Self> {
         let lock = Location::at(dir).lock()?;
         for node in Cluster::load(dir)?.iter().flat_map(|earlier| &earlier.nodes) {
             stop(node)?;
         }
-        let mut cluster = Cluster::plan(dir, count, base_port, Path::new(""));
-        for node in &mut cluster.nodes {
+        let cluster = Cluster::plan(dir, count, base_port, Path::new(""));
+        for node in &cluster.nodes {
             if let Some(taken) = node.taken_ports().first() {
                 bail!("{taken}: stop it");
             }
             node.remove_folder()?;
-            node.flags = FLAGS.split(' ').map(str::to_owned).collect();
         }
-        Ok(Self { cluster, lock })
+        Ok(Self { cluster, lock, flags })
     }
 
-    /// Starts each stopped node with the `kvd` in `bin_dir`, and waits for a leader.
-    pub(super) fn start(&mut self, bin_dir: &Path) -> Result<()> {
+    fn command(&self, node: &Node, program: Program<'_>) -> Command {
+        let kvd = program.bin_dir.join("kvd");
+        let mut command = match self.flags {
+            Flags::Kvd => node.command(&kvd, &self.cluster.peers()),
+            Flags::Etcd => self.etcd_command(node, &kvd),
+        };
+        command.envs(VARIABLES).env("KV_UPGRADE_TRIAL", program.is_on_trial.to_string());
+        command
+    }
+
+    fn etcd_command(&self, node: &Node, kvd: &Path) -> Command {
+        let (client, peer) =
+            (format!("http://{}", node.client_address), format!("http://{}", node.peer_address));
+        let mut command = Command::new(kvd);
+        command.args(["etcd", "--name", &node.name, "--data-dir"]).arg(&node.data_dir);
+        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args(["--initial-cluster", &self.initial_cluster()]);
+        command
+    }
+
+    fn initial_cluster(&self) -> String {
+        let members =
+            self.cluster.nodes.iter().map(|node| format!("{}=http://{}", node.name, node.peer_address));
+        members.collect::<Vec<_>>().join(",")
+    }
+
+    /// Starts each stopped node with `program`, and waits for a leader.
+    pub(super) fn start(&mut self, program: Program<'_>) -> Result<()> {
+        let bin_dir = program.bin_dir;
         bin_dir.clone_into(&mut self.cluster.bin_dir);
-        let nodes = &self.cluster.nodes;
-        let stopped: Vec<_> = (0..nodes.len()).filter(|&position| !nodes[position].is_running()).collect();
+        let stopped = self.cluster.nodes.iter().enumerate().filter(|(_, node)| !node.is_running());
+        let stopped: Vec<_> =
+            stopped.map(|(position, node)| (position, self.command(node, program))).collect();
         let mut launch = Launch::new(&mut self.cluster, &self.lock);
-        let started = stopped.into_iter().try_for_each(|position| launch.start(position));
+        let started =
+            stopped.into_iter().try_for_each(|(position, command)| launch.start_with(position, command));
         if let Err(failure) = started.and_then(|()| launch.wait(Goal::Leader)) {
             launch.abort(&failure)?;
             bail!("the cluster does not work with the kvd in {}", command::shown(bin_dir));
@@ -49,16 +111,29 @@ impl Nodes {
         Ok(())
     }
 
-    /// Creates the first node from a backup, and starts it.
-    pub(super) fn restore(&mut self, bin_dir: &Path, backup: &Path) -> Result<()> {
+    /// Checks that `program` refuses to start a stopped node, and asks for an upgrade.
+    pub(super) fn expect_refusal(&self, position: usize, program: Program<'_>) -> Result<()> {
+        let mut command = self.command(&self.cluster.nodes[position], program);
+        let mut kvd = KillOnDrop(command.stderr(Stdio::piped()).spawn()?);
+        let status = until("the old kvd ends", || kvd.0.try_wait()?.context("it runs"))?;
+        let said = io::read_to_string(kvd.0.stderr.take().context("kvd has no output")?)?;
+        ensure!(!status.success() && said.contains("upgrade"), "the old kvd has ended with {status}: {said}");
+        Ok(())
+    }
+
+    /// Creates the only node from a backup, and starts it.
+    pub(super) fn restore(&mut self, bin_dir: &Path, backup: &Path, keeps_history: bool) -> Result<()> {
         let node = &self.cluster.nodes[0];
         let mut kvd = Command::new(bin_dir.join("kvd"));
         kvd.args(["snapshot", "restore"])
             .arg(backup)
             .args(["--name", &node.name, "--dir"])
             .arg(&node.data_dir);
+        if keeps_history {
+            kvd.args(["--initial-cluster", &self.initial_cluster()]);
+        }
         command::run(kvd.args(["--client", &node.client_address, "--peer", &node.peer_address]))?;
-        self.start(bin_dir)
+        self.start(Program::plain(bin_dir))
     }
 
     pub(super) fn stop(&self, position: usize) -> Result<()> {

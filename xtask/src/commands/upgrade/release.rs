@@ -19,6 +19,11 @@ pub(super) enum Release {
 }
 
 impl Release {
+    /// Whether the release has `kvd etcd`, and the flags of `etcdutl` for a restore that keeps the history.
+    pub(super) const fn has_flags_of_etcd(self) -> bool {
+        !matches!(self, Self::V0_1_1)
+    }
+
     pub(super) const fn commit(self) -> &'static str {
         match self {
             Self::V0_1_1 => "1b1be66",

@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use anyhow::{Context, Result, bail, ensure};
 
 use super::data::{LEASE, Pairs};
-use super::{gateway, until};
+use super::{Programs, gateway, until};
 use crate::cluster::Kvctl;
 use crate::process::POLL;
 
@@ -36,7 +36,7 @@ enum Client {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Writes {
     /// The key of the counter, and the prefix of the other keys.
-    name: &'static str,
+    name: String,
     /// The acknowledged puts. Each value equals its key.
     keys: Vec<String>,
     increments: u64,
@@ -49,13 +49,15 @@ pub(super) struct Writes {
 }
 
 impl Writers {
-    pub(super) fn start(old: &Path, new: &Path, addresses: &[String]) -> Self {
+    /// The keys of the writers begin with `prefix`, and must not exist yet.
+    pub(super) fn start(prefix: &str, Programs { old, new }: Programs<'_>, addresses: &[String]) -> Self {
         let mut writers = Self { stopped: Arc::default(), writes: Vec::new(), threads: Vec::new() };
         let kvctl = |bin_dir: &Path| Client::Kvctl(bin_dir.join("kvctl"));
         for (name, client) in
             [("old-kvctl", kvctl(old)), ("new-kvctl", kvctl(new)), ("gateway", Client::Gateway)]
         {
-            let writes = Writes { name, rounds: vec![0; addresses.len()], ..Writes::default() };
+            let name = format!("{prefix}/{name}");
+            let writes = Writes { name: name.clone(), rounds: vec![0; addresses.len()], ..Writes::default() };
             let writes = Arc::new(Mutex::new(writes));
             writers.writes.push(Arc::clone(&writes));
             let (stopped, addresses) = (Arc::clone(&writers.stopped), addresses.to_vec());
@@ -86,6 +88,10 @@ impl Writers {
             })?;
         }
         Ok(())
+    }
+
+    pub(super) fn so_far(&self) -> Vec<Writes> {
+        self.writes.iter().map(|writes| lock(writes).clone()).collect()
     }
 
     pub(super) fn stop(self) -> Result<Vec<Writes>> {
@@ -130,21 +136,26 @@ impl Client {
         };
         run(&["put", key, key])?;
         lock(writes).keys.push(key.to_owned());
-        let counter = lock(writes).name;
-        run(&["incr", counter])?;
+        let counter = lock(writes).name.clone();
+        run(&["incr", &counter])?;
         lock(writes).increments += 1;
         Ok(())
     }
 }
 
 impl Writes {
+    pub(super) fn check_puts(&self, pairs: &Pairs) -> Result<()> {
+        match self.keys.iter().find(|&key| pairs.get(key) != Some(key)) {
+            Some(key) => bail!("the acknowledged put of {key} is lost: found {:?}", pairs.get(key)),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that the cluster has every acknowledged put, and has applied each increment once.
     pub(super) fn check(&self, pairs: &Pairs) -> Result<()> {
         let Self { name, keys, increments, unknown_increments, .. } = self;
-        if let Some(key) = keys.iter().find(|&key| pairs.get(key) != Some(key)) {
-            bail!("the acknowledged put of {key} is lost: found {:?}", pairs.get(key));
-        }
-        let counter = pairs.get(*name).map_or(Ok(0), |value| value.parse()).context("counter")?;
+        self.check_puts(pairs)?;
+        let counter = pairs.get(name).map_or(Ok(0), |value| value.parse()).context("counter")?;
         let expected = *increments..=increments + unknown_increments;
         ensure!(expected.contains(&counter), "the counter {name} is {counter}, expected {expected:?}");
         eprintln!(
@@ -166,7 +177,8 @@ mod tests {
     #[test]
     fn a_lost_put_and_a_lost_or_repeated_increment_are_noticed() {
         let keys = vec!["w/0".to_owned()];
-        let writes = Writes { name: "w", keys, increments: 2, unknown_increments: 1, ..Writes::default() };
+        let writes =
+            Writes { name: "w".into(), keys, increments: 2, unknown_increments: 1, ..Writes::default() };
         let passes = |value: &str, counter: &str| {
             let pairs =
                 [("w/0", value), ("w", counter)].map(|(key, value)| (key.to_owned(), value.to_owned()));

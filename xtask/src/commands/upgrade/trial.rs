@@ -1,0 +1,107 @@
+//! Upgrades a loaded cluster on trial, returns to the release, upgrades again, and ends the trial.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+
+use super::data::{self, Data};
+use super::nodes::{Flags, Nodes, Program};
+use super::release::Release;
+use super::writers::{Writers, Writes};
+use super::{
+    BASE_PORT, Programs, RESTORED_PORT, check_cluster, gateway, has_newest_version, replace_nodes, until,
+};
+use crate::cluster::{LOOK_LIMIT, NodeStatus};
+
+/// The users that are added during the trial: by `kvctl`, and through the etcd API.
+const USERS: [&str; 2] = ["bob", "carol"];
+
+pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: Flags) -> Result<()> {
+    let Programs { old, new } = programs;
+    let (released, on_trial) = (Program::plain(old), Program::on_trial(new));
+    let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT, flags)?;
+    nodes.start(released)?;
+    let mut data = Data::load(&nodes.kvctl(old))?;
+    let held = statuses(&nodes, new)?[0].cluster_version;
+    let writers = Writers::start("trial", programs, &nodes.addresses());
+
+    replace_nodes(&mut nodes, &writers, on_trial)?;
+    add_users(&nodes, new)?;
+    data.refresh(&nodes.kvctl(old))?;
+    take_snapshots(&nodes, new)?;
+    let (before_backups, backups) = (writers.so_far(), save_backups(&nodes, new, dir)?);
+    for node in statuses(&nodes, new)? {
+        let found = node.cluster_version;
+        ensure!(found == held, "{} has cluster version {found}, expected {held}", node.client_address);
+    }
+    let status = nodes.kvctl(new).run(&["status"])?;
+    ensure!(status.contains("kvctl upgrade finish"), "kvctl status shows no trial:\n{status}");
+
+    replace_nodes(&mut nodes, &writers, released).context("return to the release")?;
+    check_cluster(&nodes, programs, &data, &writers.stop()?).context("after the return")?;
+
+    let writers = Writers::start("again", programs, &nodes.addresses());
+    replace_nodes(&mut nodes, &writers, on_trial).context("second upgrade")?;
+    nodes.kvctl(new).run(&["upgrade", "finish"])?;
+    until("the cluster version is the newest one", || has_newest_version(&nodes, new))?;
+    writers.succeed_everywhere()?;
+    check_cluster(&nodes, programs, &data, &writers.stop()?).context("after the trial")?;
+    nodes.stop(0)?;
+    nodes.expect_refusal(0, released)?;
+    drop(nodes);
+
+    backups.iter().try_for_each(|backup| {
+        check_backup(backup, release, old, &data, &before_backups)
+            .with_context(|| format!("{} in the release", backup.display()))
+    })
+}
+
+fn statuses(nodes: &Nodes, new: &Path) -> Result<Vec<NodeStatus>> {
+    until("all nodes answer", || {
+        let status = nodes.kvctl(new).status(LOOK_LIMIT)?;
+        let of = |address: &String| status.of(address).filter(|node| node.reachable).cloned();
+        nodes.addresses().iter().map(of).collect::<Option<_>>().context("a node does not answer")
+    })
+}
+
+fn add_users(nodes: &Nodes, new: &Path) -> Result<()> {
+    let ([native, of_etcd], kvctl) = (USERS, nodes.kvctl(new));
+    kvctl.run_with_input(&["user", "add", native, "--role", "reader", "--timeout", "1m"], data::PASSWORD)?;
+    gateway::add_user(&nodes.addresses()[0], of_etcd, data::PASSWORD, "reader")
+}
+
+/// Makes the new program write the newest snapshot of each node.
+fn take_snapshots(nodes: &Nodes, new: &Path) -> Result<()> {
+    let before = statuses(nodes, new)?.iter().filter_map(|node| node.commit_index).max();
+    data::fill(&nodes.kvctl(new), "on-trial")?;
+    until("each node has taken a snapshot", || {
+        let oldest = statuses(nodes, new)?.iter().map(|node| node.snapshot_index).min().flatten();
+        ensure!(oldest > before, "a snapshot ends at {oldest:?}, expected an entry after {before:?}");
+        Ok(())
+    })
+}
+
+/// Saves a backup in each of the three ways, each from another node.
+fn save_backups(nodes: &Nodes, new: &Path, dir: &Path) -> Result<[PathBuf; 3]> {
+    let (files, addresses) =
+        (["kvctl", "http", "etcd"].map(|way| dir.join(format!("trial-{way}.backup"))), nodes.addresses());
+    nodes.kvctl(new).run(&["snapshot", "save", &files[0].to_string_lossy()])?;
+    fs::write(&files[1], gateway::get(&addresses[1], "/snapshot")?)?;
+    fs::write(&files[2], gateway::snapshot(&addresses[2])?)?;
+    Ok(files)
+}
+
+/// Restores a backup with the release, and checks its keys, history, lease, users and passwords.
+fn check_backup(backup: &Path, release: Release, old: &Path, data: &Data, written: &[Writes]) -> Result<()> {
+    let mut restored = Nodes::plan(&backup.with_file_name("restored"), 1, RESTORED_PORT, Flags::Kvd)?;
+    restored.restore(old, backup, release.has_flags_of_etcd())?;
+    let (kvctl, pairs) = (restored.kvctl(old), data::of_all_nodes(old, &restored.addresses())?);
+    written.iter().try_for_each(|writes| writes.check_puts(&pairs))?;
+    data.check(&kvctl)?;
+    if release.has_flags_of_etcd() {
+        data.check_history(&kvctl)?;
+    }
+    kvctl.run(&["auth", "enable"])?;
+    USERS.iter().try_for_each(|user| data::check_login(&kvctl, user))
+}
