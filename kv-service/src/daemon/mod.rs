@@ -158,9 +158,8 @@ impl<F: Fs> Daemon<F> {
             (ports.network.connector(), node::channels(), watch::channel(None));
         let Opening { folder, opened, local, profile, transport, ancestors } =
             Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, &note).await?;
-        let (election_timeout, shared_settings) =
-            (config.raft.election_timeout, config.shared_settings(extra));
-        let advertised = extra.listen.advertised(&config);
+        let (election_timeout, advertised) = (config.raft.election_timeout, extra.listen.advertised(&config));
+        let shared_settings = config.shared_settings(extra);
         let limits = Connections::of_process(config.max_clients, &extra.listen);
         let shared = Shared { clock: ClusterClock::on(host.clock()), workers, ..Shared::default() };
         let connected = Connected {

@@ -91,14 +91,22 @@ async fn a_new_member_on_trial_holds_the_version_from_the_entry_that_adds_it() {
 
 #[tokio::test]
 async fn a_recovered_or_restored_cluster_stays_on_trial() {
-    let mut cluster = Cluster::start_with(2, &[TRIAL]);
-    let survivor = cluster.leader().await;
+    let (mut cluster, survivor) = (Cluster::plan(2, &[]), 0);
+    cluster.nodes[survivor].start();
+    cluster.nodes[1].start_with(&[TRIAL]);
+    cluster.has_versions(HELD, &[CLUSTER_VERSION, HELD]).await;
+    cluster.leader().await;
     let file = cluster.scratch().join("backup");
     cluster.kvctl(&["snapshot", "save", file.to_str().unwrap()]).await.succeeds();
     cluster.nodes.iter_mut().for_each(Node::kill);
     recover(&cluster.nodes[survivor], &["--yes"]).succeeds();
-    cluster.nodes[survivor].start();
+    cluster.nodes[survivor].start_with(&[TRIAL]);
     stays_on_trial(&cluster).await;
+    // Until such a report, any other change of the members would raise the cluster version.
+    assert!(
+        !cluster.nodes[survivor].log().contains("is_on_trial=true"),
+        "the survivor had to lower its version"
+    );
 
     cluster.nodes[survivor].restart_with(&["--force-new-cluster"]);
     stays_on_trial(&cluster).await;
@@ -124,7 +132,7 @@ async fn a_recovered_or_restored_cluster_stays_on_trial() {
 async fn stays_on_trial(cluster: &Cluster) {
     let client = cluster.nodes[cluster.leader().await].own_client();
     for _ in 0..20 {
-        client.put(b"key", b"value").await.unwrap();
+        client.put(b"key", b"value").await.expect("the node leads");
     }
     cluster.has_versions(HELD, &[HELD]).await;
 }

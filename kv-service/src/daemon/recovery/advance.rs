@@ -7,6 +7,7 @@
 //! Invariant (advance before serving): the file `recovered-…` is durable before the recovery, and is removed
 //! only after the snapshot is durable. After a crash in between, the store advances again, which is harmless.
 
+use raft_core::configuration::{Configuration, Member};
 use raft_core::fs::Fs;
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::state_machine::{ApplyError, StateMachine};
@@ -45,8 +46,12 @@ fn advance<F: Fs>(folder: &DataFolder<F>, opened: Opened<F>, bump: Option<u64>) 
             format!("the entries after {applied} are damaged (expected entries through {last})").into()
         );
     }
-    let configuration = opened.configuration().ok_or("the node has no configuration")?.clone();
-    store.start_new_cluster(configuration.cluster_version(), bump);
+    let recovered = opened.configuration().ok_or("the node has no configuration")?;
+    // A lost member may have held the cluster version. The survivor reports again, so that it can take over a trial.
+    let version = recovered.cluster_version();
+    let members = recovered.members().iter().map(|own| Member { newest_version: version, ..own.clone() });
+    let configuration = Configuration::new(version, members.collect())?;
+    store.start_new_cluster(version, bump);
     let stats = store.stats();
     let last = EntryId::new(opened.recovered.hard_state.current_term, stats.applied_index);
     let meta =
