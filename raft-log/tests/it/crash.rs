@@ -2,7 +2,6 @@
 //! crash. Another test shows that each sync in the code is necessary.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::path::Path;
 use std::sync::LazyLock;
 
@@ -91,22 +90,22 @@ struct Aftermath {
     /// The metadata slots to damage, each on its own copy of the disk. After the process is killed, the test
     /// tries all four slots, because the page cache can make an unsynced slot look durable. A power cut has
     /// many possible outcomes, so to save time the test tries only one slot per outcome.
-    slots: Range<usize>,
+    slots: BTreeSet<usize>,
 }
 
+/// Most sectors of a page contain only padding, so many power cuts leave the same files. All bytes are durable after a
+/// power cut, so such cuts count as one, with the slots of all of them.
 fn aftermaths(fs: &SimFs) -> Vec<Aftermath> {
-    let cut = |(number, choice): (usize, PowerLoss)| Aftermath {
-        name: format!("{choice:?}"),
-        fs: fs.power_loss(choice),
-        slots: number % 4..number % 4 + 1,
-    };
-    let killed = Aftermath { name: "a kill".into(), fs: fs.kill(), slots: 0..4 };
-    // Most sectors of a page contain only padding, so many power cuts leave the same files. All bytes are durable
-    // after a power cut, so equal files have equal results.
-    let mut seen = BTreeSet::new();
-    let is_new =
-        |left: &Aftermath| left.fs.image(DIR).map_or(true, |files| seen.insert((left.slots.start, files)));
-    fs.power_losses().into_iter().enumerate().map(cut).filter(is_new).chain([killed]).collect()
+    let mut cuts = BTreeMap::new();
+    for (number, choice) in fs.power_losses().into_iter().enumerate() {
+        let fs = fs.power_loss(choice);
+        // Without the folder of the log, the cuts can still differ in its parent.
+        let files = fs.image(DIR).map_err(|_| number);
+        let cut = || Aftermath { name: format!("{choice:?}"), fs, slots: BTreeSet::new() };
+        cuts.entry(files).or_insert_with(cut).slots.insert(number % 4);
+    }
+    let killed = Aftermath { name: "a kill".into(), fs: fs.kill(), slots: (0..4).collect() };
+    cuts.into_values().chain([killed]).collect()
 }
 
 /// Runs `with` once for each operation of a script, each time with that operation's number and a new disk.
@@ -164,7 +163,7 @@ static UNCHANGED_CODE: LazyLock<Result<Reached, Violation>> = LazyLock::new(|| {
 /// Checks recovery after a crash, and all properties that a recovered log must have.
 fn check(world: &World, left: Aftermath) -> Checked {
     let Aftermath { fs, slots, .. } = left;
-    slots.clone().try_for_each(|slot| check_damage_to_one_copy(world, &fs, slot))?;
+    slots.iter().try_for_each(|&slot| check_damage_to_one_copy(world, &fs, slot))?;
     let mut first = world.after_crash(fs);
     first.recover()?;
     let recovered = first.recovered().clone();
