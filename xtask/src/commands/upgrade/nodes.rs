@@ -111,14 +111,19 @@ impl Nodes {
         Ok(())
     }
 
-    /// Checks that `program` refuses to start a stopped node, and asks for an upgrade.
+    /// Checks that `program` refuses to start a stopped node, names the version of the cluster, and changes no file.
     pub(super) fn expect_refusal(&self, position: usize, program: Program<'_>) -> Result<()> {
-        let mut command = self.command(&self.cluster.nodes[position], program);
+        let node = &self.cluster.nodes[position];
+        let (mut command, copy) = (self.command(node, program), node.data_dir.with_extension("copy"));
+        command::run(Command::new("cp").arg("-r").args([&node.data_dir, &copy]))?;
         let mut kvd = KillOnDrop(command.stderr(Stdio::piped()).spawn()?);
         let status = until("the old kvd ends", || kvd.0.try_wait()?.context("it runs"))?;
         let said = io::read_to_string(kvd.0.stderr.take().context("kvd has no output")?)?;
-        ensure!(!status.success() && said.contains("upgrade"), "the old kvd has ended with {status}: {said}");
-        Ok(())
+        ensure!(
+            !status.success() && said.contains("has version"),
+            "the old kvd has ended with {status}: {said}"
+        );
+        command::run(Command::new("diff").arg("-r").args([&node.data_dir, &copy]))
     }
 
     /// Creates the only node from a backup, and starts it.
