@@ -1,0 +1,85 @@
+//! Reads passwords. A password is never a command-line argument, because other users of the machine
+//! can see the arguments of a program.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, IsTerminal, Write};
+
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
+
+use super::text::first_line;
+use crate::command::Secret;
+use crate::escape::printable;
+
+/// Opens the terminal of this process.
+///
+/// # Errors
+/// The process has no terminal.
+pub fn terminal() -> io::Result<File> {
+    File::options().read(true).write(true).open("/dev/tty")
+}
+
+/// Reads the new password of a user: twice from the terminal, or once from another standard input.
+///
+/// # Errors
+/// The input is empty or cannot be read, or the two passwords differ.
+pub fn new(user: &str) -> io::Result<Secret> {
+    let context = |what: &str, error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
+    if !io::stdin().is_terminal() {
+        return line(io::stdin().lock())
+            .map_err(|error| context("the new password from standard input", error));
+    }
+    let terminal = terminal().map_err(|error| context("the terminal for the new password", error))?;
+    let password = ask(&terminal, &format!("New password of {user}: "))?;
+    match password == ask(&terminal, "The same password again: ")? {
+        true => Ok(password),
+        false => Err(io::Error::other("the passwords differ")),
+    }
+}
+
+/// Reads a line from the terminal with echo turned off.
+///
+/// # Errors
+/// See [`line()`].
+pub fn ask(mut terminal: &File, question: &str) -> io::Result<Secret> {
+    let shown = tcgetattr(terminal)?;
+    let mut hidden = shown.clone();
+    hidden.local_modes.remove(LocalModes::ECHO);
+    write!(terminal, "{}", printable(question))?;
+    tcsetattr(terminal, OptionalActions::Flush, &hidden)?;
+    let _restored = Restored { terminal, modes: shown };
+    line(BufReader::new(terminal))
+}
+
+/// A guard that turns the terminal's echo back on when the guard is dropped.
+struct Restored<'a> {
+    terminal: &'a File,
+    modes: Termios,
+}
+
+impl Drop for Restored<'_> {
+    fn drop(&mut self) {
+        // Errors are ignored, because the program has no other way to restore the terminal.
+        tcsetattr(self.terminal, OptionalActions::Now, &self.modes).ok();
+        writeln!(&mut &*self.terminal).ok();
+    }
+}
+
+/// Returns the first line as a password.
+///
+/// # Errors
+/// The line is empty, or cannot be read.
+pub fn line(input: impl BufRead) -> io::Result<Secret> {
+    let line = first_line(input)?;
+    if line.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(Secret(line)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_is_the_first_line() {
+        assert_eq!(line(&b"a b\r\nc\n"[..]).unwrap(), Secret("a b".to_owned()));
+        assert!(line(&b"\n"[..]).is_err());
+    }
+}
