@@ -1,14 +1,20 @@
-//! The format of a backup.
+//! The formats of a backup.
 //!
 //! ```text
 //! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all bytes before [32]
 //! ```
 //! The state has the format of a snapshot. Its second byte states the format of the backup. The padding and the
 //! hash are the same as in etcd's backups, so `etcdctl snapshot save` accepts the file.
+//!
+//! In etcd's format, the state is a database, which the module [`etcd`] describes.
+
+pub(crate) mod bbolt;
+pub(crate) mod etcd;
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use kv_client::command::PasswordHash;
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::StateMachine;
 use sha2::{Digest, Sha256};
@@ -20,6 +26,10 @@ use super::{Access, LEAST_SKIPPED, Lease, RestoreError, SNAPSHOT_FORMAT, Store};
 pub(crate) const BLOCK_BYTES: u64 = 512;
 
 pub(crate) const HASH_BYTES: u64 = 32;
+
+/// The lowest cluster version at which a node sends etcd's format. Programs of earlier versions would take such a
+/// file for a snapshot of etcd, and would restore it without the sessions and the jump of the revision.
+const SENDS_ETCD_FORMAT: u32 = 4;
 
 /// The state of a store, and the length of its backup.
 pub(crate) struct Contents {
@@ -38,13 +48,19 @@ impl Contents {
         Ok(Self { state, state_bytes: length.0 })
     }
 
+    /// Like [`of`](Self::of), in etcd's format. `root` replaces the password with which `root` logs in to etcd.
+    pub(crate) fn for_etcd(store: &Store, root: Option<PasswordHash>) -> io::Result<Self> {
+        let database = etcd::Database::of(store, root)?;
+        Ok(Self { state_bytes: database.length(), state: Box::new(database) })
+    }
+
     /// The length of the file in bytes.
     pub(crate) const fn length(&self) -> u64 {
         self.state_bytes.next_multiple_of(BLOCK_BYTES) + HASH_BYTES
     }
 }
 
-/// Writes a backup.
+/// Writes a backup. Flushes `out` before the hash, and after it.
 ///
 /// # Errors
 /// The error of `out`.
@@ -54,6 +70,7 @@ pub(crate) fn write(contents: &Contents, out: impl Write) -> io::Result<()> {
     let padding = contents.length() - HASH_BYTES - contents.state_bytes;
     out.write_all(&vec![0; padding as usize])?;
     let Hashing { mut inner, hash } = out;
+    inner.flush()?;
     inner.write_all(&hash.finalize())?;
     inner.flush()
 }
@@ -67,6 +84,17 @@ pub(crate) enum ReadError {
     Damaged(String),
     /// The backup is intact, and has this format.
     Newer(u8),
+}
+
+impl From<RestoreError> for ReadError {
+    fn from(error: RestoreError) -> Self {
+        match error {
+            RestoreError::Newer { number: 0, version, .. } if version > SNAPSHOT_FORMAT => {
+                Self::Newer(version)
+            }
+            error => Self::Damaged(error.to_string()),
+        }
+    }
 }
 
 /// Passes the state in a backup of `length` bytes to `consume`, and then checks the hash of the file.
@@ -99,16 +127,19 @@ pub(crate) fn check(file: impl Read, length: u64) -> Result<(), ReadError> {
 pub(crate) fn read(file: impl Read, length: u64) -> Result<Store, ReadError> {
     let mut store = Store::new();
     let restored = verified(file, length, |state| store.restore(state))?;
-    restored.map_err(|error| match error.downcast_ref() {
-        Some(&RestoreError::Newer { number: 0, version, .. }) if version > SNAPSHOT_FORMAT => {
-            ReadError::Newer(version)
-        }
-        _ => ReadError::Damaged(error.to_string()),
+    restored.map_err(|error| match error.downcast::<RestoreError>() {
+        Ok(error) => ReadError::from(*error),
+        Err(error) => ReadError::Damaged(error.to_string()),
     })?;
     Ok(store)
 }
 
 impl Store {
+    /// Whether all members of the cluster read a backup in etcd's format without a loss.
+    pub(crate) const fn allows_etcd_format(&self) -> bool {
+        self.state.cluster_version >= SENDS_ETCD_FORMAT
+    }
+
     /// Prepares the store for a new cluster that continues its revisions. The result is the same on each member.
     /// If `skipped` is not 0, the revision advances by that number, and the history is removed.
     pub(crate) fn continue_in_new_cluster(&mut self, cluster_version: u32, skipped: u64) {

@@ -10,12 +10,15 @@ use kv_client::command::PasswordHash;
 
 /// Each step of the cost doubles the time of a check. This cost takes seconds, during which other logins wait.
 pub(crate) const MOST_COST: u8 = 16;
-const LEAST_COST: u8 = 4;
+pub(crate) const LEAST_COST: u8 = 4;
+
+/// The default of etcd.
+pub(crate) const USUAL_COST: u8 = 10;
 
 const RESULT_BYTES: usize = 23;
 
 /// bcrypt ignores the rest of a longer password.
-const PASSWORD_BYTES: usize = 72;
+pub(crate) const PASSWORD_BYTES: usize = 72;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(&BCRYPT, NO_PAD.with_decode_allow_trailing_bits(true));
 
@@ -31,6 +34,32 @@ pub(crate) fn parse(text: &[u8]) -> Option<PasswordHash> {
         .filter(is_bcrypt)
 }
 
+/// Returns the supported cost that is nearest to `cost`.
+pub(crate) fn nearest_cost(cost: u32) -> u8 {
+    cost.clamp(LEAST_COST.into(), MOST_COST.into()) as u8
+}
+
+/// The inverse of [`parse`].
+pub(crate) fn text(hash: &PasswordHash) -> String {
+    let [salt, result] = [&hash.salt, &hash.hash[..RESULT_BYTES]].map(|bytes| BASE64.encode(bytes));
+    format!("$2a${:02}${salt}{result}", hash.hash[RESULT_BYTES])
+}
+
+/// Hashes a password with a new salt. Returns `None` if the password is empty, or too long for bcrypt.
+pub(crate) fn hash(password: &str, cost: u8) -> Option<PasswordHash> {
+    (1..=PASSWORD_BYTES).contains(&password.len()).then(|| {
+        let (salt, mut hash) = (rand::random(), [0; 32]);
+        hash[..RESULT_BYTES].copy_from_slice(&calculate(password, cost, salt)[..RESULT_BYTES]);
+        hash[RESULT_BYTES] = cost;
+        PasswordHash { iterations: 0, salt, hash }
+    })
+}
+
+fn calculate(password: &str, cost: u8, salt: [u8; 16]) -> [u8; 24] {
+    let key: Vec<_> = password.bytes().chain([0]).take(PASSWORD_BYTES).collect();
+    bcrypt::bcrypt(cost.into(), salt, &key)
+}
+
 pub(crate) const fn is_bcrypt(hash: &PasswordHash) -> bool {
     hash.iterations == 0 && matches!(hash.hash[RESULT_BYTES], LEAST_COST..=MOST_COST)
 }
@@ -40,8 +69,7 @@ pub(crate) fn verify(hash: &PasswordHash, password: &str) -> bool {
     if !is_bcrypt(hash) {
         return false;
     }
-    let key: Vec<_> = password.bytes().chain([0]).take(PASSWORD_BYTES).collect();
-    let found = bcrypt::bcrypt(hash.hash[RESULT_BYTES].into(), hash.salt, &key);
+    let found = calculate(password, hash.hash[RESULT_BYTES], hash.salt);
     // The comparison visits all bytes, to prevent timing attacks.
     found.iter().zip(&hash.hash[..RESULT_BYTES]).fold(0, |bits, (left, right)| bits | (left ^ right)) == 0
 }

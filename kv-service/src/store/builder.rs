@@ -86,9 +86,7 @@ impl Builder {
     /// Returns the store as the state after the entry `applied`.
     pub(crate) fn finish(mut self, applied: LogIndex) -> Store {
         self.commit();
-        let store = Store { state: State { applied, ..self.state }, ..Store::default() };
-        store.shared.set(&store.state.access);
-        store
+        Store::with_state(State { applied, ..self.state })
     }
 
     /// Prepares a change. Returns whether it belongs to the history, and not to the state before it.

@@ -193,6 +193,13 @@ impl Store {
         Self { shared, ..Self::default() }
     }
 
+    fn with_state(state: State) -> Self {
+        let store = Self { state, ..Self::default() };
+        store.shared.set(&store.state.access);
+        store.alarms.set(&store.state.alarms);
+        store
+    }
+
     /// Makes the store keep compacted changes in `backlog`.
     pub(crate) fn with_backlog(self, backlog: Backlog) -> Self {
         Self { backlog, ..self }

@@ -42,28 +42,37 @@ pub(super) struct View(pub(super) State);
 
 impl SnapshotView for View {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        let (state, keys, began) = (&self.0, &self.0.keys, Instant::now());
+        let (state, began) = (&self.0, Instant::now());
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
-        out.write_all(&state.header())?;
-        if state.access.revision() > 0 {
-            out.write_all(&record::access(&*state.access))?;
-        }
-        let (base, changes) = write_keys(keys, &mut out)?;
-        for lease in keys.leases.iter() {
-            out.write_all(&record::lease(lease))?;
-        }
-        let mut replies = 0;
-        for (id, session) in state.sessions.iter() {
-            out.write_all(&session.record(id))?;
-            for reply in &session.replies {
-                out.write_all(&record::reply(id, reply.sequence, &reply.applied))?;
-            }
-            replies += session.replies.len() as u64;
-        }
-        let counts = [base, changes, keys.leases.len(), state.sessions.len(), replies];
-        out.write_all(&record::end(counts, state.hash()))?;
+        write(state, &mut out, |out| write_keys(&state.keys, out))?;
         out.flush().inspect(|()| state.activity.saves.record(began.elapsed()))
     }
+}
+
+/// Writes all records around those of the keys. `write_keys` returns the same counts as the function of that name.
+pub(super) fn write<W: Write>(
+    state: &State,
+    out: &mut W,
+    write_keys: impl FnOnce(&mut W) -> io::Result<(u64, u64)>,
+) -> io::Result<()> {
+    out.write_all(&state.header())?;
+    if state.access.revision() > 0 {
+        out.write_all(&record::access(&*state.access))?;
+    }
+    let (base, changes) = write_keys(out)?;
+    for lease in state.keys.leases.iter() {
+        out.write_all(&record::lease(lease))?;
+    }
+    let mut replies = 0;
+    for (id, session) in state.sessions.iter() {
+        out.write_all(&session.record(id))?;
+        for reply in &session.replies {
+            out.write_all(&record::reply(id, reply.sequence, &reply.applied))?;
+        }
+        replies += session.replies.len() as u64;
+    }
+    let counts = [base, changes, state.keys.leases.len(), state.sessions.len(), replies];
+    out.write_all(&record::end(counts, state.hash()))
 }
 
 /// Writes the keys and their history. Returns the number of keys at the start of the history, and the
@@ -174,32 +183,8 @@ pub enum RestoreError {
 }
 
 /// Reads a state that [`View::write_to`] has written: the record `first`, and then `records`.
-pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, RestoreError> {
-    let (state, revision) = header(first).ok_or_else(|| first.unfit("the header"))?;
-    let mut restored = Restored { draft: state.draft(), state, counts: [0; 5] };
-    loop {
-        let record = records.next()?;
-        if record.kind != record::END {
-            restored.add(&record).ok_or_else(|| {
-                record.unfit(
-                    "users, keys, changes, leases, then sessions with their replies, ascending, then the end",
-                )
-            })?;
-            continue;
-        }
-        let (expected, hash) = end(&record.body).ok_or_else(|| record.unfit("the end"))?;
-        let Restored { draft, mut state, counts } = restored;
-        state.keys.commit(draft);
-        if counts != expected {
-            return Err(RestoreError::Counts { found: counts, expected });
-        }
-        let found = state.hash();
-        if found != hash || state.keys.revision() != revision {
-            return Err(RestoreError::Hash { index: state.applied, found, expected: hash });
-        }
-        records.check_no_more(state.applied)?;
-        return Ok(state);
-    }
+pub(super) fn read(first: &Record, records: Records<'_>) -> Result<State, RestoreError> {
+    Restored::new(first)?.finish(records)
 }
 
 /// Decodes the header. Returns a state without keys, and the revision that the complete state has.
@@ -222,8 +207,10 @@ fn header(record: &Record) -> Option<(State, u64)> {
 }
 
 /// The part of the state that was already read.
-struct Restored {
+pub(super) struct Restored {
     state: State,
+    /// The revision that the complete state has.
+    revision: u64,
     /// The changes of the last revision that was read. The next records can contain more changes of
     /// this revision.
     draft: Draft,
@@ -232,6 +219,55 @@ struct Restored {
 }
 
 impl Restored {
+    pub(super) fn new(first: &Record) -> Result<Self, RestoreError> {
+        let (state, revision) = header(first).ok_or_else(|| first.unfit("the header"))?;
+        Ok(Self { draft: state.draft(), state, revision, counts: [0; 5] })
+    }
+
+    /// Adds the records after the header, and compares the result with the end record.
+    pub(super) fn finish(mut self, mut records: Records<'_>) -> Result<State, RestoreError> {
+        loop {
+            let record = records.next()?;
+            if record.kind != record::END {
+                self.add(&record).ok_or_else(|| {
+                    record.unfit(
+                        "users, keys, changes, leases, then sessions with their replies, ascending, then the end",
+                    )
+                })?;
+                continue;
+            }
+            let (expected, hash) = end(&record.body).ok_or_else(|| record.unfit("the end"))?;
+            let Self { draft, mut state, revision, counts } = self;
+            state.keys.commit(draft);
+            if counts != expected {
+                return Err(RestoreError::Counts { found: counts, expected });
+            }
+            let found = state.hash();
+            if found != hash || state.keys.revision() != revision {
+                return Err(RestoreError::Hash { index: state.applied, found, expected: hash });
+            }
+            records.check_no_more(state.applied)?;
+            return Ok(state);
+        }
+    }
+
+    /// Adds a version that has no record in the stream. The versions must ascend by revision.
+    pub(super) fn add_version(&mut self, pair: KeyValue<'_>) -> Option<()> {
+        let is_change = pair.meta.mod_revision > self.state.keys.history_start();
+        self.counts[usize::from(is_change)] += 1;
+        match is_change {
+            _ if !Version::fits(pair.meta) => None,
+            true => self.put(pair),
+            false => self.state.keys.load(pair),
+        }
+    }
+
+    /// Like [`add_version`](Self::add_version), for a deletion.
+    pub(super) fn add_deletion(&mut self, revision: u64, key: &[u8]) -> Option<()> {
+        self.counts[1] += 1;
+        self.delete(revision, key)
+    }
+
     /// Adds one record. Returns `None` if it is invalid or in the wrong order.
     fn add(&mut self, record: &Record) -> Option<()> {
         let position = match record.kind {
@@ -262,17 +298,8 @@ impl Restored {
                 self.state.keys.load(pair).filter(|()| follows)
             }
             record::REPLACED => self.state.keys.load(pair(&record.body)?),
-            record::PUT => {
-                let pair = pair(&record.body)?;
-                self.begin(pair.meta.mod_revision, pair.key)?;
-                self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(pair));
-                Some(())
-            }
-            record::DELETE => {
-                let revision = reader.u64()?;
-                self.begin(revision, reader.rest())?;
-                self.state.keys.load_deletion(&mut self.draft, reader.rest())
-            }
+            record::PUT => self.put(pair(&record.body)?),
+            record::DELETE => self.delete(reader.u64()?, reader.rest()),
             record::LEASE => {
                 let [id, ttl_ms, granted, deadline] = numbers(&record.body)?;
                 let follows = self.state.keys.leases.last().is_none_or(|last| last < id);
@@ -289,6 +316,17 @@ impl Restored {
                 self.state.sessions.push_reply(session, sequence, Applied { outcome, results, revision })
             }
         }
+    }
+
+    fn put(&mut self, pair: KeyValue<'_>) -> Option<()> {
+        self.begin(pair.meta.mod_revision, pair.key)?;
+        self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(pair));
+        Some(())
+    }
+
+    fn delete(&mut self, revision: u64, key: &[u8]) -> Option<()> {
+        self.begin(revision, key)?;
+        self.state.keys.load_deletion(&mut self.draft, key)
     }
 
     /// Prepares `self.draft` (the changes of one revision) for a change of `key` at `revision`. Returns

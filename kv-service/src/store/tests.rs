@@ -3,6 +3,7 @@ mod conformance;
 mod costs;
 mod random_logs;
 mod reading;
+pub(crate) mod samples;
 mod sessions;
 mod snapshots;
 mod version_2;
@@ -105,7 +106,7 @@ fn value(store: &Store, key: &[u8]) -> Option<Vec<u8>> {
     store.get(key).map(|found| found.value.to_vec())
 }
 
-fn snapshot(store: &Store) -> Vec<u8> {
+pub(crate) fn snapshot(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
     store.freeze().write_to(&mut bytes).unwrap();
     bytes

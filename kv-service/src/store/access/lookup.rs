@@ -1,10 +1,11 @@
-//! What the etcd API needs to know about single users and roles.
+//! What the API and the snapshots of etcd need to know about the users and roles.
 
 use std::collections::BTreeSet;
 
-use kv_client::command::Permission;
+use kv_client::command::{PasswordHash, Permission};
 
 use super::Access;
+use crate::store::bcrypt;
 
 impl Access {
     /// etcd counts the revisions of users and roles from 1, and the store counts them from 0.
@@ -20,5 +21,24 @@ impl Access {
     /// Returns `None` if there is no such role.
     pub(crate) fn permissions_of(&self, role: &str) -> Option<&[Permission]> {
         self.roles.get(role).map(Vec::as_slice)
+    }
+
+    /// The name, the password and the roles of each user.
+    pub(crate) fn users_by_name(&self) -> Vec<(&str, Option<&PasswordHash>, &BTreeSet<String>)> {
+        let mut users: Vec<_> =
+            self.users.values().map(|user| (&*user.name, user.password.as_ref(), &user.roles)).collect();
+        users.sort_unstable_by_key(|(name, ..)| *name);
+        users
+    }
+
+    pub(crate) fn roles_by_name(&self) -> impl Iterator<Item = (&str, &[Permission])> {
+        self.roles.iter().map(|(name, permissions)| (&**name, &**permissions))
+    }
+
+    /// The users who have a password that etcd cannot check.
+    pub(crate) fn users_without_bcrypt(&self) -> Vec<&str> {
+        let users = self.users_by_name().into_iter();
+        let unfit = users.filter(|(_, password, _)| password.is_some_and(|hash| !bcrypt::is_bcrypt(hash)));
+        unfit.map(|(name, ..)| name).collect()
     }
 }

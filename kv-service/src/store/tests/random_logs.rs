@@ -17,7 +17,7 @@ use crate::store::Lease;
 
 /// The description of a random log entry.
 #[derive(Clone, Debug)]
-struct Step {
+pub(super) struct Step {
     /// A command that closes a session contains a random number. [`for_each`] replaces this number
     /// by the id of a session.
     command: Command<'static>,
@@ -137,7 +137,7 @@ fn transaction() -> impl Strategy<Value = Transaction<'static>> {
 
 /// Creates random logs. The logs use few sessions and sequence numbers, so that many requests are
 /// repeated, late, or use an unknown session. No transaction changes a key twice.
-fn logs() -> impl Strategy<Value = Vec<Step>> {
+pub(super) fn logs() -> impl Strategy<Value = Vec<Step>> {
     let command = prop_oneof![
         20 => transaction().prop_map(Command::Transaction),
         1 => (0u64..60).prop_map(|revision| Command::Compact { revision }),
@@ -213,7 +213,7 @@ fn for_each(
     Ok(())
 }
 
-fn entries(log: &[Step]) -> Vec<Entry> {
+pub(super) fn entries(log: &[Step]) -> Vec<Entry> {
     let mut entries = Vec::new();
     for_each(log, |tag, time, command| {
         entries.push(Entry::command(tag, time, command));

@@ -1,14 +1,6 @@
-//! Reads a snapshot of etcd 3.4 to 3.6: a bbolt database, followed by its SHA-256 hash.
+//! Reads a snapshot of etcd 3.4 to 3.6: a [database](crate::store::backup::etcd), followed by its SHA-256 hash.
 //!
-//! ```text
-//! bucket   key                                                 value
-//! key      revision u64 | '_' | position u64 | ['t': deleted]  mvccpb.KeyValue
-//! lease    id u64                                              Lease
-//! meta     scheduledCompactRev, finishedCompactRev             a key of the bucket "key"
-//!          consistent_index                                    u64
-//! ```
-//! These numbers are big-endian. The module `access` reads the users and roles. The other buckets describe the old
-//! cluster's members and alarms, which a restore leaves behind.
+//! A restore leaves the members and alarms of etcd behind. A backup of `kvd` in this format gives the state that was saved.
 
 mod access;
 mod bbolt;
@@ -27,6 +19,7 @@ use prost::Message;
 use raft_core::types::LogIndex;
 use ring::digest::{Context, SHA256};
 
+use crate::store::backup::etcd::{AddRecord, Lease, Record, SUPPLEMENT, restore};
 use crate::store::backup::{BLOCK_BYTES, HASH_BYTES, ReadError};
 use crate::store::{Builder, Store};
 use bbolt::Database;
@@ -38,15 +31,30 @@ pub(super) const MOST_COUNTED: u64 = 1 << 62;
 /// The number of bytes that the check of the hash reads at once.
 const CHUNK_BYTES: usize = 256 << 10;
 
-#[derive(Message)]
-struct Lease {
-    #[prost(uint64, tag = "1")]
-    id: u64,
-    #[prost(uint64, tag = "2")]
-    seconds: u64,
-    /// The remaining time at the last checkpoint, or 0.
-    #[prost(uint64, tag = "3")]
-    seconds_left: u64,
+/// Whether a database is a backup of `kvd` that etcd has not changed.
+pub(super) fn is_backup(file: &File, length: u64) -> bool {
+    Database::is_unchanged_with(file, length, SUPPLEMENT)
+}
+
+/// Reads a file of `length` bytes for which [`is_backup`] holds.
+pub(super) fn read_backup(file: &File, length: u64) -> Result<Store, ReadError> {
+    if length % BLOCK_BYTES != HASH_BYTES {
+        return Err(ReadError::Length);
+    }
+    let database = Database::open(file, length)?;
+    while_hashing(file, length, || {
+        let mut supplement = Vec::new();
+        database.scan(SUPPLEMENT, |_number, part| {
+            supplement.extend_from_slice(part);
+            Ok(())
+        })?;
+        restore(&supplement, |add| {
+            database.scan("key", |position, value| match value {
+                [] => Ok(()),
+                _ => decode(position, value, add),
+            })
+        })
+    })
 }
 
 /// Reads a snapshot of `length` bytes. Also returns warnings about what the store could not take over.
@@ -61,11 +69,20 @@ pub(super) fn read(file: &File, length: u64, checks_hash: bool) -> Result<(Store
              --skip-hash-check)",
         ));
     }
+    while_hashing(file, length, || convert(&database))
+}
+
+/// Checks the hash on a second thread. A wrong hash has priority over the result of `read`.
+fn while_hashing<T>(
+    file: &File,
+    length: u64,
+    read: impl FnOnce() -> Result<T, ReadError>,
+) -> Result<T, ReadError> {
     thread::scope(|scope| {
         let matches = scope.spawn(|| matches_hash(file, length - HASH_BYTES));
-        let converted = convert(&database);
+        let read = read();
         match matches.join().expect("hashing does not panic").map_err(ReadError::Io)? {
-            true => converted,
+            true => read,
             false => Err(damaged("its contents do not match its SHA-256 hash")),
         }
     })
@@ -98,7 +115,13 @@ fn convert(database: &Database<'_>) -> Result<(Store, Vec<String>), ReadError> {
     database.scan("key", |position, value| match value {
         // `etcdutl snapshot restore --bump-revision` adds an empty record, and compacts at its revision.
         [] if counter(position)? <= compacted => Ok(()),
-        _ => add_change(&mut builder, position, value),
+        _ => decode(position, value, &mut |record| {
+            let added = match record {
+                Record::Put(pair) => builder.put(pair),
+                Record::Delete { revision, key } => builder.delete(revision, key),
+            };
+            added.map_err(damaged)
+        }),
     })?;
     database.scan("lease", |key, value| {
         let Lease { id, seconds, seconds_left } = Lease::decode(value).map_err(damaged)?;
@@ -116,7 +139,8 @@ fn convert(database: &Database<'_>) -> Result<(Store, Vec<String>), ReadError> {
     Ok((builder.finish(applied), warnings))
 }
 
-fn add_change(builder: &mut Builder, position: &[u8], value: &[u8]) -> Result<(), ReadError> {
+/// Decodes a record of the bucket `key`, and passes it to `add`.
+fn decode(position: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), ReadError> {
     let revision = counter(position)?;
     let invalid = |problem: &dyn Display| damaged(format!("revision {revision}: {problem}"));
     let pair = mvccpb::KeyValue::decode(Bytes::copy_from_slice(value)).map_err(|error| invalid(&error))?;
@@ -131,14 +155,13 @@ fn add_change(builder: &mut Builder, position: &[u8], value: &[u8]) -> Result<()
     let [create_revision, mod_revision, version, lease] =
         [pair.create_revision, pair.mod_revision, pair.version, pair.lease].map(i64::cast_unsigned);
     let meta = KeyMeta { create_revision, mod_revision, version, lease };
-    let added = match position.get(17..) {
-        Some(b"t") => builder.delete(revision, &pair.key),
+    match position.get(17..) {
+        Some(b"t") => add(Record::Delete { revision, key: &pair.key }),
         Some(b"") if mod_revision == revision => {
-            builder.put(KeyValue { meta, key: &pair.key, value: &pair.value })
+            add(Record::Put(KeyValue { meta, key: &pair.key, value: &pair.value }))
         }
-        _ => return Err(invalid(&"the record is no put or deletion of this revision")),
-    };
-    added.map_err(damaged)
+        _ => Err(invalid(&"the record is no put or deletion of this revision")),
+    }
 }
 
 /// Decodes the revision or index at the start of `bytes`.

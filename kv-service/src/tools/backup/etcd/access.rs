@@ -7,23 +7,8 @@ use prost::Message;
 use super::bbolt::Database;
 use super::{counter, damaged};
 use crate::store::backup::ReadError;
+use crate::store::backup::etcd::access::{Role, User, decode_password};
 use crate::store::{Access, bcrypt};
-
-#[derive(Message)]
-struct User {
-    #[prost(bytes = "vec", tag = "2")]
-    hash: Vec<u8>,
-    #[prost(string, repeated, tag = "3")]
-    roles: Vec<String>,
-    #[prost(message, optional, tag = "4")]
-    options: Option<authpb::UserAddOptions>,
-}
-
-#[derive(Message)]
-struct Role {
-    #[prost(message, repeated, tag = "2")]
-    permissions: Vec<authpb::Permission>,
-}
 
 pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Result<Access, ReadError> {
     let (mut access, mut enabled, mut revision) = (Access::default(), false, 0);
@@ -36,7 +21,7 @@ pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Resul
         Ok(())
     })?;
     database.scan("authRoles", |name, value| {
-        let Role { permissions } = Role::decode(value).map_err(damaged)?;
+        let Role { permissions, .. } = Role::decode(value).map_err(damaged)?;
         access.load_role(
             str::from_utf8(name).map_err(damaged)?,
             permissions.iter().filter_map(permission).collect(),
@@ -45,9 +30,9 @@ pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Resul
     })?;
     database.scan("authUsers", |name, value| {
         let name = str::from_utf8(name).map_err(damaged)?;
-        let User { hash, roles, options } = User::decode(value).map_err(damaged)?;
+        let User { hash, roles, options, .. } = User::decode(value).map_err(damaged)?;
         let has_password = !hash.is_empty() && !options.is_some_and(|options| options.no_password);
-        let password = bcrypt::parse(&hash).filter(|_| has_password);
+        let password = decode_password(&hash).filter(|_| has_password);
         if has_password && password.is_none() {
             warnings.push(format!(
                 "the user {name} loses its password (expected a bcrypt hash with a cost up to {}): set a new one",

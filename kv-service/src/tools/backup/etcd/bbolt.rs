@@ -1,14 +1,4 @@
-//! Reads a database of bbolt, the storage engine of etcd: named *buckets*, each a B+ tree of pages.
-//!
-//! ```text
-//! page            id u64 | kind u16 | elements u16 | further pages u32 | elements | their keys and values
-//! meta (0 and 1)  page header | magic u32 | version u32 | page size u32 | flags u32 | root page u64
-//!                 | sequence u64 | free list u64 | pages u64 | transaction u64 | FNV-1a u64
-//! branch element  offset u32 | key length u32 | child page u64
-//! leaf element    flags u32 | offset u32 | key length u32 | value length u32
-//! bucket          root page u64 | sequence u64 | a leaf page, if the root page is 0
-//! ```
-//! All numbers are little-endian. An offset counts from the start of its element.
+//! Reads a [database of bbolt](crate::store::backup::bbolt).
 //!
 //! Invariant (bounded walk): a walk reads and returns at most as many bytes as the file has, whatever the file
 //! contains. It keeps only the pages from the root to one leaf in memory.
@@ -17,17 +7,12 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use crate::store::backup::ReadError;
+use crate::store::backup::bbolt::{
+    BRANCH, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, UNCHANGED, VERSION, checksum,
+};
 
-const MAGIC: u32 = 0xED0C_DAED;
-const VERSION: u64 = 2;
-
-const HEADER_BYTES: usize = 16;
-const ELEMENT_BYTES: usize = 16;
 const BUCKET_BYTES: usize = 16;
 const META_BYTES: usize = 80;
-
-const BRANCH: u64 = 1;
-const LEAF: u64 = 2;
 
 /// A branch has at least two children, so no real tree is deeper.
 const MOST_LEVELS: usize = 64;
@@ -48,12 +33,6 @@ fn number<const N: usize>(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(wide)
 }
 
-pub(super) fn checksum(bytes: &[u8]) -> u64 {
-    bytes
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
-}
-
 #[derive(Clone, Copy)]
 struct Meta {
     page_bytes: u64,
@@ -69,10 +48,21 @@ impl Meta {
         file.read_exact_at(&mut page, offset).ok()?;
         let [magic, version, page_bytes] = [16, 20, 24].map(|at| number::<4>(&page, at));
         let [root, pages, transaction, sum] = [32, 56, 64, 72].map(|at| number::<8>(&page, at));
-        let is_valid = (magic, version, sum) == (MAGIC.into(), VERSION, checksum(&page[HEADER_BYTES..72]))
+        let is_valid = (magic, version, sum)
+            == (MAGIC.into(), VERSION.into(), checksum(&page[HEADER_BYTES..72]))
             && page_sizes().any(|size| size == page_bytes)
             && [0, page_bytes].contains(&offset);
         is_valid.then_some(Self { page_bytes, root, pages, transaction })
+    }
+
+    /// Returns the valid meta page with the newest transaction.
+    fn newest(file: &File) -> Option<Self> {
+        let first = Self::read(file, 0);
+        let second = match first {
+            Some(first) => Self::read(file, first.page_bytes),
+            None => page_sizes().find_map(|size| Self::read(file, size)),
+        };
+        second.into_iter().chain(first).max_by_key(|meta| meta.transaction)
     }
 }
 
@@ -88,14 +78,8 @@ pub(super) struct Database<'a> {
 impl<'a> Database<'a> {
     /// Opens the newest complete transaction of a file with `length` bytes.
     pub(super) fn open(file: &'a File, length: u64) -> Result<Self, ReadError> {
-        let first = Meta::read(file, 0);
-        let second = match first {
-            Some(first) => Meta::read(file, first.page_bytes),
-            None => page_sizes().find_map(|size| Meta::read(file, size)),
-        };
-        let newest = second.into_iter().chain(first).max_by_key(|meta| meta.transaction);
-        let meta =
-            newest.ok_or_else(|| ReadError::Damaged("both meta pages are cut or invalid".to_owned()))?;
+        let meta = Meta::newest(file)
+            .ok_or_else(|| ReadError::Damaged("both meta pages are cut or invalid".to_owned()))?;
         let expected = meta.pages.saturating_mul(meta.page_bytes);
         if length < expected {
             return Err(ReadError::Damaged(format!(
@@ -105,12 +89,16 @@ impl<'a> Database<'a> {
         Ok(Self { file, meta })
     }
 
-    /// Passes the keys and values of a bucket to `visit`, in ascending order.
-    pub(super) fn scan(
-        &self,
-        bucket: &str,
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), ReadError>,
-    ) -> Result<(), ReadError> {
+    /// Whether a file has this bucket, and bbolt has never changed it. The file can be cut after its list of buckets.
+    pub(super) fn is_unchanged_with(file: &'a File, length: u64, bucket: &str) -> bool {
+        Meta::newest(file).filter(|meta| meta.transaction <= UNCHANGED).is_some_and(|meta| {
+            let meta = Meta { pages: meta.pages.min(length / meta.page_bytes), ..meta };
+            Self { file, meta }.find(bucket).is_ok_and(|found| !found.is_empty())
+        })
+    }
+
+    /// Returns the entry of a bucket in the list of buckets, or no bytes.
+    fn find(&self, bucket: &str) -> Result<Vec<u8>, ReadError> {
         let mut found = Vec::new();
         let mut find = |name: &[u8], value: &[u8]| {
             if name == bucket.as_bytes() {
@@ -119,6 +107,16 @@ impl<'a> Database<'a> {
             Ok(())
         };
         self.walk("the list of buckets", &mut find).page(self.meta.root, 0, &mut Vec::new())?;
+        Ok(found)
+    }
+
+    /// Passes the keys and values of a bucket to `visit`, in ascending order.
+    pub(super) fn scan(
+        &self,
+        bucket: &str,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), ReadError>,
+    ) -> Result<(), ReadError> {
+        let found = self.find(bucket)?;
         let Some((head, inline)) = found.split_at_checked(BUCKET_BYTES) else {
             return Err(ReadError::Damaged(format!(
                 "it has no bucket \"{bucket}\" (expected a snapshot of etcd 3)"
@@ -183,7 +181,7 @@ impl Walk<'_> {
         let end = end.filter(|end| *end <= page.len());
         let end = end.ok_or_else(|| self.damaged(id, "it is too short for its elements"))?;
         let mut elements = (HEADER_BYTES..end).step_by(ELEMENT_BYTES);
-        match number::<2>(page, 8) {
+        match number::<2>(page, 8) as u16 {
             BRANCH => {
                 let mut buffer = Vec::new();
                 elements.try_for_each(|at| self.page(number::<8>(page, at + 8), level + 1, &mut buffer))

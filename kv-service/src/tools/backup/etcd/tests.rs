@@ -8,6 +8,7 @@ use rand::{RngExt, SeedableRng};
 use ring::digest::digest;
 
 use super::*;
+use crate::store::backup::bbolt::checksum;
 use crate::store::bcrypt;
 
 const PAGE_BYTES: usize = 4096;
@@ -31,7 +32,7 @@ fn load(bytes: &[u8], checks_hash: bool) -> Result<Store, String> {
 /// Corrects the checksums of the meta pages, and the hash.
 fn seal(bytes: &mut [u8]) {
     for page in bytes.chunks_mut(PAGE_BYTES).take(2) {
-        let sum = bbolt::checksum(&page[16..72]);
+        let sum = checksum(&page[16..72]);
         page[72..80].copy_from_slice(&sum.to_le_bytes());
     }
     let (contents, hash) = bytes.split_last_chunk_mut::<32>().unwrap();

@@ -1,0 +1,268 @@
+//! Writes a database of bbolt, the storage engine of etcd: named *buckets*, each a B+ tree of pages.
+//!
+//! ```text
+//! page            id u64 | kind u16 | elements u16 | further pages u32 | elements | their keys and values
+//! meta (0 and 1)  page header | magic u32 | version u32 | page size u32 | flags u32 | root page u64
+//!                 | sequence u64 | free list u64 | pages u64 | transaction u64 | FNV-1a u64
+//! branch element  offset u32 | key length u32 | child page u64
+//! leaf element    flags u32 | offset u32 | key length u32 | value length u32
+//! bucket          root page u64 | sequence u64 | a leaf page, if the root page is 0
+//! ```
+//! All numbers are little-endian. An offset counts from the start of its element.
+//!
+//! The file starts with the meta pages and the list of buckets, which refer to later pages. So a first pass finds
+//! these numbers, and a second one writes. A pass keeps one leaf in memory, and the first key of each other leaf.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::mem;
+
+use smallvec::SmallVec;
+
+pub(crate) const MAGIC: u32 = 0xED0C_DAED;
+pub(crate) const VERSION: u32 = 2;
+
+pub(crate) const HEADER_BYTES: usize = 16;
+pub(crate) const ELEMENT_BYTES: usize = 16;
+
+pub(crate) const BRANCH: u16 = 1;
+pub(crate) const LEAF: u16 = 2;
+const META: u16 = 4;
+
+/// The number of the last transaction in a new database. Each change by bbolt has a higher number.
+pub(crate) const UNCHANGED: u64 = 1;
+
+/// The flag of a leaf element whose value is a bucket.
+const BUCKET: u32 = 1;
+
+/// With this page as its free list, bbolt searches for the free pages itself.
+const NO_FREE_LIST: u64 = u64::MAX;
+
+const PAGE_BYTES: usize = 4096;
+
+/// The page with the list of buckets.
+const ROOT: u64 = 2;
+
+/// With the keys of revisions, a branch with this many children fits into one page.
+const MOST_CHILDREN: usize = 112;
+
+/// A leaf grows by further pages while more than one in this many of its bytes is unused.
+const UNUSED_PART: usize = 8;
+
+pub(crate) fn checksum(bytes: &[u8]) -> u64 {
+    bytes
+        .iter()
+        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+}
+
+/// Adds all buckets to a database. Each call must add the same records.
+pub(super) type Fill<'a> = &'a dyn Fn(&mut Writer<'_>) -> io::Result<()>;
+
+/// The result of the first pass.
+pub(super) struct Layout {
+    roots: BTreeMap<&'static str, u64>,
+    pages: u64,
+}
+
+impl Layout {
+    pub(super) fn of(fill: Fill<'_>) -> io::Result<Self> {
+        Self::pass(fill, &mut io::sink())
+    }
+
+    /// The length of the database in bytes.
+    pub(super) const fn length(&self) -> u64 {
+        self.pages * PAGE_BYTES as u64
+    }
+
+    pub(super) fn write(&self, fill: Fill<'_>, out: &mut dyn Write) -> io::Result<()> {
+        for id in 0..=UNCHANGED {
+            let mut page = header(id, META, 0, 1);
+            page.extend([MAGIC, VERSION, PAGE_BYTES as u32, 0].map(u32::to_le_bytes).as_flattened());
+            page.extend([ROOT, 0, NO_FREE_LIST, self.pages, id].map(u64::to_le_bytes).as_flattened());
+            page.extend(checksum(&page[HEADER_BYTES..]).to_le_bytes());
+            page.resize(PAGE_BYTES, 0);
+            out.write_all(&page)?;
+        }
+        let mut list = Node::default();
+        for (name, root) in &self.roots {
+            list.push(
+                name.as_bytes(),
+                Content::Value { flags: BUCKET },
+                [*root, 0].map(u64::to_le_bytes).as_flattened(),
+            );
+        }
+        assert_eq!(list.write(ROOT, LEAF, out)?, 1, "the list of buckets fits into one page");
+        assert_eq!(Self::pass(fill, out)?.roots, self.roots, "both passes add the same records");
+        Ok(())
+    }
+
+    fn pass(fill: Fill<'_>, out: &mut dyn Write) -> io::Result<Self> {
+        let layout = Self { roots: BTreeMap::new(), pages: ROOT + 1 };
+        let mut writer = Writer { out, layout, node: Node::default(), written: Vec::new() };
+        fill(&mut writer)?;
+        Ok(writer.layout)
+    }
+}
+
+/// Writes the buckets one after the other: first the leaves, then each level of branches.
+pub(super) struct Writer<'a> {
+    out: &'a mut dyn Write,
+    layout: Layout,
+    node: Node,
+    /// The first key and the page of each node of the current level.
+    written: Vec<(SmallVec<[u8; 24]>, u64)>,
+}
+
+impl Writer<'_> {
+    /// Adds a record to the current bucket. The keys must ascend, and must not be empty.
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        let used = self.node.bytes();
+        let unused = used.next_multiple_of(PAGE_BYTES) - used;
+        if ELEMENT_BYTES + key.len() + value.len() > unused && unused <= used / UNUSED_PART {
+            self.end_node(LEAF)?;
+        }
+        self.node.push(key, Content::Value { flags: 0 }, value);
+        Ok(())
+    }
+
+    /// Gives a name to the records since the last call.
+    pub(super) fn end_bucket(&mut self, name: &'static str) -> io::Result<()> {
+        self.end_node(LEAF)?;
+        loop {
+            let children = mem::take(&mut self.written);
+            if let [(_, root)] = children[..] {
+                self.layout.roots.insert(name, root);
+                return Ok(());
+            }
+            // The branches get equal shares, because bbolt panics when it rebalances a branch with one child.
+            let branches = children.len().div_ceil(MOST_CHILDREN);
+            let start = |branch| children.len() * branch / branches;
+            for branch in 0..branches {
+                for (key, page) in &children[start(branch)..start(branch + 1)] {
+                    self.node.push(key, Content::Child(*page), &[]);
+                }
+                self.end_node(BRANCH)?;
+            }
+        }
+    }
+
+    fn end_node(&mut self, kind: u16) -> io::Result<()> {
+        let id = self.layout.pages;
+        let key_bytes = self.node.elements.first().map_or(0, |first| first.key_bytes);
+        self.written.push((SmallVec::from_slice(&self.node.data[..key_bytes]), id));
+        self.layout.pages += self.node.write(id, kind, self.out)?;
+        Ok(())
+    }
+}
+
+/// A leaf or a branch that is not written yet.
+#[derive(Default)]
+struct Node {
+    elements: Vec<Element>,
+    /// The keys and values of the elements.
+    data: Vec<u8>,
+}
+
+struct Element {
+    key_bytes: usize,
+    value_bytes: usize,
+    content: Content,
+}
+
+#[derive(Clone, Copy)]
+enum Content {
+    Value { flags: u32 },
+    Child(u64),
+}
+
+impl Node {
+    const fn bytes(&self) -> usize {
+        HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
+    }
+
+    fn push(&mut self, key: &[u8], content: Content, value: &[u8]) {
+        self.elements.push(Element { key_bytes: key.len(), value_bytes: value.len(), content });
+        self.data.extend_from_slice(key);
+        self.data.extend_from_slice(value);
+    }
+
+    /// Writes the node from the page `id` on, and empties it. Returns its number of pages.
+    fn write(&mut self, id: u64, kind: u16, out: &mut dyn Write) -> io::Result<u64> {
+        let pages = self.bytes().div_ceil(PAGE_BYTES);
+        let mut head = header(id, kind, self.elements.len(), pages);
+        let mut offset = self.elements.len() * ELEMENT_BYTES;
+        for Element { key_bytes, value_bytes, content } in self.elements.drain(..) {
+            match content {
+                Content::Value { flags } => {
+                    head.extend(flags.to_le_bytes());
+                    head.extend([offset, key_bytes, value_bytes].map(length).as_flattened());
+                }
+                Content::Child(page) => {
+                    head.extend([offset, key_bytes].map(length).as_flattened());
+                    head.extend(page.to_le_bytes());
+                }
+            }
+            offset = offset + key_bytes + value_bytes - ELEMENT_BYTES;
+        }
+        self.data.resize(pages * PAGE_BYTES - head.len(), 0);
+        out.write_all(&head)?;
+        out.write_all(&self.data)?;
+        self.data.clear();
+        Ok(pages as u64)
+    }
+}
+
+fn header(id: u64, kind: u16, elements: usize, pages: usize) -> Vec<u8> {
+    let count = u16::try_from(elements).expect("a node has short elements only within a few pages");
+    let mut header = Vec::with_capacity(HEADER_BYTES + elements * ELEMENT_BYTES);
+    header.extend(id.to_le_bytes());
+    header.extend([kind, count].map(u16::to_le_bytes).as_flattened());
+    header.extend(length(pages - 1));
+    header
+}
+
+fn length(length: usize) -> [u8; 4] {
+    u32::try_from(length).expect("a record is far below 4 GiB").to_le_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the kind and the number of elements of each node, for records with these lengths.
+    fn nodes(records: usize, value_bytes: usize) -> Vec<(u16, u16)> {
+        let fill = |writer: &mut Writer<'_>| {
+            let value = vec![7; value_bytes];
+            (0..records).try_for_each(|number| writer.put(&number.to_be_bytes(), &value))?;
+            writer.end_bucket("bucket")
+        };
+        let (layout, mut file) = (Layout::of(&fill).unwrap(), Vec::new());
+        layout.write(&fill, &mut file).unwrap();
+        assert_eq!(file.len() as u64, layout.length());
+        assert!(file.len() < (records * (value_bytes + 24)) / 6 * 7 + 5 * PAGE_BYTES, "the pages are full");
+        let (mut nodes, mut rest) = (Vec::new(), &file[3 * PAGE_BYTES..]);
+        while !rest.is_empty() {
+            let [kind, elements, further] =
+                [8, 10, 12].map(|at| u16::from_le_bytes([rest[at], rest[at + 1]]));
+            nodes.push((kind, elements));
+            rest = &rest[(usize::from(further) + 1) * PAGE_BYTES..];
+        }
+        nodes
+    }
+
+    #[test]
+    fn each_branch_has_at_least_two_children() {
+        assert_eq!(nodes(0, 0), [(LEAF, 0)]);
+        assert_eq!(nodes(2, 4000), [(LEAF, 1), (LEAF, 1), (BRANCH, 2)]);
+        let leaves = MOST_CHILDREN + 1;
+        assert_eq!(nodes(leaves, 4000)[leaves..], [(BRANCH, 56), (BRANCH, 57), (BRANCH, 2)]);
+    }
+
+    #[test]
+    fn records_of_each_length_fill_their_pages() {
+        for value_bytes in [0, 100, 1400, 2100, 4100, 9000] {
+            let leaves = nodes(200, value_bytes).into_iter().filter(|(kind, _)| *kind == LEAF);
+            assert_eq!(leaves.map(|(_, elements)| elements).sum::<u16>(), 200);
+        }
+    }
+}
