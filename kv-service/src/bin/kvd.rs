@@ -8,12 +8,15 @@ use std::num::NonZero;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use kv_client::command::ROOT;
 use kv_client::escape::printable;
+use kv_client::input::password;
 use kv_client::input::text::first_line;
 use kv_client::manual;
-use kv_service::backup::{self, Backup, BackupError, ContinuousBackup, NewNode, RestoreOptions};
+use kv_service::backup::{self, Backup, BackupError, NewNode, RestoreOptions, Target};
 use kv_service::config::{
-    Cli, Command, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings, SnapshotCommand,
+    BackupFormat, Cli, Command, ConvertArgs, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings,
+    SnapshotCommand,
 };
 use kv_service::daemon::CertificateFindings;
 use kv_service::inspect::{self, InspectError};
@@ -175,7 +178,10 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
         backup => backup?,
     };
     match config {
-        None => println!("{backup}"),
+        None => {
+            println!("{backup}");
+            invocation.convert.as_ref().map_or(Ok(()), |args| convert(&backup, args))?;
+        }
         Some(config) => {
             let node = NewNode {
                 peer_address: config.peer_address.to_string(),
@@ -191,6 +197,21 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn convert(backup: &Backup, args: &ConvertArgs) -> Result<(), Box<dyn Error>> {
+    let target = match args.to {
+        BackupFormat::Etcd if backup.needs_root_password() => {
+            eprintln!(
+                "\netcd cannot check the password of root, so root needs a new one. It applies only in etcd."
+            );
+            Target::Etcd { root_password: Some(password::new(ROOT)?) }
+        }
+        BackupFormat::Etcd => Target::Etcd { root_password: None },
+        _ => Target::Kvd,
+    };
+    println!("\n{}", backup::convert(backup, &args.output, &target)?);
+    Ok(())
 }
 
 fn recover(invocation: &Invocation, args: &RecoverArgs) -> Result<ExitCode, Box<dyn Error>> {

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_client::format::Format;
 
+use super::convert::ConvertCommand;
 use super::extra::flags_of;
 use super::{DataDir, ExtraSettings, MomentArgs, RestoreArgs, Settings, TlsSettings, VerifyArgs};
 
@@ -43,7 +44,7 @@ pub enum Command {
     /// usage, 8 files are damaged.
     #[command(subcommand)]
     Inspect(InspectCommand),
-    /// Verify a backup, or create a new cluster from it. kvctl snapshot save creates backups
+    /// Verify or convert a backup, or create a new cluster from it. kvctl snapshot save creates backups
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
     /// Make one surviving node the only voter of a new cluster, after a majority is permanently
@@ -125,6 +126,7 @@ pub struct ExtraRecoverArgs {
 
 /// The subcommands of `kvd snapshot`.
 #[derive(Clone, Debug, Subcommand)]
+#[command(subcommands = [ConvertCommand::command()])]
 pub enum SnapshotCommand {
     /// Read a backup or a snapshot of etcd, check all of it, and print what it contains
     ///
@@ -133,7 +135,7 @@ pub enum SnapshotCommand {
     /// usage, 8 the file is damaged.
     #[command(args = flags_of::<VerifyArgs>(), args = flags_of::<MomentArgs>())]
     Verify {
-        /// The backup: a file, or the target of a continuous backup.
+        /// The backup: a file, the target of a continuous backup, or the data folder of a stopped node.
         file: PathBuf,
     },
     /// Create the data folder of a new cluster from a backup, or from a snapshot of etcd
@@ -144,7 +146,7 @@ pub enum SnapshotCommand {
     /// one member.
     #[command(args = flags_of::<RestoreArgs>())]
     Restore {
-        /// The backup: a file, or the target of a continuous backup.
+        /// The backup: a file, the target of a continuous backup, or the data folder of a stopped node.
         file: PathBuf,
         /// The settings.
         #[command(flatten)]

@@ -9,6 +9,7 @@
 
 mod cli;
 mod compat;
+mod convert;
 mod etcd;
 mod extra;
 mod file;
@@ -41,6 +42,7 @@ pub use cli::{
     Cli, Command, ExtraRecoverArgs, FileArg, InspectArgs, InspectCommand, RecoverArgs, RunArgs,
     SnapshotCommand,
 };
+pub use convert::{BackupFormat, ConvertArgs};
 pub use etcd::restore::{RestoreArgs, VerifyArgs};
 pub use extra::ExtraSettings;
 pub use file::{FileError, Place};

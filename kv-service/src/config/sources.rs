@@ -15,10 +15,11 @@ use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches};
 use kv_client::escape::{printable, printable_json};
 use kv_client::input::arguments::{innermost, printable_error};
 
+use super::convert::{CONVERT, ConvertCommand};
 use super::etcd::{self, Translation};
 use super::file::{Kind, SettingsFile};
 use super::{
-    Address, Cli, Command, Config, ConfigError, ExtraRecoverArgs, ExtraSettings, MomentArgs, RestoreArgs,
+    Address, Cli, Command, Config, ConfigError, ConvertArgs, ExtraRecoverArgs, ExtraSettings, MomentArgs, RestoreArgs,
     Settings, SnapshotCommand, VerifyArgs, plausibility, values,
 };
 use crate::replica::data_folder::LOG;
@@ -38,6 +39,8 @@ pub struct Invocation {
     pub extra: ExtraSettings,
     /// The further options of `kvd snapshot`.
     pub restore: RestoreArgs,
+    /// The options of `kvd snapshot convert`, whose `command` verifies the source.
+    pub convert: Option<ConvertArgs>,
     /// The further options of `kvd recover`.
     pub recover: ExtraRecoverArgs,
     matches: ArgMatches,
@@ -116,7 +119,7 @@ impl Invocation {
         etcd: Option<Translation>,
     ) -> Result<Self, clap::Error> {
         let invalid = |text: String| Cli::command().error(ErrorKind::ValueValidation, printable(&text));
-        let Cli { mut command } = Cli::from_arg_matches(&matches)?;
+        let (mut command, convert) = command_of(&matches)?;
         remove_blank_items(&mut command)?;
         let (_name, matches) = matches.remove_subcommand().expect("the command line has a subcommand");
         let (mut extra, mut restore, flags) =
@@ -146,7 +149,7 @@ impl Invocation {
             }
             _ => {}
         }
-        Ok(Self { command, extra, restore, recover, matches, file, etcd })
+        Ok(Self { command, extra, restore, convert, recover, matches, file, etcd })
     }
 
     /// Checks the settings together. Only the program refuses a useless quota: a test that embeds a node may
@@ -248,6 +251,17 @@ impl Invocation {
         let setting = format!("{name} = {}", one_line(&Kind::of(setting).toml(values)));
         format!("{setting:<ORIGIN_COLUMN$}  # {origin}\n")
     }
+}
+
+/// The released type [`SnapshotCommand`] has no variant for a conversion, so its options come separately.
+fn command_of(matches: &ArgMatches) -> Result<(Command, Option<ConvertArgs>), clap::Error> {
+    let Some(("snapshot", Some((CONVERT, flags)))) =
+        matches.subcommand().map(|(name, inner)| (name, inner.subcommand()))
+    else {
+        return Ok((Cli::from_arg_matches(matches)?.command, None));
+    };
+    let ConvertCommand { source, args } = ConvertCommand::from_arg_matches(flags)?;
+    Ok((Command::Snapshot(SnapshotCommand::Verify { file: source }), Some(args)))
 }
 
 /// Removes the empty items of `--join`, which a comma at the end of the list causes.

@@ -1,11 +1,16 @@
 //! Backups: files with the complete state of a store. `kvctl snapshot save` creates them, and
-//! `kvd snapshot restore` creates a new cluster from one, or from a snapshot of etcd.
+//! `kvd snapshot restore` creates a new cluster from one, or from a snapshot of etcd. `kvd snapshot convert` changes
+//! their format.
 
 mod continuous;
+mod convert;
 mod etcd;
 mod file;
+mod folder;
 mod options;
 mod restore;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::path::PathBuf;
@@ -16,6 +21,7 @@ use crate::replica::data_folder::FolderError;
 
 #[doc(hidden)]
 pub use continuous::ContinuousBackup;
+pub use convert::{Target, convert};
 pub use file::Backup;
 pub use options::RestoreOptions;
 pub use restore::{NewNode, Restored, restore, restore_with};
@@ -74,7 +80,16 @@ pub enum BackupError {
         /// The newest format that this program reads.
         newest: u32,
     },
-    /// The options of a restore contradict each other or the backup.
+    /// The converted file cannot be written.
+    #[error("{}: cannot write the file: {source}; check the folder and its free space, and run the command again", path.display())]
+    #[non_exhaustive]
+    Output {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The options of a restore or a conversion contradict each other or the backup.
     #[error("{reason}; nothing was changed")]
     #[non_exhaustive]
     Options {

@@ -1,4 +1,4 @@
-//! Reads the file of a backup.
+//! Reads a backup, whatever its source and its format are.
 
 use std::fmt;
 use std::fs::File;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use kv_client::escape::printable;
 
 use super::continuous::Unused;
-use super::{BackupError, etcd};
+use super::{BackupError, etcd, folder};
 use crate::store::backup::{self, ReadError};
 use crate::store::{SNAPSHOT_FORMAT, Store};
 
@@ -18,7 +18,7 @@ pub struct Backup {
     path: PathBuf,
     pub(super) store: Store,
     pub(super) is_of_etcd: bool,
-    /// What the store could not take over from etcd.
+    /// What the store lacks, or may lack.
     pub(super) warnings: Vec<String>,
     /// For a moment of a continuous backup: where the revisions of the new cluster can start.
     pub(super) unused: Option<Unused>,
@@ -29,8 +29,8 @@ impl Backup {
         Self { path: path.to_owned(), store, is_of_etcd: false, warnings, unused: None }
     }
 
-    /// Reads a backup or a snapshot of etcd, and verifies all of it. Needs as much memory as a node that holds
-    /// the same state.
+    /// Reads a backup, a snapshot of etcd, or the data folder of a stopped node, and verifies all of it. Needs as
+    /// much memory as a node that holds the same state.
     ///
     /// # Errors
     /// [`BackupError`]: the file is not a backup, or it is damaged.
@@ -46,7 +46,16 @@ impl Backup {
         Self::load(path, false)
     }
 
+    /// Chooses the reader for the kind of source.
     fn load(path: &Path, checks_hash: bool) -> Result<Self, BackupError> {
+        if path.is_dir() {
+            let (store, warnings) = folder::read(path)?;
+            return Ok(Self::new(path, store, warnings));
+        }
+        Self::load_file(path, checks_hash)
+    }
+
+    fn load_file(path: &Path, checks_hash: bool) -> Result<Self, BackupError> {
         let failed = |source| BackupError::Read { path: path.to_owned(), source };
         let file = File::open(path).map_err(failed)?;
         let metadata = file.metadata().map_err(failed)?;
@@ -54,9 +63,11 @@ impl Backup {
             return Err(failed(io::Error::other("not a regular file; save the backup to a file first")));
         }
         let found = metadata.len();
-        let is_of_etcd = etcd::is_database(&file);
+        let is_database = etcd::is_database(&file);
+        let is_of_etcd = is_database && !etcd::is_backup(&file, found);
         let read = match is_of_etcd {
             true => etcd::read(&file, found, checks_hash),
+            false if is_database => etcd::read_backup(&file, found).map(|store| (store, Vec::new())),
             false => backup::read(file, found).map(|store| (store, Vec::new())),
         };
         let (store, mut warnings) = read.map_err(|error| match error {
@@ -75,7 +86,7 @@ impl Backup {
         Ok(Self { is_of_etcd, ..Self::new(path, store, warnings) })
     }
 
-    /// The file.
+    /// The file or the folder.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -91,7 +102,11 @@ impl Backup {
 impl fmt::Display for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stats = self.store.stats();
-        let kind = if self.is_of_etcd { "snapshot of etcd" } else { "backup" };
+        let kind = match self.is_of_etcd {
+            true => "snapshot of etcd",
+            false if self.path.is_dir() => "data folder",
+            false => "backup",
+        };
         writeln!(f, "{}: the {kind} is intact\n", printable(&self.path.to_string_lossy()))?;
         writeln!(f, "  keys       {}", stats.keys)?;
         writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;

@@ -108,7 +108,7 @@ pub fn restore_with(
     } else {
         let restored = create(&node.dir, |_, unfinished| write(&store, node, unfinished))?;
         if !keeps_revisions {
-            return Ok(restored.to_string());
+            return Ok(text + &restored.to_string());
         }
         "It is the only member of a new cluster. Start it with the same name and addresses."
     };

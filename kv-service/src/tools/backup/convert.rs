@@ -1,0 +1,139 @@
+//! Writes a backup to a new file, in the format of `kvd` or in that of etcd.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, BufWriter};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use kv_client::command::{PasswordHash, ROOT, Secret};
+use kv_client::escape::printable;
+use raft_core::state_machine::StateMachine;
+
+use super::{Backup, BackupError};
+use crate::store::backup::{self, Contents};
+use crate::store::bcrypt;
+
+/// Only the owner can read the file, because it contains the values of the store.
+const FILE_MODE: u32 = 0o600;
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+const GIB: u64 = 1 << 30;
+
+/// The default of etcd's `--quota-backend-bytes`.
+const ETCD_QUOTA: u64 = 2 * GIB;
+
+/// The format to which [`convert`] converts.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Target {
+    /// The format of `kvctl snapshot save`.
+    Kvd,
+    /// A snapshot that both `etcdutl` and `kvd` restore.
+    Etcd {
+        /// A new password of `root`, which applies only in etcd. See [`Backup::needs_root_password`].
+        root_password: Option<Secret>,
+    },
+}
+
+impl Backup {
+    /// Whether clients must log in, but `root` has no password that etcd can check.
+    #[must_use]
+    pub fn needs_root_password(&self) -> bool {
+        let access = self.store.access();
+        access.is_enabled() && access.find(ROOT).is_some_and(|(_, hash)| !hash.is_some_and(bcrypt::is_bcrypt))
+    }
+}
+
+/// Writes `backup` to the file `path`. The file appears when it is complete, and replaces an older one. Returns a
+/// report for the operator.
+///
+/// # Errors
+/// [`BackupError`]: no file was changed.
+pub fn convert(
+    backup: &Backup,
+    path: &Path,
+    target: &Target,
+) -> Result<impl fmt::Display + use<>, BackupError> {
+    let failed = |source| BackupError::Output { path: path.to_owned(), source };
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    check_path(backup.path(), path, &folder.canonicalize().map_err(failed)?)?;
+    let contents = match target {
+        Target::Kvd => Contents::of(backup.store.freeze()),
+        Target::Etcd { root_password } => {
+            Contents::for_etcd(&backup.store, root_hash(backup, root_password.as_ref())?)
+        }
+    };
+    let contents = contents.map_err(failed)?;
+    write_file(&contents, path, folder).map_err(failed)?;
+    let (name, length) = (printable(&path.to_string_lossy()).into_owned(), contents.length());
+    Ok(match target {
+        Target::Kvd => format!("{name}: written as a backup of kvd, with {length} bytes"),
+        Target::Etcd { root_password } => format!(
+            "{name}: written as a snapshot of etcd, with {length} bytes\n\n{}",
+            advice(backup, length, root_password.is_some())
+        ),
+    })
+}
+
+/// Refuses a path in the source, and a path at which a rename would replace a pipe, a device or a link.
+fn check_path(source: &Path, path: &Path, folder: &Path) -> Result<(), BackupError> {
+    let whole = folder.join(path.file_name().unwrap_or_default());
+    let problem = if source.canonicalize().is_ok_and(|source| whole.starts_with(source)) {
+        "is the source, or is in its folder"
+    } else if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+        "exists, but is not a regular file"
+    } else {
+        return Ok(());
+    };
+    Err(BackupError::Options { reason: format!("{}: {problem}: choose another path", path.display()) })
+}
+
+fn root_hash(backup: &Backup, password: Option<&Secret>) -> Result<Option<PasswordHash>, BackupError> {
+    let reason = match password {
+        None if backup.needs_root_password() => {
+            "etcd cannot check the password of root: give a new one".to_owned()
+        }
+        None => return Ok(None),
+        Some(Secret(password)) => match bcrypt::hash(password, bcrypt::USUAL_COST) {
+            None => format!(
+                "the new password of root has {} bytes (expected 1 to {})",
+                password.len(),
+                bcrypt::PASSWORD_BYTES
+            ),
+            hash => return Ok(hash),
+        },
+    };
+    Err(BackupError::Options { reason })
+}
+
+fn write_file(contents: &Contents, path: &Path, folder: &Path) -> io::Result<()> {
+    let unfinished = folder.join(format!(".kvd-{:016x}.part", rand::random::<u64>()));
+    let file = File::options().write(true).create_new(true).mode(FILE_MODE).open(&unfinished)?;
+    backup::write(contents, BufWriter::with_capacity(BUFFER_BYTES, &file))
+        .and_then(|()| file.sync_all())
+        .and_then(|()| fs::rename(&unfinished, path))
+        // The first error is the one that the operator needs.
+        .inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
+    File::open(folder)?.sync_all()
+}
+
+/// States what etcd needs for a file of `length` bytes, and what it loses.
+fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
+    let quota = (length + length / 4).next_multiple_of(GIB).max(ETCD_QUOTA);
+    let mut text = format!(
+        "Restore it with etcdutl snapshot restore, and start etcd with --quota-backend-bytes={quota} or more.\n\
+         etcd keeps the keys with their revisions and history, the leases, and the users and roles. It loses:\n\n  \
+         the tokens, so clients log in again\n  \
+         the elapsed time of each lease, so its time to live starts again, rounded up to seconds\n  \
+         the ids of the cluster and its members, the alarms, and the sessions of kvctl and kv-client"
+    );
+    let mut users = backup.store.access().users_without_bcrypt();
+    users.retain(|name| !has_root_password || *name != ROOT);
+    if !users.is_empty() {
+        let users = users.join(", ");
+        text += &format!("\n  the passwords of {}: set new ones with etcdctl user passwd", printable(&users));
+    }
+    text
+}

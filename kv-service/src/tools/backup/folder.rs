@@ -1,0 +1,138 @@
+//! Reads the store in the data folder of a stopped node.
+//!
+//! A log does not record which of its entries are committed. Each acknowledged write is in the log of a majority, so
+//! the result includes all entries, as after `kvd recover`.
+//!
+//! Invariant (look only): no file changes. A shared lock keeps the node from starting meanwhile.
+
+use std::fmt::Display;
+use std::fs::{File, TryLockError};
+use std::io::ErrorKind;
+use std::path::Path;
+
+use raft_core::fs::StdFs;
+use raft_core::snapshot::SnapshotMeta;
+use raft_core::state_machine::StateMachine;
+use raft_core::storage::ReadFailure;
+use raft_core::types::EntryId;
+use raft_log::{Inspection, OpenError};
+
+use super::BackupError;
+use crate::replica::data_folder::{LOCK, LOG, SNAPSHOTS, stated_formats};
+use crate::store::Store;
+
+/// Returns the store after the last entry of the log, and warnings.
+pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
+    let _lock = lock(dir)?;
+    stated_formats(&StdFs, dir)?;
+    let log = raft_log::inspect(&dir.join(LOG), StdFs).map_err(|error| match error {
+        OpenError::NotInitialised { .. } => unusable(dir, "contains no log of kvd", NAME_A_SOURCE),
+        OpenError::Io(failure) => unusable(dir, failure, CHECK_ACCESS),
+        error => damaged(dir, error),
+    })?;
+    if let Some(refusal) = log.refusals.first() {
+        return Err(damaged(dir, refusal));
+    }
+    let (mut store, snapshot, newer_damage) = newest_snapshot(dir)?;
+    let last = replay(&mut store, snapshot.last, &log).map_err(|reason| damaged(dir, reason))?;
+    // Only a log that continues the older snapshot shows that the damaged one is not needed.
+    if let Some(reason) = newer_damage.filter(|_| last == snapshot.last) {
+        return Err(damaged(dir, reason));
+    }
+    if last == EntryId::ZERO {
+        return Err(unusable(dir, "has neither a snapshot nor entries", "use the folder of another member"));
+    }
+    // A reader of the backup must not be able to create tokens for the cluster.
+    store.replace_secret();
+    let members =
+        log.configuration.as_ref().map(|(_, members)| members).or(snapshot.configuration.as_deref());
+    let warning = members.filter(|members| members.members().len() > 1).map(|_| {
+        format!(
+            "the log ends with entry {} of term {}. Its last entries count as committed, and other members can have \
+             later ones: use the folder of the member with the highest term, and then the highest entry",
+            last.index, last.term
+        )
+    });
+    Ok((store, Vec::from_iter(warning)))
+}
+
+const NAME_A_SOURCE: &str = "name a backup, a snapshot of etcd, or the data folder of a stopped node of kvd";
+const CHECK_ACCESS: &str = "check that this user can read the folder";
+
+fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
+    let path = dir.join(LOCK);
+    let failed = |source| BackupError::Read { path: path.clone(), source };
+    let file = match File::open(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file.map_err(failed)?,
+    };
+    match file.try_lock_shared() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Err(unusable(
+            dir,
+            "a node is using it",
+            "stop the node, or save a backup with kvctl snapshot save",
+        )),
+        Err(TryLockError::Error(source)) => Err(failed(source)),
+    }
+}
+
+/// Returns the state and the metadata of the newest intact snapshot, and the damage of a newer one.
+fn newest_snapshot(dir: &Path) -> Result<(Store, SnapshotMeta, Option<String>), BackupError> {
+    let snapshots = raft_snapshot::inspect(&dir.join(SNAPSHOTS), &StdFs, raft_snapshot::Options::default());
+    let (mut store, mut damage) = (Store::new(), None);
+    for snapshot in snapshots.map_err(|error| unusable(dir, error, CHECK_ACCESS))?.into_iter().rev() {
+        match snapshot.contents {
+            Ok((info, mut state)) => {
+                let failed = |error| damaged(dir, format!("{}: {error}", snapshot.path.display()));
+                store.restore(&mut state).map_err(failed)?;
+                return Ok((store, info.meta, damage));
+            }
+            Err(error) => damage = Some(error.to_string()),
+        }
+    }
+    Ok((store, SnapshotMeta::NONE, damage))
+}
+
+/// Applies the entries after `snapshot`, and returns the last one.
+fn replay(store: &mut Store, snapshot: EntryId, log: &Inspection<StdFs>) -> Result<EntryId, String> {
+    let mut last = snapshot;
+    for blocks in log.entries() {
+        let blocks = match blocks {
+            Ok(blocks) => blocks,
+            Err(ReadFailure::Damaged { index, reason }) if index > snapshot.index => {
+                return Err(format!("entry {index}: {reason}"));
+            }
+            Err(_covered_by_the_snapshot) => continue,
+        };
+        for block in blocks {
+            // The node has stopped after it got a snapshot from the leader, and before it discarded this log.
+            if (block.first_index()..=block.last_index()).contains(&snapshot.index)
+                && block.slice(snapshot.index, snapshot.index).last_id() != snapshot
+            {
+                return Ok(snapshot);
+            }
+            let next = last.index.next();
+            if block.first_index() > next {
+                return Err(format!(
+                    "no snapshot or log has the entries from {next} to before {}",
+                    block.first_index()
+                ));
+            }
+            if block.last_index() >= next {
+                let applied = store.apply(&[block.slice(next, block.last_index())], &mut Vec::new());
+                applied.map_err(|error| error.to_string())?;
+                last = block.last_id();
+            }
+        }
+    }
+    Ok(last)
+}
+
+fn damaged(dir: &Path, reason: impl Display) -> BackupError {
+    BackupError::Damaged { path: dir.to_owned(), reason: reason.to_string() }
+}
+
+fn unusable(dir: &Path, problem: impl Display, advice: &str) -> BackupError {
+    BackupError::Read { path: dir.to_owned(), source: std::io::Error::other(format!("{problem}; {advice}")) }
+}

@@ -1,0 +1,136 @@
+//! Writes backups in etcd's format, and reads them back.
+
+use std::fs;
+
+use kv_client::command::{Command, Operation, ROOT, RangeQuery, Secret, Transaction};
+use proptest::prelude::*;
+use sha2::{Digest, Sha256};
+
+use super::*;
+use crate::store::backup::bbolt::checksum;
+use crate::store::backup::{Contents, write};
+use crate::store::tests::samples::stores;
+use crate::store::tests::{apply_at, snapshot};
+use crate::store::{Store, bcrypt};
+
+const PAGE_BYTES: usize = 4096;
+
+fn saved(store: &Store) -> Vec<u8> {
+    let (contents, mut bytes) = (Contents::for_etcd(store, None).unwrap(), Vec::new());
+    write(&contents, &mut bytes).unwrap();
+    assert_eq!(bytes.len() as u64, contents.length());
+    bytes
+}
+
+fn load(bytes: &[u8], checks_hash: bool) -> Result<Backup, BackupError> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), bytes).unwrap();
+    if checks_hash { Backup::read(file.path()) } else { Backup::read_without_hash(file.path()) }
+}
+
+fn seal(bytes: &mut [u8]) {
+    let (contents, hash) = bytes.split_last_chunk_mut::<32>().unwrap();
+    hash.copy_from_slice(&Sha256::digest(contents));
+}
+
+/// Records a transaction in the first meta page, as bbolt does.
+fn changed_by_etcd(mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes[64] = 2;
+    let sum = checksum(&bytes[16..72]);
+    bytes[72..80].copy_from_slice(&sum.to_le_bytes());
+    seal(&mut bytes);
+    bytes
+}
+
+fn with_keys(count: u32, value: &[u8]) -> Store {
+    let mut store = Store::new();
+    for number in 0..count {
+        let key = number.wrapping_mul(0x9e37_79b9).to_be_bytes();
+        apply_at(&mut store, 0, &Command::Transaction(Transaction::of(Operation::put(&key, value))));
+    }
+    store
+}
+
+proptest! {
+    #[test]
+    fn kvd_reads_the_state_that_it_has_saved(store in stores()) {
+        let backup = load(&saved(&store), true).unwrap();
+        prop_assert!(!backup.is_of_etcd && backup.warnings.is_empty());
+        prop_assert_eq!(backup.store.checkpoint(), store.checkpoint());
+        prop_assert!(snapshot(&backup.store) == snapshot(&store));
+    }
+
+    #[test]
+    fn the_buckets_of_etcd_alone_have_the_history_leases_and_users(store in stores()) {
+        let backup = load(&changed_by_etcd(saved(&store)), true).unwrap();
+        let (copy, ours, theirs) = (&backup.store, store.stats(), backup.store.stats());
+        prop_assert!(backup.is_of_etcd && backup.warnings.is_empty());
+        prop_assert_eq!((theirs.oldest_revision, theirs.revision), (ours.oldest_revision, ours.revision));
+        prop_assert_eq!((theirs.sessions, copy.access().secret()), (0, None));
+        for revision in ours.oldest_revision..=ours.revision {
+            let query = RangeQuery { revision, ..RangeQuery::default() };
+            prop_assert_eq!(copy.range(&query).records, store.range(&query).records);
+        }
+        let rounded = store.leases().map(|lease| (lease.id, lease.ttl_ms.next_multiple_of(1000), 0));
+        prop_assert!(copy.leases().map(|lease| (lease.id, lease.ttl_ms, lease.deadline)).eq(rounded));
+        prop_assert_eq!(copy.access().is_enabled(), store.access().is_enabled());
+        prop_assert_eq!(copy.access().users_by_name(), store.access().users_by_name());
+        prop_assert!(copy.access().roles_by_name().eq(store.access().roles_by_name()));
+    }
+}
+
+#[test]
+fn a_tree_with_three_levels_is_read_back() {
+    let mut store = with_keys(8000, b"value");
+    apply_at(&mut store, 0, &Command::Compact { revision: 5000 });
+    assert!(snapshot(&load(&saved(&store), true).unwrap().store) == snapshot(&store));
+}
+
+#[test]
+fn damage_is_detected_even_by_a_read_without_the_hash() {
+    let bytes = saved(&with_keys(3, b"value"));
+    assert!(load(&bytes, false).unwrap().warnings.is_empty());
+    for at in (0..bytes.len()).step_by(PAGE_BYTES).map(|page| page + 24) {
+        let mut changed = bytes.clone();
+        changed[at] ^= 1;
+        assert!(matches!(load(&changed, false), Err(BackupError::Damaged { .. })), "byte {at}");
+    }
+    for length in [3 * PAGE_BYTES, bytes.len() - 32, bytes.len() - 1] {
+        assert!(matches!(load(&bytes[..length], false), Err(BackupError::Length { .. })), "{length}");
+    }
+}
+
+#[test]
+fn a_correct_hash_hides_neither_a_changed_value_nor_a_newer_format() {
+    let store = with_keys(3, b"value");
+    let changed = |part: &[u8]| {
+        let mut bytes = saved(&store);
+        let at = bytes.windows(part.len()).position(|found| found == part).unwrap();
+        bytes[at + 1] = 9;
+        seal(&mut bytes);
+        load(&bytes, true).unwrap_err()
+    };
+    assert!(changed(b"value").to_string().contains("state hash"));
+    assert!(matches!(changed(&snapshot(&store)[..30]), BackupError::Newer { found: 9, .. }));
+}
+
+#[test]
+fn snapshots_of_etcd_convert_to_both_formats() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("converted");
+    for version in ["3.4", "3.5", "3.6"] {
+        let source = format!("{}/tests/etcd-snapshots/{version}.db", env!("CARGO_MANIFEST_DIR"));
+        let backup = Backup::read(source.as_ref()).unwrap();
+        for target in [Target::Kvd, Target::Etcd { root_password: None }] {
+            convert(&backup, &file, &target).unwrap();
+            assert_eq!(Backup::read(&file).unwrap().store.checkpoint(), backup.store.checkpoint());
+        }
+        let etcd = |password: &str| Target::Etcd { root_password: Some(Secret(password.to_owned())) };
+        let error = convert(&backup, &file, &etcd(&"p".repeat(73))).err().unwrap();
+        assert!(error.to_string().contains("73 bytes (expected 1 to 72)"), "{error}");
+        convert(&backup, &file, &etcd("new")).unwrap();
+        let in_etcd = load(&changed_by_etcd(fs::read(&file).unwrap()), true).unwrap();
+        assert!(bcrypt::verify(in_etcd.store.access().find(ROOT).unwrap().1.unwrap(), "new"));
+        assert_eq!(Backup::read(&file).unwrap().store.access(), backup.store.access());
+    }
+}
