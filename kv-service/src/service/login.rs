@@ -266,7 +266,9 @@ impl Service {
     pub(super) fn change_access(self: &Arc<Self>, change: AccessChange, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         spawn(async move {
-            let Some(change) = service.logins.hash_password(change).await else {
+            let is_stored = service.cluster_version() >= Some(VERSION_3);
+            let bcrypt_cost = service.parts.settings.bcrypt_cost.filter(|_| is_stored);
+            let Some(change) = service.logins.hash_password(change, bcrypt_cost).await else {
                 return reply.send(service.refused(Refusal::Busy));
             };
             let command =
@@ -369,14 +371,20 @@ impl Logins {
     }
 
     /// Replaces the password in a change with its hash. Returns `None` if too many changes wait.
-    async fn hash_password(&self, change: AccessChange) -> Option<AccessChange<PasswordHash>> {
+    async fn hash_password(
+        &self,
+        change: AccessChange,
+        bcrypt_cost: Option<u8>,
+    ) -> Option<AccessChange<PasswordHash>> {
         let turn = match change {
             AccessChange::AddUser { password: Some(_), .. } | AccessChange::SetPassword { .. } => {
                 Some(self.queue.join(Client::ADMINISTRATOR).await.ok()?)
             }
             _ => None,
         };
-        let hashed = tokio::task::spawn_blocking(|| (change.map_password(|password| hash(&password)), turn));
+        let hashed = tokio::task::spawn_blocking(move || {
+            (change.map_password(|password| hash(&password, bcrypt_cost)), turn)
+        });
         Some(hashed.await.ok()?.0)
     }
 
@@ -457,8 +465,8 @@ mod tests {
         let logins = Logins::default();
         let _waiting: Vec<_> = (0..100).map(|_| logins.queue.join(Client::ADMINISTRATOR)).collect();
         let change = AccessChange::SetPassword { name: "ann".to_owned(), password: Secret(String::new()) };
-        assert!(logins.hash_password(change).await.is_none());
-        assert!(logins.hash_password(AccessChange::Enable).await.is_some());
+        assert!(logins.hash_password(change, None).await.is_none());
+        assert!(logins.hash_password(AccessChange::Enable, None).await.is_some());
     }
 
     #[test]
@@ -475,7 +483,7 @@ mod tests {
         let (access, password) = (access_with_user("ann").0, Secret(String::new()));
         for name in ["ann", "unknown"] {
             let (user, found) = hash_of(&access, name);
-            assert_eq!((user, found.hash.iterations), (UserId::NONE, hash(&password).iterations));
+            assert_eq!((user, found.hash.iterations), (UserId::NONE, hash(&password, None).iterations));
             assert!(!verify(&found, &password));
         }
     }

@@ -307,7 +307,7 @@ const TABLE: &[Group] = &[
         Ignored("kvd does not connect to its own client port"),
     ),
     (&[("self-signed-cert-validity", Number)], Ignored("kvd creates a new certificate at each start")),
-    (&[("bcrypt-cost", Number)], Ignored("kvd hashes new passwords with PBKDF2")),
+    (&[("bcrypt-cost", Number)], Converted("sets `--bcrypt-cost`; default 10, at most 16")),
     (
         &[
             ("logger", Text),

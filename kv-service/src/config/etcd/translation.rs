@@ -13,6 +13,7 @@ use super::given::Given;
 use super::syntax::{Kind, boolean, duration};
 use super::table::{self, Treatment};
 use crate::config::Url;
+use crate::store::bcrypt;
 
 const DEFAULT_CLIENT: &str = "http://localhost:2379";
 const DEFAULT_QUOTA: i128 = 2 << 30;
@@ -55,12 +56,14 @@ impl Translation {
         own.set("cluster-token", DEFAULT_TOKEN, given.origin("initial-cluster-token"));
         own.enable("etcd-membership", "as in etcd".into());
         own.enable("metrics-without-login", "as in etcd".into());
+        own.enable("etcd-snapshots", "as in etcd".into());
         own.follow_table(given, is_initialised)?;
         own.clients(given)?;
         own.peers(given, is_initialised)?;
         own.times(given)?;
         own.history(given)?;
         own.tokens(given)?;
+        own.passwords(given);
         own.log(given);
         check_feature_gates(given)?;
         Ok(own)
@@ -290,6 +293,21 @@ impl Translation {
         let ttl = ttl.map(parse).transpose()?.filter(|ttl| !ttl.is_zero());
         self.set("token-ttl", format_duration(ttl.unwrap_or(DEFAULT_TOKEN_TTL)), given.origin(flag));
         Ok(())
+    }
+
+    fn passwords(&mut self, given: &Given) {
+        const COST: &str = "bcrypt-cost";
+        let wanted = given.number(COST).unwrap_or(bcrypt::USUAL_COST.into());
+        // etcd replaces a cost that bcrypt does not define by its default.
+        let cost = match wanted {
+            4..=31 => bcrypt::nearest_cost(wanted as u32),
+            _ => bcrypt::USUAL_COST,
+        };
+        if wanted != i128::from(cost) {
+            let (origin, least, most) = (given.origin(COST), bcrypt::LEAST_COST, bcrypt::MOST_COST);
+            self.notes.push(format!("{origin} is {wanted} (expected {least} to {most}): using {cost}"));
+        }
+        self.set(COST, cost, given.origin(COST));
     }
 
     fn log(&mut self, given: &Given) {

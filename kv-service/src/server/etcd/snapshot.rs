@@ -1,12 +1,15 @@
 //! Sends a [backup](crate::store::backup) of the store, to clients of etcd and to `kvctl snapshot save`.
+//!
+//! Only the call `Snapshot` can send etcd's format. `GET /snapshot`, which `kvctl` uses, always sends ours.
 
 use std::io::{self, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::Response;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode};
 use kv_client::etcd::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use raft_core::state_machine::StateMachine;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -14,26 +17,32 @@ use super::ETCD_VERSION;
 use crate::limits::MIN_BACKUP_PART_BYTES;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::requests::Requests;
-use crate::server::rpc::responses::{Answers, Outgoing, in_task};
+use crate::server::rpc::responses::{Answers, Outgoing, in_task, text};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::store::backup::{self, Contents};
+use crate::store::backup::{self, Contents, HASH_BYTES};
 
 /// A backup that another thread writes in parts.
 struct Download {
     length: u64,
+    has_etcd_format: bool,
     parts: mpsc::Receiver<Vec<u8>>,
     writing: JoinHandle<io::Result<()>>,
 }
 
 impl Download {
     /// Starts a backup that contains all writes that were acknowledged before this call.
-    async fn start(api: &Api) -> Result<Self, Status> {
+    async fn start(api: &Api, prefers_etcd_format: bool) -> Result<Self, Status> {
         let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many())?;
-        let frozen = api.service.freeze(api.user).await.map_err(|refusal| errors::refused(&refusal))?;
+        let store =
+            api.service.copy_for_backup(api.user).await.map_err(|refusal| errors::refused(&refusal))?;
+        let has_etcd_format = prefers_etcd_format && store.allows_etcd_format();
         // The closure owns the permit, because its thread keeps running even if the client cancels the call.
-        let measure = move || Ok((Contents::of(frozen)?, permit));
+        let measure = move || match has_etcd_format {
+            true => Ok((Contents::for_etcd(&store, None)?, permit)),
+            false => Ok((Contents::of(store.freeze())?, permit)),
+        };
         let (contents, permit) = joined(spawn_blocking(measure).await).map_err(|error| failed(&error))?;
         let (sender, parts) = mpsc::channel(1);
         let length = contents.length();
@@ -42,7 +51,7 @@ impl Download {
             backup::write(&contents, Sending { part: Vec::new(), sender })
         };
         let writing = spawn_blocking(write);
-        Ok(Self { length, parts, writing })
+        Ok(Self { length, has_etcd_format, parts, writing })
     }
 
     /// Passes each part to `pass`, with the number of bytes that follow it. Waits while the client
@@ -73,17 +82,21 @@ fn failed(error: &io::Error) -> Status {
 /// Answers a `Snapshot` call with the parts of a backup.
 pub(crate) async fn stream(api: Arc<Api>, mut requests: Requests, answers: Answers) -> Result<(), Status> {
     requests.next::<SnapshotRequest>().await?;
-    let pass = |part, remaining_bytes| {
+    let download = Download::start(&api, api.service.parts().settings.etcd_snapshots).await?;
+    // etcd does not count the hash, which is the last part.
+    let uncounted = if download.has_etcd_format { HASH_BYTES } else { 0 };
+    let pass = |part, left: u64| {
+        let remaining_bytes = left.saturating_sub(uncounted);
         let (blob, version) = (Bytes::from(part), ETCD_VERSION.to_owned());
         answers.send(&SnapshotResponse { header: None, remaining_bytes, blob, version });
     };
-    Download::start(&api).await?.pass_on(&answers, pass).await
+    download.pass_on(&answers, pass).await
 }
 
 /// Answers a plain HTTP request with the bytes of a backup. If the state cannot be written, the body is
 /// shorter than its `Content-Length`, so the client detects the failure.
 pub(crate) async fn file(api: &Api) -> Response<Outgoing> {
-    let download = match Download::start(api).await {
+    let download = match Download::start(api, false).await {
         Ok(download) => download,
         Err(status) => return Encoding::Json.failed(&status),
     };
@@ -97,6 +110,17 @@ pub(crate) async fn file(api: &Api) -> Response<Outgoing> {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(CONTENT_LENGTH, length.into());
     response
+}
+
+/// Answers `kvctl doctor` with a JSON list of the users who could not log in to an etcd that restores a snapshot of
+/// this node. The list is empty if the node sends no snapshots for etcd.
+pub(crate) async fn locked_out_users(api: &Api) -> Response<Outgoing> {
+    if api.check_operator().await.is_err() {
+        return text(StatusCode::FORBIDDEN, "only the role root may list the users\n");
+    }
+    let (access, matters) = (api.service.access(), api.service.parts().settings.etcd_snapshots);
+    let names = if matters { access.users_without_bcrypt() } else { Vec::new() };
+    Encoding::Json.whole(serde_json::json!(names).to_string().into())
 }
 
 /// Collects bytes, and sends them in parts.
@@ -115,6 +139,8 @@ impl Sending {
 
 impl Write for Sending {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // A long value takes several parts, because clients limit the length of a message.
+        let bytes = &bytes[..bytes.len().min(MIN_BACKUP_PART_BYTES)];
         self.part.extend_from_slice(bytes);
         if self.part.len() >= MIN_BACKUP_PART_BYTES {
             self.send()?;

@@ -1,4 +1,5 @@
-//! Calculates and checks the hashes of passwords. New passwords use PBKDF2, and those from etcd use bcrypt.
+//! Calculates and checks the hashes of passwords. Those from etcd use bcrypt. New ones use PBKDF2, unless the node has a
+//! cost for bcrypt.
 
 use std::hint::black_box;
 use std::num::NonZeroU32;
@@ -60,8 +61,12 @@ pub(super) fn from_hashed(encoded: &str) -> Option<Secret> {
     bcrypt::parse(text.as_bytes()).map(|_| Secret(format!("{HASHED}{text}")))
 }
 
-pub(super) fn hash(Secret(password): &Secret) -> PasswordHash {
+/// A password that is too long for bcrypt uses PBKDF2 even with a `bcrypt_cost`, so that all its bytes count.
+pub(super) fn hash(Secret(password): &Secret, bcrypt_cost: Option<u8>) -> PasswordHash {
     if let Some(hash) = password.strip_prefix(HASHED).and_then(|text| bcrypt::parse(text.as_bytes())) {
+        return hash;
+    }
+    if let Some(hash) = bcrypt_cost.and_then(|cost| bcrypt::hash(password, cost)) {
         return hash;
     }
     let mut made = PasswordHash { iterations: PASSWORD_HASH_ITERATIONS, salt: rand::random(), hash: [0; 32] };
@@ -76,12 +81,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_password_of_up_to_72_bytes_uses_bcrypt() {
+        for (length, is_bcrypt) in [(1, true), (72, true), (73, false)] {
+            let password = "p".repeat(length);
+            let made = hash(&Secret(password.clone()), Some(4));
+            assert_eq!(bcrypt::text(&made).starts_with("$2a$04$") && bcrypt::is_bcrypt(&made), is_bcrypt);
+            assert!(matches(&made, &password) && !matches(&made, &password[1..]));
+        }
+    }
+
+    #[test]
     fn neither_the_hash_nor_the_password_of_the_decoy_logs_in() {
         let text = "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
         let (hashed, password) =
             (from_hashed(&BASE64_STANDARD.encode(text)).unwrap(), Secret("U*U".to_owned()));
         let mut access = Access::default();
-        access.load_user("ann", Some(hash(&hashed)), Vec::new());
+        access.load_user("ann", Some(hash(&hashed, None)), Vec::new());
         let [ann, unknown] = ["ann", "unknown"].map(|name| hash_of(&access, name).1);
         assert_eq!((ann.decoy.as_ref(), unknown.decoy.as_ref()), (Some(&unknown.hash), Some(&ann.hash)));
         assert!(verify(&ann, &password) && !matches(&ann.hash, &hashed.0) && !verify(&unknown, &password));

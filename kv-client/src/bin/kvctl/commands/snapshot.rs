@@ -45,7 +45,7 @@ pub(crate) async fn snapshot(global: &Global, command: SnapshotCommand) -> Resul
     let connector = connector(&global.tls)?;
     let mut last_error = None;
     for endpoint in &global.endpoints {
-        match request(&*connector, global, endpoint).await {
+        match request(&*connector, global, endpoint, "/snapshot").await {
             Ok(response) => return save(response, &file).await.with_context(|| file.display().to_string()),
             Err(error) => last_error = Some(error.context(endpoint.clone())),
         }
@@ -53,14 +53,34 @@ pub(crate) async fn snapshot(global: &Global, command: SnapshotCommand) -> Resul
     Err(last_error.context("there is no endpoint")?)
 }
 
-/// Requests the backup from a node.
-async fn request(connector: &dyn Connector, global: &Global, endpoint: &str) -> Result<Response<Incoming>> {
+/// Returns the users who could not log in to an etcd that restores a snapshot of the node at `endpoint`. Returns
+/// `None` if the node does not tell: it is down or has an older program, or the user is not root.
+pub(crate) async fn locked_out_users(global: &Global, endpoint: &str) -> Option<Vec<String>> {
+    let ask = async {
+        let connector = connector(&global.tls).ok()?;
+        let mut response = request(&*connector, global, endpoint, "/snapshot/locked-out-users").await.ok()?;
+        let mut list = Vec::new();
+        while let Some(part) = next(&mut response).await.ok()? {
+            list.extend(part);
+        }
+        serde_json::from_slice(&list).ok()
+    };
+    timeout(global.timeout, ask).await.ok()?
+}
+
+/// Requests a page from a node.
+async fn request(
+    connector: &dyn Connector,
+    global: &Global,
+    endpoint: &str,
+    path: &str,
+) -> Result<Response<Incoming>> {
     let stream =
         timeout(global.timeout, connector.connect(endpoint)).await.context("cannot connect in time")??;
     let (mut requests, connection) = http1::handshake(TokioIo::new(stream)).await?;
     // The connection's task ends when the response has been read or dropped.
     tokio::spawn(connection);
-    let mut request = Request::get("/snapshot").header(HOST, endpoint);
+    let mut request = Request::get(path).header(HOST, endpoint);
     if let Some(Credentials::Password { user, password }) = &global.login.credentials {
         let login = BASE64_STANDARD.encode(format!("{user}:{}", password.0));
         request = request.header(AUTHORIZATION, format!("Basic {login}"));
