@@ -10,6 +10,7 @@ use crate::archive::{self, Location};
 use crate::membership::Profile;
 use crate::replica::remedies::Mode;
 use crate::service::RequestLimits;
+use crate::store::bcrypt::{LEAST_COST, MOST_COST, nearest_cost};
 
 const MOST_THREADS: u64 = 1024;
 
@@ -56,6 +57,13 @@ pub struct ExtraSettings {
     /// Time for which each moment can be restored from --backup-to [default: 3d]
     #[arg(long, env = "KV_BACKUP_RETENTION", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub backup_retention: Option<Duration>,
+    /// Hash new passwords of up to 72 bytes with bcrypt at this cost, from 4 to 16, so that they also work in etcd
+    /// [default: PBKDF2]
+    #[arg(long, env = "KV_BCRYPT_COST", value_name = "COST")]
+    pub bcrypt_cost: Option<u32>,
+    /// Answer etcdctl snapshot save with a file in the format of etcd, from cluster version 4 on
+    #[arg(long, env = "KV_ETCD_SNAPSHOTS")]
+    pub etcd_snapshots: bool,
     /// The permissions of Unix sockets. Without them, the umask of the process applies.
     #[arg(skip)]
     pub socket_mode: Option<u32>,
@@ -130,6 +138,9 @@ impl ExtraSettings {
             if let Some(value) = value.filter(|value| !(1..=most).contains(value)) {
                 return Err(format!("--{flag} is {value} (expected 1 to {most})"));
             }
+        }
+        if let Some(cost) = self.bcrypt_cost.filter(|cost| *cost != u32::from(nearest_cost(*cost))) {
+            return Err(format!("--bcrypt-cost is {cost} (expected {LEAST_COST} to {MOST_COST})"));
         }
         let zeros = [
             ("max-txn-ops", self.max_txn_ops == Some(0)),

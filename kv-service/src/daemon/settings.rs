@@ -8,11 +8,14 @@ use super::descriptors::Connections;
 use crate::config::ExtraSettings;
 use crate::server::{Monitoring, Policy, Server, ServerContext, Tokens};
 use crate::service::Settings;
+use crate::store::bcrypt;
 
-pub(super) const fn of_service(extra: &ExtraSettings) -> Settings {
+pub(super) fn of_service(extra: &ExtraSettings) -> Settings {
     Settings {
         watch_progress_interval: extra.watch_progress_interval,
         history_revisions: extra.history_revisions,
+        etcd_snapshots: extra.etcd_snapshots,
+        bcrypt_cost: extra.bcrypt_cost.map(bcrypt::nearest_cost),
     }
 }
 

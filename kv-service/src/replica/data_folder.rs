@@ -61,7 +61,7 @@ pub use error::FolderError;
 pub(crate) use format::{FORMAT, stated_formats};
 pub(crate) use recoveries::superseded_file;
 
-const LOCK: &str = "LOCK";
+pub(crate) const LOCK: &str = "LOCK";
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAPSHOTS: &str = "snap";
 

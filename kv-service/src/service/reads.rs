@@ -14,8 +14,6 @@ use kv_client::protocol::{Answer, Consistency, Reason, Refusal};
 use raft_core::configuration::Configuration;
 use raft_core::error::ReadError;
 use raft_core::node::{self, Submitted};
-use raft_core::snapshot::SnapshotView;
-use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, LogIndex};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -258,22 +256,22 @@ impl Service {
         });
     }
 
-    /// Returns a view of the whole store, which contains all writes that were acknowledged before
+    /// Returns a copy of the store for a backup, which contains all writes that were acknowledged before
     /// this call.
     ///
     /// # Errors
     /// The user does not have all permissions, or the linearizable read has failed.
-    pub(crate) async fn freeze(&self, user: UserId) -> Result<Box<dyn SnapshotView>, Refusal> {
+    pub(crate) async fn copy_for_backup(&self, user: UserId) -> Result<Store, Refusal> {
         let copy = move |store: &Store| store.access().rights(user)?.everything().map(|()| store.clone());
         let copied = self.parts.node.read(node::Consistency::Linearizable, copy).await;
         let mut copy = copied.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)?;
         // The copy gets a new signing secret, so that a reader of the backup cannot create tokens for
         // this cluster. That step copies all users and roles.
-        let frozen = self.workers().run(async move {
+        let copy = self.workers().run(async move {
             copy.replace_secret();
-            copy.freeze()
+            copy
         });
-        frozen.await.ok_or(Refusal::NotApplied(Reason::Stopping))
+        copy.await.ok_or(Refusal::NotApplied(Reason::Stopping))
     }
 
     /// Returns a copy of the store, in constant time. The copy does not change.

@@ -9,4 +9,8 @@ pub(crate) struct Settings {
     pub(crate) watch_progress_interval: Option<Duration>,
     /// The number of earlier revisions that a regular compaction keeps.
     pub(crate) history_revisions: Option<u64>,
+    /// Whether the call `Snapshot` sends etcd's format.
+    pub(crate) etcd_snapshots: bool,
+    /// The cost with which bcrypt hashes new passwords. Without it, they use PBKDF2.
+    pub(crate) bcrypt_cost: Option<u8>,
 }

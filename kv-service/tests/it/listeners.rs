@@ -135,7 +135,7 @@ async fn the_port_for_metrics_needs_no_login_serves_no_data_and_survives_idle_co
     cluster.nodes[0].start_with_descriptors(128);
     ready(&TcpConnector, &metrics).await;
     assert!(client([metrics.as_str()]).get("key").await.unwrap_err().to_string().contains("only metrics"));
-    for path in ["/snapshot", "/ui", "/ui/cluster"] {
+    for path in ["/snapshot", "/snapshot/locked-out-users", "/ui", "/ui/cluster"] {
         assert_eq!(status(&TcpConnector, &metrics, path, "").await, 404, "{path}");
     }
     for (path, _) in calls() {

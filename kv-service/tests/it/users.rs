@@ -193,6 +193,7 @@ async fn pages_need_a_user_except_for_the_health_of_the_node() {
         ("/ui", Some("ann"), 200),
         ("/snapshot", Some("ann"), 403),
         ("/snapshot", Some("root"), 200),
+        ("/snapshot/locked-out-users", Some("ann"), 403),
         ("/metrics", Some("bob"), 401),
     ] {
         let page = get(address, path, user).await;

@@ -30,6 +30,7 @@ use crate::limits::FAILED_STEP_BACKOFF;
 use crate::server::rpc::call::{Call, unexpected};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
+use crate::store::backup::etcd::access::etcd_permission;
 use crate::store::{Access, Rights};
 
 pub(crate) async fn authenticate(
@@ -240,13 +241,13 @@ pub(crate) async fn role(mut call: Call, request: AuthRoleGetRequest) -> Result<
     if request.role == ROOT {
         call.api.check_operator().await?;
         let everything = Permission { read: true, write: true, ..Permission::default() };
-        return Ok(AuthRoleGetResponse { header, perm: vec![theirs(everything)] });
+        return Ok(AuthRoleGetResponse { header, perm: vec![etcd_permission(everything)] });
     }
     let Some((_, permissions)) = list.roles.into_iter().find(|(name, _)| *name == request.role) else {
         call.api.check_operator().await?;
         return Err(errors::access(AccessError::RoleUnknown));
     };
-    Ok(AuthRoleGetResponse { header, perm: permissions.into_iter().map(theirs).collect() })
+    Ok(AuthRoleGetResponse { header, perm: permissions.into_iter().map(etcd_permission).collect() })
 }
 
 pub(crate) async fn permit(
@@ -287,23 +288,6 @@ fn range(key: &[u8], end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     }
 }
 
-/// Converts a permission of the store to one of etcd. For the key range, this is the inverse of [`range`].
-fn theirs(permission: Permission) -> authpb::Permission {
-    let Permission { start, end, read, write } = permission;
-    let kind = match (read, write) {
-        (true, true) => authpb::permission::Type::Readwrite,
-        (false, true) => authpb::permission::Type::Write,
-        _ => authpb::permission::Type::Read,
-    };
-    let is_one_key = end.strip_suffix(&[0]).is_some_and(|key| key == start);
-    let bound = |key: Vec<u8>| if key.is_empty() { vec![0] } else { key };
-    authpb::Permission {
-        perm_type: kind.into(),
-        key: bound(start).into(),
-        range_end: if is_one_key { Vec::new() } else { bound(end) }.into(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -312,7 +296,7 @@ mod tests {
     fn permissions_are_shown_as_clients_of_etcd_have_granted_them() {
         for (key, end) in [(&b"a"[..], &b""[..]), (b"a", b"b"), (b"a", b"\0"), (b"\0", b"\0")] {
             let (start, bound) = range(key, end);
-            let shown = theirs(Permission { start, end: bound, read: true, write: false });
+            let shown = etcd_permission(Permission { start, end: bound, read: true, write: false });
             assert_eq!((&shown.key[..], &shown.range_end[..]), (key, end));
         }
     }

@@ -36,6 +36,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
         }
         "/metrics" => metrics(&api, request.headers()).await,
         "/snapshot" => snapshot::file(&api).await,
+        "/snapshot/locked-out-users" => snapshot::locked_out_users(&api).await,
         path if path == "/ui" || path.starts_with("/ui/") => ui::answer(&api, path).await,
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }

@@ -14,6 +14,7 @@ use kv_client::{Client, Expect, NodeError, Problem};
 use tokio::time::{Instant, sleep};
 
 use super::upgrade::Trial;
+use super::snapshot::locked_out_users;
 use crate::diagnosis;
 use crate::diagnosis::{Asked, ask_all, check_login};
 use crate::exit::Kind;
@@ -93,6 +94,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let own_clock_ms = asked_at..now();
     let remedy = diagnosis::remedy(&after);
     let mut findings = unreachable(&after);
+    let answering = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
     let nodes = pairs(before, after, &own_clock_ms);
     if !nodes.iter().any(|node| node.after.role == Role::Leader) {
         println!("The cluster has no leader: {remedy}\n");
@@ -102,6 +104,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
         println!("{}\n", printable(&trial.to_string()));
     }
     findings.extend(examine(&nodes));
+    findings.extend(passwords(global, answering).await);
     for finding in &findings {
         println!("{finding}\n");
     }
@@ -110,6 +113,16 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
         return Ok(0);
     }
     Ok(Kind::Other.into())
+}
+
+/// Names the users whose passwords would not work after a move to etcd.
+async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding> {
+    let users = locked_out_users(global, &endpoint?).await.filter(|users| !users.is_empty())?;
+    Some(Finding {
+        node: None,
+        problem: format!("the passwords of these users would not work in etcd: {}", users.join(", ")),
+        remedy: "Set them again with kvctl user passwd, with at most 72 bytes. etcd checks only bcrypt hashes.",
+    })
 }
 
 fn unreachable(asked: &[Asked]) -> Vec<Finding> {
