@@ -1,4 +1,4 @@
-"""Moves a running API server of Kubernetes from a real etcd to kvd, behind a proxy."""
+"""Moves a running API server of Kubernetes from a real etcd to kvd and back, behind a proxy."""
 
 import contextlib
 import http.client
@@ -12,7 +12,7 @@ import threading
 from etcd_cluster import answers
 from etcd_json import Server, until
 from kubernetes import TOKEN, ControlPlane
-from switching import ALL_KEYS, Import, Site
+from switching import ALL_KEYS, Import, Site, address
 
 # The API server serves watches of the first kind from its cache, and ends them if it must list the objects again.
 # Watches of the second kind go to the store, and its objects have leases.
@@ -103,6 +103,11 @@ def api_server(site, stores):
     return plane
 
 
+def stored(server):
+    """All keys, whose revisions are the resource versions."""
+    return Server(server).call("kv/range", ALL_KEYS)[0]["kvs"]
+
+
 def change(watches, phase):
     for watched in watches:
         watched.change(phase)
@@ -129,17 +134,33 @@ with Site() as site:
     for kind in KINDS:
         Server(old).call("kv/deleterange", {"key": f"/registry/{kind}/default/saved-1".encode()})
     moving.finish()
-    assert (
-        Server(old).call("kv/range", ALL_KEYS)[0]["kvs"]
-        == Server(new[0]).call("kv/range", ALL_KEYS)[0]["kvs"]
-    )
+    assert stored(old) == stored(new[0])
     proxy.target = new[0]
     for watched in watches:
         del before[watched.expect("DELETED", {"name": "saved-1"})]
 
     # A second API server has no cache from etcd.
-    after = versions(api_server(site, new))
+    second = api_server(site, new)
+    after = versions(second)
+    second.processes[0].kill()
     assert len(before) > 100 and before.items() <= after.items(), before.items() - after.items()
     change(watches, "switched")
     assert Server(new[0]).revision() > Server(old).revision()
+
+    # The way back. The watches get the deletion from the history in the snapshot.
+    before = versions(plane)
+    proxy.pause()
+    for kind in KINDS:
+        Server(new[0]).call("kv/deleterange", {"key": f"/registry/{kind}/default/saved-2".encode()})
+    site.save(new[0])
+    back = address(site.restore_etcd())
+    until("etcd answers", lambda: answers(back))
+    assert stored(back) == stored(new[0])
+    proxy.target = back
+    for watched in watches:
+        del before[watched.expect("DELETED", {"name": "saved-2"})]
+    after = versions(plane)
+    assert before.items() <= after.items(), before.items() - after.items()
+    change(watches, "returned")
+    assert Server(back).revision() > Server(new[0]).revision()
     print(f"{len(before)} objects have kept their resource versions")

@@ -64,6 +64,7 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=1000, help="the size of the snapshot")
     parser.add_argument("--value-bytes", type=int, default=1800, help="at most 1 MiB")
     parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--converted", action="store_true", help="let kvd write the snapshot")
     options = parser.parse_args()
     with Site() as kept:
         with Site() as site, ThreadPoolExecutor() as pool:
@@ -71,7 +72,9 @@ def main() -> None:
             list(pool.map(lambda _: fill(etcd, options.megabytes * 10**6, options.value_bytes), range(3)))
             keys = count(etcd)
             kept.save(etcd)
-        file = kept.folder / "etcd.db"
+        if options.converted:
+            kept.run("kvd snapshot convert etcd.db converted.db --to etcd", {})
+        file = kept.folder / ("converted.db" if options.converted else "etcd.db")
         print(f"{file.stat().st_size / 1e6:.0f} MB, {keys} keys")
         for _ in range(options.runs):
             measure(str(file), "etcdutl", "etcd", keys)

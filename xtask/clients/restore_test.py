@@ -6,6 +6,7 @@ import json
 import os
 import random
 import subprocess
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -13,7 +14,7 @@ import nodes
 from etcd_cluster import answers
 from etcd_json import Server, Watch, encode, until
 from random_requests import KEYS, Requests
-from switching import ALL_KEYS, Import, Site, address, manual
+from switching import ALL_KEYS, Import, Site, address
 
 PASSWORDS = {"root": "secret", "ann": "pässword", "bob": "b" * 72}
 
@@ -102,17 +103,22 @@ def restored(site, etcd, count):
     return cluster
 
 
+def compact(servers, requests):
+    """Compacts at a random revision. etcd 3.5.16 crashes after a compaction at a revision that changes a key twice."""
+    pairs = [event["kv"] for event in events(servers[0], requests.compacted + 1, requests.revision)]
+    changes = Counter((int(pair["mod_revision"]), pair["key"]) for pair in pairs)
+    unsafe = {at for (at, _), count in changes.items() if count > 1}
+    requests.compacted = requests.random.choice(sorted({at for at, _ in changes} - unsafe))
+    for server in servers:
+        call(server, "kv/compaction", {"revision": requests.compacted, "physical": True})
+
+
 def random_history(site, seed):
     etcd, requests = Server(site.etcd("--bcrypt-cost=4")), Requests(random.Random(seed))
     add_users(etcd, requests.random)
     write(etcd, requests, 50)
     if seed % 10:
-        # etcd 3.5.16 crashes after a compaction at a revision that changes a key twice.
-        pairs = [event["kv"] for event in events(etcd, 2, requests.revision)]
-        changes = [(int(pair["mod_revision"]), pair["key"]) for pair in pairs]
-        unsafe = {change[0] for change in changes if changes.count(change) > 1}
-        requests.compacted = requests.random.choice([at for at, _ in changes if at not in unsafe])
-        call(etcd, "kv/compaction", {"revision": requests.compacted, "physical": True})
+        compact([etcd], requests)
     write(etcd, requests, 10)
     [new] = restored(site, etcd, 1)
     saved = requests.revision
@@ -123,7 +129,7 @@ def random_history(site, seed):
     write(etcd, requests, 20)
     assert "warning" not in (said := moving.finish()), said
     compare(etcd, Server(new), range(saved, requests.revision + 1), requests)
-    compare_users(site, etcd)
+    restore_users(site, etcd)
 
 
 def add_users(etcd, chance):
@@ -142,25 +148,33 @@ def add_users(etcd, chance):
     call(etcd, "auth/user/grant", {"user": "certified", "role": chance.choice(["ann", "bob"])})
 
 
-def compare_users(site, etcd):
-    def log_in(server, name):
-        return call(server, "auth/authenticate", {"name": name, "password": PASSWORDS[name]})["token"]
+def log_in(server, name, passwords=PASSWORDS):
+    return call(server, "auth/authenticate", {"name": name, "password": passwords[name]})["token"]
 
+
+def wait_for_root(address):
     def is_ready():
         with contextlib.suppress(OSError, AssertionError):
-            return log_in(Server(new), "root")
+            return log_in(Server(address), "root")
 
+    until("root can log in", is_ready)
+
+
+def restore_users(site, etcd):
     call(etcd, "auth/enable", {})
     site.save(etcd.address, "--user root:secret")
     [new] = site.restore(1)
-    until("root can log in", is_ready)
-    servers = Server(new), etcd
+    wait_for_root(new)
+    compare_users((Server(new), etcd))
+
+
+def compare_users(servers, passwords=PASSWORDS):
     lists = [("auth/user/list", {}), ("auth/role/list", {})]
     lists += [("auth/user/get", {"name": name}) for name in [*PASSWORDS, "certified"]]
     lists += [("auth/role/get", {"role": name}) for name in ("ann", "bob")]
     uses = [(path, {"key": key}) for path in ("kv/put", "kv/range") for key in KEYS]
     for name, calls in ("root", lists), ("ann", uses), ("bob", uses), (None, uses):
-        tokens = {server: name and log_in(server, name) for server in servers}
+        tokens = {server: name and log_in(server, name, passwords) for server in servers}
         for path, request in calls:
             ours, theirs = (attempt(server, path, request, tokens[server]) for server in servers)
             assert ours == theirs, (name, path, request, ours, theirs)
@@ -183,13 +197,7 @@ def restored_by_etcd(site):
     etcd = Server(site.etcd())
     transact(etcd, put(b"a"))
     site.save(etcd.address)
-    [member] = site.members(1)
-    [[restore, _], _] = manual("Follow etcd")
-    restore = restore.replace("kvd", "etcdutl").replace(
-        "--hold-leases 10m", "--bump-revision 100 --mark-compacted"
-    )
-    site.run(restore, member)
-    site.start("etcd --heartbeat-interval=20 --election-timeout=100", member)
+    member = site.restore_etcd("--bump-revision 100 --mark-compacted")
     until("etcd answers", lambda: answers(address(member)))
     etcd = Server(address(member))
     [new] = restored(site, etcd, 1)
@@ -247,16 +255,22 @@ def failures(site):
     compare(etcd, Server(new[0]), [2, 27, requests.revision], requests)
 
 
-parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="the first seed")
-parser.add_argument("--rounds", type=int, default=1, help="the number of histories")
-options = parser.parse_args()
-for number in range(options.seed, options.seed + options.rounds):
-    print(f"seed {number}", flush=True)
-    with Site() as place:
-        random_history(place, number)
-# etcd 3.4 has neither AuthStatus nor etcdutl.
-if "Version: 3.4." not in subprocess.check_output(["etcd", "--version"], text=True):
-    for scenario in long_keys_and_values, restored_by_etcd, failures:
+def seeds(description):
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="the first seed")
+    parser.add_argument("--rounds", type=int, default=1, help="the number of histories")
+    options = parser.parse_args()
+    for seed in range(options.seed, options.seed + options.rounds):
+        print(f"seed {seed}", flush=True)
+        yield seed
+
+
+if __name__ == "__main__":
+    for number in seeds(__doc__):
         with Site() as place:
-            scenario(place)
+            random_history(place, number)
+    # etcd 3.4 has neither AuthStatus nor etcdutl.
+    if "Version: 3.4." not in subprocess.check_output(["etcd", "--version"], text=True):
+        for scenario in long_keys_and_values, restored_by_etcd, failures:
+            with Site() as place:
+                scenario(place)

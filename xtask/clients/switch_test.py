@@ -12,10 +12,6 @@ def keys(server):
     return Server(server).call("kv/range", ALL_KEYS)[0].get("kvs", [])
 
 
-def values(server):
-    return {pair["key"]: pair["value"] for pair in keys(server)}
-
-
 class Machine:
     """A member with its own program `etcd`. This class takes the place of systemd."""
 
@@ -65,18 +61,23 @@ with Site() as site:
     expected = {member["ETCD_NAME"]: [member["ETCD_ADVERTISE_CLIENT_URLS"]] for member in members}
     assert {member["name"]: member["clientURLs"] for member in listed} == expected
 
-    [[command]], empty = manual("Go back to etcd"), site.etcd()
-    site.start(command, {"NEW": servers[0], "EMPTY": empty})
-    until("etcd has the keys", lambda: values(empty) == values(servers[0]))
-    site.run("etcdctl del a", client)
-    until("etcd has the change", lambda: values(empty) == values(servers[0]))
+    written, (before, on_each) = keys(servers[0]), manual("Go back to etcd")
+    for command in before:
+        site.run(command, client)
+    for machine in machines:
+        for command in on_each:
+            machine.run(command)
+    until("etcd answers again", lambda: all(map(answers, servers)))
+    assert len(written) == 3 and all(keys(server) == written for server in servers)
+    assert all(os.path.isdir(f"{member['ETCD_DATA_DIR']}/member") for member in members)
+    site.run("etcdctl put d back", client)
+    assert [Server(server).revision() for server in servers] == [6, 6, 6]
 
     for machine in machines:
         machine.run("systemctl stop etcd")
     for machine in machines:
         machine.run('rm -r "$ETCD_DATA_DIR"')
         machine.run('mv "$ETCD_DATA_DIR.old" "$ETCD_DATA_DIR"')
-        machine.run('mv "$(command -v etcd).old" "$(command -v etcd)"')
         machine.run("systemctl start --no-block etcd")
     until("the old etcd answers", lambda: all(map(answers, servers)))
     assert keys(servers[0]) == saved

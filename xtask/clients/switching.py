@@ -20,6 +20,7 @@ free_address: Any = nodes.free_address
 
 MANUAL = pathlib.Path(__file__).resolve().parents[2] / "docs/etcd.md"
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
+BBOLT_MAGIC = 0xED0CDAED.to_bytes(4, "little")
 
 Variables = dict[str, str]
 
@@ -77,7 +78,14 @@ class Site(contextlib.ExitStack):
         return address(member)
 
     def save(self, server: str, flags: str = "") -> None:
-        self.run(f"etcdctl --endpoints {server} {flags} snapshot save etcd.db", {})
+        """Saves a snapshot in etcd's format. A restored kvd sends that format once its cluster version has risen."""
+
+        def is_saved() -> bool:
+            self.run(f"etcdctl --endpoints {server} {flags} snapshot save etcd.db", {})
+            with open(self.folder / "etcd.db", "rb") as file:
+                return file.read(20).endswith(BBOLT_MAGIC)
+
+        until("the snapshot has the format of etcd", is_saved)
 
     def restore(self, count: int) -> dict[str, subprocess.Popen[str]]:
         """Starts a cluster of kvd from the saved snapshot. Returns the processes by their addresses."""
@@ -85,6 +93,14 @@ class Site(contextlib.ExitStack):
         for member in members:
             self.run(restore, member)
         return {address(member): self.start(start, member) for member in members}
+
+    def restore_etcd(self, flags: str = "") -> Variables:
+        """Starts etcd with one member from the saved snapshot. Returns its settings."""
+        [member], [[restore, _], _] = self.members(1), manual("Follow etcd")
+        self.run("etcdutl snapshot status etcd.db", {})
+        self.run(restore.replace("kvd", "etcdutl").replace("--hold-leases 10m", flags), member)
+        self.start("etcd --heartbeat-interval=20 --election-timeout=100", member)
+        return member
 
 
 class Import:

@@ -53,7 +53,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 19] = [
+const CLIENTS: [Client; 20] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -68,6 +68,7 @@ const CLIENTS: [Client; 19] = [
     Client { name: "variables", program: "variables_test.py", needs: &["etcd-3.5"] },
     Client { name: "restore", program: "restore_test.py", needs: &["etcd-3.5"] },
     Client { name: "restore-3.4", program: "restore_test.py", needs: &["etcd-3.4-server"] },
+    Client { name: "way-back", program: "way_back_test.py", needs: &["etcd-newest", "etcd-3.5"] },
     Client { name: "switch", program: "switch_test.py", needs: &["etcd-3.5"] },
     Client {
         name: "kubernetes-switch",
@@ -105,7 +106,7 @@ impl ClientArgs {
         let options = match client.name {
             "comparison" => vec![format!("--seconds={}", self.seconds)],
             "comparison-grpc" => vec![format!("--seconds={}", self.grpc_seconds()), "--grpc".to_owned()],
-            "administration" => Vec::new(),
+            "administration" | "way-back" => Vec::new(),
             _ => return Vec::new(),
         };
         let seed = self.seed.iter().map(|seed| format!("--seed={seed}"));
