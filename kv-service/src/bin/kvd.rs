@@ -13,7 +13,7 @@ use kv_client::escape::printable;
 use kv_client::input::password;
 use kv_client::input::text::first_line;
 use kv_client::manual;
-use kv_service::backup::{self, Backup, BackupError, NewNode, RestoreOptions, Target};
+use kv_service::backup::{self, Backup, BackupError, Conversion, NewNode, RestoreOptions};
 use kv_service::config::{
     BackupFormat, Cli, Command, ConvertArgs, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings,
     SnapshotCommand,
@@ -200,17 +200,17 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
 }
 
 fn convert(backup: &Backup, args: &ConvertArgs) -> Result<(), Box<dyn Error>> {
-    let target = match args.to {
+    let conversion = match args.to {
         BackupFormat::Etcd if backup.needs_root_password() => {
             eprintln!(
                 "\netcd cannot check the password of root, so root needs a new one. It applies only in etcd."
             );
-            Target::Etcd { root_password: Some(password::new(ROOT)?) }
+            Conversion::ToEtcd { root_password: Some(password::new(ROOT)?) }
         }
-        BackupFormat::Etcd => Target::Etcd { root_password: None },
-        _ => Target::Kvd,
+        BackupFormat::Etcd => Conversion::ToEtcd { root_password: None },
+        _ => Conversion::ToKvd,
     };
-    println!("\n{}", backup::convert(backup, &args.output, &target)?);
+    println!("\n{}", backup::convert(backup, &args.output, &conversion)?);
     Ok(())
 }
 

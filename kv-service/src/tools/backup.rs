@@ -21,7 +21,7 @@ use crate::replica::data_folder::FolderError;
 
 #[doc(hidden)]
 pub use continuous::ContinuousBackup;
-pub use convert::{Target, convert};
+pub use convert::{Conversion, convert};
 pub use file::Backup;
 pub use options::RestoreOptions;
 pub use restore::{NewNode, Restored, restore, restore_with};

@@ -23,6 +23,7 @@ mod store;
 mod streams;
 mod tools;
 mod watches;
+mod way_back;
 mod wide;
 
 use client::{Failed, Grpc};

@@ -17,6 +17,7 @@ use kv_client::protocol::{
     Credentials, HelloRefusal, PREAMBLE, ServerHello, Welcome, decode_head, encode_head,
 };
 use kv_client::{Client, FRAME_LIMITS, Options};
+use kv_service::backup::{Backup, Conversion, convert};
 use raft_net::frame::FrameDecoder;
 use raft_net::handshake::ProtocolRange;
 use tempfile::TempDir;
@@ -164,13 +165,34 @@ impl Drop for Fixture {
     }
 }
 
+fn archives() -> Vec<String> {
+    let files = fs::read_dir(fixtures()).expect("the folder exists").flatten();
+    let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
+    let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
+    assert!(names.len() >= 16, "{names:?}");
+    names
+}
+
+#[test]
+fn the_data_of_each_release_converts_to_both_formats() {
+    for name in archives() {
+        let fixture = Fixture::unpack(&name);
+        let source = fixture.path(if fixture.path("backup").exists() { "backup" } else { "n1" });
+        let backup = Backup::read(&source).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let expected = fixture.text("expected.jsonl").unwrap();
+        assert_eq!(backup.store().keys().count(), expected.lines().count(), "{name}");
+        let root_password = backup.needs_root_password().then(|| Secret("new".to_owned()));
+        for conversion in [Conversion::ToKvd, Conversion::ToEtcd { root_password }] {
+            convert(&backup, &fixture.path("converted"), &conversion).unwrap();
+            let copy = Backup::read(&fixture.path("converted")).unwrap();
+            assert_eq!(copy.store().checkpoint(), backup.store().checkpoint(), "{name}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn the_data_of_each_release_opens_and_accepts_writes() {
-    let files =
-        fs::read_dir(fixtures()).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
-    let names: Vec<_> = files.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 16, "{names:?}");
-    for name in names {
+    for name in archives() {
         let mut fixture = Fixture::unpack(&name);
         if fixture.path("backup").exists() {
             run(&mut fixture.kvd(&["snapshot", "restore", "backup"], 1)).succeeds();

@@ -27,11 +27,11 @@ const ETCD_QUOTA: u64 = 2 * GIB;
 /// The format to which [`convert`] converts.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum Target {
+pub enum Conversion {
     /// The format of `kvctl snapshot save`.
-    Kvd,
+    ToKvd,
     /// A snapshot that both `etcdutl` and `kvd` restore.
-    Etcd {
+    ToEtcd {
         /// A new password of `root`, which applies only in etcd. See [`Backup::needs_root_password`].
         root_password: Option<Secret>,
     },
@@ -54,23 +54,23 @@ impl Backup {
 pub fn convert(
     backup: &Backup,
     path: &Path,
-    target: &Target,
+    conversion: &Conversion,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
     let failed = |source| BackupError::Output { path: path.to_owned(), source };
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     check_path(backup.path(), path, &folder.canonicalize().map_err(failed)?)?;
-    let contents = match target {
-        Target::Kvd => Contents::of(backup.store.freeze()),
-        Target::Etcd { root_password } => {
+    let contents = match conversion {
+        Conversion::ToKvd => Contents::of(backup.store.freeze()),
+        Conversion::ToEtcd { root_password } => {
             Contents::for_etcd(&backup.store, root_hash(backup, root_password.as_ref())?)
         }
     };
     let contents = contents.map_err(failed)?;
     write_file(&contents, path, folder).map_err(failed)?;
     let (name, length) = (printable(&path.to_string_lossy()).into_owned(), contents.length());
-    Ok(match target {
-        Target::Kvd => format!("{name}: written as a backup of kvd, with {length} bytes"),
-        Target::Etcd { root_password } => format!(
+    Ok(match conversion {
+        Conversion::ToKvd => format!("{name}: written as a backup of kvd, with {length} bytes"),
+        Conversion::ToEtcd { root_password } => format!(
             "{name}: written as a snapshot of etcd, with {length} bytes\n\n{}",
             advice(backup, length, root_password.is_some())
         ),

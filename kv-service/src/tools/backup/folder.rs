@@ -7,7 +7,7 @@
 
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use raft_core::fs::StdFs;
@@ -134,5 +134,54 @@ fn damaged(dir: &Path, reason: impl Display) -> BackupError {
 }
 
 fn unusable(dir: &Path, problem: impl Display, advice: &str) -> BackupError {
-    BackupError::Read { path: dir.to_owned(), source: std::io::Error::other(format!("{problem}; {advice}")) }
+    BackupError::Read { path: dir.to_owned(), source: io::Error::other(format!("{problem}; {advice}")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_client::command::{Command, Operation, Transaction};
+    use raft_core::configuration::{Configuration, Member, MemberRole};
+    use raft_core::storage::Write;
+    use raft_core::types::{HardState, LogIndex, NodeId, Term, WriteId};
+    use raft_log::LogOptions;
+
+    use super::*;
+    use crate::replica::data_folder::{DataFolder, Peers, error_sinks};
+    use crate::store::tests::next_block;
+
+    /// Creates a folder with three puts of term 1 in its log, and with a snapshot of entry 2 of this term.
+    fn folder(term: u64) -> tempfile::TempDir {
+        let (dir, (sinks, errors)) = (tempfile::tempdir().unwrap(), error_sinks());
+        let folder = DataFolder::lock(dir.path()).unwrap();
+        let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+        let open = || folder.open(&options, &sinks, Peers::Unknown).unwrap();
+        let (mut store, put) =
+            (Store::new(), Command::Transaction(Transaction::of(Operation::put(b"k", b""))));
+        let block = next_block(&store, &[put.clone(), put.clone(), put]);
+        store.apply(&[block.slice(LogIndex(1), LogIndex(2))], &mut Vec::new()).unwrap();
+        let hard_state = Some(HardState { cluster_id: None, current_term: Term(2), voted_for: None });
+        let append = [block].into_iter().collect();
+        open().write(Write { id: WriteId::default().next(), hard_state, append, ..Write::default() });
+        let member = Member {
+            id: NodeId::new(1).unwrap(),
+            role: MemberRole::Voter,
+            newest_version: 1,
+            name: "n1".to_owned(),
+            peer_address: String::new(),
+            client_address: String::new(),
+        };
+        let configuration = Some(Configuration::new(1, vec![member]).unwrap().into());
+        let last = EntryId::new(Term(term), LogIndex(2));
+        open().save(SnapshotMeta { last, configuration_index: last.index, configuration }, store.freeze());
+        assert!(errors.try_recv().is_err());
+        dir
+    }
+
+    #[test]
+    fn only_a_log_that_agrees_with_the_snapshot_continues_it() {
+        for (term, applied) in [(1, 3), (2, 2)] {
+            let (store, warnings) = read(folder(term).path()).unwrap();
+            assert_eq!((store.stats().applied_index, warnings.len()), (LogIndex(applied), 0));
+        }
+    }
 }

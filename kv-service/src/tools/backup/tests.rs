@@ -121,11 +121,11 @@ fn snapshots_of_etcd_convert_to_both_formats() {
     for version in ["3.4", "3.5", "3.6"] {
         let source = format!("{}/tests/etcd-snapshots/{version}.db", env!("CARGO_MANIFEST_DIR"));
         let backup = Backup::read(source.as_ref()).unwrap();
-        for target in [Target::Kvd, Target::Etcd { root_password: None }] {
-            convert(&backup, &file, &target).unwrap();
+        for conversion in [Conversion::ToKvd, Conversion::ToEtcd { root_password: None }] {
+            convert(&backup, &file, &conversion).unwrap();
             assert_eq!(Backup::read(&file).unwrap().store.checkpoint(), backup.store.checkpoint());
         }
-        let etcd = |password: &str| Target::Etcd { root_password: Some(Secret(password.to_owned())) };
+        let etcd = |password: &str| Conversion::ToEtcd { root_password: Some(Secret(password.to_owned())) };
         let error = convert(&backup, &file, &etcd(&"p".repeat(73))).err().unwrap();
         assert!(error.to_string().contains("73 bytes (expected 1 to 72)"), "{error}");
         convert(&backup, &file, &etcd("new")).unwrap();
