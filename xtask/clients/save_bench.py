@@ -50,7 +50,7 @@ def fill(site: Site, size: int, value_bytes: int) -> None:
 def stored(server: str) -> int:
     """The size of the store as the quota counts it."""
     status = subprocess.check_output(["etcdctl", "--endpoints", server, "endpoint", "status", "-w", "json"])
-    return int(json.loads(status)[0]["Status"]["dbSize"])
+    return int(json.loads(status)[0]["Status"].get("dbSize", 0))
 
 
 def main() -> None:
