@@ -13,7 +13,7 @@ use kv_client::escape::printable;
 use kv_client::input::password;
 use kv_client::input::text::first_line;
 use kv_client::manual;
-use kv_service::backup::{self, Backup, BackupError, Conversion, NewNode, RestoreOptions};
+use kv_service::backup::{self, Backup, BackupError, ContinuousBackup, Conversion, NewNode, RestoreOptions};
 use kv_service::config::{
     BackupFormat, Cli, Command, ConvertArgs, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings,
     SnapshotCommand,
@@ -154,15 +154,15 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
     let has_moment = flags.moment.to_revision.is_some() || flags.moment.to_time.is_some();
     let progress = |line: &str| _ = writeln!(io::stderr(), "{line}");
     let read = match ContinuousBackup::open(file)? {
-        Some(target) if config.is_none() && !has_moment => {
+        Some(target) if config.is_none() && invocation.convert.is_none() && !has_moment => {
             let (text, is_intact) = target.verify(&progress);
             println!("{text}");
             return Ok(if is_intact { ExitCode::SUCCESS } else { EXIT_DAMAGED.into() });
         }
         Some(target) => target.read(&flags.moment, &progress),
-        None if has_moment && file.exists() => {
-            usage("a file has only one moment: remove --to-revision and --to-time")
-        }
+        None if has_moment && file.exists() => usage(
+            "this is no continuous backup, so it has only one moment: remove --to-revision and --to-time",
+        ),
         None if flags.verify.skip_hash_check => Backup::read_without_hash(file),
         None => Backup::read(file),
     };

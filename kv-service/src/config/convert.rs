@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, ValueEnum};
 
-use super::VerifyArgs;
 use super::extra::flags_of;
+use super::{MomentArgs, VerifyArgs};
 
 /// The name of the subcommand.
 pub(super) const CONVERT: &str = "convert";
@@ -16,9 +16,9 @@ pub(super) const CONVERT: &str = "convert";
 /// etcd cannot check the password of root, --to etcd asks for a new password. Without a terminal, it reads the
 /// first line of standard input. Exit codes: 0 success, 1 not possible, 2 wrong usage, 8 the source is damaged.
 #[derive(Debug, Parser)]
-#[command(name = CONVERT, display_order = 2, args = flags_of::<VerifyArgs>())]
+#[command(name = CONVERT, display_order = 2, args = flags_of::<VerifyArgs>(), args = flags_of::<MomentArgs>())]
 pub(super) struct ConvertCommand {
-    /// The backup, the snapshot of etcd, or the data folder.
+    /// The backup, the snapshot of etcd, the target of a continuous backup, or the data folder.
     pub(super) source: PathBuf,
     #[command(flatten)]
     pub(super) args: ConvertArgs,

@@ -128,7 +128,10 @@ impl Config {
             ("snapshot-every", self.snapshots.alignment.to_string()),
             ("snapshot-bytes", format!("{} B", self.snapshots.every_bytes)),
             ("upgrade-trial", extra.upgrade_trial.to_string()),
-            ("backup-to", extra.backup_to.as_ref().map_or_else(|| "none".to_owned(), |to| to.display().to_string())),
+            (
+                "backup-to",
+                extra.backup_to.as_ref().map_or_else(|| "none".to_owned(), |to| to.display().to_string()),
+            ),
         ];
         let retention = extra.archive(&self.dir).map(|archive| ("backup-retention", time(archive.retention)));
         settings.into_iter().chain(retention).map(|(name, value)| (name.to_owned(), value)).collect()

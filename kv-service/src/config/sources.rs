@@ -19,8 +19,8 @@ use super::convert::{CONVERT, ConvertCommand};
 use super::etcd::{self, Translation};
 use super::file::{Kind, SettingsFile};
 use super::{
-    Address, Cli, Command, Config, ConfigError, ConvertArgs, ExtraRecoverArgs, ExtraSettings, MomentArgs, RestoreArgs,
-    Settings, SnapshotCommand, VerifyArgs, plausibility, values,
+    Address, Cli, Command, Config, ConfigError, ConvertArgs, ExtraRecoverArgs, ExtraSettings, MomentArgs,
+    RestoreArgs, Settings, SnapshotCommand, VerifyArgs, plausibility, values,
 };
 use crate::replica::data_folder::LOG;
 

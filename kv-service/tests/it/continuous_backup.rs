@@ -205,6 +205,33 @@ async fn doctor_names_a_node_without_the_target() {
     assert!(doctor.out.contains("--backup-to differs") && doctor.out.contains("none on n2"), "{doctor:?}");
 }
 
+#[test]
+fn kvd_etcd_takes_the_target_as_a_flag_or_a_variable() {
+    let output = |command: &mut Command| Said::of(command.output().unwrap(), Duration::ZERO);
+    for said in [
+        output(kvd().args([
+            "config",
+            "etcd",
+            "--backup-to",
+            "/b",
+            "--name=x",
+            "--upgrade-trial",
+            "--backup-retention=1h",
+        ])),
+        output(kvd().args(["config", "etcd"]).envs([
+            ("KV_BACKUP_TO", "/b"),
+            ("KV_BACKUP_RETENTION", "1h"),
+            ("KV_UPGRADE_TRIAL", "true"),
+        ])),
+    ] {
+        for line in ["backup-to = \"/b\"", "backup-retention = \"1h\"", "upgrade-trial = true"] {
+            assert!(said.out.contains(line), "{line}: {said:?}");
+        }
+    }
+    output(kvd().args(["config", "etcd", "--backup-to"])).fails(2, &["--backup-to"]);
+    output(kvd().args(["config", "etcd", "--backup-to=s3:/b"])).fails(2, &["s3://BUCKET/PREFIX"]);
+}
+
 /// The fixture has the puts `a=1` and `b=2`, and then a delete of `a`.
 #[test]
 fn a_target_of_format_1_is_restored() {
@@ -216,4 +243,8 @@ fn a_target_of_format_1_is_restored() {
             snapshot(&kvd(), &["verify", text(&folder.path().join("archive")), "--to-revision", revision]);
         assert!(said.out.contains(&format!("keys       {keys}\n")), "{said:?}");
     }
+    let (target, file) = (folder.path().join("archive"), folder.path().join("file"));
+    snapshot(&kvd(), &["convert", text(&target), text(&file), "--to", "etcd", "--to-revision", "3"])
+        .succeeds();
+    assert!(snapshot(&kvd(), &["verify", text(&file)]).out.contains("keys       2\n"));
 }

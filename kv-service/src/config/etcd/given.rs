@@ -9,10 +9,16 @@ use kv_client::input::arguments::{items, trim};
 use super::syntax::Kind;
 use super::table::{self, Flag};
 
+/// The flags of `kvd run` that can stand between those of etcd, and whether they take a value.
+pub(super) const OWN: [(&str, bool); 3] =
+    [("backup-to", true), ("backup-retention", true), ("upgrade-trial", false)];
+
 /// The flags that the operator has set.
 #[derive(Debug, Default)]
 pub(super) struct Given {
     values: BTreeMap<&'static str, Value>,
+    /// The flags from [`OWN`], with their values.
+    pub(super) own: Vec<(&'static str, Option<String>)>,
     /// Whether the values come from a settings file.
     pub(super) is_file: bool,
     /// The lines for the log.
@@ -47,6 +53,12 @@ impl Given {
             };
             let (name, value) =
                 written.split_once('=').map_or((written, None), |(name, text)| (name, Some(text)));
+            if let Some((own, has_value)) = OWN.into_iter().find(|(own, _)| *own == name) {
+                let next = if has_value && value.is_none() { words.next() } else { None };
+                let text = value.or(next.map(|next| unicode("an argument", next)).transpose()?);
+                given.own.push((own, text.map(str::to_owned)));
+                continue;
+            }
             let flag = table::find(if name == "h" { "help" } else { name });
             let flag = flag.ok_or_else(|| format!("etcd has no flag --{name}: --help lists all flags"))?;
             let origin = format!("flag --{name}");

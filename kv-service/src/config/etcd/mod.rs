@@ -90,6 +90,7 @@ fn complete(mut given: Given, variables: &[(OsString, OsString)]) -> Result<Give
         return Ok(given);
     };
     let mut file = yaml::read(path)?;
+    file.own.clone_from(&given.own);
     let mut unused = Vec::new();
     for flag in table::flags().filter(|flag| flag.name != "config-file") {
         unused.extend(given.text(flag.name).map(|_| format!("--{}", flag.name)));

@@ -69,6 +69,8 @@ pub(super) fn help() -> String {
         let (verdict, detail) = treatment.describe();
         text += &format!("      {verdict}: {detail}\n");
     }
+    text.extend(super::given::OWN.map(|(name, _)| format!("  --{name}\n")));
+    text += "      only kvd has these flags: see kvd run --help. Their variables start with KV_\n";
     text
 }
 

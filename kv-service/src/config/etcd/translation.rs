@@ -57,6 +57,13 @@ impl Translation {
         own.enable("etcd-membership", "as in etcd".into());
         own.enable("metrics-without-login", "as in etcd".into());
         own.enable("etcd-snapshots", "as in etcd".into());
+        for (setting, value) in &given.own {
+            let origin = format!("flag --{setting}");
+            match value {
+                Some(value) => own.set(setting, value, origin),
+                None => own.enable(setting, origin),
+            }
+        }
         own.follow_table(given, is_initialised)?;
         own.clients(given)?;
         own.peers(given, is_initialised)?;

@@ -59,10 +59,10 @@ fn span(chains: &[Chain]) -> (Option<Moment>, Moment) {
 }
 
 impl ContinuousBackup {
-    /// Lists the objects of a folder or a bucket. Returns `None` for any other path, such as that of a file.
+    /// Lists the objects of a folder or a bucket. Returns `None` for a file, and for a folder without objects.
     ///
     /// # Errors
-    /// The target cannot be listed, or has no backup.
+    /// The target cannot be listed, or the bucket has no backup.
     pub fn open(path: &Path) -> Result<Option<Self>, BackupError> {
         if !path.is_dir() && (path.exists() || !path.to_string_lossy().contains("://")) {
             return Ok(None);
@@ -75,7 +75,8 @@ impl ContinuousBackup {
             clusters.entry(chain.cluster().to_owned()).or_default().push(chain);
         }
         if clusters.is_empty() {
-            return Err(unusable("has no continuous backup (expected the value of --backup-to, or a file)"));
+            let advice = "has no continuous backup (expected the value of --backup-to)";
+            return if path.is_dir() { Ok(None) } else { Err(unusable(advice)) };
         }
         Ok(Some(Self { path: path.to_owned(), location, target, clusters }))
     }

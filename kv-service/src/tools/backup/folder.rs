@@ -56,7 +56,7 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
     Ok((store, Vec::from_iter(warning)))
 }
 
-const NAME_A_SOURCE: &str = "name a backup, a snapshot of etcd, or the data folder of a stopped node of kvd";
+const NAME_A_SOURCE: &str = "name a backup, a snapshot of etcd, a target that has a backup, or the data folder of a stopped node of kvd";
 const CHECK_ACCESS: &str = "check that this user can read the folder";
 
 fn lock(dir: &Path) -> Result<Option<File>, BackupError> {

@@ -13,8 +13,8 @@ use kv_client::protocol::{Durations, HelloRefusal, MemberStatus, NodeStatus, Rol
 use kv_client::{Client, Expect, NodeError, Problem};
 use tokio::time::{Instant, sleep};
 
-use super::upgrade::Trial;
 use super::snapshot::locked_out_users;
+use super::upgrade::Trial;
 use crate::diagnosis;
 use crate::diagnosis::{Asked, ask_all, check_login};
 use crate::exit::Kind;
