@@ -208,8 +208,10 @@ fn the_target_is_private_and_has_no_secret_of_the_tokens() {
 fn an_unusable_object_is_named_with_the_newest_moment_before_it() {
     let other = Place::new();
     let mut stranger = Node::leading(&other);
-    stranger.grow(&other, 1);
-    stranger.put(10, b"other");
+    stranger.put(9, b"other");
+    stranger.apply(&[Command::SkipRevisions { to: 12 }]);
+    stranger.ship(&other);
+    stranger.put(10, b"value");
     stranger.ship(&other);
     let foreign = other.path(&other.chains()[0].entries[2]);
     type Fault<'a> = &'a dyn Fn(&Place, &Object);

@@ -35,6 +35,12 @@ pub(crate) async fn run(service: Arc<Service>) {
         (members.member(id)?.newest_version != allowed).then_some(allowed)
     };
     let (mut observed, mut pause) = (service.observe(), MEMBER_CHANGE_BACKOFF);
+    let stored = observed.borrow().configuration.as_ref().map(|members| members.cluster_version());
+    if let Some(version) = stored.filter(|version| is_on_trial && *version < CLUSTER_VERSION) {
+        tracing::warn!(
+            "--upgrade-trial holds cluster version {version}: kvctl upgrade finish ends the trial"
+        );
+    }
     while let Some(version) =
         observed.wait_for(|seen| correction(seen).is_some()).await.ok().and_then(|seen| correction(&seen))
     {

@@ -188,6 +188,7 @@ impl Node {
             election_timeout: Duration::from_millis(500),
             stopping: stop.clone(),
             tls: Vec::new(),
+            backup: None,
         });
         Self { context: ServerContext { service: Arc::new(service), stopping: stop }, stopping }
     }

@@ -14,7 +14,7 @@ use kv_client::{Client, Expect, NodeError, Problem};
 use tokio::time::{Instant, sleep};
 
 use super::snapshot::locked_out_users;
-use super::upgrade::Trial;
+use super::upgrade::{self, Trial};
 use crate::diagnosis;
 use crate::diagnosis::{Asked, ask_all, check_login};
 use crate::exit::Kind;
@@ -269,7 +269,12 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
         let value = |status: &NodeStatus| status.shared_settings.get(name).cloned();
         if let Some(values) = different(nodes, value) {
             let problem = format!("--{name} differs: {values}");
-            let remedy = "Restart the nodes one after the other with the same value.";
+            let remedy = match name.as_str() {
+                upgrade::SETTING => {
+                    "Give all nodes the setting. The upgrade becomes final when no member has it."
+                }
+                _ => "Restart the nodes one after the other with the same value.",
+            };
             findings.push(Finding { node: None, problem, remedy });
         }
     }
@@ -279,7 +284,7 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
     }
     if let Some(versions) = different(nodes, |status| Some(status.program_version.clone())) {
         let problem = format!("the nodes run different versions: {versions}");
-        let remedy = "Complete the upgrade.";
+        let remedy = "Complete the upgrade, or the return to the old version.";
         findings.push(Finding { node: None, problem, remedy });
     }
     findings

@@ -17,7 +17,7 @@ use crate::format::{self, Format};
 use crate::options::Global;
 
 /// The name of the setting in [`NodeStatus::shared_settings`].
-const SETTING: &str = "upgrade-trial";
+pub(crate) const SETTING: &str = "upgrade-trial";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
@@ -44,8 +44,12 @@ impl Trial {
         // A node that lags, or that waits to be added, has an older version.
         let cluster_version = nodes.clone().map(|node| node.cluster_version).max()?;
         let holders = nodes.filter(|node| {
+            // A node that has run without the setting holds nothing until it has taken its report back.
+            let holds = |member: &MemberStatus| {
+                member.node_id == node.node_id && member.newest_version <= cluster_version
+            };
             node.shared_settings.get(SETTING).is_some_and(|value| value == "true")
-                && node.members.iter().any(|member| member.node_id == node.node_id)
+                && node.members.iter().any(holds)
                 && node.newest_version > cluster_version
         });
         let newest_version = holders.clone().map(|node| node.newest_version).max()?;
@@ -103,6 +107,10 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
 
 /// Returns the newest cluster version of the running programs, if all members have the same.
 fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, TrialContinues> {
+    // No member can raise the version alone, so those that do not answer make no difference here.
+    if !nodes.is_empty() && nodes.iter().all(|node| node.newest_version <= leader.cluster_version) {
+        return Ok(leader.cluster_version);
+    }
     let mut versions = Vec::new();
     for MemberStatus { node_id, name, client_address, .. } in &leader.members {
         let node = nodes.iter().find(|node| node.node_id == *node_id).ok_or_else(|| {
@@ -153,6 +161,9 @@ mod tests {
         let held_by = ["n1".to_owned()].into();
         assert_eq!(Trial::of(nodes.iter()), Some(Trial { cluster_version: 3, newest_version: 4, held_by }));
         assert_eq!(Trial::of(nodes[1..].iter()), None);
+        nodes[0].members[0].newest_version = 4;
+        assert_eq!(Trial::of(nodes.iter()), None, "n1 has allowed version 4 before it got the setting");
+        nodes[0].members[0].newest_version = 3;
         nodes[1].cluster_version = 4;
         assert_eq!(Trial::of(nodes.iter()), None, "n1 only lags");
     }
@@ -163,6 +174,8 @@ mod tests {
         let error = |running| common_version(&nodes[0], running).unwrap_err().to_string();
         assert!(error(&nodes[..]).contains("version 3 on n3 (expected 4)"));
         assert!(error(&nodes[..2]).contains("n3 has not started"));
+        let nodes = cluster([(3, true), (3, true)]);
+        assert_eq!(common_version(&nodes[0], &nodes[..1]).unwrap(), 3, "there is no trial to end");
         let nodes = cluster([(4, true), (4, false)]);
         assert_eq!(common_version(&nodes[0], &nodes).unwrap(), 4);
     }
