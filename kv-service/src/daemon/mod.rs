@@ -43,7 +43,6 @@ use crate::config::{Config, ExtraSettings, port_zero};
 use crate::limits::{FAILED_STEP_BACKOFF, QUIET_START_TIME};
 use crate::replica::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
 use crate::replica::data_folder::DataFolder;
-use crate::replica::remedies::Mode;
 use crate::replica::wiring::{Connected, Wired, transfer_leadership};
 use crate::replica::{Host, Os, calls};
 use crate::server::{Server, ServerContext};
@@ -135,8 +134,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     task: NodeTask,
     server: Server,
     stopping: watch::Sender<bool>,
-    election_timeout: Duration,
-    mode: Mode,
+    service: Arc<Service>,
     /// The background tasks, which run while [`serve`](Self::serve) polls them.
     background: Pin<Box<dyn Future<Output = Ended> + Send>>,
     peers: calls::Server,
@@ -181,8 +179,6 @@ impl<F: Fs> Daemon<F> {
         let archiver = archiver.transpose().map_err(StartError::Threads)?;
 
         let (stopping, stop) = watch::channel(false);
-        let (mode, founds_alone) =
-            (profile.mode, local.cluster_id.is_none() && Introduction::of(&local).lists_only_itself());
         let service = Arc::new(Service::new(service::Parts {
             node: node.clone(),
             local,
@@ -211,33 +207,24 @@ impl<F: Fs> Daemon<F> {
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
         let server = settings::server(context, ports.client, metrics, limits, extra);
         let peers = calls::Server::start(streams, Arc::clone(&service));
+        let fs = folder.fs().clone();
         let background =
-            Box::pin(background::run(service, folder.fs().clone(), config.limits, log_reserve, note));
-        let mut daemon = Self {
-            node,
-            task,
-            server,
-            stopping,
-            election_timeout,
-            mode,
-            background,
-            peers,
-            archiver,
-            folder,
-        };
-        if founds_alone {
-            daemon.await_foundation().await?;
-        }
-        Ok(daemon)
+            Box::pin(background::run(Arc::clone(&service), fs, config.limits, log_reserve, note));
+        let mut daemon = Self { node, task, server, stopping, service, background, peers, archiver, folder };
+        daemon.await_foundation().await.map(|()| daemon)
     }
 
     /// Lets the first clients wait in the backlog while a lone founder waits for callers, so that they get no error.
     async fn await_foundation(&mut self) -> Result<(), StartError> {
+        let service::Parts { local, profile, .. } = self.service.parts();
+        if local.cluster_id.is_some() || !Introduction::of(local).lists_only_itself() {
+            return Ok(());
+        }
         let mut observed = self.node.observe();
         tokio::select! {
             _ = timeout(LONE_FOUNDER_WAIT + QUIET_START_TIME, observed.wait_for(|seen| seen.own_term_committed)) => Ok(()),
             ended = &mut self.background => {
-                Err(StartError::Superseded { dir: self.folder.path().to_owned(), reason: ended.record(&self.folder, self.mode) })
+                Err(StartError::Superseded { dir: self.folder.path().to_owned(), reason: ended.record(&self.folder, profile.mode) })
             }
         }
     }
@@ -251,10 +238,10 @@ impl<F: Fs> Daemon<F> {
             ended = self.background => {
                 // The node must neither vote nor acknowledge, because other old members may lack the evidence.
                 self.task.abort();
-                return Err(RunError::Superseded { reason: ended.record(&self.folder, self.mode) });
+                return Err(RunError::Superseded { reason: ended.record(&self.folder, self.service.parts().profile.mode) });
             }
         }
-        transfer_leadership(&self.node, self.election_timeout).await;
+        transfer_leadership(&self.node, self.service.parts().election_timeout).await;
         // Unlike `send`, the method `send_replace` also changes the value if the channel has no receiver.
         self.stopping.send_replace(true);
         let mut clients = accepting.await.unwrap_or_default();

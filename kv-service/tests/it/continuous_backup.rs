@@ -174,17 +174,17 @@ async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
 #[tokio::test]
 async fn a_full_target_stops_no_write_even_on_the_disk_of_the_data() {
     for is_shared in [false, true] {
-        let mut cluster =
-            Cluster::plan(1, &["--log-retain", "4", "--snapshot-bytes", "2MiB", "--history-size", "1MiB"]);
+        let mut cluster = Cluster::plan(1, &[]);
         let small = if is_shared { cluster.nodes[0].dir.clone() } else { cluster.scratch().join("disk") };
-        let Some(disk) = SmallDisk::mount(&small, if is_shared { 48 } else { 4 }) else {
+        let Some(disk) = SmallDisk::mount(&small, if is_shared { 64 } else { 4 }) else {
             return eprintln!("SKIPPED: mounting a small file system needs root");
         };
+        fs::write(small.join("other"), vec![0; if is_shared { 42 << 20 } else { 0 }]).unwrap();
         let (target, client) = (small.join("target"), cluster.client());
         cluster.nodes[0].start_with(&["--backup-to", text(&target)]);
         cluster.nodes[0].says("stored a full backup").await;
         let mut revision = 0;
-        for _ in 0..if is_shared { 200 } else { 24 } {
+        for _ in 0..24 {
             revision = client.put("key", vec![7; 256 << 10]).await.unwrap().revision;
         }
         let note = fails(&cluster.nodes[0], true).await;
