@@ -45,9 +45,10 @@ pub(crate) fn text(hash: &PasswordHash) -> String {
     format!("$2a${:02}${salt}{result}", hash.hash[RESULT_BYTES])
 }
 
-/// Hashes a password with a new salt. Returns `None` if the password is empty, or too long for bcrypt.
+/// Hashes a password with a new salt. Returns `None` if the password is empty, too long for bcrypt, or has a
+/// zero byte. bcrypt repeats the password with a zero after it, so `"\0"` would equal the empty one.
 pub(crate) fn hash(password: &str, cost: u8) -> Option<PasswordHash> {
-    (1..=PASSWORD_BYTES).contains(&password.len()).then(|| {
+    ((1..=PASSWORD_BYTES).contains(&password.len()) && !password.contains('\0')).then(|| {
         let (salt, mut hash) = (rand::random(), [0; 32]);
         hash[..RESULT_BYTES].copy_from_slice(&calculate(password, cost, salt)[..RESULT_BYTES]);
         hash[RESULT_BYTES] = cost;

@@ -15,7 +15,7 @@ use crate::config::{MomentArgs, Settings};
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct VerifyArgs {
-    /// Accept a snapshot of etcd without a valid hash, such as a copy of member/snap/db
+    /// Accept a snapshot of etcd without a valid hash, such as a copy of member/snap/db. A backup of kvd always needs its hash
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
           default_value_t = false, default_missing_value = "true")]
     pub skip_hash_check: bool,

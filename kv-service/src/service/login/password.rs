@@ -91,6 +91,12 @@ mod tests {
     }
 
     #[test]
+    fn a_password_with_a_zero_byte_matches_no_shorter_one() {
+        let made = hash(&Secret("\0".to_owned()), Some(4));
+        assert!(matches(&made, "\0") && !matches(&made, ""));
+    }
+
+    #[test]
     fn neither_the_hash_nor_the_password_of_the_decoy_logs_in() {
         let text = "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
         let (hashed, password) =

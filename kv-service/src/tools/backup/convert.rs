@@ -38,11 +38,12 @@ pub enum Conversion {
 }
 
 impl Backup {
-    /// Whether clients must log in, but `root` has no password that etcd can check.
+    /// Whether clients must log in, and `root` has a password that etcd cannot check.
     #[must_use]
     pub fn needs_root_password(&self) -> bool {
         let access = self.store.access();
-        access.is_enabled() && access.find(ROOT).is_some_and(|(_, hash)| !hash.is_some_and(bcrypt::is_bcrypt))
+        access.is_enabled()
+            && access.find(ROOT).is_some_and(|(_, hash)| hash.is_some_and(|hash| !bcrypt::is_bcrypt(hash)))
     }
 }
 
@@ -98,7 +99,7 @@ fn root_hash(backup: &Backup, password: Option<&Secret>) -> Result<Option<Passwo
         None => return Ok(None),
         Some(Secret(password)) => match bcrypt::hash(password, bcrypt::USUAL_COST) {
             None => format!(
-                "the new password of root has {} bytes (expected 1 to {})",
+                "the new password of root has {} bytes (expected 1 to {}), or a zero byte",
                 password.len(),
                 bcrypt::PASSWORD_BYTES
             ),
@@ -109,7 +110,9 @@ fn root_hash(backup: &Backup, password: Option<&Secret>) -> Result<Option<Passwo
 }
 
 fn write_file(contents: &Contents, path: &Path, folder: &Path) -> io::Result<()> {
-    let unfinished = folder.join(format!(".kvd-{:016x}.part", rand::random::<u64>()));
+    // The name is fixed, so that the next run removes what an interrupted one has left.
+    let unfinished = path.with_added_extension("kvd-unfinished");
+    _ = fs::remove_file(&unfinished);
     let file = File::options().write(true).create_new(true).mode(FILE_MODE).open(&unfinished)?;
     backup::write(contents, BufWriter::with_capacity(BUFFER_BYTES, &file))
         .and_then(|()| file.sync_all())
@@ -123,7 +126,7 @@ fn write_file(contents: &Contents, path: &Path, folder: &Path) -> io::Result<()>
 fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
     let quota = (length + length / 4).next_multiple_of(GIB).max(ETCD_QUOTA);
     let mut text = format!(
-        "Restore it with etcdutl snapshot restore, and start etcd with --quota-backend-bytes={quota} or more.\n\
+        "Restore it with etcdutl snapshot restore, and start etcd 3.5.18 or newer with --quota-backend-bytes={quota} or more.\n\
          etcd keeps the keys with their revisions and history, the leases, and the users and roles. It loses:\n\n  \
          the tokens, so clients log in again\n  \
          the elapsed time of each lease, so its time to live starts again, rounded up to seconds\n  \

@@ -36,6 +36,11 @@ pub(super) fn is_backup(file: &File, length: u64) -> bool {
     Database::is_unchanged_with(file, length, SUPPLEMENT)
 }
 
+/// Whether a database could be a backup of `kvd` whose marker is damaged. Its restore would not advance the revision.
+pub(super) fn needs_hash_check(file: &File, length: u64) -> bool {
+    length % BLOCK_BYTES == HASH_BYTES && Database::is_unchanged(file)
+}
+
 /// Reads a file of `length` bytes for which [`is_backup`] holds.
 pub(super) fn read_backup(file: &File, length: u64) -> Result<Store, ReadError> {
     if length % BLOCK_BYTES != HASH_BYTES {

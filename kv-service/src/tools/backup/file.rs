@@ -65,6 +65,7 @@ impl Backup {
         let found = metadata.len();
         let is_database = etcd::is_database(&file);
         let is_of_etcd = is_database && !etcd::is_backup(&file, found);
+        let checks_hash = checks_hash || etcd::needs_hash_check(&file, found);
         let read = match is_of_etcd {
             true => etcd::read(&file, found, checks_hash),
             false if is_database => etcd::read_backup(&file, found).map(|store| (store, Vec::new())),

@@ -101,6 +101,16 @@ fn damage_is_detected_even_by_a_read_without_the_hash() {
 }
 
 #[test]
+fn a_damaged_marker_does_not_turn_a_backup_into_a_snapshot_of_etcd() {
+    let bytes = saved(&with_keys(3, b"value"));
+    for at in (0..bytes.len() - 3).filter(|at| bytes[*at..].starts_with(b"kvd")) {
+        let mut changed = bytes.clone();
+        changed[at] ^= 1;
+        assert!(matches!(load(&changed, false), Err(BackupError::Damaged { .. })), "byte {at}");
+    }
+}
+
+#[test]
 fn a_correct_hash_hides_neither_a_changed_value_nor_a_newer_format() {
     let store = with_keys(3, b"value");
     let changed = |part: &[u8]| {

@@ -89,6 +89,11 @@ impl<'a> Database<'a> {
         Ok(Self { file, meta })
     }
 
+    /// Whether bbolt has never changed a file. Each database of etcd has changed.
+    pub(super) fn is_unchanged(file: &File) -> bool {
+        Meta::newest(file).is_some_and(|meta| meta.transaction <= UNCHANGED)
+    }
+
     /// Whether a file has this bucket, and bbolt has never changed it. The file can be cut after its list of buckets.
     pub(super) fn is_unchanged_with(file: &'a File, length: u64, bucket: &str) -> bool {
         Meta::newest(file).filter(|meta| meta.transaction <= UNCHANGED).is_some_and(|meta| {
