@@ -23,7 +23,8 @@ const SIZES: [(&str, u64, u64, u64); 6] = [
 ];
 
 /// The times with their least, usual and largest plausible values.
-const TIMES: [(&str, Duration, Duration, Duration); 6] = [
+const TIMES: [(&str, Duration, Duration, Duration); 7] = [
+    ("backup_retention", Duration::from_mins(10), Duration::from_hours(72), Duration::MAX),
     ("token_ttl", Duration::from_secs(1), Duration::from_mins(5), Duration::from_hours(30 * 24)),
     ("watch_progress_interval", Duration::from_millis(100), Duration::from_mins(1), Duration::from_hours(24)),
     ("election_timeout", Duration::from_millis(20), Duration::from_millis(500), Duration::from_mins(1)),

@@ -46,7 +46,7 @@ pub(crate) fn text(hash: &PasswordHash) -> String {
 }
 
 /// Hashes a password with a new salt. Returns `None` if the password is empty, too long for bcrypt, or has a
-/// zero byte. bcrypt repeats the password with a zero after it, so `"\0"` would equal the empty one.
+/// zero byte. bcrypt repeats the password with a zero after it, so `"a\0a"` would equal `"a"`.
 pub(crate) fn hash(password: &str, cost: u8) -> Option<PasswordHash> {
     ((1..=PASSWORD_BYTES).contains(&password.len()) && !password.contains('\0')).then(|| {
         let (salt, mut hash) = (rand::random(), [0; 32]);

@@ -236,7 +236,7 @@ fn kvd_etcd_takes_the_target_as_a_flag_or_a_variable() {
 #[test]
 fn a_target_of_format_1_is_restored() {
     let folder = tempfile::tempdir().unwrap();
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/target-1.tar.gz");
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/targets/format-1.tar.gz");
     assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(&folder).status().unwrap().success());
     for (revision, keys) in [("1", 0), ("3", 2), ("4", 1)] {
         let said =

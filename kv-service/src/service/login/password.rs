@@ -92,8 +92,8 @@ mod tests {
 
     #[test]
     fn a_password_with_a_zero_byte_matches_no_shorter_one() {
-        let made = hash(&Secret("\0".to_owned()), Some(4));
-        assert!(matches(&made, "\0") && !matches(&made, ""));
+        let made = hash(&Secret("a\0a".to_owned()), Some(4));
+        assert!(matches(&made, "a\0a") && !matches(&made, "a"));
     }
 
     #[test]
