@@ -237,6 +237,8 @@ impl<F: Fs> Changes<'_, F> {
         if let Some(unused) = &recovery.unused {
             let unused = self.folder.open_or_create(unused.path.clone())?;
             self.folder.rename(unused, &self.folder.spare_path())?;
+            // The log later overwrites the header of this file. A torn header must not have the name of a segment.
+            self.folder.sync()?;
         }
         self.unfinished.iter().try_for_each(|path| self.folder.remove(path))
     }

@@ -11,7 +11,7 @@ use raft_core::{EntryId, LogIndex, Term, WriteId};
 use raft_log::create;
 
 use crate::support::{SMALL, node_id, open_log};
-use crate::world::{Step, World, block, entries_of};
+use crate::world::{Checked, Step, World, block, entries_of};
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
@@ -48,19 +48,35 @@ proptest! {
         script in prop::collection::vec(step(), 1..60),
         crashes in prop::collection::vec((0u64..200, any::<u64>()), 1..4),
     ) {
-        let mut world = World::new(SimFs::new(1));
-        for (operation, seed) in crashes {
-            world.fs.crash_during(world.fs.operations() + operation);
-            world.run_or_go_on(&script).map_err(TestCaseError::fail)?;
-            world.close();
-            let left = match seed % 3 {
-                0 => world.fs.kill(),
-                1 => world.fs.power_loss(PowerLoss::Torn(seed)),
-                _ => world.fs.power_loss(PowerLoss::Coin(seed)),
-            };
-            world = world.after_crash(left);
-            world.recover().map_err(TestCaseError::fail)?;
-        }
+        crash_repeatedly(&script, &crashes).map_err(TestCaseError::fail)?;
+    }
+}
+
+/// Each crash has the number of its operation in the script, and the seed for what the disk keeps.
+fn crash_repeatedly(script: &[Step], crashes: &[(u64, u64)]) -> Checked {
+    let mut world = World::new(SimFs::new(1));
+    for &(operation, seed) in crashes {
+        world.fs.crash_during(world.fs.operations() + operation);
+        world.run_or_go_on(script)?;
+        world.close();
+        let left = match seed % 3 {
+            0 => world.fs.kill(),
+            1 => world.fs.power_loss(PowerLoss::Torn(seed)),
+            _ => world.fs.power_loss(PowerLoss::Coin(seed)),
+        };
+        world = world.after_crash(left);
+        world.recover()?;
+    }
+    Ok(())
+}
+
+/// The first crash leaves a segment without batches. The second one tears the header that the log writes to its file.
+#[test]
+fn a_second_crash_does_not_damage_a_segment_that_was_never_used() {
+    let script = [Step::Append(1, 0), Step::Append(6, 1327), Step::Reopen, Step::Truncate(1)];
+    for (first, second) in (36..48).flat_map(|first| (0..8).map(move |second| (first, second))) {
+        let crashes = [(first, 3_490_537_926_049_690_267), (second, 6_177_663_748_368_160_864)];
+        assert_eq!(crash_repeatedly(&script, &crashes), Ok(()), "{crashes:?}");
     }
 }
 
