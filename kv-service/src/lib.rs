@@ -70,7 +70,7 @@ pub mod logging {
 /// and the password hashes of etcd. In version 4, `kvd etcd` saves snapshots in etcd's format. Entries and data
 /// folders have the same format as in version 3.
 ///
-/// A cluster of [`replica`]s stays at version 3.
+/// A cluster of [`replica`]s stays at version 3 while its application has version 1.
 pub const CLUSTER_VERSION: u32 = 4;
 
 /// The newest cluster version of the previous release. A restored cluster starts with it, and so does a new cluster

@@ -127,6 +127,15 @@ pub enum ProposeError {
         /// The maximum length in bytes.
         limit: usize,
     },
+    /// The command needs a later [version](crate::StateMachine::application_version) than the cluster has. Retry when
+    /// all members run the new program.
+    #[error(
+        "propose: the command does not exist in version {version}, which the cluster has until all members run a newer program"
+    )]
+    TooNew {
+        /// The version of the cluster.
+        version: u32,
+    },
     /// The proposal contains no entries, so there is nothing to apply.
     #[error("propose: no entries (expected at least one)")]
     Empty,

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::io;
 
 use crate::block::{Block, EntryRef};
+use crate::membership::configuration::Configuration;
 use crate::snapshot::SnapshotView;
 
 /// The reason why a state machine cannot continue.
@@ -61,6 +62,18 @@ pub trait StateMachine: Send + 'static {
     /// Returns an immutable copy of the state. A background thread writes the copy to a snapshot, while the
     /// node applies more entries. This call blocks the node, so it should be fast even for a large state.
     fn freeze(&self) -> Box<dyn SnapshotView>;
+
+    /// Like [`freeze`](Self::freeze), for a snapshot with these members. The node calls this method, so that the snapshot
+    /// can have a format that all of them read.
+    fn freeze_for(&self, _members: &Configuration) -> Box<dyn SnapshotView> {
+        self.freeze()
+    }
+
+    /// The version of the commands and of the state that this program has. It has no meaning for Raft. A `Replica` of
+    /// kv-service raises the version of its cluster when all members have it.
+    fn application_version(&self) -> u32 {
+        1
+    }
 
     /// Replaces the state by the state in a snapshot. The node may call this on a background thread.
     ///

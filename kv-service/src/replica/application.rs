@@ -1,12 +1,22 @@
 //! A simple interface for the state machine of an application.
 
 use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft_core::block::{Block, EntryKind};
+use raft_core::configuration::Configuration;
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use super::encoding::{Stored, UNSUPPORTED, encode, snapshot_trailer};
+use super::ending::panic_text;
+use super::old_version::OldVersion;
+use super::versions;
+
+const CHANGED_TYPE: &str =
+    "if its type has changed, raise `Application::VERSION`, and convert the old type in `old_version`";
 
 /// The state of an application. Commands change the state one at a time. Applying a command must be
 /// deterministic: replies and changes depend only on the state and the command, and not on clocks or random
@@ -28,6 +38,28 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
 
     /// Applies a command. To refuse a command, return a reply that contains the refusal.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
+
+    /// The version of the program. Raise it with each change of the commands, of the fields of the state, or of what
+    /// `apply` does, and implement [`old_version`](Self::old_version). A cluster starts with version 1, and rises to
+    /// a version when all its members have it.
+    const VERSION: u32 = 1;
+
+    /// Applies a command by the rules of `version`, which the cluster had when the command was proposed. A command that
+    /// was proposed just before a rise can follow commands of the new version.
+    ///
+    /// The replica calls only this method. Implement it if a rule changes, and let `apply` call it with `VERSION`.
+    fn apply_at(&mut self, version: u32, command: Self::Command) -> Self::Reply {
+        _ = version;
+        self.apply(command)
+    }
+
+    /// Returns the conversions for a version below [`VERSION`](Self::VERSION), or `None` if the program no longer
+    /// supports it. A replica stops at a command or a snapshot of such a version.
+    #[must_use]
+    fn old_version(version: u32) -> Option<OldVersion<Self>> {
+        _ = version;
+        None
+    }
 }
 
 /// Runs an [`Application`] as a [`StateMachine`]. The reply is `None` for entries that contain no
@@ -40,49 +72,104 @@ impl<A: Application> StateMachine for Simple<A> {
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Self::Reply>) -> Result<(), ApplyError> {
         for entry in batch.iter().flat_map(Block::entries) {
-            replies.push(match entry.kind {
-                EntryKind::Normal => Some(self.0.apply(postcard::from_bytes(entry.payload)?)),
-                EntryKind::NoOp | EntryKind::Configuration | EntryKind::SnapshotRequest => None,
+            let apply = || {
+                decode_command::<A>(entry.payload).map(|(version, command)| self.0.apply_at(version, command))
+            };
+            let reply = (entry.kind == EntryKind::Normal).then(|| {
+                // The node halts after the error, so nothing reads the state that the panic has left.
+                catch_unwind(AssertUnwindSafe(apply))
+                    .unwrap_or_else(|panic| Err(format!("causes a panic: {}", panic_text(&*panic))))
             });
+            replies.push(
+                reply
+                    .transpose()
+                    .map_err(|reason| format!("the command in entry {} {reason}", entry.id.index))?,
+            );
         }
         Ok(())
     }
 
+    fn application_version(&self) -> u32 {
+        const { assert!(A::VERSION > 0, "the first version is 1") };
+        A::VERSION
+    }
+
     fn freeze(&self) -> Box<dyn SnapshotView> {
-        Box::new(Frozen(self.0.clone()))
+        Box::new(Frozen { state: self.0.clone(), version: A::VERSION })
+    }
+
+    /// Each member can load the snapshot, even one with the old program.
+    fn freeze_for(&self, members: &Configuration) -> Box<dyn SnapshotView> {
+        Box::new(Frozen { state: self.0.clone(), version: versions::of(members) })
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), ApplyError> {
         let mut bytes = Vec::new();
         reader.read_to_end(&mut bytes)?;
-        self.0 = postcard::from_bytes(&bytes)?;
+        let state = decode::<A, _>(Stored::snapshot(&bytes), |old, stored| (old.read_state)(stored));
+        self.0 = state.map_err(|reason| format!("the state in the snapshot {reason}"))?;
         Ok(())
     }
 }
 
-/// The usual reason why postcard fails.
-pub(super) const UNSUPPORTED: &str =
-    "postcard does not support serde's attributes flatten, tag, untagged and skip_serializing_if";
-
-/// Encodes a value, and checks that the bytes can be decoded. Bytes that cannot be decoded would stop all
-/// replicas permanently, once they are in the log or in a snapshot.
-pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> postcard::Result<Vec<u8>> {
-    let bytes = postcard::to_stdvec(value)?;
-    postcard::from_bytes::<T>(&bytes)?;
-    Ok(bytes)
+/// The error continues a sentence about the value.
+fn decode<A: Application, T: DeserializeOwned>(
+    stored: Stored<'_>,
+    convert: fn(OldVersion<A>, Stored<'_>) -> Result<T, String>,
+) -> Result<T, String> {
+    let (version, own) = (stored.version, A::VERSION);
+    let decoded = if version == own {
+        stored.decode()
+    } else if version > own {
+        return Err(format!(
+            "has version {version}, but the program has version {own}: start the newer program"
+        ));
+    } else {
+        let unsupported =
+            || format!("has version {version}, but `Application::old_version` has no conversions for it");
+        convert(A::old_version(version).ok_or_else(unsupported)?, stored)
+    };
+    decoded.map_err(|reason| format!("does not decode as version {version} ({reason}): {CHANGED_TYPE}"))
 }
 
-pub(super) fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Vec<u8> {
-    encode(command).unwrap_or_else(|error| {
+/// Returns the version and the command of an entry.
+pub(super) fn decode_command<A: Application>(payload: &[u8]) -> Result<(u32, A::Command), String> {
+    let read = |stored: Stored<'_>| {
+        decode::<A, _>(stored, |old, stored| (old.read_command)(stored))
+            .map(|command| (stored.version, command))
+    };
+    let stored = Stored::entry(payload);
+    read(stored).or_else(|reason| stored.whole().and_then(|whole| read(whole).ok()).ok_or(reason))
+}
+
+/// Returns `None` if the command does not exist in this version.
+pub(super) fn encode_command<A: Application>(command: &A::Command, version: u32) -> Option<Vec<u8>> {
+    let encoded = if version == A::VERSION {
+        encode(command)
+    } else {
+        (A::old_version(version)?.write_command)(command)?
+    };
+    Some(encoded.unwrap_or_else(|error| {
         panic!("postcard cannot encode and decode the command: {error}. {UNSUPPORTED}")
-    })
+    }))
 }
 
-struct Frozen<A>(A);
+struct Frozen<A> {
+    state: A,
+    version: u32,
+}
 
 impl<A: Application> SnapshotView for Frozen<A> {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(&encode(&self.0).map_err(io::Error::other)?)
+        // A new cluster has version 1 for a moment, even if its program has never supported that version.
+        let (version, bytes) =
+            match (self.version < A::VERSION).then(|| A::old_version(self.version)).flatten() {
+                Some(old) => (self.version, (old.write_state)(&self.state)),
+                None => (A::VERSION, encode(&self.state)),
+            };
+        let bytes = bytes.map_err(io::Error::other)?;
+        out.write_all(&bytes)?;
+        out.write_all(&snapshot_trailer(version, &bytes))
     }
 }
 
@@ -107,8 +194,17 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_cannot_be_decoded_is_not_encoded() {
-        assert_eq!(encode(&serde_json::json!({ "a": 1 })), Err(postcard::Error::WontImplement));
+    fn a_proposed_command_can_end_with_the_bytes_of_a_trailer() {
+        #[derive(Clone, Serialize, Deserialize)]
+        struct Sink;
+        impl Application for Sink {
+            type Command = Vec<u8>;
+            type Reply = ();
+            fn apply(&mut self, _: Vec<u8>) {}
+        }
+        let mut command = vec![1];
+        super::super::encoding::seal_entry(&mut command, 9, [3; 16]);
+        assert_eq!(decode_command::<Sink>(&encode(&command).unwrap()), Ok((1, command)));
     }
 
     #[test]

@@ -39,6 +39,15 @@ pub enum StartError {
         /// The error of the operating system.
         source: io::Error,
     },
+    /// The cluster has a later version of the application than this program.
+    #[error("data folder {}: {reason}", dir.display())]
+    #[non_exhaustive]
+    OldApplication {
+        /// The data folder.
+        dir: PathBuf,
+        /// Both versions, and what to do.
+        reason: String,
+    },
     /// The certificates cannot be used.
     #[cfg(feature = "tls")]
     #[error(transparent)]

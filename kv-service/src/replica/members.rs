@@ -12,9 +12,11 @@ use raft_net::{Dialer, Local};
 use tokio::time::{Instant, timeout_at};
 
 use super::bootstrap::{GREETING_TIMEOUT, Introduction};
+use super::calls::call_once;
 use super::calls::forward::{Forwarded, Repeat};
 use super::reconfiguration::{Change, NewMember};
 use super::requests::Request;
+use super::versions::{self, Program};
 use super::{Address, Replica};
 
 /// Why a change of the members is not complete.
@@ -86,7 +88,12 @@ impl<M: StateMachine> Replica<M> {
         old: Option<NodeId>,
         address: &str,
     ) -> Result<(), MemberError> {
-        let new = self.new_member(address).await?;
+        let mut new = self.new_member(address).await?;
+        if versions::of(members) > 1 {
+            self.check_program(address, versions::of(members)).await?;
+            // A greeting states no cluster version above 3.
+            new.newest_version = members.cluster_version();
+        }
         let (id, name) = (new.id, new.name.clone());
         if members.member_named(&name).is_some_and(|member| member.id != id && Some(member.id) != old) {
             let reason = format!(
@@ -104,6 +111,19 @@ impl<M: StateMachine> Replica<M> {
         let is_voter = old == Some(self.local.node_id)
             || matches!(timeout_at(self.proposer.deadline(), observed.wait_for(votes)).await, Ok(Ok(_)));
         is_voter.then_some(()).ok_or(MemberError::CatchingUp(name))
+    }
+
+    /// Refuses the replica at `address` unless its application has at least this version.
+    async fn check_program(&self, address: &str, version: u32) -> Result<(), MemberError> {
+        let stream = Dialer::new(&*self.connector, &self.local, GREETING_TIMEOUT).open_stream(address).await;
+        let answer = match stream
+            .map_err(|why| MemberError::Refused(format!("no replica answers at {address} ({why})")))?
+        {
+            Some(stream) => call_once(stream, &Request::Version.encode(Bytes::new()), GREETING_TIMEOUT).await,
+            None => None,
+        };
+        let refusal = Program::answered(answer).too_old_for(version);
+        refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }
 
     /// Asks the replica at `address` for its identity. Waits for a replica that is still starting.

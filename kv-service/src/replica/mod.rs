@@ -41,10 +41,13 @@ pub(crate) mod bootstrap;
 pub(crate) mod calls;
 pub(crate) mod data_folder;
 pub(crate) mod disk_space;
+mod encoding;
+mod ending;
 mod error;
 mod host;
 mod members;
 pub(crate) mod network;
+mod old_version;
 mod options;
 mod proposals;
 pub(crate) mod reconfiguration;
@@ -55,25 +58,28 @@ mod requests;
 pub mod simulation;
 mod streams;
 mod tags;
+mod versions;
 pub(crate) mod wiring;
 
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use raft_core::fs::StdFs;
-use raft_core::node::{self, ExtraParts, NodeHandle, NodeTask};
+use raft_core::node::{self, ExtraParts, NodeHandle};
 use raft_log::LogStats;
 use raft_net::connector::Connector;
 use raft_net::{Local, Statistics};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{broadcast, oneshot, watch};
 use tokio::task::JoinSet;
 
 pub use address::{Address, AddressError};
 pub use application::{Application, Simple};
 pub use data_folder::FolderError;
+pub use ending::Stopped;
 pub use error::StartError;
 pub(crate) use host::{Host, Os};
 pub use members::MemberError;
+pub use old_version::OldVersion;
 pub use options::{ExtraOptions, Options};
 pub use raft_core::block::{Block, EntryKind};
 pub use raft_core::configuration::{Member, MemberRole};
@@ -88,13 +94,16 @@ pub use raft_net::tls::TlsFiles;
 pub use streams::{Event, Events, Leaders, Leadership};
 
 use bootstrap::Newcomer;
+use calls::forward::Forwarder;
 use data_folder::{DataFolder, FORMAT, Peers};
+use ending::Ending;
 use network::Network;
 use proposals::Proposer;
 use remedies::Mode;
 use replies::Replies;
 use requests::Requests;
 use tags::{Admissions, Tags};
+use versions::{Program, Versions};
 use wiring::{Connected, Wired};
 
 /// A running replica. Its methods take `&self`, so tasks can share it in an `Arc`.
@@ -103,7 +112,8 @@ use wiring::{Connected, Wired};
 /// command. Call [`stop`](Self::stop) before you start another replica in the same folder.
 pub struct Replica<M: StateMachine> {
     proposer: Proposer<M>,
-    task: NodeTask,
+    ending: Ending,
+    versions: Versions,
     local: Local,
     connector: Arc<dyn Connector>,
     applied: broadcast::Sender<Block>,
@@ -114,9 +124,9 @@ pub struct Replica<M: StateMachine> {
     /// Serves the calls of other replicas.
     callers: calls::Server,
     /// The tasks that join the cluster and check the disk. They end when this field is dropped.
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
-    _folder: Arc<DataFolder>,
+    folder: Arc<DataFolder>,
 }
 
 /// What a replica has measured since its start. `kvd` builds its page `/metrics` from the same values.
@@ -148,13 +158,29 @@ impl<A: Application> Replica<Simple<A>> {
     /// # Errors
     /// * [`ProposeError::Unknown`]: the command may be applied, now or later. Either no majority has answered
     ///   within [`ExtraOptions::timeout`], or this replica has caught up with a snapshot meanwhile.
+    /// * [`ProposeError::TooNew`]: the version of the cluster lacks the command, see [`Application::VERSION`].
     /// * All other errors: the command is never applied.
     ///
     /// # Panics
     /// If postcard does not support the command, see [`Application`]. The command is then not proposed.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
-        let applied = self.proposer.execute(application::encode_command(command)).await?;
-        Ok(applied.reply.expect("each command has a reply"))
+        loop {
+            let version = self.version().await.map_err(|error| match error {
+                ReadError::Stopped => ProposeError::Stopped,
+                _ => ProposeError::NotLeader { leader: self.node().observe().borrow().leader },
+            })?;
+            if let Some(bytes) = application::encode_command::<A>(command, version) {
+                return Ok(self
+                    .proposer
+                    .execute(bytes, version)
+                    .await?
+                    .reply
+                    .expect("each command has a reply"));
+            }
+            if !self.versions.rises(&self.proposer, version).await {
+                return Err(ProposeError::TooNew { version });
+            }
+        }
     }
 
     /// Calls `look` with the state, and returns its result. A linearizable read sees all commands
@@ -163,6 +189,9 @@ impl<A: Application> Replica<Simple<A>> {
     ///
     /// # Errors
     /// [`ReadError`] if no leader has confirmed the read within [`ExtraOptions::timeout`].
+    ///
+    /// # Panics
+    /// If `look` panics. The replica keeps running.
     pub async fn read<R: Send + 'static>(
         &self,
         consistency: Consistency,
@@ -198,7 +227,9 @@ impl<M: StateMachine> Replica<M> {
         state_machine: M,
     ) -> Result<Self, StartError> {
         let (dir, max_entry_bytes) = (options.dir.clone(), options.raft.max_entry_bytes);
-        let (connected, folder) = connect(options, &extra).await?;
+        let newest = state_machine.application_version();
+        let program = Program { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
+        let (connected, folder, port) = connect(options, &extra, program).await?;
         let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
         let (replies, tags) = (Arc::new(Replies::new()), Arc::new(Tags::new(Os.seed())));
         let applied = broadcast::Sender::new(streams::KEPT_BLOCKS);
@@ -218,7 +249,7 @@ impl<M: StateMachine> Replica<M> {
         let (admissions, election_timeout) = (Admissions::default(), forwarder.election_timeout);
         let callers = calls::Server::start(
             streams,
-            Arc::new(Requests { node: node.clone(), admissions, election_timeout }),
+            Arc::new(Requests { node: node.clone(), admissions, election_timeout, program }),
         );
         let ((note, waiting), folder) = (watch::channel(None), Arc::new(folder));
         let newcomer = Newcomer {
@@ -227,13 +258,24 @@ impl<M: StateMachine> Replica<M> {
             connector: Arc::clone(&connector),
             peers: forwarder.calls.peers().clone(),
             creates_at_once: extra.create_at_once,
-            newest_version: Mode::Library.newest_version(),
+            newest_version: versions::FIRST_CLUSTER_VERSION,
         };
-        tasks.spawn(follow_cluster(newcomer, node.clone(), Arc::downgrade(&folder), note));
+        tasks.spawn(follow_cluster(
+            newcomer,
+            node.clone(),
+            (program, forwarder.clone()),
+            Arc::downgrade(&folder),
+            note,
+        ));
+        let (seen, noted) = (Arc::clone(&tags), waiting.clone());
+        let observed = node.observe();
+        let ended = move || noted.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
+        let ending = Ending::watch(task, port, move || seen.last_seen(), ended);
         let proposer = Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout };
         let replica = Self {
             proposer,
-            task,
+            ending,
+            versions: Versions::new(program),
             local,
             connector,
             applied,
@@ -241,8 +283,8 @@ impl<M: StateMachine> Replica<M> {
             log_stats,
             traffic,
             callers,
-            _tasks: tasks,
-            _folder: folder,
+            tasks,
+            folder,
         };
         if let Some(status) = replica.node().status().await {
             replica.proposer.tags.start_after(status.applied.index);
@@ -274,8 +316,8 @@ impl<M: StateMachine> Replica<M> {
     pub fn problem(&self) -> Option<String> {
         let observed = self.node().observe();
         if observed.has_changed().is_err() {
-            let ended = self.waiting.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
-            return ended.or_else(|| Some("the replica has stopped: `stop` returns the reason".to_owned()));
+            let stopping = || "the replica is stopping: `stopped` returns the reason".to_owned();
+            return Some(self.ending.reason().map_or_else(stopping, |stopped| stopped.to_string()));
         }
         let seen = observed.borrow();
         let Some(members) = &seen.configuration else {
@@ -298,6 +340,21 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
+    /// Returns the [version of the application](Application::VERSION) that the cluster has. The call waits for a leader,
+    /// unless this replica knows that the cluster has the version of its program.
+    ///
+    /// # Errors
+    /// The errors of [`read`](Self::read).
+    pub async fn version(&self) -> Result<u32, ReadError> {
+        self.versions.current(&self.proposer).await
+    }
+
+    /// Waits until the replica has stopped by itself, for example after a failure of its disk or a panic in `apply`.
+    /// The replica then serves nothing, so the program should end. The reason is also in the log.
+    pub async fn stopped(&self) -> Stopped {
+        self.ending.stopped().await
+    }
+
     /// Returns a stream with the current leader, and then with each change.
     pub fn leaders(&self) -> Leaders {
         Leaders::new(self.local.node_id, self.node().observe())
@@ -314,33 +371,29 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Stops the replica. A leader first transfers its leadership, so the others need not wait for a timeout.
+    /// When the call returns, the port and the folder are free.
     ///
     /// # Errors
-    /// [`Halt`] if the replica had already stopped, to protect the safety of Raft.
+    /// [`Halt`] if the replica had already stopped, to protect the safety of Raft, or after a panic of an
+    /// [`Application`].
     ///
     /// # Panics
-    /// If the task of the node has panicked, for example in the state machine.
+    /// If the task of the node has panicked, for example in a [`StateMachine`].
     pub async fn stop(mut self) -> Result<(), Halt> {
         wiring::transfer_leadership(self.node(), self.proposer.forwarder.election_timeout).await;
         self.callers.close().await;
         self.node().shutdown().await;
-        match (&mut self.task).await {
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            ended => ended.unwrap_or(Ok(())),
-        }
+        self.tasks.shutdown().await;
+        self.ending.finish(self.folder.path()).await
     }
 }
 
-impl<M: StateMachine> Drop for Replica<M> {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-/// Joins a cluster, and stops the replica if that cluster is recovered without it.
+/// Joins a cluster, and raises its version. Stops the replica if that cluster is recovered without it, or has become
+/// too new for it.
 async fn follow_cluster<M: StateMachine>(
     newcomer: Newcomer,
     node: NodeHandle<M>,
+    (program, forwarder): (Program, Forwarder),
     folder: Weak<DataFolder>,
     note: bootstrap::Note,
 ) {
@@ -350,19 +403,19 @@ async fn follow_cluster<M: StateMachine>(
     if local.cluster_id.is_none() {
         bootstrap::join_cluster(newcomer, node.clone(), &note).await;
     }
-    let ended = survivor.await;
-    if let Some(reason) = folder.upgrade().map(|folder| ended.record(&folder, Mode::Library)) {
-        tracing::error!("{reason}");
-        note.send_replace(Some(reason));
-    }
+    note.send_replace(tokio::select! {
+        ended = survivor => folder.upgrade().map(|folder| ended.record(&folder, Mode::Library)),
+        reason = program.follow(&node, &forwarder) => reason,
+    });
     node.shutdown().await;
 }
 
-/// Binds the port, and then opens the folder.
+/// Binds the port, and then opens the folder. The receiver completes when the port is closed again.
 async fn connect(
     options: Options,
     extra: &ExtraOptions,
-) -> Result<(Connected<StdFs>, DataFolder), StartError> {
+    program: Program,
+) -> Result<(Connected<StdFs>, DataFolder, oneshot::Receiver<()>), StartError> {
     let Options { dir, name, address, replicas, raft, snapshots } = options;
     #[cfg(feature = "tls")]
     let network = Network::for_peers(extra.tls.clone())?;
@@ -372,6 +425,7 @@ async fn connect(
     let listener = network.listen_for_peers(listen).await;
     let listener =
         listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
+    let (listener, port) = ending::report_closing(listener);
     let (folder, channels) = (DataFolder::lock(&dir)?, node::channels());
     let opened = folder.open(&extra.log, &channels.0, Peers::among(&replicas, address.as_str()))?;
     let mut local = Local {
@@ -384,6 +438,9 @@ async fn connect(
     };
     let (connector, transport) = (network.connector(), raft_net::ExtraOptions::default());
     let members = opened.configuration().cloned();
+    if let Some(reason) = members.as_ref().and_then(|members| program.too_old_for(versions::of(members))) {
+        return Err(StartError::OldApplication { dir, reason });
+    }
     bootstrap::resume(&folder, members.as_ref(), &mut local, Mode::Library, &connector).await?;
     folder.add_format(FORMAT)?;
     Ok((
@@ -399,5 +456,6 @@ async fn connect(
             snapshots,
         },
         folder,
+        port,
     ))
 }

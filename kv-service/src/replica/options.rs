@@ -83,6 +83,9 @@ pub struct ExtraOptions {
     /// A new replica that lists only itself waits for about a second, and creates no cluster if another cluster expects
     /// a member at its address. With this option, it creates its cluster at once.
     pub create_at_once: bool,
+    /// The highest [version of the application](super::Application::VERSION) to which this replica lets the cluster
+    /// rise. While the cluster keeps the old version, each replica can return to the old program.
+    pub hold_version: Option<u32>,
 }
 
 impl Default for ExtraOptions {
@@ -94,6 +97,7 @@ impl Default for ExtraOptions {
             log: LogOptions::default(),
             timeout: Duration::from_secs(10),
             create_at_once: false,
+            hold_version: None,
         }
     }
 }

@@ -3,6 +3,7 @@
 //! A follower forwards a command, and the leader answers with the id of the committed entry. If the answer is lost,
 //! the tag of the command shows whether a retry is safe, see `tags`.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::calls::forward::{Forwarded, Forwarder, Repeat};
+use super::encoding::{TRAILER_BYTES, seal_entry};
 use super::replies::Replies;
 use super::requests::Request;
 use super::tags::{TAG_BYTES, Tag, Tags};
@@ -58,11 +60,20 @@ impl<M: StateMachine> Proposer<M> {
         Instant::now() + self.timeout.min(NO_LIMIT)
     }
 
-    /// Proposes a command whose decoder ignores further bytes, and retries it even after a lost answer.
-    pub(super) async fn execute(&self, mut command: Vec<u8>) -> Result<Applied<M::Reply>, ProposeError> {
-        let tag = (command.len() + TAG_BYTES <= self.max_entry_bytes).then(|| self.tags.next());
-        tag.iter().for_each(|tag| tag.append_to(&mut command));
-        self.propose(command.into(), tag.as_ref()).await
+    /// Proposes a command of an application, and retries it even after a lost answer.
+    pub(super) async fn execute(
+        &self,
+        mut command: Vec<u8>,
+        version: u32,
+    ) -> Result<Applied<M::Reply>, ProposeError> {
+        let (tag, free) = (self.tags.next(), self.max_entry_bytes.saturating_sub(command.len()));
+        // The longest commands of version 1 have no space for the trailer, or even for the tag.
+        match free {
+            ..TAG_BYTES if version == 1 => return self.propose(command.into(), None).await,
+            ..TRAILER_BYTES if version == 1 => command.extend(tag.bytes()),
+            _ => seal_entry(&mut command, version, tag.bytes()),
+        }
+        self.propose(command.into(), Some(&tag)).await
     }
 
     /// Proposes a command. Without a tag, an attempt with an unknown outcome is the last one.
@@ -206,7 +217,7 @@ impl<M: StateMachine> Proposer<M> {
     }
 }
 
-/// Reads once. A failed read returns `look` for the next attempt.
+/// Reads once. A failed read returns `look` for the next attempt. A panic in `look` continues in the caller.
 pub(super) async fn try_read<
     M: StateMachine,
     R: Send + 'static,
@@ -219,12 +230,13 @@ pub(super) async fn try_read<
     let (done, outcome) = oneshot::channel();
     let answer = move |state: Result<(&M, EntryId), ReadError>| {
         drop(done.send(match state {
-            Ok((state, applied)) => Ok(look(state, applied)),
+            Ok((state, applied)) => Ok(catch_unwind(AssertUnwindSafe(|| look(state, applied)))),
             Err(error) => Err((error, Some(look))),
         }));
     };
     node.submit_read(consistency, answer).await;
-    outcome.await.unwrap_or(Err((ReadError::Stopped, None)))
+    let looked = outcome.await.unwrap_or(Err((ReadError::Stopped, None)))?;
+    Ok(looked.unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 const fn is_temporary(error: &ProposeError) -> bool {

@@ -16,6 +16,8 @@ use raft_core::types::{EntryId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::versions;
+
 /// Why the members have not changed, or may not have changed. `D` is the caller's own reason.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unchanged<D = Infallible> {
@@ -152,7 +154,10 @@ impl Change {
         node: &NodeHandle<M>,
         election_timeout: Duration,
     ) -> Option<Result<(), String>> {
-        let plan = |members: &Configuration| Ok::<_, Infallible>((self.left_of(members), BTreeMap::new()));
+        let notes = |members: &Configuration| {
+            versions::notes(versions::of(members), self.add.iter().map(|new| new.id))
+        };
+        let plan = |members: &Configuration| Ok::<_, Infallible>((self.left_of(members), notes(members)));
         match change_members(node, Some(election_timeout), Instant::now() + election_timeout, plan).await {
             Ok(_) | Err(Unchanged::Propose(ProposeError::Change(ChangeError::Unchanged))) => Some(Ok(())),
             Err(Unchanged::Propose(ProposeError::Change(error))) if !is_early(&error) => {

@@ -53,15 +53,6 @@ pub(crate) struct Words {
 }
 
 impl Mode {
-    /// The newest cluster version that the node supports. Version 4 concerns only the store, so a replica omits it,
-    /// and its program can return to the previous release of this crate.
-    pub(crate) const fn newest_version(self) -> u32 {
-        match self {
-            Self::Kvd | Self::Etcd => crate::CLUSTER_VERSION,
-            Self::Library => 3,
-        }
-    }
-
     pub(crate) const fn words(self) -> Words {
         match self {
             Self::Kvd => Words {

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::calls::{Handler, Message, Origin, Responder, Verdict};
 use super::reconfiguration::Change;
 use super::tags::{Admissions, Attempt};
+use super::versions::Program;
 
 /// The head of a request. The order of the variants is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,6 +22,8 @@ pub(super) enum Request {
     Propose(Option<Attempt>),
     /// The head of a final answer is empty, or the text of a refusal.
     ChangeMembers(Change),
+    /// The head of the answer is a [`Program`]. A replica that is no member yet answers it too.
+    Version,
 }
 
 impl Request {
@@ -37,14 +40,22 @@ pub(super) struct Requests<M: StateMachine> {
     pub(super) node: NodeHandle<M>,
     pub(super) admissions: Admissions,
     pub(super) election_timeout: Duration,
+    pub(super) program: Program,
 }
 
 impl<M: StateMachine> Handler for Requests<M> {
     fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted {
         let is_member = origin.is_member(&self.node.observe().borrow());
         let this = Arc::clone(self);
-        match postcard::from_bytes(&request.head).ok().filter(|_| is_member) {
+        match postcard::from_bytes(&request.head)
+            .ok()
+            .filter(|request| is_member || matches!(request, Request::Version))
+        {
             None => responder.send(Verdict::Retry, Message::default()),
+            Some(Request::Version) => {
+                let head = postcard::to_stdvec(&self.program).expect("numbers are written to memory").into();
+                responder.send(Verdict::Done { committed: None }, Message { head, tail: Bytes::new() });
+            }
             Some(Request::Propose(None)) => {
                 let done = move |outcome| responder.send(verdict(&outcome), Message::default());
                 return self.node.submit(request.tail.into(), done);

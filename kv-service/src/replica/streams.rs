@@ -9,7 +9,7 @@ use raft_core::node::{Consistency, NodeHandle, Observation};
 use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use tokio::sync::{broadcast, watch};
 
-use super::application::{Application, Simple};
+use super::application::{Application, Simple, decode_command};
 use super::proposals::try_read;
 
 /// The number of applied blocks that a replica keeps for a slow stream.
@@ -60,8 +60,8 @@ impl<A: Application> Events<A> {
                     let entry = block.slice(known.next(), known.next());
                     self.known = Some(known.next());
                     if let Some(entry) = entry.entries().find(|entry| entry.kind == EntryKind::Normal) {
-                        let command =
-                            postcard::from_bytes(entry.payload).expect("the replica has decoded the command");
+                        let (_, command) =
+                            decode_command::<A>(entry.payload).expect("the replica has decoded the command");
                         return Some(Event::Command(entry.id.index, command));
                     }
                 }

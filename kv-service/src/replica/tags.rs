@@ -1,9 +1,9 @@
 //! Recognises the commands of this process in the log, so that a retry applies a command at most once.
 //!
 //! ```text
-//! entry   command (postcard) | process u64 | sequence u64
+//! tag   process u64 | sequence u64
 //! ```
-//! postcard ignores the bytes after a value, so the state machine does not see the tag.
+//! The tag is the end of an entry, see `encoding`.
 //!
 //! Invariant (once in a term): each attempt names a term, and only the leader of that term appends it. That leader
 //! remembers its attempts in [`Admissions`], and appends each command once. It needs no disk for this, because a
@@ -110,9 +110,8 @@ impl Tags {
 }
 
 impl Tag<'_> {
-    pub(super) fn append_to(&self, command: &mut Vec<u8>) {
-        command.extend(self.tags.process.to_le_bytes());
-        command.extend(self.sequence.to_le_bytes());
+    pub(super) fn bytes(&self) -> [u8; TAG_BYTES] {
+        (u128::from(self.sequence) << 64 | u128::from(self.tags.process)).to_le_bytes()
     }
 
     /// The entry of the command, if this replica has applied it.
@@ -192,7 +191,7 @@ mod tests {
     fn a_tag_follows_the_command_and_is_found_only_by_its_process() {
         let (own, other) = (Tags::new(7), Tags::new(8));
         let (tag, foreign, mut command) = (own.next(), other.next(), vec![5]);
-        tag.append_to(&mut command);
+        command.extend(tag.bytes());
         assert_eq!(command, [5, 7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(postcard::from_bytes::<u8>(&command), Ok(5));
         own.observe(&block(1, &command));

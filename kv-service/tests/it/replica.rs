@@ -1,5 +1,8 @@
 //! Tests replicas of an application's own state machine.
 
+mod failures;
+mod versions;
+
 use std::sync::Arc;
 use std::time::Duration;
 

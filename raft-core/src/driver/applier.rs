@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::schedule::Schedule;
 use crate::block::{Block, Blocks, EntryKind};
 use crate::error::Halt;
-use crate::snapshot::SnapshotView;
+use crate::snapshot::{SnapshotMeta, SnapshotView};
 use crate::state_machine::{LONG_COST, StateMachine};
 use crate::types::{EntryId, LogIndex};
 
@@ -256,15 +256,20 @@ impl<M: StateMachine> Applier<M> {
         self.wanted || self.is_at_request
     }
 
-    /// If a snapshot is due, returns the last applied entry and an immutable copy of the state.
-    pub(super) fn freeze_if_due(&mut self) -> Option<(EntryId, Box<dyn SnapshotView>)> {
+    /// If a snapshot is due, returns its metadata and an immutable copy of the state. `describe` gets the last applied entry.
+    pub(super) fn freeze_if_due(
+        &mut self,
+        describe: impl FnOnce(EntryId) -> SnapshotMeta,
+    ) -> Option<(SnapshotMeta, Box<dyn SnapshotView>)> {
         if !self.is_snapshot_due() {
             return None;
         }
-        let view = self.state.as_ref()?.freeze();
+        let (state, meta) = (self.state.as_ref()?, describe(self.applied));
+        let view =
+            meta.configuration.as_ref().map_or_else(|| state.freeze(), |members| state.freeze_for(members));
         (self.wanted, self.is_at_request) = (false, false);
         self.schedule.frozen(self.applied.index);
-        Some((self.applied, view))
+        Some((meta, view))
     }
 
     /// If a snapshot or an expensive entry is next in the queue, returns it as a job for a background thread.

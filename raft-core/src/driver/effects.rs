@@ -254,8 +254,8 @@ where
         let observers = &self.observers;
         let applied = applier.run(|blocks, replies| answer(proposals, outcomes, observers, blocks, replies));
         let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;
-        if let Some((at, view)) = self.applier.freeze_if_due() {
-            let replaced = self.turns.wait(now, self.raft.id(), (self.raft.snapshot_meta(at), view));
+        if let Some(frozen) = self.applier.freeze_if_due(|at| self.raft.snapshot_meta(at)) {
+            let replaced = self.turns.wait(now, self.raft.id(), frozen);
             self.observers.discard(replaced);
         }
         if is_urgent {

@@ -1,6 +1,7 @@
 //! Sends requests to the task of a node, and returns the results.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,6 +20,17 @@ use crate::raft::{RoleName, Status};
 use crate::state_machine::StateMachine;
 use crate::time::Time;
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
+
+/// A read cannot change the state, so the node can continue after its panic.
+fn caught<R>(look: impl FnOnce() -> R) -> std::thread::Result<R> {
+    catch_unwind(AssertUnwindSafe(look))
+}
+
+async fn looked<R>(
+    outcome: oneshot::Receiver<Result<std::thread::Result<R>, ReadError>>,
+) -> Result<R, ReadError> {
+    Ok(outcome.await.unwrap_or(Err(ReadError::Stopped))?.unwrap_or_else(|panic| resume_unwind(panic)))
+}
 
 /// A command for the state machine: the bytes of `head`, followed by those of `body`. The driver copies both
 /// parts directly into the log entry, so the caller need not concatenate them.
@@ -335,7 +347,7 @@ impl<M: StateMachine> NodeHandle<M> {
     }
 
     /// Calls `look` with the applied state, and returns what `look` returns. `look` must be fast, because the
-    /// node's task waits for it.
+    /// node's task waits for it. A panic in `look` continues in the caller, and the node keeps running.
     ///
     /// A linearizable read waits until this node has applied all entries that the read depends on. On a node
     /// whose disk hangs, the read can wait indefinitely. For a deadline, wrap the call in a timeout.
@@ -348,8 +360,11 @@ impl<M: StateMachine> NodeHandle<M> {
         look: impl FnOnce(&M) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
         let (done, outcome) = oneshot::channel();
-        self.submit_read(consistency, move |state| answer(done, state.map(|(state, _)| look(state)))).await;
-        outcome.await.unwrap_or(Err(ReadError::Stopped))
+        self.submit_read(consistency, move |state| {
+            answer(done, state.map(|(state, _)| caught(|| look(state))))
+        })
+        .await;
+        looked(outcome).await
     }
 
     /// Like [`read`](Self::read), but passes the state and the last applied entry to `done`. `done` is called
@@ -376,10 +391,11 @@ impl<M: StateMachine> NodeHandle<M> {
         look: impl FnOnce(&M, &[Block]) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
         let (done, outcome) = oneshot::channel();
-        let done: ReadAheadDone<M> =
-            Box::new(move |found| answer(done, found.map(|(state, unapplied)| look(state, unapplied))));
+        let done: ReadAheadDone<M> = Box::new(move |found| {
+            answer(done, found.map(|(state, unapplied)| caught(|| look(state, unapplied))))
+        });
         self.send(Request::ReadAhead(done)).await;
-        outcome.await.unwrap_or(Err(ReadError::Stopped))
+        looked(outcome).await
     }
 
     /// Waits until this node has applied all entries committed before this call. Returns the applied index.

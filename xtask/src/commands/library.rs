@@ -38,11 +38,14 @@ pub(crate) fn run() -> Result<ExitCode> {
     ensure!(crates <= MOST_CRATES, "the program builds {crates} crates (expected at most {MOST_CRATES})");
     survive_a_killed_leader(&bank)?;
 
+    let second = blocks(&guide, "rust src/main.rs of version 2");
+    upgrade_under_load(&bank, second.first().context("docs/library.md has no version 2")?)?;
+
     ensure!(code.iter().any(|block| block.contains("#[test]")), "docs/library.md has no simulation");
     fs::write(bank.dir.join("src/main.rs"), code.join("\n"))?;
     command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
     println!(
-        "library: {lines} lines, {crates} crates; {PAYMENTS} payments applied once each across a killed leader"
+        "library: {lines} lines, {crates} crates; {PAYMENTS} payments applied once each across a killed leader, and across an upgrade"
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -112,6 +115,58 @@ fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
     // Two of three members remain, so the answer needs the new one.
     drop(replicas.remove(0));
     replicas[1].expect("show", &format!("Ok(Bank({{\"ann\": {PAYMENTS}, \"bob\": 7}}))"))
+}
+
+/// Replaces the program that was built last by `source`, on one replica after the other.
+fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
+    let (old, new) = (bank.dir.join("bank-1"), bank.target.join("debug/bank"));
+    fs::copy(&new, &old)?;
+    fs::write(bank.dir.join("src/main.rs"), source)?;
+    command::run(&mut bank.cargo(["build"]))?;
+    let addresses = free_addresses(3)?;
+    let (dir, founders) = (|at: usize| bank.dir.join(format!("upgrade/{at}")), addresses.join(","));
+    let start = |program: &Path, at: usize| Replica::start(program, &dir(at), &addresses[at], &founders);
+    let mut replicas = (0..3).map(|at| start(&old, at)).collect::<Result<Vec<_>>>()?;
+    let mut balance = 0;
+    for at in 0..3 {
+        let (payer, share) = ((at + 1) % 3, PAYMENTS / 3);
+        replicas[payer].expect("pay bob 5000", &format!("Ok(Some({}))", 5000 * (at + 1)))?;
+        if at > 0 {
+            for line in ["freeze bob", "pay eve -5 10"] {
+                replicas[0].expect(line, "Err(TooNew { version: 1 })")?;
+            }
+        }
+        replicas[payer].send(&"pay ann 1\n".repeat(share as usize))?;
+        for count in 0..share {
+            balance += 1;
+            let answer = replicas[payer].answer()?;
+            ensure!(answer == format!("Ok(Some({balance}))"), "payment {balance} has the answer {answer}");
+            if count == share / 10 {
+                drop(replicas.remove(at));
+                replicas.insert(at, start(&new, at)?);
+            }
+        }
+        replicas[at].ask("show")?;
+    }
+    replicas[0].expect("freeze bob", "Ok(Some(15000))")?;
+    replicas[1].expect("pay ann 5000", "Ok(None)")?;
+    replicas[2].expect("pay eve -5 10", "Ok(Some(-5))")?;
+    let state = format!(
+        r#"Ok(Bank {{ balances: {{"ann": {PAYMENTS}, "bob": 15000, "eve": -5}}, frozen: {{"bob"}} }})"#
+    );
+    for replica in &mut replicas {
+        replica.expect("version", "Ok(2)")?;
+        replica.expect("show", &state)?;
+    }
+    drop(replicas.pop());
+    let refusal =
+        Command::new(&old).arg(dir(2)).args([&addresses[2], &founders]).stdin(Stdio::null()).output()?;
+    let refusal = String::from_utf8_lossy(&refusal.stderr);
+    ensure!(
+        refusal.contains("the program has version 1"),
+        "the old program does not refuse to start: {refusal}"
+    );
+    Ok(())
 }
 
 /// A process of the program. Dropping it kills the process.

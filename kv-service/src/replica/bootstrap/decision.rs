@@ -174,7 +174,7 @@ fn resume(Facts { mode, own, answers, waited, .. }: Facts<'_>, members: Option<&
 
 /// Whether the cluster needs a newer program, or the folder belongs to another member.
 fn unfit(mode: Mode, own: &Introduction, members: &Configuration) -> Option<Objection> {
-    let (found, needed) = (mode.newest_version(), members.cluster_version());
+    let (found, needed) = (crate::CLUSTER_VERSION, members.cluster_version());
     if needed > found {
         return Some(Objection::TooOld { found, needed });
     }

@@ -14,7 +14,9 @@ use raft_core::types::LogIndex;
 
 use super::node::{Observer, Process};
 use super::{Cause, Report, Transition};
-use crate::replica::application::{Application, UNSUPPORTED, encode};
+use crate::replica::application::Application;
+use crate::replica::encoding::{UNSUPPORTED, encode};
+use crate::replica::ending::panic_text;
 
 /// The stream of random numbers for commands, which the simulator does not use.
 const STREAM: u64 = 0xC0DE << 32;
@@ -139,13 +141,12 @@ impl<A: Comparable> Record<A> {
     }
 
     fn apply(&self, state: &mut A, command: usize, index: LogIndex) -> Result<A::Reply, Finding> {
-        catch_unwind(AssertUnwindSafe(|| state.apply(self.command(command)))).map_err(|panic| {
-            let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+        catch_unwind(AssertUnwindSafe(|| state.apply_at(A::VERSION, self.command(command)))).map_err(|panic| {
             let description = format!(
                 "the application panics in entry {index} (command: {}): {}\nSuch a command would stop every replica, also after a \
                  restart. Return a reply that refuses the command",
                 shown(&self.command(command)),
-                text.unwrap_or("no message")
+                panic_text(&*panic)
             );
             Finding { cause: Cause::Panic, description }
         })

@@ -120,7 +120,7 @@ fn outcome(case: &Case, mode: Mode) -> &'static str {
     let reservations = addresses().filter_map(|address| Some((address, reservation.clone()?))).collect();
     let answers = &Answers { contacts: addresses().zip(others.clone()).collect(), reservations };
     let members =
-        Configuration::new(mode.newest_version(), (1..=3).map(|n| node(n).member()).collect()).unwrap();
+        Configuration::new(crate::CLUSTER_VERSION, (1..=3).map(|n| node(n).member()).collect()).unwrap();
     let decide = |folder| decide(Facts { mode, own, folder, answers, waited: LONE_FOUNDER_WAIT });
     let (label, expected) = (node(2).label(), node(3).id);
     let decision = match stored {

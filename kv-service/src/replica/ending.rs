@@ -1,0 +1,116 @@
+//! Learns why the node of a replica has ended, and when its port and its folder are free.
+
+use std::any::Any;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use raft_core::error::Halt;
+use raft_core::node::NodeTask;
+use raft_core::types::LogIndex;
+use raft_net::connector::{Accepted, Listener};
+use tokio::sync::{oneshot, watch};
+use tokio::task::{AbortHandle, JoinError, JoinHandle};
+use tokio::time::sleep;
+
+use super::data_folder::{DataFolder, SNAPSHOTS};
+
+/// Why a replica has stopped by itself. See [`Replica::stopped`](super::Replica::stopped).
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("the replica has stopped: {reason}")]
+#[non_exhaustive]
+pub struct Stopped {
+    /// What has happened.
+    pub reason: String,
+    /// The same as a value, if the node has halted.
+    pub halt: Option<Halt>,
+}
+
+pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
+}
+
+/// Dropping it kills the node.
+pub(super) struct Ending {
+    node: AbortHandle,
+    watcher: JoinHandle<Result<Result<(), Halt>, Box<dyn Any + Send>>>,
+    stopped: watch::Receiver<Option<Stopped>>,
+    /// Completes when the listener is dropped.
+    port: oneshot::Receiver<()>,
+}
+
+impl Ending {
+    /// `applied` returns the last applied entry, and `note` the reason for a shutdown that the replica itself has requested.
+    pub(super) fn watch(
+        task: NodeTask,
+        port: oneshot::Receiver<()>,
+        applied: impl FnOnce() -> LogIndex + Send + 'static,
+        note: impl FnOnce() -> Option<String> + Send + 'static,
+    ) -> Self {
+        let (node, (sender, stopped)) = (task.abort_handle(), watch::channel(None));
+        let watcher = tokio::spawn(async move {
+            let (ended, panic) = match task.await.map_err(JoinError::try_into_panic) {
+                Ok(ended) => (ended, None),
+                Err(Ok(panic)) => (Ok(()), Some(panic)),
+                Err(Err(_dropped)) => return Ok(Ok(())),
+            };
+            let halt = ended.clone().err();
+            let of_panic = panic
+                .as_deref()
+                .map(|panic| format!("a panic after entry {}: {}", applied(), panic_text(panic)));
+            let reason = halt.as_ref().map(Halt::to_string).or(of_panic).or_else(note);
+            reason.iter().for_each(|reason| tracing::error!("the replica has stopped: {reason}"));
+            let reason = reason.unwrap_or_else(|| "the program has shut its node down".to_owned());
+            sender.send_replace(Some(Stopped { reason, halt }));
+            panic.map_or(Ok(ended), Err)
+        });
+        Self { node, watcher, stopped, port }
+    }
+
+    pub(super) fn reason(&self) -> Option<Stopped> {
+        self.stopped.borrow().clone()
+    }
+
+    pub(super) async fn stopped(&self) -> Stopped {
+        let stopped =
+            self.stopped.clone().wait_for(Option::is_some).await.ok().and_then(|stopped| stopped.clone());
+        stopped.unwrap_or_else(|| Stopped { reason: "its runtime has ended".to_owned(), halt: None })
+    }
+
+    /// Waits for the end of the node, and of the tasks of its transport that hold the port or the snapshots in `dir`.
+    pub(super) async fn finish(&mut self, dir: &Path) -> Result<(), Halt> {
+        let ended = (&mut self.watcher).await;
+        _ = (&mut self.port).await;
+        while DataFolder::is_in_use(&dir.join(SNAPSHOTS)).unwrap_or(false) {
+            sleep(Duration::from_millis(1)).await;
+        }
+        ended.unwrap_or(Ok(Ok(()))).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+impl Drop for Ending {
+    fn drop(&mut self) {
+        self.node.abort();
+    }
+}
+
+/// Returns the same listener, and a receiver that completes after its port is closed.
+pub(super) fn report_closing(inner: Box<dyn Listener>) -> (Box<dyn Listener>, oneshot::Receiver<()>) {
+    let (_open, closed) = oneshot::channel();
+    (Box::new(Reporting { inner, _open }), closed)
+}
+
+/// The fields are dropped in their order.
+struct Reporting {
+    inner: Box<dyn Listener>,
+    _open: oneshot::Sender<()>,
+}
+
+#[async_trait]
+impl Listener for Reporting {
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        self.inner.accept().await
+    }
+}

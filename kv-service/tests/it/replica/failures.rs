@@ -1,0 +1,109 @@
+//! Tests what a program learns when its replica fails or stops, on runtimes with several threads.
+
+use std::sync::Arc;
+
+use kv_service::replica::{
+    Application, ApplyError, Block, Consistency, EntryKind, ExtraOptions, Halt, Options, Replica, Simple,
+    SnapshotView, StateMachine,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Counter, Site};
+
+/// Starts the only replica of a cluster.
+pub(super) async fn alone<M: StateMachine>(site: &Site, machine: M) -> Replica<M> {
+    let options =
+        Options::new(site.dir.path(), site.addresses[0].parse().expect("an address"), &site.addresses[..1]);
+    let mut extra = ExtraOptions::default();
+    (extra.create_at_once, extra.log.segment_bytes) = (true, 1 << 20);
+    Replica::start_with_extra(options, extra, machine).await.expect("the replica starts")
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Fragile;
+
+impl Application for Fragile {
+    type Command = u8;
+    type Reply = ();
+
+    fn apply(&mut self, job: u8) {
+        assert!(job == 0, "no job {job}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_in_apply_is_reported_with_its_entry() {
+    let site = Site::new(1);
+    let replica = alone(&site, Simple(Fragile)).await;
+    let index = replica.propose(vec![0]).await.unwrap().id.index.next();
+    assert!(replica.execute(&7).await.is_err());
+    let stopped = replica.stopped().await;
+    assert!(
+        stopped.reason.contains(&format!("the command in entry {index} causes a panic: no job 7")),
+        "{stopped}"
+    );
+    assert_eq!(replica.problem(), Some(stopped.to_string()));
+    assert!(matches!(replica.stop().await, Err(Halt::StateMachineFailed { .. })));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_of_a_state_machine_is_reported_too() {
+    struct Machine;
+    impl StateMachine for Machine {
+        type Reply = ();
+
+        fn apply(&mut self, batch: &[Block], replies: &mut Vec<()>) -> Result<(), ApplyError> {
+            let check = |kind| assert!(kind != EntryKind::Normal, "no commands");
+            replies.extend(batch.iter().flat_map(Block::entries).map(|entry| check(entry.kind)));
+            Ok(())
+        }
+
+        fn freeze(&self) -> Box<dyn SnapshotView> {
+            Simple(Fragile).freeze()
+        }
+
+        fn restore(&mut self, _: &mut dyn std::io::Read) -> Result<(), ApplyError> {
+            Ok(())
+        }
+    }
+    let site = Site::new(1);
+    let replica = alone(&site, Machine).await;
+    replica.is_leader().await.unwrap();
+    let applied = replica.node().read_index().await.unwrap();
+    assert!(replica.propose(vec![1]).await.is_err());
+    assert_eq!(replica.stopped().await.reason, format!("a panic after entry {applied}: no commands"));
+    assert!(tokio::spawn(replica.stop()).await.unwrap_err().is_panic());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_in_a_read_reaches_only_its_caller() {
+    let site = Site::new(1);
+    let replica = Arc::new(alone(&site, Simple(Counter::default())).await);
+    assert_eq!(replica.execute(&1).await, Ok(1));
+    for way in 0..3 {
+        let reader = Arc::clone(&replica);
+        let read = tokio::spawn(async move {
+            match way {
+                0 => reader.read(Consistency::Linearizable, |_| panic!("wrong")).await,
+                1 => reader.node().read(Consistency::Serializable, |_| panic!("wrong")).await,
+                _ => reader.node().read_ahead::<()>(|_, _| panic!("wrong")).await,
+            }
+        });
+        assert_eq!(read.await.unwrap_err().into_panic().downcast_ref(), Some(&"wrong"));
+    }
+    assert_eq!(replica.execute(&1).await, Ok(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_replica_starts_at_once_after_its_stop() {
+    let site = Site::new(1);
+    for round in 1..=40 {
+        let replica = alone(&site, Simple(Counter::default())).await;
+        assert_eq!(replica.execute(&1).await, Ok(round));
+        // The task that holds the port may wait behind these.
+        (0..8).for_each(|_| {
+            drop(tokio::spawn(async { std::thread::sleep(std::time::Duration::from_millis(2)) }))
+        });
+        replica.stop().await.unwrap();
+    }
+}
