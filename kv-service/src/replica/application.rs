@@ -100,7 +100,7 @@ impl<A: Application> StateMachine for Simple<A> {
 
     /// Each member can load the snapshot, even one with the old program.
     fn freeze_for(&self, members: &Configuration) -> Box<dyn SnapshotView> {
-        Box::new(Frozen { state: self.0.clone(), version: versions::of(members) })
+        Box::new(Frozen { state: self.0.clone(), version: versions::of(members).unwrap_or(A::VERSION) })
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), ApplyError> {

@@ -129,15 +129,7 @@ impl DataFolder {
     /// Whether a node uses the folder at `path` now. Changes nothing, but holds a shared lock for a
     /// moment.
     pub(crate) fn is_in_use(path: &Path) -> io::Result<bool> {
-        let file = match File::open(path.join(LOCK)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            file => file?,
-        };
-        match file.try_lock_shared() {
-            Ok(()) => Ok(false),
-            Err(TryLockError::WouldBlock) => Ok(true),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
+        is_locked(&path.join(LOCK))
     }
 
     /// Returns the node and the cluster to which the folder at `path` belongs. Returns `None` if
@@ -149,6 +141,18 @@ impl DataFolder {
         stated_formats(fs, path)?;
         let found = raft_log::identify(&path.join(LOG), fs.clone())?;
         Ok(found.map(|(node_id, hard_state)| (node_id, hard_state.cluster_id)))
+    }
+}
+
+pub(super) fn is_locked(path: &Path) -> io::Result<bool> {
+    let file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        file => file?,
+    };
+    match file.try_lock_shared() {
+        Ok(()) => Ok(false),
+        Err(TryLockError::WouldBlock) => Ok(true),
+        Err(TryLockError::Error(error)) => Err(error),
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use raft_core::error::Halt;
+use raft_core::fs::LOCK_FILE;
 use raft_core::node::NodeTask;
 use raft_core::types::LogIndex;
 use raft_net::connector::{Accepted, Listener};
@@ -14,7 +15,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{AbortHandle, JoinError, JoinHandle};
 use tokio::time::sleep;
 
-use super::data_folder::{DataFolder, SNAPSHOTS};
+use super::data_folder::{SNAPSHOTS, is_locked};
 
 /// Why a replica has stopped by itself. See [`Replica::stopped`](super::Replica::stopped).
 #[derive(Clone, Debug, thiserror::Error)]
@@ -83,7 +84,7 @@ impl Ending {
     pub(super) async fn finish(&mut self, dir: &Path) -> Result<(), Halt> {
         let ended = (&mut self.watcher).await;
         _ = (&mut self.port).await;
-        while DataFolder::is_in_use(&dir.join(SNAPSHOTS)).unwrap_or(false) {
+        while is_locked(&dir.join(SNAPSHOTS).join(LOCK_FILE)).unwrap_or(false) {
             sleep(Duration::from_millis(1)).await;
         }
         ended.unwrap_or(Ok(Ok(()))).unwrap_or_else(|panic| std::panic::resume_unwind(panic))

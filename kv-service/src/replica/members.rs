@@ -89,10 +89,12 @@ impl<M: StateMachine> Replica<M> {
         address: &str,
     ) -> Result<(), MemberError> {
         let mut new = self.new_member(address).await?;
-        if versions::of(members) > 1 {
-            self.check_program(address, versions::of(members)).await?;
+        // The version can rise while the new replica starts.
+        let now = self.configuration().await?;
+        if versions::of(&now) != Some(1) {
+            self.check_program(address, &now).await?;
             // A greeting states no cluster version above 3.
-            new.newest_version = members.cluster_version();
+            new.newest_version = now.cluster_version();
         }
         let (id, name) = (new.id, new.name.clone());
         if members.member_named(&name).is_some_and(|member| member.id != id && Some(member.id) != old) {
@@ -113,8 +115,8 @@ impl<M: StateMachine> Replica<M> {
         is_voter.then_some(()).ok_or(MemberError::CatchingUp(name))
     }
 
-    /// Refuses the replica at `address` unless its application has at least this version.
-    async fn check_program(&self, address: &str, version: u32) -> Result<(), MemberError> {
+    /// Refuses the replica at `address` unless its application has at least the version of these members.
+    async fn check_program(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
         let stream = Dialer::new(&*self.connector, &self.local, GREETING_TIMEOUT).open_stream(address).await;
         let answer = match stream
             .map_err(|why| MemberError::Refused(format!("no replica answers at {address} ({why})")))?
@@ -122,7 +124,7 @@ impl<M: StateMachine> Replica<M> {
             Some(stream) => call_once(stream, &Request::Version.encode(Bytes::new()), GREETING_TIMEOUT).await,
             None => None,
         };
-        let refusal = Program::answered(answer).too_old_for(version);
+        let refusal = Program::answered(answer).too_old_for(members);
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }
 

@@ -164,20 +164,18 @@ impl<A: Application> Replica<Simple<A>> {
     /// # Panics
     /// If postcard does not support the command, see [`Application`]. The command is then not proposed.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
+        let deadline = self.proposer.deadline();
+        let unavailable = |error| match error {
+            ReadError::Stopped => ProposeError::Stopped,
+            _ => ProposeError::NotLeader { leader: self.node().observe().borrow().leader },
+        };
         loop {
-            let version = self.version().await.map_err(|error| match error {
-                ReadError::Stopped => ProposeError::Stopped,
-                _ => ProposeError::NotLeader { leader: self.node().observe().borrow().leader },
-            })?;
+            let version = self.versions.current(&self.proposer, deadline).await.map_err(unavailable)?;
             if let Some(bytes) = application::encode_command::<A>(command, version) {
-                return Ok(self
-                    .proposer
-                    .execute(bytes, version)
-                    .await?
-                    .reply
-                    .expect("each command has a reply"));
+                let applied = self.proposer.execute(bytes, version, deadline).await?;
+                return Ok(applied.reply.expect("each command has a reply"));
             }
-            if !self.versions.rises(&self.proposer, version).await {
+            if !self.versions.rises(&self.proposer, version, deadline).await {
                 return Err(ProposeError::TooNew { version });
             }
         }
@@ -299,7 +297,7 @@ impl<M: StateMachine> Replica<M> {
     /// # Errors
     /// [`ProposeError::Unknown`] if the command may be applied. After all other errors, it is never applied.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Applied<M::Reply>, ProposeError> {
-        self.proposer.propose(command.into(), None).await
+        self.proposer.propose(command.into(), None, self.proposer.deadline()).await
     }
 
     /// Whether this replica leads. Waits until a leader has confirmed its leadership. The answer can be outdated
@@ -346,7 +344,7 @@ impl<M: StateMachine> Replica<M> {
     /// # Errors
     /// The errors of [`read`](Self::read).
     pub async fn version(&self) -> Result<u32, ReadError> {
-        self.versions.current(&self.proposer).await
+        self.versions.current(&self.proposer, self.proposer.deadline()).await
     }
 
     /// Waits until the replica has stopped by itself, for example after a failure of its disk or a panic in `apply`.
@@ -438,7 +436,7 @@ async fn connect(
     };
     let (connector, transport) = (network.connector(), raft_net::ExtraOptions::default());
     let members = opened.configuration().cloned();
-    if let Some(reason) = members.as_ref().and_then(|members| program.too_old_for(versions::of(members))) {
+    if let Some(reason) = members.as_ref().and_then(|members| program.too_old_for(members)) {
         return Err(StartError::OldApplication { dir, reason });
     }
     bootstrap::resume(&folder, members.as_ref(), &mut local, Mode::Library, &connector).await?;

@@ -65,15 +65,16 @@ impl<M: StateMachine> Proposer<M> {
         &self,
         mut command: Vec<u8>,
         version: u32,
+        deadline: Instant,
     ) -> Result<Applied<M::Reply>, ProposeError> {
         let (tag, free) = (self.tags.next(), self.max_entry_bytes.saturating_sub(command.len()));
         // The longest commands of version 1 have no space for the trailer, or even for the tag.
         match free {
-            ..TAG_BYTES if version == 1 => return self.propose(command.into(), None).await,
+            ..TAG_BYTES if version == 1 => return self.propose(command.into(), None, deadline).await,
             ..TRAILER_BYTES if version == 1 => command.extend(tag.bytes()),
             _ => seal_entry(&mut command, version, tag.bytes()),
         }
-        self.propose(command.into(), Some(&tag)).await
+        self.propose(command.into(), Some(&tag), deadline).await
     }
 
     /// Proposes a command. Without a tag, an attempt with an unknown outcome is the last one.
@@ -81,11 +82,12 @@ impl<M: StateMachine> Proposer<M> {
         &self,
         command: Bytes,
         tag: Option<&Tag<'_>>,
+        deadline: Instant,
     ) -> Result<Applied<M::Reply>, ProposeError> {
         if command.len() > self.max_entry_bytes {
             return Err(ProposeError::TooLarge { found: command.len(), limit: self.max_entry_bytes });
         }
-        let (deadline, _hold, observed) = (self.deadline(), self.replies.hold(), self.node.observe());
+        let (_hold, observed) = (self.replies.hold(), self.node.observe());
         let (mut doubt, mut refusal) = (None::<Doubt>, ProposeError::NotLeader { leader: None });
         loop {
             if let Some(id) = tag.and_then(Tag::entry) {

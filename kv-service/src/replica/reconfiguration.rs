@@ -155,7 +155,7 @@ impl Change {
         election_timeout: Duration,
     ) -> Option<Result<(), String>> {
         let notes = |members: &Configuration| {
-            versions::notes(versions::of(members), self.add.iter().map(|new| new.id))
+            versions::notes(versions::of(members).unwrap_or(1), self.add.iter().map(|new| new.id))
         };
         let plan = |members: &Configuration| Ok::<_, Infallible>((self.left_of(members), notes(members)));
         match change_members(node, Some(election_timeout), Instant::now() + election_timeout, plan).await {

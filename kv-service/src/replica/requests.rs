@@ -52,10 +52,11 @@ impl<M: StateMachine> Handler for Requests<M> {
             .filter(|request| is_member || matches!(request, Request::Version))
         {
             None => responder.send(Verdict::Retry, Message::default()),
-            Some(Request::Version) => {
-                let head = postcard::to_stdvec(&self.program).expect("numbers are written to memory").into();
+            Some(Request::Version) => drop(tokio::spawn(async move {
+                let program = this.program.of_running(&this.node).await;
+                let head = postcard::to_stdvec(&program).expect("numbers are written to memory").into();
                 responder.send(Verdict::Done { committed: None }, Message { head, tail: Bytes::new() });
-            }
+            })),
             Some(Request::Propose(None)) => {
                 let done = move |outcome| responder.send(verdict(&outcome), Message::default());
                 return self.node.submit(request.tail.into(), done);

@@ -347,7 +347,8 @@ where
             }
         }
         self.outcomes = outcomes;
-        let has_reads = self.reads.answer(&self.driver, self.clock);
+        // A failed apply can leave a part of an entry in the state.
+        let has_reads = self.driver.halt().is_none() && self.reads.answer(&self.driver, self.clock);
         if let Some(job) = self.driver.take_state_job() {
             self.spawn_state_job(job);
         }

@@ -180,6 +180,12 @@ async fn a_new_cluster_accepts_the_commands_of_its_program_at_once() {
     let site = Site::new(1);
     let replica = alone(&site, Simple(Careless::<u8, 3>::default())).await;
     assert_eq!((replica.execute(&1).await, replica.version().await), (Ok(()), Ok(3)));
+    let (site, mut replicas) = (Site::new(3), Vec::new());
+    for at in 0..3 {
+        replicas.push(start::<New>(&site, at, None).await.unwrap());
+    }
+    let replies = [replicas[1].execute(&push("a")).await, replicas[1].execute(&push("a")).await];
+    assert_eq!(replies, [Ok(true), Ok(false)], "the new rule holds from the start");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
