@@ -33,7 +33,7 @@ pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
-/// Dropping it kills the node.
+/// Watches the task of the node.
 pub(super) struct Ending {
     node: AbortHandle,
     watcher: JoinHandle<Result<Result<(), Halt>, Box<dyn Any + Send>>>,
@@ -70,6 +70,10 @@ impl Ending {
         Self { node, watcher, stopped, port }
     }
 
+    pub(super) fn kill(&self) {
+        self.node.abort();
+    }
+
     pub(super) fn reason(&self) -> Option<Stopped> {
         self.stopped.borrow().clone()
     }
@@ -88,12 +92,6 @@ impl Ending {
             sleep(Duration::from_millis(1)).await;
         }
         ended.unwrap_or(Ok(Ok(()))).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    }
-}
-
-impl Drop for Ending {
-    fn drop(&mut self) {
-        self.node.abort();
     }
 }
 

@@ -386,6 +386,12 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
+impl<M: StateMachine> Drop for Replica<M> {
+    fn drop(&mut self) {
+        self.ending.kill();
+    }
+}
+
 /// Joins a cluster, and raises its version. Stops the replica if that cluster is recovered without it, or has become
 /// too new for it.
 async fn follow_cluster<M: StateMachine>(
