@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::LazyLock;
 
+use raft_core::fs::Fs;
 use raft_core::testing::SimFs;
 use raft_core::testing::sim_fs::{OperationKind, PowerLoss, SyncSite};
 use raft_log::OpenError;
@@ -173,6 +174,9 @@ fn check(world: &World, left: Aftermath) -> Checked {
     let left = first.fs.power_loss(PowerLoss::NothingUnsynced);
     slots.into_iter().try_for_each(|slot| check_damage_to_one_copy(&first, &left, slot))?;
     check_damage_to_the_last_entry(&first, &left)?;
+    if last_segment(&left) != last_segment(&first.fs) {
+        return Err("a power cut brings back an unused segment, whose file the log may have changed".into());
+    }
     let mut second = first.after_crash(left);
     second.recover().map_err(|found| format!("power cut after recovery: {found}"))?;
     if *second.recovered() != recovered {
@@ -188,6 +192,10 @@ fn check(world: &World, left: Aftermath) -> Checked {
     second.close();
     let mut third = second.after_crash(second.fs.power_loss(PowerLoss::NothingUnsynced));
     third.recover().map_err(|found| format!("power cut after new writes: {found}"))
+}
+
+fn last_segment(fs: &SimFs) -> Option<String> {
+    fs.read_dir(Path::new(DIR)).ok()?.into_iter().filter(|name| name.ends_with(".seg")).max()
 }
 
 /// Checks that a durable term and vote survive damage to one copy. If a crash also interrupted the next
