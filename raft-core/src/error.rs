@@ -127,7 +127,7 @@ pub enum ProposeError {
         /// The maximum length in bytes.
         limit: usize,
     },
-    /// The command needs a later [version](crate::StateMachine::application_version) than the cluster has. Retry when
+    /// The command needs a later version of the application than the cluster has. Retry when
     /// all members run the new program.
     #[error(
         "propose: the command does not exist in version {version}, which the cluster has until all members run a newer program"
