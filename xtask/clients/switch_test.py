@@ -8,6 +8,14 @@ from etcd_json import Server, until
 from switching import ALL_KEYS, Site, address, manual
 
 
+def run_steps(site, client, machines, before, on_each):
+    for command in before:
+        site.run(command, client)
+    for machine in machines:
+        for command in on_each:
+            machine.run(command)
+
+
 def keys(server):
     return Server(server).call("kv/range", ALL_KEYS)[0].get("kvs", [])
 
@@ -45,11 +53,7 @@ with Site() as site:
     saved = keys(servers[0])
 
     machines[0].run(check)
-    for command in before:
-        site.run(command, client)
-    for machine in machines:
-        for command in on_each:
-            machine.run(command)
+    run_steps(site, client, machines, before, on_each)
     until("kvd answers", lambda: all(map(answers, servers)))
     for command in after:
         site.run(command, client)
@@ -62,11 +66,7 @@ with Site() as site:
     assert {member["name"]: member["clientURLs"] for member in listed} == expected
 
     written, (before, on_each) = keys(servers[0]), manual("Go back to etcd")
-    for command in before:
-        site.run(command, client)
-    for machine in machines:
-        for command in on_each:
-            machine.run(command)
+    run_steps(site, client, machines, before, on_each)
     until("etcd answers again", lambda: all(map(answers, servers)))
     assert len(written) == 3 and all(keys(server) == written for server in servers)
     assert all(os.path.isdir(f"{member['ETCD_DATA_DIR']}/member") for member in members)

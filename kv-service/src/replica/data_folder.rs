@@ -144,13 +144,18 @@ impl DataFolder {
     }
 }
 
+/// Returns the file with a shared lock, or `None` if it does not exist.
+pub(crate) fn lock_shared(path: &Path) -> Result<Option<File>, TryLockError> {
+    match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(TryLockError::Error(error)),
+        Ok(file) => file.try_lock_shared().map(|()| Some(file)),
+    }
+}
+
 pub(super) fn is_locked(path: &Path) -> io::Result<bool> {
-    let file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        file => file?,
-    };
-    match file.try_lock_shared() {
-        Ok(()) => Ok(false),
+    match lock_shared(path) {
+        Ok(_) => Ok(false),
         Err(TryLockError::WouldBlock) => Ok(true),
         Err(TryLockError::Error(error)) => Err(error),
     }

@@ -24,6 +24,7 @@ use std::time::Instant;
 
 use kv_client::command::{KeyMeta, KeyValue, PasswordHash};
 use prost::Message;
+use prost::encoding::encode_varint;
 use raft_core::snapshot::SnapshotView;
 
 use super::ReadError;
@@ -184,24 +185,16 @@ fn encode(version: &Version, out: &mut Vec<u8>) {
 fn number_field(field: u8, number: u64, out: &mut Vec<u8>) {
     if number != 0 {
         out.push(field << 3);
-        varint(number, out);
+        encode_varint(number, out);
     }
 }
 
 fn bytes_field(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
     if !bytes.is_empty() {
         out.push(field << 3 | 2);
-        varint(bytes.len() as u64, out);
+        encode_varint(bytes.len() as u64, out);
         out.extend_from_slice(bytes);
     }
-}
-
-fn varint(mut number: u64, out: &mut Vec<u8>) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
 }
 
 /// Adds each write to a bucket, as a record with the next number.

@@ -7,7 +7,7 @@
 
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use raft_core::fs::StdFs;
@@ -18,7 +18,7 @@ use raft_core::types::EntryId;
 use raft_log::{Inspection, OpenError};
 
 use super::BackupError;
-use crate::replica::data_folder::{LOCK, LOG, SNAPSHOTS, stated_formats};
+use crate::replica::data_folder::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
 use crate::store::Store;
 
 /// Returns the store after the last entry of the log, and warnings.
@@ -61,20 +61,12 @@ const CHECK_ACCESS: &str = "check that this user can read the folder";
 
 fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
     let path = dir.join(LOCK);
-    let failed = |source| BackupError::Read { path: path.clone(), source };
-    let file = match File::open(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(failed)?,
-    };
-    match file.try_lock_shared() {
-        Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Err(unusable(
-            dir,
-            "a node is using it",
-            "stop the node, or save a backup with kvctl snapshot save",
-        )),
-        Err(TryLockError::Error(source)) => Err(failed(source)),
-    }
+    lock_shared(&path).map_err(|error| match error {
+        TryLockError::WouldBlock => {
+            unusable(dir, "a node is using it", "stop the node, or save a backup with kvctl snapshot save")
+        }
+        TryLockError::Error(source) => BackupError::Read { path, source },
+    })
 }
 
 /// Returns the state and the metadata of the newest intact snapshot, and the damage of a newer one.
