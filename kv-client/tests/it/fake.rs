@@ -356,7 +356,7 @@ impl State {
         })
     }
 
-    fn members(&self) -> Vec<Member> {
+    pub(crate) fn members(&self) -> Vec<Member> {
         let member = |(at, node): (usize, &FakeNode)| Member {
             id: at as u64 + 1,
             name: format!("n{at}"),

@@ -92,3 +92,23 @@ async fn a_transfer_is_repeated_only_if_it_names_the_successor() {
     one_by_one(&fake, [Action::Close, Action::Refuse(leads)]);
     assert_eq!(fake.client(&["n0"]).move_leader(Some(2)).await.unwrap(), 2);
 }
+
+/// A member announces its new addresses itself, so the leader can have them before `kvctl` sends its change.
+#[test]
+fn kvctl_succeeds_if_the_members_have_changed_as_requested_meanwhile() {
+    let bed = crate::kvctl::Bed::new();
+    let node = bed.fake.state().members().remove(1);
+    let add = [
+        "member",
+        "add",
+        &node.name,
+        "--peer",
+        &node.peer_address,
+        "--client",
+        &node.client_address,
+        "--learner",
+    ];
+    one_by_one(&bed.fake, [unchanged(ChangeRefusal::Unchanged), unchanged(ChangeRefusal::NoVoter)]);
+    bed.run(&add).exits_with(0).prints(format!("{} ({:016x}) is a learner\n", node.name, node.id));
+    bed.run(&add).exits_with(4);
+}

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use kv_client::Client;
 use kv_client::escape::printable;
-use kv_client::protocol::{MemberChange, MemberRole, WishedRole};
+use kv_client::protocol::{ChangeRefusal, MemberChange, MemberRole, Refusal, WishedRole};
+use kv_client::{Cause, Client, Error, Problem};
 use serde_json::json;
 
 use crate::format::{self, Format};
@@ -108,10 +108,26 @@ async fn promote(client: &Client, global: &Global, args: PromoteArgs) -> Result<
     let mut index = None;
     if member.role == MemberRole::Learner {
         let put = MemberChange::Put(roster::as_wished(member, WishedRole::Promotable)?);
-        index = client.change_members(vec![put], false).await?;
+        index = change(client, vec![put], false).await?;
     }
     wait::until_voter(client, global, &member.node_id, args.patience.limit).await?;
     tell(global, &member.name, &member.node_id, "voter", index)
+}
+
+/// Like [`Client::change_members`], but succeeds if the members already match. They can change after `kvctl` has read them:
+/// a member announces its new addresses itself, and the leader promotes learners.
+async fn change(client: &Client, changes: Vec<MemberChange>, force: bool) -> Result<Option<u64>, Error> {
+    match client.change_members(changes, force).await {
+        Err(Error::NotApplied(Cause::Refused(refused)))
+            if matches!(
+                refused.problem,
+                Problem::Refused(Refusal::MembersUnchanged(ChangeRefusal::Unchanged))
+            ) =>
+        {
+            Ok(None)
+        }
+        changed => changed,
+    }
 }
 
 /// Prints the new state of a member. Also prints the index of the log entry that changed the

@@ -10,7 +10,7 @@ use kv_client::input::arguments::trim;
 use kv_client::protocol::{MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole};
 use kv_client::{Client, NodeError, Problem};
 
-use super::{Force, Patience, Roster, is_about_to_go, parse_id, tell, wait};
+use super::{Force, Patience, Roster, change, is_about_to_go, parse_id, tell, wait};
 use crate::options::Global;
 
 /// The maximum time to wait until a node that was just started answers.
@@ -118,7 +118,7 @@ pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Resu
     }
     let (name, mut index) = (wished.name.clone(), None);
     if !member.is_some_and(|member| is_as_wished(member, &wished)) {
-        index = client.change_members(vec![MemberChange::Put(wished)], args.force.on).await?;
+        index = change(client, vec![MemberChange::Put(wished)], args.force.on).await?;
     }
     match role {
         WishedRole::Learner => {}
@@ -213,7 +213,7 @@ async fn put_in_place(client: &Client, roster: &Roster, args: ReplaceArgs) -> Re
     }
     let role = wished.role;
     let changes = vec![MemberChange::Remove { id: parse_id(&old.node_id)? }, MemberChange::Put(wished)];
-    let index = client.change_members(changes, args.force.on).await?;
+    let index = change(client, changes, args.force.on).await?;
     Ok(Newcomer { name, id, role, index })
 }
 
