@@ -8,9 +8,11 @@
 //! Invariant (no-waiting): no method blocks. Long work runs in the stores, or in a [`StateJob`].
 
 mod applier;
+mod background;
 mod effects;
 mod proposals;
 mod schedule;
+mod state_job;
 mod turns;
 mod unreadable;
 
@@ -18,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use applier::{StateJob, StateJobDone};
+pub use state_job::{Look, StateJob, StateJobDone};
 
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::error::{Halt, ProposeError, ReadError, StartError, TransferError};
@@ -43,7 +45,7 @@ use turns::Turns;
 use unreadable::Unreadable;
 
 #[doc(hidden)]
-pub use applier::{StateJob as RestoreJob, StateJobDone as Restored};
+pub use state_job::{StateJob as RestoreJob, StateJobDone as Restored};
 
 /// Determines when a node takes snapshots.
 ///
@@ -240,7 +242,8 @@ where
     S: SnapshotStore,
     M: StateMachine,
 {
-    /// Creates a driver and loads the newest snapshot into the state machine, which may take long.
+    /// Creates a driver and loads the newest snapshot into the state machine, which may take long. A state
+    /// [on disk](StateMachine::durably_applied) that contains the snapshot stays as it is.
     ///
     /// # Errors
     /// [`StartError`]: the options are invalid, the stores contradict each other, or the snapshot cannot be
@@ -248,24 +251,27 @@ where
     pub fn new(now: Time, parts: Parts<L, T, S, M>) -> Result<Self, StartError> {
         let Parts { id, options, policy, seed, recovered, log, transport, snapshots, mut state_machine } =
             parts;
-        let mut snapshot = SnapshotMeta::NONE;
-        if let Some((meta, mut reader)) = snapshots.reader() {
-            let last = meta.last;
+        let (snapshot, reader) = snapshots.reader().unzip();
+        let snapshot = snapshot.unwrap_or(SnapshotMeta::NONE);
+        let (last, on_disk) = (snapshot.last, state_machine.durably_applied());
+        let resumed = on_disk.filter(|applied| applied.index >= last.index);
+        if let Some(mut reader) = reader.filter(|_| resumed.is_none()) {
             state_machine.restore(&mut *reader).map_err(|source| StartError::Restore { last, source })?;
-            snapshot = meta;
         }
-        let applied = snapshot.last;
         let snapshot_bytes = snapshots.latest().map_or(0, |info| info.length);
         let schedule = Schedule::new(policy, snapshot_bytes, recovered.last.index);
         let repair_pause = options.election_timeout.saturating_mul(REPAIR_PAUSE);
         let (batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
+        let base_at_start = recovered.base.index;
+        let mut raft = Raft::new(id, options, seed, now, recovered, snapshot)?;
+        resumed.map_or(Ok(()), |applied| raft.resume_after(applied))?;
         Ok(Self {
-            base_at_start: recovered.base.index,
-            raft: Raft::new(id, options, seed, now, recovered, snapshot)?,
+            base_at_start,
+            raft,
             log,
             transport,
             snapshots,
-            applier: Applier::new(state_machine, applied, schedule),
+            applier: Applier::new(state_machine, last, on_disk, schedule),
             proposals: Proposals::default(),
             gathering: BlockBuilder::with_capacity(GATHERED_ENTRIES, GATHERED_BYTES),
             tickets: Vec::new(),
@@ -279,7 +285,7 @@ where
             max_entry_bytes,
             told_configuration: None,
             told_cluster: None,
-            newest_snapshots: [applied.index, LogIndex::ZERO],
+            newest_snapshots: [last.index, LogIndex::ZERO],
             unreadable: Unreadable::default(),
             peer_needs: LogIndex::ZERO,
             turns: Turns::default(),
@@ -494,18 +500,6 @@ where
     /// Passes each applied block to `sink`, before the replies to its entries. A snapshot leaves a gap.
     pub fn report_applied(&mut self, sink: Sink<Block>) {
         self.observers.applied = Some(sink);
-    }
-
-    /// Passes the copies of the state that the driver no longer needs to `sink`, instead of dropping them. Dropping
-    /// the last copy of much data takes long.
-    pub fn report_discarded(&mut self, sink: Sink<Box<dyn Send>>) {
-        self.observers.discarded = Some(sink);
-    }
-
-    /// Returns a job for a background thread, if there is one. The caller runs this job, and passes the
-    /// result to the driver as [`Event::StateJobDone`].
-    pub fn take_state_job(&mut self) -> Option<StateJob<M>> {
-        self.applier.take_job()
     }
 
     /// The latest time at which the caller must pass [`Event::Tick`] to [`handle`](Self::handle).

@@ -57,6 +57,18 @@ pub enum StartError {
         /// The first entry that is damaged or missing.
         index: LogIndex,
     },
+    /// The state [on disk](crate::state_machine::StateMachine::durably_applied) contains an entry that the log has never had.
+    #[error(
+        "start: the state machine has applied entry {applied}, but the log ends at {last} and lacks that entry (expected a \
+         state and a log of the same node and moment): start with the log that belongs to this state, or move the state \
+         away, and the node builds it again from its snapshot, its log and the other members"
+    )]
+    StateNotInLog {
+        /// The last entry of the state.
+        applied: EntryId,
+        /// The last entry of the log.
+        last: EntryId,
+    },
     /// The newest snapshot cannot be loaded.
     #[error("the state machine cannot load snapshot {last}")]
     Restore {

@@ -123,11 +123,13 @@ pub struct ExtraParts<M: StateMachine> {
     /// Gets each applied block, before the replies to its entries. The entries that a snapshot covers are
     /// missing. It must be fast, because the node's task waits for it.
     pub applied: Option<Sink<Block>>,
+    /// Whether a background thread calls [`StateMachine::freeze`]. Set it if a copy of the state can take long.
+    pub freezes_in_background: bool,
 }
 
 impl<M: StateMachine> Default for ExtraParts<M> {
     fn default() -> Self {
-        Self { clock: Clock::new(), unclaimed: None, applied: None }
+        Self { clock: Clock::new(), unclaimed: None, applied: None, freezes_in_background: false }
     }
 }
 

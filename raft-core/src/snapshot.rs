@@ -164,7 +164,20 @@ pub trait SnapshotView: Send {
     /// # Errors
     /// A write to `out` has failed.
     fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()>;
+
+    /// Like [`write_to`](Self::write_to), but can leave a check of the bytes to the store. The store drops the view
+    /// first, so a check that decodes the state needs no memory for a further copy. The store must not publish a
+    /// snapshot whose check fails.
+    ///
+    /// # Errors
+    /// A write to `out` has failed.
+    fn write_unchecked(&self, out: &mut dyn io::Write) -> io::Result<Option<SnapshotCheck>> {
+        self.write_to(out).map(|()| None)
+    }
 }
+
+/// Reads the bytes that [`SnapshotView::write_unchecked`] has written, and fails if they cannot be loaded.
+pub type SnapshotCheck = Box<dyn FnOnce(&mut dyn io::Read) -> io::Result<()>>;
 
 #[cfg(test)]
 mod tests {

@@ -6,9 +6,13 @@ use std::io;
 use crate::block::{Block, EntryRef};
 use crate::membership::configuration::Configuration;
 use crate::snapshot::SnapshotView;
+use crate::types::EntryId;
 
 /// The reason why a state machine cannot continue.
 pub type ApplyError = Box<dyn Error + Send + Sync>;
+
+/// Computes the digest of a copy of a state, see [`StateMachine::prepare_digest`].
+pub type Digester = Box<dyn FnOnce() -> Option<u64> + Send>;
 
 /// The [`cost`](StateMachine::cost) at or above which the node applies an entry on a background thread.
 pub const LONG_COST: u64 = 1000;
@@ -20,7 +24,8 @@ pub const LONG_COST: u64 = 1000;
 ///   numbers, the environment or memory addresses.
 /// * **Order.** The node applies each entry of the log once, in the order of the index. The state machine
 ///   also receives the entries that are not commands, so it can track the log index by counting entries.
-///   After [`restore`](Self::restore), the node continues with the entry after the snapshot.
+///   After [`restore`](Self::restore), the node continues with the entry after the snapshot. A restarted node
+///   applies the entries after its snapshot again, unless the state is [on disk](Self::durably_applied).
 /// * **Errors.** If the application refuses a command, for example because a condition is false, it returns
 ///   the refusal as a *reply*. If [`apply`](Self::apply) returns `Err`, the node stops, because it must not
 ///   skip an entry.
@@ -73,6 +78,23 @@ pub trait StateMachine: Send + 'static {
     /// kv-service raises the version of its cluster when all members have it.
     fn application_version(&self) -> u32 {
         1
+    }
+
+    /// Returns `Some` if the state is on disk: the last entry that this state contains, or [`EntryId::ZERO`]. The node
+    /// asks once, at its start. It continues after that entry, and loads its snapshot only if the snapshot is newer.
+    /// It calls [`apply`](Self::apply) on a background thread, so `apply` may wait for the disk.
+    ///
+    /// `apply` must store the id of its last entry in the same transaction as its changes. A snapshot must contain that
+    /// id, and [`restore`](Self::restore) must replace the state and the id in one transaction.
+    fn durably_applied(&self) -> Option<EntryId> {
+        None
+    }
+
+    /// Returns a function that computes a digest of the present state, in its form of this
+    /// [version](Self::application_version). A `Replica` of kv-service compares the digests of all members. Entries wait
+    /// during this call, but not while the function runs. `None` means that the state is not compared.
+    fn prepare_digest(&self, _version: u32) -> Option<Digester> {
+        None
     }
 
     /// Replaces the state by the state in a snapshot. The node may call this on a background thread.

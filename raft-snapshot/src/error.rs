@@ -113,6 +113,14 @@ pub enum JobError {
         /// The error of the disk or of the view.
         source: io::Error,
     },
+    /// The check of the view has failed, so the store has not published the snapshot.
+    #[error("snapshot of entry {last}: the state machine could not load it again: {source}")]
+    Unloadable {
+        /// Last entry of the snapshot.
+        last: EntryId,
+        /// The error of the check.
+        source: io::Error,
+    },
     /// The job panicked, probably in the state machine's `SnapshotView::write_to`. The store continues to
     /// work.
     #[error("snapshot of entry {last}: panic: {message}; report this bug")]

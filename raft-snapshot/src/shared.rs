@@ -57,8 +57,8 @@ impl<F: Fs> Shared<F> {
     }
 
     /// Makes `snapshot` the newest published one.
-    pub(crate) fn set_latest(&self, snapshot: Verified<F::File>) {
-        *lock(&self.latest) = Some(Arc::new(snapshot));
+    pub(crate) fn set_latest(&self, snapshot: Arc<Verified<F::File>>) {
+        *lock(&self.latest) = Some(snapshot);
     }
 
     /// Reads a new file from the disk, not from the page cache, and verifies all of it. Returns an error soon

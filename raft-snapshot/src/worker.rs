@@ -2,7 +2,7 @@
 //!
 //! A publication has these steps, in this order:
 //! 1. Write the partial file and sync it.
-//! 2. Read the file back from the disk and verify all of it.
+//! 2. Read the file back from the disk and verify all of it. Then run the check of the view, if it has one.
 //! 3. Give the file its final name and sync the folder. From now on, the snapshot survives a restart.
 //! 4. Make the file the newest snapshot of the store, and send the `Created` or `Published` event.
 //! 5. Remove all snapshots except the newest two. The removal is not synced. If a crash undoes the removal of
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_core::fs::Fs;
-use raft_core::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotView};
+use raft_core::snapshot::{SnapshotCheck, SnapshotInfo, SnapshotMeta, SnapshotView};
 use raft_core::storage::{Sink, SnapshotEvent};
 use raft_core::types::EntryId;
 
@@ -30,6 +30,7 @@ use crate::format::encode_header;
 use crate::inbox::Received;
 use crate::name::Name;
 use crate::options::Options;
+use crate::reader::BodyReader;
 use crate::scan::Verified;
 use crate::shared::Shared;
 use crate::writer::FileWriter;
@@ -125,29 +126,42 @@ impl<F: Fs> Worker<F> {
         // Drop the view before the slow verification, because the view keeps old data of the state machine in
         // memory.
         drop(view);
-        let expected = written?;
+        let (expected, check) = written?;
         let snapshot: Verified<_> = self.shared.read_back::<JobError>(&part, &self.closing)?;
         let found = snapshot.info.digest;
         if found != expected {
             return Err(Flaw::Digest { found, expected }.of(part).into());
         }
+        let snapshot = Arc::new(snapshot);
+        if let Some(check) = check {
+            let mut body =
+                BodyReader::new(part.clone(), Arc::clone(&snapshot), self.shared.options.state_version);
+            check(&mut body).map_err(|source| JobError::Unloadable { last: meta.last, source })?;
+        }
         drop_cache(&*snapshot.file, &part)?;
         self.enter(&part, snapshot)
     }
 
-    /// Writes and syncs a new file. Returns its digest.
-    fn write(&self, part: &Path, meta: &SnapshotMeta, view: &dyn SnapshotView) -> Result<[u8; 32], JobError> {
+    /// Writes and syncs a new file. Returns its digest, and the check that the view leaves to the store.
+    fn write(
+        &self,
+        part: &Path,
+        meta: &SnapshotMeta,
+        view: &dyn SnapshotView,
+    ) -> Result<([u8; 32], Option<SnapshotCheck>), JobError> {
         let Options { page_bytes, state_version, .. } = self.shared.options;
         let file = self.shared.folder.create_new(part)?;
         let header = encode_header(meta, page_bytes, state_version);
         let mut writer =
             FileWriter::new(&file, meta.last, page_bytes, header.len(), &self.closing, self.is_throttled);
         let written = writer.write_all(&header);
-        let written = written.and_then(|()| view.write_to(&mut writer)).and_then(|()| writer.finish());
+        let written = written
+            .and_then(|()| view.write_unchecked(&mut writer))
+            .and_then(|check| Ok((writer.finish()?, check)));
         let bytes = writer.offset();
-        let digest = written.map_err(|source| JobError::View { path: part.to_owned(), bytes, source })?;
+        let written = written.map_err(|source| JobError::View { path: part.to_owned(), bytes, source })?;
         sync_file(&file, part)?;
-        Ok(digest)
+        Ok(written)
     }
 
     fn publish(&mut self, info: &SnapshotInfo) -> Result<SnapshotInfo, JobError> {
@@ -157,11 +171,11 @@ impl<F: Fs> Worker<F> {
         self.check_newer(info.meta.last)?;
         let received = inbox.finished.take_if(|received| received.snapshot.info == *info);
         let Received { part, snapshot } = received.ok_or(JobError::NotReceived { last: info.meta.last })?;
-        self.enter(&part, snapshot)
+        self.enter(&part, Arc::new(snapshot))
     }
 
     /// Gives a verified and synced file its final name, and makes it the newest snapshot.
-    fn enter(&mut self, part: &Path, snapshot: Verified<F::File>) -> Result<SnapshotInfo, JobError> {
+    fn enter(&mut self, part: &Path, snapshot: Arc<Verified<F::File>>) -> Result<SnapshotInfo, JobError> {
         let info = snapshot.info.clone();
         let last = info.meta.last;
         let folder = &self.shared.folder;

@@ -1,14 +1,13 @@
-//! Applies committed entries to the state machine, in order. While a background thread loads a snapshot, or
-//! applies an entry that takes long, the state machine is not available. During a long entry, reads can use a
-//! copy of the state from before that entry.
+//! Applies committed entries to the state machine, in order. While a [`StateJob`] runs, the state machine is not
+//! available. While the job applies entries, reads can use a copy of the state from before those entries.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::schedule::Schedule;
+use super::state_job::{Done, Look, StateJob, StateJobDone, Work, freeze};
 use crate::block::{Block, Blocks, EntryKind};
 use crate::error::Halt;
 use crate::snapshot::{SnapshotMeta, SnapshotView};
@@ -30,7 +29,7 @@ const BYTES_PER_COST: usize = 1024;
 pub(super) struct Applier<M: StateMachine> {
     /// The state machine. `None` while a [`StateJob`] owns it.
     state: Option<M>,
-    /// While a [`StateJob`] applies an entry: the state before that entry, and the entry.
+    /// While a [`StateJob`] applies entries: the state before those entries, and the entries.
     copy: Option<(M, Blocks)>,
     queue: VecDeque<Job>,
     applied: EntryId,
@@ -47,6 +46,20 @@ pub(super) struct Applier<M: StateMachine> {
     wanted: bool,
     /// Whether the last applied entry is a [`EntryKind::SnapshotRequest`] that has no snapshot yet.
     is_at_request: bool,
+    /// Whether all entries are applied in jobs, see [`StateMachine::durably_applied`].
+    pub(super) is_on_disk: bool,
+    /// Whether the state is from before the start, and the log does not have all its entries as committed ones yet. The
+    /// members at its last entry are then unknown, so no snapshot is possible.
+    pub(super) is_ahead_of_log: bool,
+    pub(super) freezes_in_background: bool,
+    /// The snapshot that is due, until a job takes it.
+    to_freeze: Option<SnapshotMeta>,
+    /// The result of that job, until the next flush.
+    frozen: Option<Box<dyn SnapshotView>>,
+    /// The waiting looks, each with the entry that it needs.
+    looks: Vec<(LogIndex, Look<M>)>,
+    /// Whether the newest job was one of looks. Entries then go first, so that looks cannot starve them.
+    has_looked: bool,
 }
 
 enum Job {
@@ -54,68 +67,8 @@ enum Job {
     Restore(EntryId, Option<Box<dyn io::Read + Send>>),
 }
 
-/// A slow operation on the state machine: loading a snapshot, or applying one expensive entry. The job runs
-/// on a background thread.
-pub struct StateJob<M> {
-    state: M,
-    /// The entry that will be the last applied one when the job is done.
-    at: EntryId,
-    work: Work,
-}
-
-enum Work {
-    Restore(Option<Box<dyn io::Read + Send>>),
-    Apply(Blocks),
-}
-
 /// Applied entries and their replies.
 type Replied<M> = (Blocks, Vec<<M as StateMachine>::Reply>);
-
-/// The result of a [`StateJob`].
-pub struct StateJobDone<M: StateMachine> {
-    state: M,
-    at: EntryId,
-    applied: Option<Replied<M>>,
-    result: Result<(), Arc<dyn std::error::Error + Send + Sync>>,
-}
-
-impl<M: StateMachine> StateJob<M> {
-    /// Loads the snapshot or applies the entry. The call may block for a long time.
-    #[must_use]
-    pub fn run(self) -> StateJobDone<M> {
-        let Self { mut state, at, work } = self;
-        let mut applied = None;
-        let run = AssertUnwindSafe(|| match work {
-            Work::Restore(Some(mut reader)) => state.restore(&mut *reader),
-            Work::Restore(None) => {
-                Err(io::Error::new(io::ErrorKind::NotFound, "the published snapshot is not the newest one")
-                    .into())
-            }
-            Work::Apply(blocks) => {
-                let (blocks, replies) = applied.insert((blocks, Vec::new()));
-                state.apply(blocks, replies)
-            }
-        });
-        // A panic must stop the node. Otherwise the node would wait for its state machine indefinitely.
-        let result = catch_unwind(run).unwrap_or_else(|_| Err("the state machine has panicked".into()));
-        StateJobDone { state, at, applied, result: result.map_err(Arc::from) }
-    }
-}
-
-impl<M> fmt::Debug for StateJob<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateJob").field("at", &self.at).finish_non_exhaustive()
-    }
-}
-
-impl<M: StateMachine> fmt::Debug for StateJobDone<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateJobDone")
-            .field("at", &self.at)
-            .field("result", &self.result)
-            .finish_non_exhaustive()
-    }
-}
 
 impl<M: StateMachine> fmt::Debug for Applier<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -124,19 +77,28 @@ impl<M: StateMachine> fmt::Debug for Applier<M> {
 }
 
 impl<M: StateMachine> Applier<M> {
-    pub(super) const fn new(state: M, applied: EntryId, schedule: Schedule) -> Self {
+    /// The state ends at `snapshot`, or at `on_disk` if that is later.
+    pub(super) fn new(state: M, snapshot: EntryId, on_disk: Option<EntryId>, schedule: Schedule) -> Self {
+        let applied = on_disk.filter(|applied| applied.index > snapshot.index).unwrap_or(snapshot);
         Self {
             state: Some(state),
             copy: None,
             queue: VecDeque::new(),
             applied,
             replies: Vec::new(),
-            covered: applied.index,
+            covered: snapshot.index,
             schedule,
             budget: 0,
             cost_left: 0,
             wanted: false,
             is_at_request: false,
+            is_on_disk: on_disk.is_some(),
+            is_ahead_of_log: applied != snapshot,
+            freezes_in_background: false,
+            to_freeze: None,
+            frozen: None,
+            looks: Vec::new(),
+            has_looked: false,
         }
     }
 
@@ -149,6 +111,11 @@ impl<M: StateMachine> Applier<M> {
     pub(super) fn push_restore(&mut self, at: EntryId, reader: Option<Box<dyn io::Read + Send>>) {
         self.queue.clear();
         self.queue.push_back(Job::Restore(at, reader));
+    }
+
+    pub(super) fn push_look(&mut self, at: LogIndex, look: Look<M>) {
+        // Only a look that has waited for its entry pauses the later ones. Otherwise looks could starve them.
+        self.looks.push((if at > self.applied.index { at } else { LogIndex::ZERO }, look));
     }
 
     /// Sets the last entry of the newest stored snapshot.
@@ -169,7 +136,7 @@ impl<M: StateMachine> Applier<M> {
         mut on_replies: impl FnMut(&[Block], &mut Vec<M::Reply>),
     ) -> Result<Option<LogIndex>, Halt> {
         let before = self.applied;
-        while self.has_work() && self.has_budget() && !self.is_snapshot_due() {
+        while !self.is_on_disk && self.has_work() && self.has_budget() && !self.must_pause() {
             let boundary = self.boundary();
             let Some(state) = &mut self.state else { break };
             let Some(Job::Apply(blocks)) = self.queue.pop_front_if(|job| matches!(job, Job::Apply(_))) else {
@@ -213,13 +180,20 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// The last index that the next batch may apply. If a snapshot is about to become due, the batch stops at
-    /// the next aligned index, where the snapshot can be taken.
+    /// the next aligned index, where the snapshot can be taken. It also stops at the entry of a look.
     fn boundary(&self) -> LogIndex {
         let next = match self.queue.front() {
             Some(Job::Apply(blocks)) => payload_bytes(blocks),
             _ => 0,
         };
-        self.schedule.next_stop(self.applied.index, next).unwrap_or(LogIndex(u64::MAX))
+        let looks = self.looks.iter().map(|(at, _)| *at).filter(|at| *at > self.applied.index);
+        looks.chain(self.schedule.next_stop(self.applied.index, next)).min().unwrap_or(LogIndex(u64::MAX))
+    }
+
+    /// Whether a snapshot or a look needs the state exactly as it is.
+    fn must_pause(&self) -> bool {
+        let is_here = |(at, _): &(LogIndex, _)| *at == self.applied.index && *at > LogIndex::ZERO;
+        self.is_snapshot_due() || self.looks.iter().any(is_here)
     }
 
     fn is_snapshot_due(&self) -> bool {
@@ -233,7 +207,7 @@ impl<M: StateMachine> Applier<M> {
     /// Whether a snapshot is possible and useful now. A new snapshot is not useful if a snapshot from a
     /// leader already covers the applied state.
     const fn could_snapshot(&self) -> bool {
-        self.state.is_some() && self.applied.index.0 > self.covered.0
+        self.state.is_some() && !self.is_ahead_of_log && self.applied.index.0 > self.covered.0
     }
 
     /// Requests a snapshot at the next opportunity. Does nothing if the newest snapshot already covers the
@@ -248,7 +222,7 @@ impl<M: StateMachine> Applier<M> {
             Some(last) => last,
             None => self.covered,
         };
-        self.state.is_some() && taken.0 < index.0 && index.0 <= self.applied.index.0
+        taken.0 < index.0 && index.0 <= self.applied.index.0
     }
 
     /// Whether this node or a leader has requested a snapshot.
@@ -257,6 +231,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// If a snapshot is due, returns its metadata and an immutable copy of the state. `describe` gets the last applied entry.
+    /// If a job must make the copy, the first call after that job returns it.
     pub(super) fn freeze_if_due(
         &mut self,
         describe: impl FnOnce(EntryId) -> SnapshotMeta,
@@ -265,53 +240,102 @@ impl<M: StateMachine> Applier<M> {
             return None;
         }
         let (state, meta) = (self.state.as_ref()?, describe(self.applied));
-        let view =
-            meta.configuration.as_ref().map_or_else(|| state.freeze(), |members| state.freeze_for(members));
+        let view = match self.frozen.take() {
+            Some(view) => view,
+            None if self.freezes_in_background => {
+                self.to_freeze = Some(meta);
+                return None;
+            }
+            None => freeze(state, &meta),
+        };
         (self.wanted, self.is_at_request) = (false, false);
         self.schedule.frozen(self.applied.index);
         Some((meta, view))
     }
 
-    /// If a snapshot or an expensive entry is next in the queue, returns it as a job for a background thread.
+    /// Returns the copy that a job has made for a snapshot, if a snapshot from the leader has made it useless.
+    pub(super) fn take_useless_view(&mut self) -> Option<Box<dyn SnapshotView>> {
+        self.frozen.take()
+    }
+
+    /// Returns the next job for a background thread.
     pub(super) fn take_job(&mut self) -> Option<StateJob<M>> {
+        let to_freeze = self.to_freeze.take();
+        self.state.as_ref()?;
+        let (at, work) = if self.is_snapshot_due() {
+            (self.applied, Work::Freeze(to_freeze?))
+        } else if self.has_looked && !self.must_pause() {
+            self.next_change().or_else(|| self.due_looks())?
+        } else {
+            self.due_looks().or_else(|| self.next_change())?
+        };
+        self.has_looked = matches!(work, Work::Look(_));
+        Some(StateJob { state: self.state.take()?, at, work })
+    }
+
+    fn due_looks(&mut self) -> Option<(EntryId, Work<M>)> {
+        let due = self.looks.extract_if(.., |(at, _)| *at <= self.applied.index);
+        let looks: Vec<_> = due.map(|(_, look)| look).collect();
+        (!looks.is_empty()).then_some((self.applied, Work::Look(looks)))
+    }
+
+    /// Takes what is next in the queue, if that is a snapshot, an expensive entry, or entries for a state on disk.
+    fn next_change(&mut self) -> Option<(EntryId, Work<M>)> {
+        let last = if self.is_on_disk { self.merge_batches() } else { self.applied.index.next() };
         let state = self.state.as_ref()?;
         let takes_long = |job: &mut Job| match job {
             Job::Restore(..) => true,
             Job::Apply(blocks) => {
                 let first = blocks.iter().flat_map(Block::entries).next();
-                first.is_some_and(|first| state.cost(&first) >= LONG_COST)
+                self.is_on_disk || first.is_some_and(|first| state.cost(&first) >= LONG_COST)
             }
         };
-        let (at, work) = match self.queue.pop_front_if(takes_long)? {
-            Job::Restore(at, reader) => (at, Work::Restore(reader)),
+        match self.queue.pop_front_if(takes_long)? {
+            Job::Restore(at, reader) => Some((at, Work::Restore(reader))),
             Job::Apply(blocks) => {
-                let (entry, later) = split(blocks, self.applied.index.next());
+                let (now, later) = split(blocks, last);
                 if !later.is_empty() {
                     self.queue.push_front(Job::Apply(later));
                 }
-                let at = entry.last().map(Block::last_id)?;
-                self.copy = state.copy_for_reads().map(|copy| (copy, entry.clone()));
-                (at, Work::Apply(entry))
+                let at = now.last().map(Block::last_id)?;
+                self.copy = state.copy_for_reads().map(|copy| (copy, now.clone()));
+                Some((at, Work::Apply(now)))
             }
-        };
-        Some(StateJob { state: self.state.take()?, at, work })
+        }
     }
 
-    /// Takes the state machine back after a job. If the job has applied an entry, returns that entry and its
-    /// reply.
+    /// Joins the first batches of the queue, so that they share one transaction. Returns the last index that it may contain.
+    fn merge_batches(&mut self) -> LogIndex {
+        let mut all = Blocks::new();
+        while let Some(Job::Apply(blocks)) = self.queue.pop_front_if(|job| matches!(job, Job::Apply(_))) {
+            all.extend(blocks);
+        }
+        let request =
+            all.iter().flat_map(Block::entries).find(|entry| entry.kind == EntryKind::SnapshotRequest);
+        let request = request.map_or(LogIndex(u64::MAX), |entry| entry.id.index);
+        if !all.is_empty() {
+            self.queue.push_front(Job::Apply(all));
+        }
+        self.boundary().min(request)
+    }
+
+    /// Takes the state machine back after a job. If the job has applied entries, returns them and their replies.
     pub(super) fn finished(&mut self, done: StateJobDone<M>) -> Result<Option<Replied<M>>, Halt> {
-        let StateJobDone { state, at, applied, result } = done;
-        result.map_err(|reason| Halt::StateMachineFailed { id: at, reason })?;
+        let StateJobDone { state, at, result } = done;
+        let done = result.map_err(|reason| Halt::StateMachineFailed { id: at, reason })?;
         self.state = Some(state);
         self.applied = at;
-        match &applied {
-            Some((blocks, replies)) => {
-                check_count(at, 1, replies.len())?;
-                self.record(blocks);
+        match done {
+            Done::Applied(blocks, replies) => {
+                check_count(at, blocks.iter().map(Block::entry_count).sum(), replies.len())?;
+                self.record(&blocks);
+                return Ok(Some((blocks, replies)));
             }
-            None => self.schedule.reset_growth(),
+            Done::Restored => self.schedule.reset_growth(),
+            Done::Frozen(view) => self.frozen = Some(view),
+            Done::Looked => {}
         }
-        Ok(applied)
+        Ok(None)
     }
 
     /// Whether entries can be applied now.

@@ -251,6 +251,9 @@ where
         let covered = self.raft.snapshot().last.index;
         applier.covered_through(LogIndex(covered.0.saturating_sub(self.unreadable.is_set().into())));
         applier.schedule.log_has_written(self.log.written_bytes(), self.raft.last_entry().index);
+        let known =
+            self.raft.first_hole().map_or(LogIndex(u64::MAX), LogIndex::prev).min(self.raft.commit_index());
+        applier.is_ahead_of_log &= known < applier.applied().index;
         let observers = &self.observers;
         let applied = applier.run(|blocks, replies| answer(proposals, outcomes, observers, blocks, replies));
         let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;
@@ -258,6 +261,7 @@ where
             let replaced = self.turns.wait(now, self.raft.id(), frozen);
             self.observers.discard(replaced);
         }
+        self.observers.discard(self.applier.take_useless_view());
         if is_urgent {
             self.turns.hurry();
         }

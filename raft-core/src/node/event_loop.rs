@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::yield_now;
+use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::handle::{
@@ -52,6 +52,8 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     events: Events,
     restored_sender: mpsc::Sender<StateJobDone<M>>,
     restored: mpsc::Receiver<StateJobDone<M>>,
+    /// The newest background job.
+    job: Option<JoinHandle<()>>,
     last_ticket: u64,
     /// The buffer into which `finish_turn` drains the driver's outcomes. It is a field to reuse its memory.
     outcomes: Vec<Outcome<M::Reply>>,
@@ -75,7 +77,7 @@ where
 {
     pub(super) fn new(
         mut driver: Driver<L, T, S, M>,
-        ExtraParts { clock, unclaimed, applied: blocks }: ExtraParts<M>,
+        ExtraParts { clock, unclaimed, applied: blocks, freezes_in_background }: ExtraParts<M>,
         (sender, requests): (mpsc::Sender<Request<M>>, mpsc::Receiver<Request<M>>),
         events: Events,
     ) -> (Self, NodeHandle<M>) {
@@ -90,6 +92,9 @@ where
         if let Some(sink) = blocks {
             driver.report_applied(sink);
         }
+        if freezes_in_background {
+            driver.freeze_in_background();
+        }
         driver.report_discarded(Arc::new(|copy| drop(tokio::task::spawn_blocking(move || drop(copy)))));
         let event_loop = Self {
             driver,
@@ -98,6 +103,7 @@ where
             events,
             restored_sender,
             restored,
+            job: None,
             last_ticket: 0,
             outcomes: Vec::new(),
             proposals: HashMap::default(),
@@ -115,6 +121,10 @@ where
     pub(super) async fn run(mut self) -> Result<(), Halt> {
         let result = self.run_until_stopped().await;
         self.refuse_all().await;
+        // The next start needs the files of a state on disk, and a job still has them open.
+        if let Some(job) = self.job.take().filter(|_| self.driver.state_is_on_disk()) {
+            drop(job.await);
+        }
         result
     }
 
@@ -277,6 +287,10 @@ where
             Request::ReadAhead(done) => {
                 self.read(now, ticket, Consistency::Linearizable, Reader::Ahead(done))
             }
+            Request::Look(_, done) if self.driver.state_is_lost() => done(Err(ReadError::StateLost)),
+            Request::Look(at, done) => {
+                self.driver.look_in_background(at, Box::new(|state, applied| done(Ok((state, applied)))));
+            }
             Request::Initialize(configuration, done) => {
                 self.proposals.insert(ticket, done);
                 self.driver.initialize(now, ticket, configuration);
@@ -290,14 +304,15 @@ where
                 self.driver.transfer_leadership(now, ticket, to);
             }
             Request::Status(asker) => {
-                let (raft, applied) = (self.driver.raft().status(), self.driver.applied());
-                let next_snapshot_bytes = self.driver.next_snapshot_bytes();
-                let snapshot_bytes = self.driver.snapshot_bytes();
-                let failed_snapshots = self.driver.failed_snapshots();
-                answer(
-                    asker,
-                    NodeStatus { raft, applied, snapshot_bytes, next_snapshot_bytes, failed_snapshots },
-                );
+                let status = NodeStatus {
+                    raft: self.driver.raft().status(),
+                    applied: self.driver.applied(),
+                    snapshot_bytes: self.driver.snapshot_bytes(),
+                    next_snapshot_bytes: self.driver.next_snapshot_bytes(),
+                    failed_snapshots: self.driver.failed_snapshots(),
+                    is_creating_snapshot: self.driver.is_creating_snapshot(),
+                };
+                answer(asker, status);
             }
             Request::TriggerSnapshot => self.driver.trigger_snapshot(),
             Request::SetLowOnRoom(is_low) => self.driver.set_low_on_room(now, is_low),
@@ -370,12 +385,12 @@ where
         has_reads
     }
 
-    fn spawn_state_job(&self, job: StateJob<M>) {
+    fn spawn_state_job(&mut self, job: StateJob<M>) {
         let sender = self.restored_sender.clone();
-        tokio::task::spawn_blocking(move || {
+        self.job = Some(tokio::task::spawn_blocking(move || {
             // The send fails only if the node has stopped. A stopped node does not need the result.
             drop(sender.blocking_send(job.run()));
-        });
+        }));
     }
 
     fn publish(&self) {

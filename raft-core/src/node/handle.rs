@@ -137,6 +137,8 @@ pub struct NodeStatus {
     pub next_snapshot_bytes: u64,
     /// The number of failed attempts to write a snapshot since the newest one was published.
     pub failed_snapshots: u64,
+    /// Whether a snapshot is taken, and the store has not finished it yet.
+    pub is_creating_snapshot: bool,
 }
 
 pub(super) type ProposalDone<M> =
@@ -150,6 +152,7 @@ pub(super) enum Request<M: StateMachine> {
     Propose(Time, Option<Term>, Command, ProposalDone<M>),
     Read(Consistency, ReadDone<M>),
     ReadAhead(ReadAheadDone<M>),
+    Look(LogIndex, ReadDone<M>),
     Initialize(Configuration, ProposalDone<M>),
     ChangeMembers(Vec<MemberChange>, ExtraChange, ProposalDone<M>),
     Transfer(Option<NodeId>, oneshot::Sender<Result<NodeId, TransferError>>),
@@ -398,6 +401,29 @@ impl<M: StateMachine> NodeHandle<M> {
         looked(outcome).await
     }
 
+    /// Calls `look` on a background thread, with the state and its last entry. `look` may take long: entries and other
+    /// reads wait for it, but heartbeats do not. A panic in `look` continues in the caller.
+    ///
+    /// The call waits until the entry `at` is applied, and asks no other node. The state ends exactly at that entry,
+    /// unless the entry is already applied, or a snapshot skips it.
+    ///
+    /// # Errors
+    /// [`ReadError`]: the node has lost its snapshot or has stopped.
+    pub async fn read_in_background<R: Send + 'static>(
+        &self,
+        at: LogIndex,
+        look: impl FnOnce(&M, EntryId) -> R + Send + 'static,
+    ) -> Result<R, ReadError> {
+        let (done, outcome) = oneshot::channel();
+        let done: ReadDone<M> = Box::new(move |found| {
+            if !done.is_closed() {
+                answer(done, found.map(|(state, applied)| caught(|| look(state, applied))));
+            }
+        });
+        self.send(Request::Look(at, done)).await;
+        looked(outcome).await
+    }
+
     /// Waits until this node has applied all entries committed before this call. Returns the applied index.
     ///
     /// # Errors
@@ -474,7 +500,7 @@ pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
         | Request::ChangeMembers(_, _, done) => {
             done(Err(ProposeError::Stopped));
         }
-        Request::Read(_, done) => done(Err(ReadError::Stopped)),
+        Request::Read(_, done) | Request::Look(_, done) => done(Err(ReadError::Stopped)),
         Request::ReadAhead(done) => done(Err(ReadError::Stopped)),
         // Dropping the request closes its reply channel, if it has one. The waiting `NodeHandle` method then
         // returns an error or `None`.

@@ -107,6 +107,18 @@ impl Raft {
         Ok(Self { server, role: Role::Follower(Follower::new(None)) })
     }
 
+    /// Passes only the entries after `applied` to the state machine, whose state has survived the restart. Call it before
+    /// the first step. The commit index stays as it is, so the state can be ahead of it until a leader reports it.
+    pub(crate) fn resume_after(&mut self, applied: EntryId) -> Result<(), StartError> {
+        let Server { terms, damage, applying, .. } = &mut self.server;
+        // A damaged log can have lost the entry, and gets it again from a peer.
+        if !terms.contains(applied) && damage.is_whole(terms.last()) {
+            return Err(StartError::StateNotInLog { applied, last: terms.last() });
+        }
+        *applying = Applying::new(applied.index);
+        Ok(())
+    }
+
     /// Creates a cluster with this first configuration. The node must not belong to a cluster yet. Returns
     /// the id of the entry that contains the configuration.
     ///

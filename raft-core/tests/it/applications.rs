@@ -16,11 +16,16 @@ const SEEDS: std::ops::Range<u64> = 0..10;
 #[derive(Debug)]
 struct Ledgers {
     number: fn(&usize) -> u64,
+    is_on_disk: bool,
 }
 
 impl Application for Ledgers {
     fn start(&self) -> Started {
         Started::new(Ledger::default(), self.number, Box::new(Passive))
+    }
+
+    fn is_on_disk(&self) -> bool {
+        self.is_on_disk
     }
 }
 
@@ -43,7 +48,7 @@ impl Service for Passive {
 
 fn run(seed: u64, number: fn(&usize) -> u64) -> Result<Report, Violation> {
     let mut plan = Plan::draw(seed).small();
-    plan.setup.application = Some(Arc::new(Ledgers { number }));
+    plan.setup.application = Some(Arc::new(Ledgers { number, is_on_disk: false }));
     run_seed(seed, &plan)
 }
 
@@ -62,4 +67,20 @@ fn the_converted_replies_show_that_a_command_takes_effect_twice() {
     let mut violations = SEEDS.filter_map(|seed| run(seed, |count| *count as u64).err());
     let violation = violations.next().expect("a client retries a command");
     assert!(violation.to_string().contains("ExactlyOnce"), "{violation}");
+}
+
+/// The checker requires that each node continues exactly after the last entry of its state.
+#[test]
+fn a_state_on_disk_gets_each_entry_once_under_all_faults() {
+    let seeds = std::env::var("KV_SEEDS").map_or(20, |count| count.parse().unwrap());
+    let mut crashes = 0;
+    for seed in 0..seeds {
+        let mut plan = Plan::draw(seed);
+        plan.setup.application = Some(Arc::new(Ledgers { number: |_| REFUSED, is_on_disk: true }));
+        crashes += run_seed(seed, &plan)
+            .unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))
+            .tally
+            .crashes;
+    }
+    assert!(crashes > seeds, "{crashes}");
 }

@@ -158,9 +158,12 @@ impl Server {
         self.damage.covered(LogIndex(u64::MAX));
         self.history = ConfigurationHistory::new(meta.configuration_index, meta.configuration.clone());
         self.commit_index = meta.last.index;
-        self.applying = Applying::new(meta.last.index);
         self.fetches.clear();
-        self.effects.push(Effect::Restore(meta.last));
+        // A state on disk can be ahead of a log that has lost entries, and of the snapshot.
+        if meta.last.index > self.applying.emitted() {
+            self.applying = Applying::new(meta.last.index);
+            self.effects.push(Effect::Restore(meta.last));
+        }
         self.snapshot = meta;
     }
 }

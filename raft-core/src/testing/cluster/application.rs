@@ -18,6 +18,12 @@ pub const REFUSED: u64 = 0;
 pub trait Application: Debug + Send + Sync {
     /// Starts the application in the process of a node.
     fn start(&self) -> Started;
+
+    /// Whether the simulator keeps the state of each node across crashes, like a state
+    /// [on disk](StateMachine::durably_applied). The nodes then also freeze their states in the background.
+    fn is_on_disk(&self) -> bool {
+        false
+    }
 }
 
 /// The two parts of an application in one process.

@@ -16,7 +16,7 @@ use crate::snapshot::SnapshotView;
 use crate::state_machine::{ApplyError, LONG_COST, StateMachine};
 use crate::testing::hash::TraceHash;
 use crate::testing::{block_of_one, lock};
-use crate::types::LogIndex;
+use crate::types::{EntryId, LogIndex};
 
 pub(super) struct SimMachine {
     pub(super) applied: LogIndex,
@@ -25,7 +25,11 @@ pub(super) struct SimMachine {
     sessions: Vec<Session>,
     application: Option<Box<dyn StateMachine<Reply = u64>>>,
     history: Arc<Mutex<ApplyHistory>>,
+    disk: Option<StateDisk>,
 }
+
+/// The state that survives a crash, in the form of a snapshot, and its last entry.
+pub(super) type StateDisk = Arc<Mutex<(EntryId, Vec<u8>)>>;
 
 /// The last command of a client, and the reply to it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,7 +43,23 @@ impl SimMachine {
         application: Option<Box<dyn StateMachine<Reply = u64>>>,
         history: Arc<Mutex<ApplyHistory>>,
     ) -> Self {
-        Self { applied: LogIndex::ZERO, state: 0, sessions: Vec::new(), application, history }
+        Self { applied: LogIndex::ZERO, state: 0, sessions: Vec::new(), application, history, disk: None }
+    }
+
+    /// Continues with the state on `disk`, and saves later states there.
+    pub(super) fn open(&mut self, disk: &StateDisk) -> Result<(), ApplyError> {
+        self.disk = Some(Arc::clone(disk));
+        let (applied, bytes) = &*lock(disk);
+        if *applied == EntryId::ZERO { Ok(()) } else { self.restore(&mut &bytes[..]) }
+    }
+
+    /// Saves one state in three, so that the disk is often behind the log, and sometimes behind the snapshot.
+    fn save(&self, applied: EntryId) -> io::Result<()> {
+        let Some(disk) = self.disk.as_ref().filter(|_| self.state.is_multiple_of(3)) else { return Ok(()) };
+        let mut bytes = Vec::new();
+        self.freeze().write_to(&mut bytes)?;
+        *lock(disk) = (applied, bytes);
+        Ok(())
     }
 
     /// Executes a command and returns the reply. A retry gets the original reply. A command gets [`REFUSED`]
@@ -95,7 +115,11 @@ impl StateMachine for SimMachine {
             self.applied = id.index;
             replies.push(reply);
         }
-        Ok(())
+        Ok(batch.last().map_or(Ok(()), |block| self.save(block.last_id()))?)
+    }
+
+    fn durably_applied(&self) -> Option<EntryId> {
+        self.disk.as_ref().map(|disk| lock(disk).0)
     }
 
     /// Reports about one in 32 entries as expensive, so that nodes often apply entries in the background.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use super::action::{Action, Loss};
 use super::clock::Clock;
-use super::machine::SimMachine;
+use super::machine::{SimMachine, StateDisk};
 use super::real::{NodeSnapshots, RealStores};
 use super::service::Serving;
 use super::transport::NodeTransport;
@@ -39,6 +39,7 @@ pub(in crate::testing) struct SimNode {
     pub(super) running: Option<Running>,
     pub(super) log_image: LogImage,
     snapshot_image: SnapshotImage,
+    state_disk: StateDisk,
     real: Option<RealStores>,
 }
 
@@ -90,6 +91,7 @@ impl SimNode {
             running: None,
             log_image,
             snapshot_image: SnapshotImage::default(),
+            state_disk: StateDisk::default(),
         }
     }
 
@@ -98,7 +100,7 @@ impl SimNode {
         at: Time,
         seed: u64,
         setup: &Setup,
-        state_machine: SimMachine,
+        mut state_machine: SimMachine,
         serving: Option<Serving>,
     ) -> Result<(), Box<dyn Error>> {
         let base = self.log_image.base();
@@ -120,6 +122,10 @@ impl SimNode {
         log.share_fuse(&transport.fuse);
         queue.share_fuse(&transport.fuse);
         let snapshots = NodeSnapshots { queue, real: self.real.clone() };
+        let is_on_disk = setup.application.as_ref().is_some_and(|application| application.is_on_disk());
+        if is_on_disk {
+            state_machine.open(&self.state_disk).map_err(|error| error.to_string())?;
+        }
         let parts = Parts {
             id: self.id,
             options: setup.options.clone(),
@@ -131,7 +137,10 @@ impl SimNode {
             snapshots: snapshots.clone(),
             state_machine,
         };
-        let driver = Driver::new(self.clock.read(at), parts)?;
+        let mut driver = Driver::new(self.clock.read(at), parts)?;
+        if is_on_disk {
+            driver.freeze_in_background();
+        }
         self.incarnation += 1;
         self.latent_damage = false;
         self.running = Some(Running {

@@ -1,0 +1,49 @@
+//! The work that the driver leaves to background threads, because it would delay heartbeats.
+
+use super::{Driver, Look, StateJob};
+use crate::state_machine::StateMachine;
+use crate::storage::{LogStore, Sink, SnapshotStore};
+use crate::transport::Transport;
+use crate::types::LogIndex;
+
+impl<L, T, S, M> Driver<L, T, S, M>
+where
+    L: LogStore,
+    T: Transport,
+    S: SnapshotStore,
+    M: StateMachine,
+{
+    /// Returns a job for a background thread, if there is one. The caller runs this job, and passes the
+    /// result to the driver as [`Event::StateJobDone`](super::Event::StateJobDone).
+    pub fn take_state_job(&mut self) -> Option<StateJob<M>> {
+        self.applier.take_job()
+    }
+
+    /// From now on, a [`StateJob`] calls [`StateMachine::freeze`]. Entries and reads still wait for the copy, but
+    /// heartbeats do not.
+    pub const fn freeze_in_background(&mut self) {
+        self.applier.freezes_in_background = true;
+    }
+
+    /// Lets a [`StateJob`] call `look` once the entry `at` is applied. The state ends exactly at that entry, unless the
+    /// entry is already applied, or a snapshot skips it.
+    pub fn look_in_background(&mut self, at: LogIndex, look: Look<M>) {
+        self.applier.push_look(at, look);
+    }
+
+    /// Passes the copies of the state that the driver no longer needs to `sink`, instead of dropping them. Dropping
+    /// the last copy of much data takes long.
+    pub fn report_discarded(&mut self, sink: Sink<Box<dyn Send>>) {
+        self.observers.discarded = Some(sink);
+    }
+
+    #[cfg(feature = "node")]
+    pub(crate) const fn state_is_on_disk(&self) -> bool {
+        self.applier.is_on_disk
+    }
+
+    /// Whether a snapshot is taken, and the store has not finished it yet.
+    pub const fn is_creating_snapshot(&self) -> bool {
+        self.applier.schedule.creating().is_some()
+    }
+}
