@@ -1,18 +1,20 @@
 //! A simple interface for the state machine of an application.
 
+use std::cmp::Ordering;
 use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Configuration;
-use raft_core::snapshot::SnapshotView;
-use raft_core::state_machine::{ApplyError, StateMachine};
+use raft_core::snapshot::{SnapshotCheck, SnapshotView};
+use raft_core::state_machine::{ApplyError, Digester, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::encoding::{Stored, UNSUPPORTED, encode, snapshot_trailer};
+use super::encoding::{Stored, UNSUPPORTED, encode};
 use super::ending::panic_text;
-use super::old_version::OldVersion;
+use super::old_version::{OldVersion, Own, StateForm};
+use super::state_stream::StateReader;
 use super::versions;
 
 const CHANGED_TYPE: &str =
@@ -26,9 +28,8 @@ const CHANGED_TYPE: &str =
 /// not support `serde_json::Value`, or serde's attributes `flatten`, `tag`, `untagged` and
 /// `skip_serializing_if`.
 ///
-/// The replica clones the state for each snapshot, and applies no commands during the clone. Writing or
-/// loading a snapshot needs several times the memory of the state. An application with a large state
-/// should implement [`StateMachine`] with a persistent data structure.
+/// The replica clones the state for each snapshot and each [digest](Self::state_digest). Commands and reads wait for the
+/// clone, so a large state should share its data with its clones, through `Arc` or a persistent map.
 pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// The type of the commands that change the state.
     type Command: Serialize + DeserializeOwned;
@@ -59,6 +60,16 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     fn old_version(version: u32) -> Option<OldVersion<Self>> {
         _ = version;
         None
+    }
+
+    /// Returns the number by which the replicas compare their states while the cluster has `version`, or `None` to skip
+    /// the comparison. It runs on a clone, in the background. Equal states must have the same digest in each program
+    /// that supports `version`.
+    ///
+    /// The default is [`digest_of`](super::digest_of) the state, in its type of that version. It ignores the order in
+    /// all collections, even in a `Vec`.
+    fn state_digest(&self, version: u32) -> Option<u64> {
+        state_form::<Self>(version).ok()?.digest(self)
     }
 }
 
@@ -95,48 +106,65 @@ impl<A: Application> StateMachine for Simple<A> {
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
-        Box::new(Frozen { state: self.0.clone(), version: A::VERSION })
+        frozen(self.0.clone(), A::VERSION)
     }
 
     /// Each member can load the snapshot, even one with the old program.
     fn freeze_for(&self, members: &Configuration) -> Box<dyn SnapshotView> {
-        Box::new(Frozen { state: self.0.clone(), version: versions::of(members).unwrap_or(A::VERSION) })
+        frozen(self.0.clone(), versions::of(members).unwrap_or(A::VERSION))
+    }
+
+    fn prepare_digest(&self, version: u32) -> Option<Digester> {
+        let state = self.0.clone();
+        Some(Box::new(move || state.state_digest(version)))
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), ApplyError> {
-        let mut bytes = Vec::new();
-        reader.read_to_end(&mut bytes)?;
-        let state = decode::<A, _>(Stored::snapshot(&bytes), |old, stored| (old.read_state)(stored));
-        self.0 = state.map_err(|reason| format!("the state in the snapshot {reason}"))?;
+        self.0 = read_state(reader)?;
         Ok(())
     }
 }
 
-/// The error continues a sentence about the value.
-fn decode<A: Application, T: DeserializeOwned>(
-    stored: Stored<'_>,
-    convert: fn(OldVersion<A>, Stored<'_>) -> Result<T, String>,
-) -> Result<T, String> {
-    let (version, own) = (stored.version, A::VERSION);
-    let decoded = if version == own {
-        stored.decode()
-    } else if version > own {
-        return Err(format!(
-            "has version {version}, but the program has version {own}: start the newer program"
-        ));
-    } else {
-        let unsupported =
-            || format!("has version {version}, but `Application::old_version` has no conversions for it");
-        convert(A::old_version(version).ok_or_else(unsupported)?, stored)
-    };
-    decoded.map_err(|reason| format!("does not decode as version {version} ({reason}): {CHANGED_TYPE}"))
+/// Returns the conversions for `version`, or `None` for the version of the program. The error continues a sentence about
+/// a stored value.
+fn conversions<A: Application>(version: u32) -> Result<Option<OldVersion<A>>, String> {
+    let own = A::VERSION;
+    let unsupported =
+        || format!("has version {version}, but `Application::old_version` has no conversions for it");
+    match version.cmp(&own) {
+        Ordering::Equal => Ok(None),
+        Ordering::Less => A::old_version(version).map(Some).ok_or_else(unsupported),
+        Ordering::Greater => {
+            Err(format!("has version {version}, but the program has version {own}: start the newer program"))
+        }
+    }
+}
+
+fn state_form<A: Application>(version: u32) -> Result<Box<dyn StateForm<A>>, String> {
+    Ok(conversions(version)?.map_or(Box::new(Own), |old| old.form))
+}
+
+fn undecodable(version: u32, reason: &str) -> String {
+    format!("does not decode as version {version} ({reason}): {CHANGED_TYPE}")
+}
+
+fn read_state<A: Application>(reader: &mut dyn Read) -> Result<A, ApplyError> {
+    let mut from = StateReader::new(reader);
+    let version = from.version;
+    let state = state_form(version)
+        .and_then(|form| form.read(&mut from).map_err(|reason| undecodable(version, &reason)));
+    from.error.map_or(Ok(()), Err)?;
+    Ok(state.map_err(|reason| format!("the state in the snapshot {reason}"))?)
 }
 
 /// Returns the version and the command of an entry.
 pub(super) fn decode_command<A: Application>(payload: &[u8]) -> Result<(u32, A::Command), String> {
     let read = |stored: Stored<'_>| {
-        decode::<A, _>(stored, |old, stored| (old.read_command)(stored))
+        let command = conversions::<A>(stored.version)?
+            .map_or_else(|| stored.decode(), |old| (old.read_command)(stored));
+        command
             .map(|command| (stored.version, command))
+            .map_err(|reason| undecodable(stored.version, &reason))
     };
     let stored = Stored::entry(payload);
     read(stored).or_else(|reason| stored.whole().and_then(|whole| read(whole).ok()).ok_or(reason))
@@ -154,22 +182,36 @@ pub(super) fn encode_command<A: Application>(command: &A::Command, version: u32)
     }))
 }
 
+/// Returns the view that writes `state` in its form of `version`.
+pub(super) fn frozen<A: Application>(state: A, version: u32) -> Box<dyn SnapshotView> {
+    Box::new(Frozen { state, version })
+}
+
+/// A snapshot that does not decode would stop the replica permanently, once the log is discarded. So each one is decoded.
 struct Frozen<A> {
     state: A,
     version: u32,
 }
 
+fn check<A: Application>(written: &mut dyn Read) -> io::Result<()> {
+    read_state::<A>(written).map(drop).map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))
+}
+
 impl<A: Application> SnapshotView for Frozen<A> {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        // A new cluster has version 1 for a moment, even if its program has never supported that version.
-        let (version, bytes) =
-            match (self.version < A::VERSION).then(|| A::old_version(self.version)).flatten() {
-                Some(old) => (self.version, (old.write_state)(&self.state)),
-                None => (A::VERSION, encode(&self.state)),
-            };
-        let bytes = bytes.map_err(io::Error::other)?;
-        out.write_all(&bytes)?;
-        out.write_all(&snapshot_trailer(version, &bytes))
+        let mut bytes = Vec::new();
+        self.write_unchecked(&mut bytes)?;
+        check::<A>(&mut &bytes[..])?;
+        out.write_all(&bytes)
+    }
+
+    fn write_unchecked(&self, out: &mut dyn Write) -> io::Result<Option<SnapshotCheck>> {
+        match state_form(self.version) {
+            Ok(form) => form.write(&self.state, self.version, out)?,
+            // A new cluster has version 1 for a moment, even if its program has never supported that version.
+            Err(_) => Own.write(&self.state, A::VERSION, out)?,
+        }
+        Ok(Some(Box::new(check::<A>)))
     }
 }
 

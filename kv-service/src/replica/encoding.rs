@@ -1,13 +1,12 @@
-//! The bytes of an application's commands and snapshots.
+//! The bytes of an application's commands.
 //!
 //! ```text
-//! entry     command (postcard) | version u32 | MARK xor the process in the tag u64 | tag [16], see `tags`
-//! snapshot  state (postcard) | version u32 | length of the state u64 | MARK u64
+//! entry   command (postcard) | version u32 | MARK xor the process in the tag u64 | tag [16], see `tags`
 //! ```
-//! The numbers are little-endian. The trailer states where the value ends, so a value decodes exactly or not at all.
-//! Earlier releases ignore all bytes after a value, so they read this format, and it needs no cluster version.
+//! The numbers are little-endian. The trailer states where the command ends, so it decodes exactly or not at all.
+//! Earlier releases ignore all bytes after a command, so they read this format, and it needs no cluster version.
 //!
-//! Data without a trailer has version 1. It comes from an earlier release, or from `Replica::propose`. Its command is
+//! An entry without a trailer has version 1. It comes from an earlier release, or from `Replica::propose`. Its command is
 //! followed by a tag, or by nothing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +17,7 @@ use serde::de::DeserializeOwned;
 use super::tags::TAG_BYTES;
 
 /// Marks the trailer of format 1.
-const MARK: u64 = u64::from_le_bytes(*b"\xf7kv-app1");
+pub(super) const MARK: u64 = u64::from_le_bytes(*b"\xf7kv-app1");
 
 /// The length of the trailer of an entry, with the tag.
 pub(super) const TRAILER_BYTES: usize = 12 + TAG_BYTES;
@@ -28,7 +27,7 @@ pub(super) const UNSUPPORTED: &str =
     "postcard does not support serde's attributes flatten, tag, untagged and skip_serializing_if";
 
 /// Encodes a value, and checks that the bytes can be decoded. Bytes that cannot be decoded would stop all
-/// replicas permanently, once they are in the log or in a snapshot.
+/// replicas permanently, once they are in the log.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> postcard::Result<Vec<u8>> {
     let bytes = postcard::to_stdvec(value)?;
     match postcard::take_from_bytes::<T>(&bytes)? {
@@ -48,11 +47,7 @@ fn process(tag: &[u8; TAG_BYTES]) -> u64 {
     u64::from_le_bytes(*tag.first_chunk().expect("a tag has two numbers"))
 }
 
-pub(super) fn snapshot_trailer(version: u32, state: &[u8]) -> Vec<u8> {
-    [&version.to_le_bytes()[..], &(state.len() as u64).to_le_bytes(), &MARK.to_le_bytes()].concat()
-}
-
-/// A command or a state, as the log or a snapshot has it.
+/// A command, as the log has it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stored<'a> {
     pub(super) version: u32,
@@ -60,14 +55,13 @@ pub(super) struct Stored<'a> {
     end: End,
 }
 
-/// What is known about the end of a value.
+/// What is known about the end of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     /// A trailer of this length follows the value.
     Trailer(usize),
     /// A tag can follow the value.
     Tag,
-    Unknown,
 }
 
 impl<'a> Stored<'a> {
@@ -80,18 +74,6 @@ impl<'a> Stored<'a> {
                 .then_some((version, End::Trailer(TRAILER_BYTES)))
         };
         let (version, end) = sealed().unwrap_or((1, End::Tag));
-        Self { version, bytes, end }
-    }
-
-    pub(super) fn snapshot(bytes: &'a [u8]) -> Self {
-        let sealed = || {
-            let (state, version) =
-                bytes.split_at_checked(bytes.len().checked_sub(16)?)?.0.split_last_chunk()?;
-            let version = u32::from_le_bytes(*version);
-            let trailer = snapshot_trailer(version, state);
-            bytes.ends_with(&trailer).then_some((version, End::Trailer(trailer.len())))
-        };
-        let (version, end) = sealed().unwrap_or((1, End::Unknown));
         Self { version, bytes, end }
     }
 
@@ -111,14 +93,14 @@ impl<'a> Stored<'a> {
             (End::Tag, left @ ..TAG_BYTES) => {
                 return Err(format!("the type reads {} bytes beyond its end", TAG_BYTES - left));
             }
-            (_, left) => warn_of_remainder(left),
+            (End::Tag, left) => warn_of_remainder(left as u64),
         }
         Ok(value)
     }
 }
 
 /// Earlier releases have accepted such data, so it is no error. A whole log can have it, so the warnings become rarer.
-fn warn_of_remainder(bytes: usize) {
+pub(super) fn warn_of_remainder(bytes: u64) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed) + 1;
     if count.is_power_of_two() {
@@ -135,32 +117,27 @@ mod tests {
 
     const TAG: [u8; TAG_BYTES] = [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
     const ENTRY: &[u8] = b"\x05\x06\x02\0\0\0\xf0kv-app1\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0";
-    const SNAPSHOT: &[u8] = b"\x05\x06\x02\0\0\0\x02\0\0\0\0\0\0\0\xf7kv-app1";
 
     #[test]
     fn format_1_decodes_exactly_and_earlier_releases_read_it() {
         let mut entry = vec![5, 6];
         seal_entry(&mut entry, 2, TAG);
-        assert_eq!((&entry[..], &snapshot_trailer(2, &[5, 6])[..]), (ENTRY, &SNAPSHOT[2..]));
-        for stored in [Stored::entry(ENTRY), Stored::snapshot(SNAPSHOT)] {
-            assert_eq!((stored.version, stored.decode()), (2, Ok((5_u8, 6_u8))));
-            assert_eq!(stored.decode::<u8>().unwrap_err(), "1 of its 2 bytes are left over");
-            assert!(stored.decode::<[u8; 3]>().is_err());
-            assert_eq!(postcard::from_bytes(stored.bytes), Ok((5_u8, 6_u8)));
-        }
+        assert_eq!(entry, ENTRY);
+        let stored = Stored::entry(ENTRY);
+        assert_eq!((stored.version, stored.decode()), (2, Ok((5_u8, 6_u8))));
+        assert_eq!(stored.decode::<u8>().unwrap_err(), "1 of its 2 bytes are left over");
+        assert!(stored.decode::<[u8; 3]>().is_err());
+        assert_eq!(postcard::from_bytes(ENTRY), Ok((5_u8, 6_u8)));
     }
 
     #[test]
     fn released_data_is_refused_only_if_the_type_reads_the_tag() {
         let tagged = [&[5, 6][..], &TAG].concat();
-        for stored in [Stored::entry(&tagged), Stored::entry(&[5, 6]), Stored::snapshot(&[5, 6])] {
+        for stored in [Stored::entry(&tagged), Stored::entry(&[5, 6])] {
             assert_eq!((stored.version, stored.decode()), (1, Ok((5_u8, 6_u8))));
             assert!(stored.decode::<[u8; 3]>().is_err());
         }
-        assert_eq!(
-            (Stored::entry(&tagged).decode(), Stored::snapshot(&[5, 6]).decode()),
-            (Ok(5_u8), Ok(5_u8))
-        );
+        assert_eq!(Stored::entry(&tagged).decode(), Ok(5_u8));
     }
 
     #[test]

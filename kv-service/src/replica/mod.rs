@@ -39,7 +39,9 @@ pub(crate) mod address;
 mod application;
 pub(crate) mod bootstrap;
 pub(crate) mod calls;
+mod comparison;
 pub(crate) mod data_folder;
+mod digest;
 pub(crate) mod disk_space;
 mod encoding;
 mod ending;
@@ -56,6 +58,7 @@ mod replies;
 mod requests;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulation;
+mod state_stream;
 mod streams;
 mod tags;
 mod versions;
@@ -74,7 +77,9 @@ use tokio::task::JoinSet;
 
 pub use address::{Address, AddressError};
 pub use application::{Application, Simple};
+pub use comparison::Difference;
 pub use data_folder::FolderError;
+pub use digest::digest_of;
 pub use ending::Stopped;
 pub use error::StartError;
 pub(crate) use host::{Host, Os};
@@ -87,14 +92,15 @@ pub use raft_core::driver::Applied;
 pub use raft_core::error::{Halt, ProposeError, ReadError};
 pub use raft_core::node::Consistency;
 pub use raft_core::snapshot::SnapshotView;
-pub use raft_core::state_machine::{ApplyError, StateMachine};
-pub use raft_core::types::{LogIndex, Term};
+pub use raft_core::state_machine::{ApplyError, Digester, StateMachine};
+pub use raft_core::types::{EntryId, LogIndex, Term};
 #[cfg(feature = "tls")]
 pub use raft_net::tls::TlsFiles;
 pub use streams::{Event, Events, Leaders, Leadership};
 
 use bootstrap::Newcomer;
 use calls::forward::Forwarder;
+use comparison::Comparison;
 use data_folder::{DataFolder, FORMAT, Peers};
 use ending::Ending;
 use network::Network;
@@ -114,6 +120,7 @@ pub struct Replica<M: StateMachine> {
     proposer: Proposer<M>,
     ending: Ending,
     versions: Versions,
+    comparison: Arc<Comparison<M>>,
     local: Local,
     connector: Arc<dyn Connector>,
     applied: broadcast::Sender<Block>,
@@ -123,7 +130,7 @@ pub struct Replica<M: StateMachine> {
     traffic: Arc<Statistics>,
     /// Serves the calls of other replicas.
     callers: calls::Server,
-    /// The tasks that join the cluster and check the disk. They end when this field is dropped.
+    /// The tasks that join the cluster, check the disk and compare the states. They end when this field is dropped.
     tasks: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     folder: Arc<DataFolder>,
@@ -183,7 +190,8 @@ impl<A: Application> Replica<Simple<A>> {
 
     /// Calls `look` with the state, and returns its result. A linearizable read sees all commands
     /// that completed on any replica before the read began. The call works on every replica, and retries
-    /// while the leader changes. `look` must be fast, because the replica waits for it.
+    /// while the leader changes. `look` must be fast, because heartbeats wait for it. A slow one, such as a clone of a
+    /// large state, belongs in [`read_state_in_background`](Self::read_state_in_background).
     ///
     /// # Errors
     /// [`ReadError`] if no leader has confirmed the read within [`ExtraOptions::timeout`].
@@ -195,7 +203,7 @@ impl<A: Application> Replica<Simple<A>> {
         consistency: Consistency,
         look: impl FnOnce(&A) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
-        self.proposer.read(consistency, |state, _| look(&state.0)).await
+        self.read_state(consistency, |state| look(&state.0)).await
     }
 
     /// Returns a stream with the current state, and then with each command that this replica applies.
@@ -231,24 +239,24 @@ impl<M: StateMachine> Replica<M> {
         let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
         let (replies, tags) = (Arc::new(Replies::new()), Arc::new(Tags::new(Os.seed())));
         let applied = broadcast::Sender::new(streams::KEPT_BLOCKS);
-        let mut parts = ExtraParts::default();
-        let (kept, seen, sender) = (Arc::clone(&replies), Arc::clone(&tags), applied.clone());
-        parts.unclaimed = Some(Arc::new(move |applied| kept.offer(applied)));
-        parts.applied = Some(Arc::new(move |block| {
-            seen.observe(&block);
-            // The send fails while no stream exists.
-            drop(sender.send(block));
-        }));
+        let parts = extra_parts(Arc::clone(&replies), Arc::clone(&tags), applied.clone());
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(&Os, state_machine, parts)?;
 
         let mut tasks = JoinSet::new();
         tasks.spawn(disk_space::run(StdFs, dir, node.clone(), log_reserve));
         let (admissions, election_timeout) = (Admissions::default(), forwarder.election_timeout);
-        let callers = calls::Server::start(
-            streams,
-            Arc::new(Requests { node: node.clone(), admissions, election_timeout, program }),
-        );
+        let comparison = Arc::new(Comparison::new(node.clone(), extra.compare_interval));
+        let comparing = Arc::clone(&comparison).run(forwarder.clone());
+        tasks.spawn(async move { _ = comparing.await });
+        let requests = Requests {
+            node: node.clone(),
+            admissions,
+            election_timeout,
+            program,
+            comparison: Arc::clone(&comparison),
+        };
+        let callers = calls::Server::start(streams, Arc::new(requests));
         let ((note, waiting), folder) = (watch::channel(None), Arc::new(folder));
         let newcomer = Newcomer {
             mode: Mode::Library,
@@ -274,6 +282,7 @@ impl<M: StateMachine> Replica<M> {
             proposer,
             ending,
             versions: Versions::new(program),
+            comparison,
             local,
             connector,
             applied,
@@ -300,6 +309,38 @@ impl<M: StateMachine> Replica<M> {
         self.proposer.propose(command.into(), None, self.proposer.deadline()).await
     }
 
+    /// Like [`read`](Self::read), for any state machine.
+    ///
+    /// # Errors
+    /// The errors of [`read`](Self::read).
+    pub async fn read_state<R: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        look: impl FnOnce(&M) -> R + Send + 'static,
+    ) -> Result<R, ReadError> {
+        self.proposer.read(consistency, |state, _| look(state)).await
+    }
+
+    /// Like [`read_state`](Self::read_state), but `look` runs on a background thread and may take long. Commands and other
+    /// reads on this replica wait for it, but heartbeats do not.
+    ///
+    /// # Errors
+    /// The errors of [`read`](Self::read).
+    pub async fn read_state_in_background<R: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        look: impl FnOnce(&M) -> R + Send + 'static,
+    ) -> Result<R, ReadError> {
+        self.read_state(consistency, |_| ()).await?;
+        self.node().read_in_background(LogIndex::ZERO, |state, _| look(state)).await
+    }
+
+    /// Returns the members whose states differ, according to their [digests](Application::state_digest). The replicas keep
+    /// running. The result is `None` again when all members have the same digest.
+    pub fn difference(&self) -> Option<Difference> {
+        self.comparison.difference()
+    }
+
     /// Whether this replica leads. Waits until a leader has confirmed its leadership. The answer can be outdated
     /// at once, so use a command to decide which process may act.
     ///
@@ -310,7 +351,8 @@ impl<M: StateMachine> Replica<M> {
         Ok(self.node().observe().borrow().leader == Some(self.local.node_id))
     }
 
-    /// Explains why this replica cannot execute commands now, and what to do. Returns `None` if it knows a leader.
+    /// Explains why this replica cannot execute commands now, and what to do. If it knows a leader, the result is
+    /// `None`, or the text of a [`difference`](Self::difference).
     pub fn problem(&self) -> Option<String> {
         let observed = self.node().observe();
         if observed.has_changed().is_err() {
@@ -325,7 +367,7 @@ impl<M: StateMachine> Replica<M> {
         let addresses: Vec<_> = members.members().iter().map(|member| &*member.peer_address).collect();
         match members.member(self.local.node_id) {
             None => Some("the replica is not a member: call add_member on a member".to_owned()),
-            Some(_) if seen.leader.is_some() => None,
+            Some(_) if seen.leader.is_some() => self.difference().map(|found| found.to_string()),
             Some(own) if own.peer_address != self.local.peer_address => Some(format!(
                 "no leader, and the folder belongs to the member at {}: use that address, or list the current \
                  addresses of the other replicas",
@@ -390,6 +432,23 @@ impl<M: StateMachine> Drop for Replica<M> {
     fn drop(&mut self) {
         self.ending.kill();
     }
+}
+
+/// Lets the node report what it applies, and copy the state in the background.
+fn extra_parts<M: StateMachine>(
+    replies: Arc<Replies<M::Reply>>,
+    tags: Arc<Tags>,
+    blocks: broadcast::Sender<Block>,
+) -> ExtraParts<M> {
+    let mut parts = ExtraParts::default();
+    parts.freezes_in_background = true;
+    parts.unclaimed = Some(Arc::new(move |applied| replies.offer(applied)));
+    parts.applied = Some(Arc::new(move |block| {
+        tags.observe(&block);
+        // The send fails while no stream exists.
+        drop(blocks.send(block));
+    }));
+    parts
 }
 
 /// Joins a cluster, and raises its version. Stops the replica if that cluster is recovered without it, or has become

@@ -1,25 +1,71 @@
 //! Converts the commands and the state of an application between its current version and an earlier one.
 
-use std::fmt;
+use std::{fmt, io};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::application::Application;
+use super::digest::digest_of;
 use super::encoding::{Stored, encode};
+use super::state_stream::{self, StateReader};
 
-type Read<T> = Box<dyn Fn(Stored<'_>) -> Result<T, String>>;
-type Write<T, Written> = Box<dyn Fn(&T) -> Written>;
+type ReadCommand<C> = Box<dyn Fn(Stored<'_>) -> Result<C, String>>;
+type WriteCommand<C> = Box<dyn Fn(&C) -> Option<postcard::Result<Vec<u8>>>>;
+
+/// The state in its form of one version.
+pub(super) trait StateForm<A> {
+    fn read(&self, from: &mut StateReader<'_>) -> Result<A, String>;
+    fn write(&self, state: &A, version: u32, out: &mut dyn io::Write) -> io::Result<()>;
+    fn digest(&self, state: &A) -> Option<u64>;
+}
+
+/// The form of the program's own type.
+pub(super) struct Own;
+
+impl<A: Application> StateForm<A> for Own {
+    fn read(&self, from: &mut StateReader<'_>) -> Result<A, String> {
+        from.decode()
+    }
+
+    fn write(&self, state: &A, version: u32, out: &mut dyn io::Write) -> io::Result<()> {
+        state_stream::write(state, version, out)
+    }
+
+    fn digest(&self, state: &A) -> Option<u64> {
+        digest_of(state)
+    }
+}
+
+struct Converted<From, To> {
+    from_old: From,
+    to_old: To,
+}
+
+impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old> StateForm<A>
+    for Converted<From, To>
+{
+    fn read(&self, from: &mut StateReader<'_>) -> Result<A, String> {
+        from.decode().map(&self.from_old)
+    }
+
+    fn write(&self, state: &A, version: u32, out: &mut dyn io::Write) -> io::Result<()> {
+        state_stream::write(&(self.to_old)(state), version, out)
+    }
+
+    fn digest(&self, state: &A) -> Option<u64> {
+        digest_of(&(self.to_old)(state))
+    }
+}
 
 /// How a program reads and writes the data of one earlier version. See [`Application::old_version`].
 ///
 /// The conversions go both ways, because a cluster keeps the old version until all its members run the new program.
 #[must_use]
 pub struct OldVersion<A: Application> {
-    pub(super) read_command: Read<A::Command>,
-    pub(super) write_command: Write<A::Command, Option<postcard::Result<Vec<u8>>>>,
-    pub(super) read_state: Read<A>,
-    pub(super) write_state: Write<A, postcard::Result<Vec<u8>>>,
+    pub(super) read_command: ReadCommand<A::Command>,
+    pub(super) write_command: WriteCommand<A::Command>,
+    pub(super) form: Box<dyn StateForm<A>>,
 }
 
 impl<A: Application> OldVersion<A> {
@@ -33,8 +79,7 @@ impl<A: Application> OldVersion<A> {
         Self {
             read_command: Box::new(move |stored| stored.decode().map(&from_old)),
             write_command: Box::new(move |command| to_old(command).map(|old| encode(&old))),
-            read_state: Box::new(|stored| stored.decode()),
-            write_state: Box::new(encode),
+            form: Box::new(Own),
         }
     }
 
@@ -45,11 +90,7 @@ impl<A: Application> OldVersion<A> {
         from_old: impl Fn(Old) -> A + 'static,
         to_old: impl Fn(&A) -> Old + 'static,
     ) -> Self {
-        Self {
-            read_state: Box::new(move |stored| stored.decode().map(&from_old)),
-            write_state: Box::new(move |state| encode(&to_old(state))),
-            ..self
-        }
+        Self { form: Box::new(Converted { from_old, to_old }), ..self }
     }
 }
 

@@ -86,6 +86,9 @@ pub struct ExtraOptions {
     /// The highest [version of the application](super::Application::VERSION) to which this replica lets the cluster
     /// rise. While the cluster keeps the old version, each replica can return to the old program.
     pub hold_version: Option<u32>,
+    /// The shortest time between two [comparisons of the states](super::Replica::difference). The default is 2 seconds.
+    /// With `None`, this replica takes no part in them.
+    pub compare_interval: Option<Duration>,
 }
 
 impl Default for ExtraOptions {
@@ -98,6 +101,7 @@ impl Default for ExtraOptions {
             timeout: Duration::from_secs(10),
             create_at_once: false,
             hold_version: None,
+            compare_interval: Some(Duration::from_secs(2)),
         }
     }
 }

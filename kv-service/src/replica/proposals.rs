@@ -220,11 +220,7 @@ impl<M: StateMachine> Proposer<M> {
 }
 
 /// Reads once. A failed read returns `look` for the next attempt. A panic in `look` continues in the caller.
-pub(super) async fn try_read<
-    M: StateMachine,
-    R: Send + 'static,
-    F: FnOnce(&M, EntryId) -> R + Send + 'static,
->(
+async fn try_read<M: StateMachine, R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
     node: &NodeHandle<M>,
     consistency: Consistency,
     look: F,

@@ -11,6 +11,7 @@ use raft_core::state_machine::StateMachine;
 use serde::{Deserialize, Serialize};
 
 use super::calls::{Handler, Message, Origin, Responder, Verdict};
+use super::comparison::{Comparison, Difference, Question};
 use super::reconfiguration::Change;
 use super::tags::{Admissions, Attempt};
 use super::versions::Program;
@@ -24,6 +25,10 @@ pub(super) enum Request {
     ChangeMembers(Change),
     /// The head of the answer is a [`Program`]. A replica that is no member yet answers it too.
     Version,
+    /// The head of the answer is empty, or a `comparison::Answer`.
+    Digest(Question),
+    /// The result of a comparison of the digests.
+    Compared(Option<Difference>),
 }
 
 impl Request {
@@ -41,6 +46,7 @@ pub(super) struct Requests<M: StateMachine> {
     pub(super) admissions: Admissions,
     pub(super) election_timeout: Duration,
     pub(super) program: Program,
+    pub(super) comparison: Arc<Comparison<M>>,
 }
 
 impl<M: StateMachine> Handler for Requests<M> {
@@ -53,10 +59,15 @@ impl<M: StateMachine> Handler for Requests<M> {
         {
             None => responder.send(Verdict::Retry, Message::default()),
             Some(Request::Version) => drop(tokio::spawn(async move {
-                let program = this.program.of_running(&this.node).await;
-                let head = postcard::to_stdvec(&program).expect("numbers are written to memory").into();
-                responder.send(Verdict::Done { committed: None }, Message { head, tail: Bytes::new() });
+                answer(responder, Some(this.program.of_running(&this.node).await));
             })),
+            Some(Request::Digest(question)) => {
+                drop(tokio::spawn(async move { answer(responder, this.comparison.answer(question).await) }));
+            }
+            Some(Request::Compared(found)) => {
+                self.comparison.record(found);
+                answer(responder, None::<()>);
+            }
             Some(Request::Propose(None)) => {
                 let done = move |outcome| responder.send(verdict(&outcome), Message::default());
                 return self.node.submit(request.tail.into(), done);
@@ -83,6 +94,15 @@ impl<M: StateMachine> Handler for Requests<M> {
         }
         Submitted::done()
     }
+}
+
+/// Sends a value as the head of a final answer.
+fn answer(responder: Responder, value: Option<impl Serialize>) {
+    let head = value.map(|value| postcard::to_stdvec(&value).expect("numbers are written to memory"));
+    responder.send(
+        Verdict::Done { committed: None },
+        Message { head: head.unwrap_or_default().into(), tail: Bytes::new() },
+    );
 }
 
 const fn verdict<R>(outcome: &Result<Applied<R>, ProposeError>) -> Verdict {

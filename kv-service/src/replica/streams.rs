@@ -5,12 +5,11 @@ use std::fmt;
 use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Member;
 use raft_core::error::ReadError;
-use raft_core::node::{Consistency, NodeHandle, Observation};
+use raft_core::node::{NodeHandle, Observation};
 use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use tokio::sync::{broadcast, watch};
 
 use super::application::{Application, Simple, decode_command};
-use super::proposals::try_read;
 
 /// The number of applied blocks that a replica keeps for a slow stream.
 pub(super) const KEPT_BLOCKS: usize = 1024;
@@ -83,13 +82,13 @@ impl<A: Application> Events<A> {
     async fn state(&mut self) -> Option<Event<A>> {
         loop {
             let copy = |state: &Simple<A>, applied: EntryId| (applied.index, state.0.clone());
-            match try_read(&self.node, Consistency::Serializable, copy).await {
+            match self.node.read_in_background(LogIndex::ZERO, copy).await {
                 Ok((index, state)) => {
                     self.known = Some(index);
                     return Some(Event::State(index, state));
                 }
-                Err((ReadError::Stopped, _)) => return None,
-                Err(_busy_or_lost) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
+                Err(ReadError::Stopped) => return None,
+                Err(_lost) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Tests that the examples run and print the right results.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 #[test]
@@ -23,13 +23,17 @@ fn the_example_of_an_embedded_node_works() {
     assert!(output.ends_with("after a restart: good morning\n"), "{output}");
 }
 
-/// Runs an example program. Returns the output of the program.
-fn ran(name: &str) -> String {
+pub(crate) fn program(name: &str) -> PathBuf {
     // `cargo test` builds the examples too, unless an option such as `--test` selects a single target.
     let kvd = Path::new(env!("CARGO_BIN_EXE_kvd"));
     let example = kvd.parent().expect("a program is in a folder").join("examples").join(name);
     assert!(example.is_file(), "build it first: cargo test -p kv-service --no-run");
-    let ran = Command::new(example).output().expect("the tests build the examples");
+    example
+}
+
+/// Runs an example program. Returns the output of the program.
+fn ran(name: &str) -> String {
+    let ran = Command::new(program(name)).output().expect("the tests build the examples");
     let output = String::from_utf8_lossy(&ran.stdout).into_owned();
     assert!(ran.status.success(), "{output}{}", String::from_utf8_lossy(&ran.stderr));
     output

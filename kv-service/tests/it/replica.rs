@@ -1,6 +1,9 @@
 //! Tests replicas of an application's own state machine.
 
+mod digests;
 mod failures;
+mod large_states;
+mod on_disk;
 mod versions;
 
 use std::sync::Arc;

@@ -1,0 +1,272 @@
+//! The default digest of a state. Replicas of different releases compare it, so it must never change.
+//!
+//! Like postcard, it ignores the names of types and fields, and the widths of integers. It also ignores the order in
+//! sequences and maps, because serde does not tell a `HashSet` from a `Vec`. It does not resist an attacker.
+
+use std::fmt::Error;
+
+use serde::ser::{self, Serialize, Serializer};
+
+/// Returns a digest of a value that ignores the order in its sequences and maps. `None` if serde cannot encode the value.
+/// See [`Application::state_digest`](super::Application::state_digest).
+pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Option<u64> {
+    let mut digest = Digest(0);
+    value.serialize(&mut digest).ok().map(|()| digest.0)
+}
+
+struct Digest(u64);
+
+impl Digest {
+    /// One step of SplitMix64.
+    const fn add(&mut self, word: u64) -> &mut Self {
+        let mut mixed = (self.0 ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
+        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        self.0 = mixed ^ mixed >> 31;
+        self
+    }
+}
+
+/// Adds the sum of the digests of its elements, and their number.
+struct Unordered<'a> {
+    whole: &'a mut Digest,
+    element: Digest,
+    sum: u64,
+    count: u64,
+}
+
+impl Unordered<'_> {
+    fn end_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        value.serialize(&mut self.element)?;
+        self.sum = self.sum.wrapping_add(std::mem::take(&mut self.element.0));
+        self.count += 1;
+        Ok(())
+    }
+}
+
+impl ser::SerializeSeq for Unordered<'_> {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        self.end_element(value)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        self.whole.add(self.count).add(self.sum);
+        Ok(())
+    }
+}
+
+impl ser::SerializeMap for Unordered<'_> {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+        key.serialize(&mut self.element)
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        self.end_element(value)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        ser::SerializeSeq::end(self)
+    }
+}
+
+/// Implements the traits for values whose fields have a fixed order.
+macro_rules! ordered {
+    ($($kind:ident :: $method:ident ($($name:ty)?)),*) => {$(
+        impl ser::$kind for &mut Digest {
+            type Ok = ();
+            type Error = Error;
+
+            fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? value: &T) -> Result<(), Error> {
+                value.serialize(&mut **self)
+            }
+
+            fn end(self) -> Result<(), Error> {
+                Ok(())
+            }
+        }
+    )*};
+}
+
+ordered!(
+    SerializeTuple::serialize_element(),
+    SerializeTupleStruct::serialize_field(),
+    SerializeTupleVariant::serialize_field(),
+    SerializeStruct::serialize_field(&'static str),
+    SerializeStructVariant::serialize_field(&'static str)
+);
+
+/// Implements the methods for values that a wider type contains.
+macro_rules! widened {
+    ($($method:ident($narrow:ty) as $wide:ident),*) => {$(
+        fn $method(self, value: $narrow) -> Result<(), Error> {
+            self.$wide(value.into())
+        }
+    )*};
+}
+
+impl<'a> Serializer for &'a mut Digest {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Unordered<'a>;
+    type SerializeMap = Unordered<'a>;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    widened!(
+        serialize_bool(bool) as serialize_u128,
+        serialize_char(char) as serialize_u128,
+        serialize_u8(u8) as serialize_u128,
+        serialize_u16(u16) as serialize_u128,
+        serialize_u32(u32) as serialize_u128,
+        serialize_u64(u64) as serialize_u128,
+        serialize_i8(i8) as serialize_i128,
+        serialize_i16(i16) as serialize_i128,
+        serialize_i32(i32) as serialize_i128,
+        serialize_i64(i64) as serialize_i128,
+        serialize_f32(f32) as serialize_f64
+    );
+
+    #[inline]
+    fn serialize_u128(self, value: u128) -> Result<(), Error> {
+        self.add(value as u64);
+        if value >> 64 != 0 {
+            self.add((value >> 64) as u64);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn serialize_i128(self, value: i128) -> Result<(), Error> {
+        self.serialize_u128((value << 1 ^ value >> 127).cast_unsigned())
+    }
+
+    /// Processors differ in the bits of a NaN.
+    fn serialize_f64(self, value: f64) -> Result<(), Error> {
+        self.serialize_u64(if value.is_nan() { u64::MAX } else { value.to_bits() })
+    }
+
+    fn serialize_str(self, text: &str) -> Result<(), Error> {
+        self.serialize_bytes(text.as_bytes())
+    }
+
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), Error> {
+        let (words, rest) = bytes.as_chunks();
+        let digest = words
+            .iter()
+            .fold(self.add(bytes.len() as u64), |digest, word| digest.add(u64::from_le_bytes(*word)));
+        digest.serialize_u64(rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)))
+    }
+
+    fn serialize_none(self) -> Result<(), Error> {
+        self.serialize_u8(0)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
+        value.serialize(self.add(1))
+    }
+
+    fn serialize_unit(self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_unit_struct(self, _: &str) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_unit_variant(self, _: &str, variant: u32, _: &str) -> Result<(), Error> {
+        self.serialize_u32(variant)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<(), Error> {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &str,
+        variant: u32,
+        _: &str,
+        value: &T,
+    ) -> Result<(), Error> {
+        value.serialize(self.add(variant.into()))
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'a>, Error> {
+        Ok(Unordered { whole: self, element: Digest(0), sum: 0, count: 0 })
+    }
+
+    fn serialize_map(self, length: Option<usize>) -> Result<Unordered<'a>, Error> {
+        self.serialize_seq(length)
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_tuple_variant(self, _: &str, variant: u32, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self.add(variant.into()))
+    }
+
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_struct_variant(self, _: &str, variant: u32, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self.add(variant.into()))
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+    use super::*;
+
+    #[test]
+    fn the_digest_never_changes() {
+        assert_eq!(
+            digest_of(&(Some(-3_i8), "more than a word", vec![(1.5_f32, u128::MAX)], Err::<(), _>('x'))),
+            Some(9_869_756_996_523_565_683)
+        );
+    }
+
+    #[test]
+    fn hash_maps_and_sets_have_the_digest_of_ordered_ones() {
+        let hashed: HashMap<u32, HashSet<u16>> =
+            (0..50).map(|key| (key.into(), (0..key).collect())).collect();
+        let ordered: BTreeMap<u64, BTreeSet<u64>> = (0..50).map(|key| (key, (0..key).collect())).collect();
+        assert_eq!(digest_of(&hashed), digest_of(&ordered));
+    }
+
+    #[test]
+    fn elements_that_move_or_repeat_change_the_digest() {
+        let states = [
+            vec![("a", vec![1]), ("b", vec![2])],
+            vec![("a", vec![2]), ("b", vec![1])],
+            vec![("a", vec![1, 2]), ("b", vec![])],
+            vec![("a", vec![0, 3]), ("b", vec![])],
+            vec![("a", vec![1, 1, 1, 2]), ("b", vec![])],
+            vec![("a\0", vec![1]), ("b", vec![2])],
+            vec![("", vec![])],
+            vec![],
+        ];
+        assert_eq!(states.iter().map(digest_of).collect::<BTreeSet<_>>().len(), states.len());
+    }
+}

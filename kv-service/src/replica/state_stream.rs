@@ -1,0 +1,264 @@
+//! Writes and reads the state of an application as a stream, so that its bytes are never in memory as a whole.
+//!
+//! ```text
+//! snapshot   header, from version 2 on | state (postcard) | length of the state u64 | MARK u64
+//! header     0xff [20] | MARK u64 | version u32
+//! ```
+//! The numbers are little-endian. No integer or length of postcard starts like the header. The trailer states where the
+//! state ends, so it decodes exactly or not at all. Earlier releases write no trailer, and ignore one.
+
+use std::cell::OnceCell;
+use std::io::{self, BufWriter, Read, Write};
+
+use postcard::de_flavors::Flavor;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::encoding::{MARK, UNSUPPORTED, warn_of_remainder};
+
+const BUFFER_BYTES: usize = 64 << 10;
+const HEADER_BYTES: usize = 32;
+const TRAILER_BYTES: usize = 16;
+
+fn header(version: u32) -> Vec<u8> {
+    [&[0xff; 20][..], &MARK.to_le_bytes(), &version.to_le_bytes()].concat()
+}
+
+fn trailer(length: u64) -> Vec<u8> {
+    [length.to_le_bytes(), MARK.to_le_bytes()].concat()
+}
+
+pub(super) fn write(state: &impl Serialize, version: u32, out: &mut dyn Write) -> io::Result<()> {
+    if version > 1 {
+        out.write_all(&header(version))?;
+    }
+    let mut counted = Counted { out, bytes: 0, error: None };
+    let encoded = postcard::to_io(state, BufWriter::with_capacity(BUFFER_BYTES, &mut counted)).map(drop);
+    counted.error.map_or(Ok(()), Err)?;
+    encoded.map_err(|error| {
+        io::Error::other(format!("postcard cannot encode the state: {error}. {UNSUPPORTED}"))
+    })?;
+    counted.out.write_all(&trailer(counted.bytes))
+}
+
+/// Keeps the first error, because postcard hides it, and the store must recognise a full disk.
+struct Counted<'a> {
+    out: &'a mut dyn Write,
+    bytes: u64,
+    error: Option<io::Error>,
+}
+
+impl Write for Counted<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write_all(bytes).map_err(|error| self.error.get_or_insert(error).kind())?;
+        self.bytes += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A snapshot whose state is not decoded yet.
+pub(super) struct StateReader<'a> {
+    pub(super) version: u32,
+    reader: &'a mut dyn Read,
+    /// The unread bytes start at `at`. The length of a trailer stays before them.
+    buffer: Vec<u8>,
+    at: usize,
+    /// The number of bytes of the state before `buffer`.
+    offset: u64,
+    /// The error of `reader`. It is the real cause of a failure to decode.
+    pub(super) error: Option<io::Error>,
+}
+
+impl<'a> StateReader<'a> {
+    pub(super) fn new(reader: &'a mut dyn Read) -> Self {
+        let mut state = Self { version: 1, reader, buffer: Vec::new(), at: 0, offset: 0, error: None };
+        state.refill();
+        let found = state
+            .buffer
+            .get(..HEADER_BYTES)
+            .and_then(<[u8]>::last_chunk)
+            .map(|last| u32::from_le_bytes(*last));
+        if let Some(version) = found.filter(|version| state.buffer.starts_with(&header(*version))) {
+            state.version = version;
+            state.buffer.drain(..HEADER_BYTES);
+        }
+        state
+    }
+
+    /// Returns `false` at the end, and after an error.
+    #[cold]
+    fn refill(&mut self) -> bool {
+        let done = self.at.saturating_sub(TRAILER_BYTES);
+        self.buffer.drain(..done);
+        (self.at, self.offset) = (self.at - done, self.offset + done as u64);
+        let read = (&mut self.reader).take(BUFFER_BYTES as u64).read_to_end(&mut self.buffer);
+        read.map_err(|error| self.error.get_or_insert(error).kind()).is_ok_and(|bytes| bytes > 0)
+    }
+
+    #[inline]
+    fn take(&mut self, count: usize) -> postcard::Result<&[u8]> {
+        while self.buffer.len() - self.at < count {
+            if !self.refill() {
+                return Err(postcard::Error::DeserializeUnexpectedEnd);
+            }
+        }
+        self.at += count;
+        Ok(&self.buffer[self.at - count..self.at])
+    }
+
+    const fn position(&self) -> u64 {
+        self.offset + self.at as u64
+    }
+
+    /// Decodes the state, and reads to the end of the snapshot.
+    pub(super) fn decode<T: DeserializeOwned>(&mut self) -> Result<T, String> {
+        let lent = Lent::default();
+        let source = Source { state: self, lent: &lent };
+        let value = T::deserialize(&mut postcard::Deserializer::from_flavor(source))
+            .map_err(|error| error.to_string())?;
+        let used = self.position();
+        self.at = self.buffer.len();
+        while self.refill() {
+            self.at = self.buffer.len();
+        }
+        let length = self.position().saturating_sub(TRAILER_BYTES as u64);
+        if self.buffer.ends_with(&trailer(length)) {
+            if used < length {
+                return Err(format!("{} of its {length} bytes are left over", length - used));
+            } else if used > length {
+                return Err(format!("the type reads {} bytes beyond its end", used - length));
+            }
+        } else if used < self.position() {
+            warn_of_remainder(self.position() - used);
+        }
+        Ok(value)
+    }
+}
+
+struct Source<'de, 'a> {
+    state: &'de mut StateReader<'a>,
+    /// The end of the list.
+    lent: &'de Lent,
+}
+
+/// A list of the bytes that a type has asked to borrow. They must live until the whole state is decoded. `String` and
+/// `Vec` borrow nothing.
+#[derive(Default)]
+struct Lent {
+    bytes: Box<[u8]>,
+    next: OnceCell<Box<Self>>,
+}
+
+impl Drop for Lent {
+    /// A recursive drop of a long list would overflow the stack.
+    fn drop(&mut self) {
+        while let Some(mut next) = self.next.take() {
+            self.next = std::mem::take(&mut next.next);
+        }
+    }
+}
+
+impl<'de> Flavor<'de> for Source<'de, '_> {
+    type Remainder = ();
+    type Source = ();
+
+    #[inline]
+    fn pop(&mut self) -> postcard::Result<u8> {
+        self.state.take(1).map(|bytes| bytes[0])
+    }
+
+    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
+        let bytes = self.state.take(count)?.into();
+        self.lent = self.lent.next.get_or_init(|| Box::new(Lent { bytes, next: OnceCell::new() }));
+        Ok(&self.lent.bytes)
+    }
+
+    fn try_take_n_temp<'a>(&'a mut self, count: usize) -> postcard::Result<&'a [u8]>
+    where
+        'de: 'a,
+    {
+        self.state.take(count)
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Deserializer};
+
+    use super::*;
+
+    const TRAILER: &[u8] = b"\x02\0\0\0\0\0\0\0\xf7kv-app1";
+
+    fn written(state: &impl Serialize, version: u32) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        write(state, version, &mut bytes).expect("the state is plain data");
+        bytes
+    }
+
+    fn read<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<(u32, T), String> {
+        let mut state = StateReader::new(&mut bytes);
+        state.decode().map(|value| (state.version, value))
+    }
+
+    #[test]
+    fn a_state_decodes_exactly_and_earlier_releases_read_version_1() {
+        let first = [&[5, 6], TRAILER].concat();
+        let second = [&[0xff; 20][..], b"\xf7kv-app1\x02\0\0\0", &first].concat();
+        assert_eq!(postcard::from_bytes(&first), Ok((5_u8, 6_u8)));
+        for (version, bytes) in [(1, first), (2, second)] {
+            assert_eq!(written(&(5_u8, 6_u8), version), bytes);
+            assert_eq!(read(&bytes), Ok((version, (5_u8, 6_u8))));
+            assert_eq!(read::<u8>(&bytes).unwrap_err(), "1 of its 2 bytes are left over");
+            assert_eq!(read::<[u8; 3]>(&bytes).unwrap_err(), "the type reads 1 bytes beyond its end");
+            assert_eq!(read::<[u8; 18]>(&bytes).unwrap_err(), "the type reads 16 bytes beyond its end");
+        }
+    }
+
+    #[test]
+    fn a_released_snapshot_can_have_a_remainder() {
+        assert_eq!(
+            (read(&[5, 6]), read(&[5, 6]), read(&[])),
+            (Ok((1, (5_u8, 6_u8))), Ok((1, 5_u8)), Ok((1, ())))
+        );
+        assert!(read::<[u8; 3]>(&[5, 6]).is_err());
+    }
+
+    #[test]
+    fn values_and_the_trailer_can_cross_the_end_of_the_buffer() {
+        for length in (BUFFER_BYTES - 24..BUFFER_BYTES + 4).chain([5 * BUFFER_BYTES]) {
+            let state = ("x".repeat(length), 1.5_f64, 7_u8);
+            let bytes = written(&state, 1);
+            assert_eq!(read(&bytes), Ok((1, state)));
+            assert!(
+                read::<(String, f64)>(&bytes).is_err() && read::<(String, f64, [u8; 9])>(&bytes).is_err()
+            );
+        }
+    }
+
+    #[test]
+    fn a_type_can_borrow_its_text_while_it_is_decoded() {
+        #[derive(Debug, PartialEq)]
+        struct Parsed(u32);
+        impl<'de> Deserialize<'de> for Parsed {
+            fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                <&str>::deserialize(from)?.parse().map(Self).map_err(serde::de::Error::custom)
+            }
+        }
+        let bytes = written(&(0..200_000).map(|number| number.to_string()).collect::<Vec<_>>(), 1);
+        assert!(read(&bytes) == Ok((1, (0..200_000).map(Parsed).collect::<Vec<_>>())));
+    }
+
+    #[test]
+    fn the_error_of_the_disk_reaches_the_store() {
+        let error = write(&vec![0_u8; 200_000], 1, &mut &mut [0; 9][..]).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::WriteZero);
+    }
+}
