@@ -2,6 +2,7 @@
 //!
 //! The simulation needs no runtime, socket or file, and a seed determines each run. It reports an application that
 //! is not deterministic, whose snapshots lose state, that panics, or that breaks an invariant of yours.
+//! [`Simulation::upgrade_from`] also tests the rolling upgrade from an earlier program.
 //!
 //! ```
 //! use kv_service::replica::Application;
@@ -28,9 +29,14 @@
 //!     .unwrap();
 //! ```
 
+mod compatibility;
+mod history;
 mod node;
+mod rollout;
 #[cfg(test)]
 mod tests;
+mod text;
+mod upgrade;
 mod witness;
 
 use std::fmt::{self, Debug};
@@ -46,8 +52,10 @@ pub use raft_core::testing::dice::Dice;
 use raft_core::testing::world::{Plan, RecordedRun, record_seed};
 
 use super::Application;
+use history::{Comparable, Finding, Subject};
 use node::Nodes;
-use witness::{Finding, Subject, Witness};
+pub use upgrade::Upgrade;
+use witness::{OldProgram, Witness};
 
 /// The number of runs whose commands are applied again at the end. Each one keeps all its states in memory.
 const REPEATED_RUNS: usize = 20;
@@ -71,6 +79,8 @@ pub struct Transition<'a, A: Application> {
     pub before: &'a A,
     /// The command.
     pub command: &'a A::Command,
+    /// The version by whose rules the command is applied. Only in an [`Upgrade`] can it be below `A::VERSION`.
+    pub version: u32,
     /// Its reply.
     pub reply: &'a A::Reply,
     /// The state after the command.
@@ -89,6 +99,16 @@ pub struct Report {
     pub crashes: u64,
     /// How often a node has loaded a snapshot.
     pub restores: u64,
+    /// The runs of an [`Upgrade`] in which all nodes have got the new program, and the cluster its version.
+    pub upgrades: u64,
+    /// How often a node has returned to the old program.
+    pub returns: u64,
+    /// How often a node with the new program has loaded a snapshot that the old program has written.
+    pub restores_from_old: u64,
+    /// How often a node with the old program has loaded a snapshot that the new program has written.
+    pub restores_from_new: u64,
+    /// The commands of the old version that were applied after the rise.
+    pub late_commands: u64,
 }
 
 /// The kind of a [`Failure`].
@@ -107,6 +127,18 @@ pub enum Cause {
     Panic,
     /// The Raft library has broken one of its own rules.
     Library,
+    /// In an upgrade, the programs get different states or replies from a command of the old version.
+    ChangedRule,
+    /// In an upgrade, a command that the old program lacks is proposed before the version has risen.
+    NewCommand,
+    /// In an upgrade, a program cannot read a command of the other one, or reads it with another meaning.
+    ChangedCommand,
+    /// In an upgrade, a program cannot load a snapshot of the other one, or loads another state from it.
+    ChangedState,
+    /// In an upgrade, the programs have different initial states.
+    InitialState,
+    /// In an upgrade, the new program has a lower version than the old one, or no conversions for the old version.
+    Version,
 }
 
 /// A failed run. `Debug` prints the same text as `Display`, so that `unwrap` shows it.
@@ -168,9 +200,14 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
     /// # Errors
     /// The first run that fails.
     pub fn run(self) -> Result<Report, Failure> {
+        self.run_after::<A>(None)
+    }
+
+    /// Runs each seed, and starts the nodes with the old program if there is one.
+    fn run_after<Old: Comparable>(self, old: Option<&OldProgram<Old, A>>) -> Result<Report, Failure> {
         let (subject, mut report, mut passed) = (Arc::new(self.subject), Report::default(), Vec::new());
         for seed in self.seeds {
-            let witness = Arc::new(Witness::new(Arc::clone(&subject), seed));
+            let witness = Arc::new(Witness::new(Arc::clone(&subject), old, seed));
             let mut plan = Plan::draw(seed);
             plan.setup.application = Some(Arc::new(Nodes::checked_by(Arc::clone(&witness))));
             let RecordedRun { outcome, recording } = record_seed(seed, &plan);

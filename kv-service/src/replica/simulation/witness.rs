@@ -1,112 +1,115 @@
-//! Compares the replies and states of all nodes of one run, and finds the cause of a difference.
+//! Holds the commands, the snapshots and the states of all nodes of one run, and checks each step of a node.
 //!
-//! The witness applies each command to a state of its own, which no snapshot ever replaces. Each node must get the
-//! same reply and the same state.
+//! In an upgrade, the witness also changes the programs of the nodes. The other program loads the node's snapshot and
+//! applies the rest of the log, as at a start. The Raft node keeps running, so the steps of a run depend only on its
+//! seed.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_core::state_machine::ApplyError;
 use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
 
+use super::Report;
+use super::compatibility::{Pair, Replies};
+use super::history::{Comparable, Entry, Finding, History, Subject, read, wrong_snapshot};
 use super::node::{Observer, Process};
-use super::{Cause, Report, Transition};
+use super::rollout::{Program, Rollout};
 use crate::replica::application::Application;
-use crate::replica::encoding::{UNSUPPORTED, encode};
-use crate::replica::ending::panic_text;
 
 /// The stream of random numbers for commands, which the simulator does not use.
 const STREAM: u64 = 0xC0DE << 32;
 
-/// How often the witness repeats a log before it blames a snapshot. A hash map can have the same order by chance.
-const REPEATS: usize = 16;
-
-/// The maximum length of a value in a description, in characters.
-const SHOWN: usize = 600;
-
-const NOT_DETERMINISTIC: &str = "`apply` and the initial state must depend only on the commands. Do not iterate a \
-    HashMap or HashSet (use a BTreeMap), and do not read a clock, a random number or the environment: put such values \
-    into the command";
-
-const WRONG_SNAPSHOT: &str = "Serialize and Deserialize must keep every field, so look for #[serde(skip)] and for \
-    hand-written implementations";
-
-type Invariant<A> = (String, Box<dyn Fn(&Transition<'_, A>) -> bool + Send + Sync>);
-type Generator<A> = Box<dyn Fn(&mut Dice, &A) -> <A as Application>::Command + Send + Sync>;
-
-/// The application under test.
-pub(super) struct Subject<A: Application> {
-    pub(super) initial: Box<dyn Fn() -> A + Send + Sync>,
-    pub(super) command: Generator<A>,
-    pub(super) invariants: Vec<Invariant<A>>,
+/// The program with which the nodes of an upgrade start.
+pub(super) struct OldProgram<Old: Application, A: Application> {
+    pub(super) subject: Arc<Subject<Old>>,
+    pub(super) replies: Replies<Old, A>,
 }
 
-#[derive(Clone, Debug)]
-pub(super) struct Finding {
-    pub(super) cause: Cause,
-    pub(super) description: String,
+/// Without an upgrade, `A` is the only program, and `Old` has no use.
+pub(super) struct Witness<Old: Application, A: Application> {
+    record: Mutex<Record<Old, A>>,
+    started: AtomicU64,
 }
 
-impl Finding {
-    pub(super) fn panic(text: &str) -> Self {
-        Self {
-            cause: Cause::Panic,
-            description: format!(
-                "code outside `apply` panics, such as a generator, an invariant or serde: {text}"
-            ),
-        }
-    }
-}
-
-pub(super) struct Witness<A: Application> {
-    subject: Arc<Subject<A>>,
-    record: Mutex<Record<A>>,
-}
-
-struct Record<A: Application> {
+struct Record<Old: Application, A: Application> {
     dice: Dice,
-    /// The encoded commands, by their numbers.
-    commands: Vec<Vec<u8>>,
-    state: A,
-    log: Vec<Step<A>>,
-    /// The encoded snapshots, by the number of commands that they contain.
-    snapshots: BTreeMap<usize, Vec<u8>>,
-    restores: u64,
+    /// The entries of the commands, by their numbers.
+    commands: Vec<Arc<[u8]>>,
+    new: History<A>,
+    upgrade: Option<Upgrading<Old, A>>,
+    /// The snapshots and the programs that have written them, by the number of commands that they contain.
+    snapshots: BTreeMap<usize, (Vec<u8>, Program)>,
+    /// The running processes, by their numbers.
+    nodes: BTreeMap<u64, Node<Old, A>>,
+    report: Report,
     finding: Option<Finding>,
 }
 
-/// An applied command, with the expected results.
-struct Step<A: Application> {
-    command: usize,
-    index: LogIndex,
-    reply: A::Reply,
-    state: A,
+struct Upgrading<Old: Application, A: Application> {
+    /// Ends at the rise.
+    old: History<Old>,
+    replies: Replies<Old, A>,
+    rollout: Rollout,
 }
 
-/// The bounds that the comparisons and their descriptions need.
-pub(super) trait Comparable:
-    Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq
-{
+/// The application in one simulated process.
+struct Node<Old, A> {
+    state: State<Old, A>,
+    /// The number of commands that the state contains.
+    position: usize,
+    /// The position of the snapshot that the process has written or loaded last.
+    snapshot: Option<usize>,
+    is_restored: bool,
 }
 
-impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq> Comparable for A {}
+enum State<Old, A> {
+    Old(Old),
+    New(A),
+}
 
-impl<A: Comparable> Witness<A> {
-    pub(super) fn new(subject: Arc<Subject<A>>, seed: u64) -> Self {
-        let (dice, state) = (Dice::new(seed, STREAM), (subject.initial)());
-        let (commands, log, snapshots) = (Vec::new(), Vec::new(), BTreeMap::new());
-        Self {
-            subject,
-            record: Mutex::new(Record { dice, commands, state, log, snapshots, restores: 0, finding: None }),
+impl<Old, A> Node<Old, A> {
+    const fn program(&self) -> Program {
+        match self.state {
+            State::Old(_) => Program::Old,
+            State::New(_) => Program::New,
         }
     }
+}
 
-    fn record(&self) -> MutexGuard<'_, Record<A>> {
-        // A panic ends the run, and only `finding` is read afterwards.
+impl<Old: Comparable, A: Comparable> Upgrading<Old, A> {
+    fn pair<'a>(&'a self, new: &'a History<A>) -> Pair<'a, Old, A> {
+        Pair { old: &self.old, new, replies: &self.replies }
+    }
+}
+
+impl<Old: Application, A: Application> Witness<Old, A> {
+    fn record(&self) -> MutexGuard<'_, Record<Old, A>> {
+        // A panic ends the run. Afterwards, the processes only end, and only `finding` is read.
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<Old: Comparable, A: Comparable> Witness<Old, A> {
+    pub(super) fn new(subject: Arc<Subject<A>>, old: Option<&OldProgram<Old, A>>, seed: u64) -> Self {
+        let upgrade = old.map(|old| Upgrading {
+            old: History::new(Arc::clone(&old.subject)),
+            replies: Arc::clone(&old.replies),
+            rollout: Rollout::new(seed),
+        });
+        let record = Record {
+            dice: Dice::new(seed, STREAM),
+            commands: Vec::new(),
+            new: History::new(subject),
+            upgrade,
+            snapshots: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            report: Report::default(),
+            finding: None,
+        };
+        Self { record: Mutex::new(record), started: AtomicU64::new(0) }
     }
 
     pub(super) fn finding(&self) -> Option<Finding> {
@@ -115,18 +118,26 @@ impl<A: Comparable> Witness<A> {
 
     pub(super) fn add_to(&self, report: &mut Report) {
         let record = self.record();
-        report.commands += record.log.len() as u64;
-        report.restores += record.restores;
+        report.commands += record.new.log.len() as u64;
+        report.restores += record.report.restores;
+        report.upgrades += u64::from(record.upgrade.as_ref().is_some_and(|it| it.rollout.has_risen()));
+        report.returns += record.report.returns;
+        report.restores_from_old += record.report.restores_from_old;
+        report.restores_from_new += record.report.restores_from_new;
+        report.late_commands += record.report.late_commands;
     }
 
     /// Applies the whole log to a new state, and compares the results.
     pub(super) fn repeat(&self) -> Result<(), Finding> {
         let record = self.record();
-        record.repeat(&self.subject, record.log.len())
+        record.new.repeat(record.new.log.len())
     }
 
     /// Runs a check. The first finding halts each node that applies another command.
-    fn check(&self, check: impl FnOnce(&mut Record<A>) -> Result<(), Finding>) -> Result<(), ApplyError> {
+    fn check(
+        &self,
+        check: impl FnOnce(&mut Record<Old, A>) -> Result<(), Finding>,
+    ) -> Result<(), ApplyError> {
         let mut record = self.record();
         if record.finding.is_none() {
             record.finding = check(&mut record).err();
@@ -135,167 +146,179 @@ impl<A: Comparable> Witness<A> {
     }
 }
 
-impl<A: Comparable> Record<A> {
-    fn command(&self, number: usize) -> A::Command {
-        postcard::from_bytes(&self.commands[number]).expect("`encode` has decoded the same bytes")
+impl<Old: Comparable, A: Comparable> Record<Old, A> {
+    fn old(&self) -> &History<Old> {
+        &self.upgrade.as_ref().expect("only an upgrade has nodes with the old program").old
     }
 
-    fn apply(&self, state: &mut A, command: usize, index: LogIndex) -> Result<A::Reply, Finding> {
-        catch_unwind(AssertUnwindSafe(|| state.apply_at(A::VERSION, self.command(command)))).map_err(|panic| {
-            let description = format!(
-                "the application panics in entry {index} (command: {}): {}\nSuch a command would stop every replica, also after a \
-                 restart. Return a reply that refuses the command",
-                shown(&self.command(command)),
-                panic_text(&*panic)
-            );
-            Finding { cause: Cause::Panic, description }
-        })
+    fn generate(&mut self) -> Result<Vec<u8>, Finding> {
+        if let Some(upgrade) = &mut self.upgrade {
+            if !upgrade.rollout.has_risen() {
+                // Each proposal checks a command of both programs, so that a short upgrade checks enough of them.
+                let pair = upgrade.pair(&self.new);
+                let (old, new) = (pair.old_command(&mut self.dice)?, pair.new_command(&mut self.dice)?);
+                let proposer = self.nodes.values().nth(self.dice.place(self.nodes.len()));
+                return Ok(new.filter(|_| proposer.map(Node::program) == Some(Program::New)).unwrap_or(old));
+            }
+            if upgrade.rollout.is_late(self.new.log.len()) {
+                return upgrade.pair(&self.new).old_command(&mut self.dice);
+            }
+        }
+        Ok(self.new.generate(&mut self.dice)?.1)
     }
 
-    /// Applies a command that no node has applied yet to the state of the witness.
-    fn extend(&mut self, subject: &Subject<A>, command: usize, index: LogIndex) -> Result<(), Finding> {
-        let mut state = self.state.clone();
-        let reply = self.apply(&mut state, command, index)?;
-        #[expect(clippy::eq_op, reason = "a value with a NaN differs from itself")]
-        if reply != reply || state != state {
-            let description = format!(
-                "after entry {index}, the state or the reply is not equal to itself, so the simulation cannot compare \
-                 it: look for a NaN\n  state: {}\n  reply: {}",
-                shown(&state),
-                shown(&reply)
-            );
-            return Err(Finding { cause: Cause::Invariant, description });
+    /// Applies a command that no node has applied yet to the histories.
+    fn extend(&mut self, entry: Entry) -> Result<(), Finding> {
+        let position = self.new.log.len();
+        self.new.extend(entry.clone())?;
+        match &mut self.upgrade {
+            Some(upgrade) if upgrade.rollout.has_risen() => {
+                self.report.late_commands += u64::from(read::<A>(&entry)?.0 < A::VERSION);
+            }
+            Some(upgrade) => {
+                upgrade.old.extend(entry).map_err(Finding::in_old_program)?;
+                upgrade.pair(&self.new).check_step(position)?;
+            }
+            None => {}
         }
-        let transition =
-            Transition { before: &self.state, command: &self.command(command), reply: &reply, after: &state };
-        if let Some((name, _)) = subject.invariants.iter().find(|(_, holds)| !holds(&transition)) {
-            let description = format!(
-                "the invariant \"{name}\" does not hold after entry {index} (command: {}, reply: {})\n  before: {}\n  after:  {}",
-                shown(&self.command(command)),
-                shown(&reply),
-                shown(&self.state),
-                shown(&state)
-            );
-            return Err(Finding { cause: Cause::Invariant, description });
-        }
-        self.log.push(Step { command, index, reply, state: state.clone() });
-        self.state = state;
+        self.new.check_invariants(position)
+    }
+
+    fn start(&self, program: Program) -> Node<Old, A> {
+        let state = match program {
+            Program::Old => State::Old(self.old().start()),
+            Program::New => State::New(self.new.start()),
+        };
+        Node { state, position: 0, snapshot: None, is_restored: false }
+    }
+
+    fn with_node(
+        &mut self,
+        id: u64,
+        act: impl FnOnce(&mut Self, &mut Node<Old, A>) -> Result<(), Finding>,
+    ) -> Result<(), Finding> {
+        let mut node = self.nodes.remove(&id).expect("a process has a state until the first finding");
+        act(self, &mut node)?;
+        self.nodes.insert(id, node);
         Ok(())
     }
 
-    /// Applies the command at `position` to `state`. Describes the difference to the expected results, if any.
-    fn compare(&self, state: &mut A, position: usize) -> Result<Option<String>, Finding> {
-        let step = &self.log[position];
-        let reply = self.apply(state, step.command, step.index)?;
-        let (what, one, other) = match () {
-            () if reply != step.reply => ("replies", shown(&step.reply), shown(&reply)),
-            () if *state != step.state => ("states", shown(&step.state), shown(state)),
-            () => return Ok(None),
-        };
-        let (index, command) = (step.index, shown(&self.command(step.command)));
-        Ok(Some(format!(
-            "two replicas have different {what} after entry {index} (command: {command})\n  one:   {one}\n  other: {other}"
-        )))
+    fn apply(&self, node: &mut Node<Old, A>, position: usize) -> Result<(), Finding> {
+        node.position = position + 1;
+        match &mut node.state {
+            State::Old(state) => {
+                self.old().follow(state, position, node.is_restored).map_err(Finding::in_old_program)
+            }
+            State::New(state) => self.new.follow(state, position, node.is_restored),
+        }
     }
 
-    /// Applies the first `length` commands to a new state.
-    fn repeat(&self, subject: &Subject<A>, length: usize) -> Result<(), Finding> {
-        let mut state = (subject.initial)();
-        (0..length).try_for_each(|position| {
-            self.compare(&mut state, position)?.map_or(Ok(()), |difference| Err(nondeterminism(&difference)))
+    fn freeze(&mut self, node: &mut Node<Old, A>, position: usize) -> Result<(), Finding> {
+        let is_old = self.upgrade.as_ref().is_some_and(|upgrade| upgrade.rollout.is_old_at(position));
+        let version = if is_old { Old::VERSION } else { A::VERSION };
+        let bytes = match &node.state {
+            State::Old(state) => self.old().checked_snapshot(state, version).map_err(Finding::in_old_program),
+            State::New(state) => self.new.checked_snapshot(state, version),
+        };
+        self.snapshots.insert(position, (bytes?, node.program()));
+        node.snapshot = Some(position);
+        Ok(())
+    }
+
+    fn restore(&mut self, node: &mut Node<Old, A>, position: usize) -> Result<(), Finding> {
+        let (bytes, writer) = &self.snapshots[&position];
+        let loaded = match node.program() {
+            Program::Old => self.old().load(bytes).map(State::Old),
+            Program::New => self.new.load(bytes).map(State::New),
+        };
+        let state = loaded.map_err(|error| wrong_snapshot(&error))?;
+        *node = Node { state, position, snapshot: Some(position), is_restored: true };
+        self.report.restores += 1;
+        match (writer, node.program()) {
+            (Program::Old, Program::New) => self.report.restores_from_old += 1,
+            (Program::New, Program::Old) => self.report.restores_from_new += 1,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Takes the next step of the upgrade, if one is due.
+    fn continue_upgrade(&mut self) -> Result<(), Finding> {
+        let Some(Upgrading { rollout, .. }) = &mut self.upgrade else { return Ok(()) };
+        let running = self.nodes.iter().map(|(id, node)| (*id, node.program()));
+        let Some((id, program)) = rollout.step(self.new.log.len(), running) else { return Ok(()) };
+        let takes_snapshot = rollout.takes_snapshot();
+        self.report.returns += u64::from(program == Program::Old);
+        self.with_node(id, |record, node| {
+            let applied = node.position;
+            if takes_snapshot {
+                record.freeze(node, applied)?;
+            }
+            if let Some(position) = std::mem::replace(node, record.start(program)).snapshot {
+                record.restore(node, position)?;
+            }
+            (node.position..applied).try_for_each(|position| record.apply(node, position))
         })
     }
 }
 
-fn nondeterminism(difference: &str) -> Finding {
-    let description = format!("the application is not deterministic: {difference}\n{NOT_DETERMINISTIC}");
-    Finding { cause: Cause::Nondeterminism, description }
-}
-
-fn wrong_snapshot(what: &str) -> Finding {
-    Finding {
-        cause: Cause::Snapshot,
-        description: format!("the snapshot is wrong: {what}\n{WRONG_SNAPSHOT}. {UNSUPPORTED}"),
-    }
-}
-
-fn shown(value: &impl Debug) -> String {
-    let text = format!("{value:?}");
-    match text.char_indices().nth(SHOWN) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text,
-    }
-}
-
-impl<A: Comparable> Observer for Witness<A> {
+impl<Old: Comparable, A: Comparable> Observer for Witness<Old, A> {
     fn generate(&self) -> u64 {
         // A failed check ends the run when a node applies its next command.
-        drop(self.check(|record| {
-            let command = (self.subject.command)(&mut record.dice, &record.state);
-            record.commands.push(encode(&command).map_err(|error| Finding {
-                cause: Cause::Encoding,
-                description: format!(
-                    "postcard cannot encode and decode the command {}: {error}. {UNSUPPORTED}",
-                    shown(&command)
-                ),
-            })?);
-            Ok(())
-        }));
+        drop(self.check(|record| record.generate().map(|bytes| record.commands.push(bytes.into()))));
         self.record().commands.len().saturating_sub(1) as u64
     }
 
     fn start(self: Arc<Self>) -> Box<dyn Process> {
-        Box::new(Node { state: (self.subject.initial)(), witness: self, is_restored: false })
+        let id = self.started.fetch_add(1, Ordering::Relaxed);
+        // A failed check ends the run when a node applies its next command.
+        drop(self.check(|record| {
+            if let Some(upgrade) = record.upgrade.as_ref().filter(|_| id == 0) {
+                upgrade.pair(&record.new).check_start()?;
+            }
+            let program = record.upgrade.as_mut().map_or(Program::New, |upgrade| upgrade.rollout.start());
+            record.nodes.insert(id, record.start(program));
+            Ok(())
+        }));
+        Box::new(Running { witness: self, id })
     }
 }
 
-/// The application in one simulated process.
-struct Node<A: Application> {
-    witness: Arc<Witness<A>>,
-    state: A,
-    is_restored: bool,
+/// Connects a simulated process to its [`Node`].
+struct Running<Old: Application, A: Application> {
+    witness: Arc<Witness<Old, A>>,
+    id: u64,
 }
 
-impl<A: Comparable> Process for Node<A> {
+impl<Old: Comparable, A: Comparable> Process for Running<Old, A> {
     fn apply(&mut self, position: usize, command: usize, index: LogIndex) -> Result<(), ApplyError> {
-        let subject = &self.witness.subject;
         self.witness.check(|record| {
-            if position == record.log.len() {
-                record.extend(subject, command, index)?;
+            if position == record.new.log.len() {
+                record.extend(Entry { bytes: Arc::clone(&record.commands[command]), index })?;
             }
-            let Some(difference) = record.compare(&mut self.state, position)? else { return Ok(()) };
-            if !self.is_restored {
-                return Err(nondeterminism(&difference));
-            }
-            (0..REPEATS).try_for_each(|_| record.repeat(subject, position + 1))?;
-            Err(wrong_snapshot(&format!("after one of them has loaded a snapshot, {difference}")))
+            record.with_node(self.id, |record, node| record.apply(node, position))?;
+            record.continue_upgrade()
         })
     }
 
     fn freeze(&self, position: usize) {
         // A failed check ends the run when a node applies its next command.
-        drop(self.witness.check(|record| {
-            let bytes =
-                encode(&self.state).map_err(|error| wrong_snapshot(&format!("postcard fails: {error}")))?;
-            let loaded: A = postcard::from_bytes(&bytes).expect("`encode` has decoded the same bytes");
-            if loaded != self.state {
-                let (saved, loaded) = (shown(&self.state), shown(&loaded));
-                return Err(wrong_snapshot(&format!(
-                    "a loaded state differs from the saved one\n  saved:  {saved}\n  loaded: {loaded}"
-                )));
-            }
-            record.snapshots.insert(position, bytes);
-            Ok(())
-        }));
+        drop(
+            self.witness
+                .check(|record| record.with_node(self.id, |record, node| record.freeze(node, position))),
+        );
     }
 
     fn restore(&mut self, position: usize) -> Result<(), ApplyError> {
-        self.witness.check(|record| {
-            self.state = postcard::from_bytes(&record.snapshots[&position])
-                .expect("`freeze` has decoded the same bytes");
-            self.is_restored = true;
-            record.restores += 1;
-            Ok(())
-        })
+        self.witness.check(|record| record.with_node(self.id, |record, node| record.restore(node, position)))
+    }
+}
+
+impl<Old: Application, A: Application> Drop for Running<Old, A> {
+    fn drop(&mut self) {
+        let record = &mut *self.witness.record();
+        if let (Some(node), Some(upgrade)) = (record.nodes.remove(&self.id), &mut record.upgrade) {
+            upgrade.rollout.stop(node.program());
+        }
     }
 }

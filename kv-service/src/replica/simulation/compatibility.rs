@@ -1,0 +1,275 @@
+//! Checks that two programs can share a cluster that has the old version, and names the mistake if they cannot.
+//!
+//! The states of the programs have different types. So each program loads the other one's snapshot, and compares it
+//! with its own state. That happens after each command, whether or not a node takes a snapshot there.
+
+use std::sync::Arc;
+
+use raft_core::testing::dice::Dice;
+
+use super::Cause;
+use super::history::{Comparable, Finding, History, REPEATS, apply, entry_bytes, panic_in_apply, read, save};
+use super::text::{name, shown, sorted};
+use crate::replica::application::{Application, decode_command, encode_command};
+
+/// The number of old commands that the new program must read before an unknown variant counts as a new command.
+const PROBES: usize = 256;
+
+const CONVERT_COMMAND: &str = "keep the old type of the commands, and convert it from and to the new type in \
+    `OldVersion::commands`. Its `to_old` must return `None` for each command that the old type cannot express";
+
+const REFUSE_COMMAND: &str = "let `to_old` in `OldVersion::commands` return `None` for this command, so that `execute` \
+    refuses it until all replicas have the new program";
+
+const CONVERT_STATE: &str = "keep the old type of the state, and convert it from and to the new type in \
+    `OldVersion::state`. Both directions must keep all data";
+
+/// Tells whether the replies of both programs to one command mean the same.
+pub(super) type Replies<Old, A> =
+    Arc<dyn Fn(&<Old as Application>::Reply, &<A as Application>::Reply) -> bool + Send + Sync>;
+
+/// Both programs, after they have applied the same commands.
+pub(super) struct Pair<'a, Old: Application, A: Application> {
+    pub(super) old: &'a History<Old>,
+    pub(super) new: &'a History<A>,
+    pub(super) replies: &'a Replies<Old, A>,
+}
+
+impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
+    /// `remedy` continues a sentence.
+    fn mistake(cause: Cause, what: &str, values: &[(&str, String)], remedy: &str) -> Finding {
+        let width = values.iter().map(|(label, _)| label.len()).max().unwrap_or(0);
+        let line =
+            |(label, value): &(&str, String)| format!("\n  {label}: {:1$}{value}", "", width - label.len());
+        let lines: String = values.iter().map(line).collect();
+        let (version, next) = (Old::VERSION, Old::VERSION.saturating_add(1));
+        let first = if A::VERSION == version && cause != Cause::InitialState {
+            format!("Both programs have version {version}. Raise `Application::VERSION` to {next}. Then")
+        } else {
+            "In the new program,".to_owned()
+        };
+        Finding { cause, description: format!("{what}{lines}\n{first} {remedy}") }
+    }
+
+    /// Checks the versions and the initial states.
+    pub(super) fn check_start(&self) -> Result<(), Finding> {
+        let (old, new) = (Old::VERSION, A::VERSION);
+        if new < old {
+            let what = format!("the new program has version {new}, but the old program has version {old}");
+            let remedy = "raise `Application::VERSION`, or pass the earlier program to `upgrade_from`";
+            return Err(Self::mistake(Cause::Version, &what, &[], remedy));
+        }
+        if new > old && A::old_version(old).is_none() {
+            let what = format!(
+                "the new program has version {new} and no conversions for version {old}, so it stops at the existing log"
+            );
+            let remedy =
+                "implement `Application::old_version`. That is necessary even if no type has changed";
+            return Err(Self::mistake(Cause::Version, &what, &[], remedy));
+        }
+        if self.have_same_state("at the start").or_else(|finding| self.blame(finding))? {
+            return Ok(());
+        }
+        self.blame(Self::mistake(
+            Cause::InitialState,
+            "the programs have different initial states, so a new replica that applies the log from its start differs \
+             from the others",
+            &self.states(),
+            "start with the converted initial state of the old program, and make the change with a command",
+        ))
+    }
+
+    /// Returns `finding`, unless one program has a fault of its own, which can explain any difference.
+    fn blame<T>(&self, finding: Finding) -> Result<T, Finding> {
+        self.old.check_alone().map_err(Finding::in_old_program)?;
+        self.new.check_alone()?;
+        Err(finding)
+    }
+
+    fn states(&self) -> [(&'static str, String); 2] {
+        [("old state", shown(self.old.state())), ("new state", shown(self.new.state()))]
+    }
+
+    /// Returns `false` if the states differ although the snapshots are converted correctly.
+    fn have_same_state(&self, when: &str) -> Result<bool, Finding> {
+        let (old, new) = (self.old.state(), self.new.state());
+        let wrong = |what: &str, more: (&str, String), remedy: &str| {
+            let [old, new] = self.states();
+            Self::mistake(Cause::ChangedState, what, &[old, new, more], remedy)
+        };
+        let unreadable = |reader: &str, writer: &str, error| {
+            let what = format!(
+                "a field or variant of the state is new, removed or moved: {when}, the {reader} program cannot load a \
+                 snapshot of the {writer} one, so a replica does not start once such a snapshot exists"
+            );
+            wrong(&what, ("error", error), CONVERT_STATE)
+        };
+        let downgrade = |state: &A| {
+            let loaded = save(state, Old::VERSION).and_then(|bytes| self.old.load(&bytes));
+            loaded.map_err(|error| unreadable("old", "new", error))
+        };
+        let upgraded = save(old, Old::VERSION).and_then(|bytes| self.new.load(&bytes));
+        let upgraded = upgraded.map_err(|error| unreadable("new", "old", error))?;
+        let downgraded = downgrade(new)?;
+        if upgraded == *new && downgraded == *old {
+            return Ok(true);
+        }
+        let returned = downgrade(&upgraded)?;
+        if returned != *old {
+            let what = format!(
+                "the conversions of the state lose or change data: {when}, the old state differs after the new program \
+                 has loaded and saved it"
+            );
+            return Err(wrong(&what, ("saved again", shown(&returned)), CONVERT_STATE));
+        }
+        if sorted(old) == sorted(new) {
+            let what = format!(
+                "fields or variants of the state have another order: {when}, the new program loads other values from a \
+                 snapshot of the old one"
+            );
+            return Err(wrong(&what, ("loaded", shown(&upgraded)), CONVERT_STATE));
+        }
+        if downgraded == *old && !self.new.log.is_empty() {
+            let what = format!(
+                "a command of the old version changes a new field of the state: {when}, the new program has data that a \
+                 snapshot of the old version lacks, so a replica that loads the snapshot differs from the others"
+            );
+            let remedy = "change the new field only if `apply_at` gets the new version, or compute the field in \
+                          `from_old` of `OldVersion::state`";
+            return Err(wrong(&what, ("loaded", shown(&upgraded)), remedy));
+        }
+        Ok(false)
+    }
+
+    /// Compares the results of the newest command, which has this position.
+    pub(super) fn check_step(&self, position: usize) -> Result<(), Finding> {
+        let (old, new) = (&self.old.log[position], &self.new.log[position]);
+        let (old_command, new_command) = (read::<Old>(&old.entry)?.1, read::<A>(&new.entry)?.1);
+        let index = new.entry.index;
+        let when = format!("after entry {index} (command: {})", shown(&new_command));
+        let differing = match self.have_same_state(&when).or_else(|finding| self.blame(finding))? {
+            false => "states",
+            true if !(self.replies)(&old.reply, &new.reply) => "replies",
+            true => return Ok(()),
+        };
+        let [old_state, new_state] = self.states();
+        let values = [
+            ("state before", shown(self.old.state_at(position))),
+            ("old command", shown(&old_command)),
+            ("new command", shown(&new_command)),
+            ("old reply", shown(&old.reply)),
+            ("new reply", shown(&new.reply)),
+            old_state,
+            new_state,
+        ];
+        if Self::is_misread(&old_command, &new_command) {
+            let what = format!(
+                "the programs read entry {index} as different commands, and have different {differing} after it: a field \
+                 or variant of the command is moved, removed or inserted before others, or a conversion is wrong"
+            );
+            let remedy =
+                format!("{CONVERT_COMMAND}. If both commands mean the same, a rule in `apply` has changed");
+            return self.blame(Self::mistake(Cause::ChangedCommand, &what, &values, &remedy));
+        }
+        let what = format!(
+            "a rule in `apply` has changed: the programs have different {differing} after entry {index}, so a replica that \
+             applies the log with the new program loses or changes an acknowledged result"
+        );
+        let remedy = format!(
+            "implement `apply_at`, and keep the old rule if its `version` is {}. If the two commands or the two states \
+             above mean something else than you expect, correct their conversion instead",
+            Old::VERSION
+        );
+        self.blame(Self::mistake(Cause::ChangedRule, &what, &values, &remedy))
+    }
+
+    /// Whether there is evidence that two readings of one entry have different meanings.
+    fn is_misread(old: &Old::Command, new: &A::Command) -> bool {
+        let is_unconverted = encode_command::<Old>(old, Old::VERSION) == encode_command::<A>(new, A::VERSION);
+        let returned =
+            entry_bytes::<A>(new, Old::VERSION).and_then(|bytes| decode_command::<Old>(&bytes).ok());
+        is_unconverted && sorted(old) != sorted(new)
+            || returned.is_none_or(|(_, returned)| sorted(&returned) != sorted(old))
+    }
+
+    /// Generates an entry of the old program, and checks that the new program reads it.
+    pub(super) fn old_command(&self, dice: &mut Dice) -> Result<Vec<u8>, Finding> {
+        let (command, bytes) = self.old.generate(dice).map_err(Finding::in_old_program)?;
+        let Err(reason) = decode_command::<A>(&bytes) else { return Ok(bytes) };
+        Err(Self::mistake(
+            Cause::ChangedCommand,
+            "a command has a new field, or a field or variant is removed or moved: the new program cannot read a command \
+             of the old one, so it stops at the existing log",
+            &[("old command", shown(&command)), ("error", format!("the command {reason}"))],
+            CONVERT_COMMAND,
+        ))
+    }
+
+    /// Generates an entry of the new program in the old version, and checks that the old program reads it. Returns
+    /// `None` if `execute` would refuse the command.
+    pub(super) fn new_command(&self, dice: &mut Dice) -> Result<Option<Vec<u8>>, Finding> {
+        let (command, own) = self.new.generate(dice)?;
+        let Some(bytes) = entry_bytes::<A>(&command, Old::VERSION) else { return Ok(None) };
+        let Err(reason) = decode_command::<Old>(&bytes) else {
+            return self.check_conversion(&command, &own, &bytes).map(|()| Some(bytes));
+        };
+        // After a changed field, any byte can look like an unknown variant.
+        (0..PROBES).try_for_each(|_| self.old_command(dice).map(drop))?;
+        let values = [("new command", shown(&command)), ("error", format!("the command {reason}"))];
+        // Serde reports an unknown variant with a custom error.
+        Err(if reason.contains(&postcard::Error::SerdeDeCustom.to_string()) {
+            let what = "a command is new, but is proposed while the cluster has the old version: each replica with the \
+                        old program halts at it";
+            Self::mistake(Cause::NewCommand, what, &values, REFUSE_COMMAND)
+        } else {
+            let what = "the fields of a command have changed: the old program cannot read a command of the new one, so \
+                        each replica with the old program halts at it";
+            Self::mistake(Cause::ChangedCommand, what, &values, CONVERT_COMMAND)
+        })
+    }
+
+    /// Checks that a command has the same effect after its conversion to the old type and back. Commands cannot be
+    /// compared, and two different ones can mean the same. `own` and `converted` are its entries in both versions.
+    fn check_conversion(&self, command: &A::Command, own: &[u8], converted: &[u8]) -> Result<(), Finding> {
+        let decode = |bytes| {
+            decode_command::<A>(bytes).map(|(_, command)| command).map_err(|reason| Finding {
+                cause: Cause::Encoding,
+                description: format!("the command {} {reason}", shown(command)),
+            })
+        };
+        let effect = |bytes| {
+            let mut state = self.new.state().clone();
+            match apply(&mut state, A::VERSION, decode(bytes)?) {
+                Ok(reply) => Ok((reply, state)),
+                Err(text) => Err(panic_in_apply("the new program", &decode(bytes)?, &text)),
+            }
+        };
+        let returned = decode(converted)?;
+        if entry_bytes::<A>(&returned, A::VERSION).as_deref() == Some(own) {
+            return Ok(());
+        }
+        let (intended, actual) = (effect(own)?, effect(converted)?);
+        for _ in 0..REPEATS {
+            // A command whose effect varies proves nothing here. The run reports it when the nodes apply it.
+            if intended == actual || effect(own)? != intended {
+                return Ok(());
+            }
+        }
+        let values = [
+            ("command", shown(command)),
+            ("converted", shown(&returned)),
+            ("state before", shown(self.new.state())),
+            ("reply and state", shown(&intended)),
+            ("with the conversion", shown(&actual)),
+        ];
+        self.blame(if name(command) == name(&returned) {
+            let what = "the conversion of a command loses or changes a field: while the cluster has the old version, \
+                        `execute` applies another command than its caller has passed";
+            Self::mistake(Cause::ChangedCommand, what, &values, CONVERT_COMMAND)
+        } else {
+            let what = "`to_old` turns a new command into one with another effect: while the cluster has the old version, \
+                        `execute` applies another command than its caller has passed";
+            Self::mistake(Cause::NewCommand, what, &values, REFUSE_COMMAND)
+        })
+    }
+}

@@ -1,0 +1,284 @@
+//! The expected replies and states of one program in one run.
+//!
+//! A history applies each command to a state of its own, which no snapshot ever replaces. Each node that runs the
+//! program must get the same reply and the same state.
+
+use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use raft_core::state_machine::StateMachine;
+use raft_core::testing::dice::Dice;
+use raft_core::types::LogIndex;
+
+use super::text::shown;
+use super::{Cause, Transition};
+use crate::replica::application::{Application, Simple, decode_command, encode_command, frozen};
+use crate::replica::encoding::{UNSUPPORTED, encode, seal_entry};
+use crate::replica::ending::panic_text;
+use crate::replica::tags::TAG_BYTES;
+
+/// How often a log is repeated before a difference gets another cause. A hash map can have the same order by chance.
+pub(super) const REPEATS: usize = 16;
+
+const NOT_DETERMINISTIC: &str = "`apply` and the initial state must depend only on the commands. Do not iterate a \
+    HashMap or HashSet (use a BTreeMap), and do not read a clock, a random number or the environment: put such values \
+    into the command";
+
+const WRONG_SNAPSHOT: &str = "Serialize and Deserialize must keep every field, so look for #[serde(skip)] and for \
+    hand-written implementations";
+
+type Invariant<A> = (String, Box<dyn Fn(&Transition<'_, A>) -> bool + Send + Sync>);
+type Generator<A> = Box<dyn Fn(&mut Dice, &A) -> <A as Application>::Command + Send + Sync>;
+
+/// A program under test.
+pub(super) struct Subject<A: Application> {
+    pub(super) initial: Box<dyn Fn() -> A + Send + Sync>,
+    pub(super) command: Generator<A>,
+    pub(super) invariants: Vec<Invariant<A>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Finding {
+    pub(super) cause: Cause,
+    pub(super) description: String,
+}
+
+impl Finding {
+    pub(super) fn panic(text: &str) -> Self {
+        Self {
+            cause: Cause::Panic,
+            description: format!(
+                "code outside `apply` panics, such as a generator, an invariant or serde: {text}"
+            ),
+        }
+    }
+
+    pub(super) fn in_old_program(self) -> Self {
+        Self { description: format!("in the old program, {}", self.description), ..self }
+    }
+}
+
+/// The bounds that the comparisons and their descriptions need.
+pub(super) trait Comparable:
+    Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq
+{
+}
+
+impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq> Comparable for A {}
+
+/// A committed command, with the bytes that a real log has.
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub(super) bytes: Arc<[u8]>,
+    pub(super) index: LogIndex,
+}
+
+/// An applied command, with the expected results.
+pub(super) struct Step<A: Application> {
+    pub(super) entry: Entry,
+    pub(super) reply: A::Reply,
+    state: A,
+}
+
+pub(super) struct History<A: Application> {
+    subject: Arc<Subject<A>>,
+    initial: A,
+    pub(super) log: Vec<Step<A>>,
+}
+
+impl<A: Comparable> History<A> {
+    pub(super) fn new(subject: Arc<Subject<A>>) -> Self {
+        Self { initial: (subject.initial)(), subject, log: Vec::new() }
+    }
+
+    /// Creates the state of a starting node.
+    pub(super) fn start(&self) -> A {
+        (self.subject.initial)()
+    }
+
+    /// The newest state.
+    pub(super) fn state(&self) -> &A {
+        self.state_at(self.log.len())
+    }
+
+    /// The state that contains `position` commands.
+    pub(super) fn state_at(&self, position: usize) -> &A {
+        position.checked_sub(1).map_or(&self.initial, |last| &self.log[last].state)
+    }
+
+    /// Generates a command, and returns it with its entry in the version of the program.
+    pub(super) fn generate(&self, dice: &mut Dice) -> Result<(A::Command, Vec<u8>), Finding> {
+        let command = (self.subject.command)(dice, self.state());
+        encode(&command).map_err(|error| Finding {
+            cause: Cause::Encoding,
+            description: format!(
+                "postcard cannot encode and decode the command {}: {error}. {UNSUPPORTED}",
+                shown(&command)
+            ),
+        })?;
+        let bytes = entry_bytes::<A>(&command, A::VERSION).expect("a program's own version has each command");
+        Ok((command, bytes))
+    }
+
+    /// Applies a command that no node has applied yet.
+    pub(super) fn extend(&mut self, entry: Entry) -> Result<(), Finding> {
+        let mut state = self.state().clone();
+        let reply = apply_entry(&mut state, &entry)?;
+        #[expect(clippy::eq_op, reason = "a value with a NaN differs from itself")]
+        if reply != reply || state != state {
+            let description = format!(
+                "after entry {}, the state or the reply is not equal to itself, so the simulation cannot compare \
+                 it: look for a NaN\n  state: {}\n  reply: {}",
+                entry.index,
+                shown(&state),
+                shown(&reply)
+            );
+            return Err(Finding { cause: Cause::Invariant, description });
+        }
+        self.log.push(Step { entry, reply, state });
+        Ok(())
+    }
+
+    pub(super) fn check_invariants(&self, position: usize) -> Result<(), Finding> {
+        let Step { entry, reply, state: after } = &self.log[position];
+        let (before, (version, command)) = (self.state_at(position), read::<A>(entry)?);
+        let transition = Transition { before, command: &command, version, reply, after };
+        let Some((name, _)) = self.subject.invariants.iter().find(|(_, holds)| !holds(&transition)) else {
+            return Ok(());
+        };
+        let mut description = format!(
+            "the invariant \"{name}\" does not hold after entry {} (command: {}, reply: {})\n  before: {}\n  after:  {}",
+            entry.index,
+            shown(&command),
+            shown(reply),
+            shown(before),
+            shown(after)
+        );
+        if version < A::VERSION {
+            description += &format!(
+                "\nThe command has the old version {version}. If only the new rules keep the invariant, use `transition`, \
+                 and check its `version`"
+            );
+        }
+        Err(Finding { cause: Cause::Invariant, description })
+    }
+
+    /// Applies the command at `position` to `state`. Describes the difference to the expected results, if any.
+    fn compare(&self, state: &mut A, position: usize) -> Result<Option<String>, Finding> {
+        let step = &self.log[position];
+        let reply = apply_entry(state, &step.entry)?;
+        let (what, one, other) = match () {
+            () if reply != step.reply => ("replies", shown(&step.reply), shown(&reply)),
+            () if *state != step.state => ("states", shown(&step.state), shown(state)),
+            () => return Ok(None),
+        };
+        let (index, command) = (step.entry.index, shown(&read::<A>(&step.entry)?.1));
+        Ok(Some(format!(
+            "two replicas have different {what} after entry {index} (command: {command})\n  one:   {one}\n  other: {other}"
+        )))
+    }
+
+    /// Applies the command at `position` to the state of a node, and finds the cause of a difference.
+    pub(super) fn follow(&self, state: &mut A, position: usize, is_restored: bool) -> Result<(), Finding> {
+        let Some(difference) = self.compare(state, position)? else { return Ok(()) };
+        if !is_restored {
+            return Err(nondeterminism(&difference));
+        }
+        (0..REPEATS).try_for_each(|_| self.repeat(position + 1))?;
+        Err(wrong_snapshot(&format!("after one of them has loaded a snapshot, {difference}")))
+    }
+
+    /// Applies the first `length` commands to a new state.
+    pub(super) fn repeat(&self, length: usize) -> Result<(), Finding> {
+        let mut state = self.start();
+        (0..length).try_for_each(|position| {
+            self.compare(&mut state, position)?.map_or(Ok(()), |difference| Err(nondeterminism(&difference)))
+        })
+    }
+
+    /// Checks that the program alone is correct up to the newest state.
+    pub(super) fn check_alone(&self) -> Result<(), Finding> {
+        (0..REPEATS).try_for_each(|_| self.repeat(self.log.len()))?;
+        self.checked_snapshot(self.state(), A::VERSION).map(drop)
+    }
+
+    /// Writes a snapshot, and checks that this program loads the same state from it.
+    pub(super) fn checked_snapshot(&self, state: &A, version: u32) -> Result<Vec<u8>, Finding> {
+        let bytes =
+            save(state, version).map_err(|error| wrong_snapshot(&format!("postcard fails: {error}")))?;
+        let loaded = self.load(&bytes).map_err(|error| wrong_snapshot(&error))?;
+        if loaded != *state {
+            let (saved, loaded) = (shown(state), shown(&loaded));
+            return Err(wrong_snapshot(&format!(
+                "a loaded state differs from the saved one\n  saved:  {saved}\n  loaded: {loaded}"
+            )));
+        }
+        Ok(bytes)
+    }
+
+    pub(super) fn load(&self, mut snapshot: &[u8]) -> Result<A, String> {
+        let mut machine = Simple(self.initial.clone());
+        machine.restore(&mut snapshot).map_err(|error| error.to_string())?;
+        Ok(machine.0)
+    }
+}
+
+/// Returns the snapshot that a replica writes in a cluster of this version.
+pub(super) fn save<A: Application>(state: &A, version: u32) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    frozen(state.clone(), version).write_to(&mut bytes).map_err(|error| error.to_string())?;
+    Ok(bytes)
+}
+
+/// Returns the entry that `execute` proposes in a cluster of this version, or `None` if it refuses the command.
+pub(super) fn entry_bytes<A: Application>(command: &A::Command, version: u32) -> Option<Vec<u8>> {
+    let mut bytes = encode_command::<A>(command, version)?;
+    seal_entry(&mut bytes, version, [0xA5; TAG_BYTES]);
+    Some(bytes)
+}
+
+/// Returns the version and the command of an entry.
+pub(super) fn read<A: Application>(entry: &Entry) -> Result<(u32, A::Command), Finding> {
+    decode_command::<A>(&entry.bytes).map_err(|reason| Finding {
+        cause: Cause::Encoding,
+        description: format!("the command in entry {} {reason}", entry.index),
+    })
+}
+
+fn apply_entry<A: Comparable>(state: &mut A, entry: &Entry) -> Result<A::Reply, Finding> {
+    let (version, command) = read::<A>(entry)?;
+    apply(state, version, command)
+        .or_else(|text| Err(panic_in_apply(&format!("entry {}", entry.index), &read::<A>(entry)?.1, &text)))
+}
+
+/// The error is the text of a panic.
+pub(super) fn apply<A: Application>(
+    state: &mut A,
+    version: u32,
+    command: A::Command,
+) -> Result<A::Reply, String> {
+    catch_unwind(AssertUnwindSafe(|| state.apply_at(version, command)))
+        .map_err(|panic| panic_text(&*panic).to_owned())
+}
+
+pub(super) fn panic_in_apply(place: &str, command: &impl Debug, text: &str) -> Finding {
+    let description = format!(
+        "the application panics in {place} (command: {}): {text}\nSuch a command would stop every replica, also after a \
+         restart. Return a reply that refuses the command",
+        shown(command)
+    );
+    Finding { cause: Cause::Panic, description }
+}
+
+fn nondeterminism(difference: &str) -> Finding {
+    let description = format!("the application is not deterministic: {difference}\n{NOT_DETERMINISTIC}");
+    Finding { cause: Cause::Nondeterminism, description }
+}
+
+pub(super) fn wrong_snapshot(what: &str) -> Finding {
+    Finding {
+        cause: Cause::Snapshot,
+        description: format!("the snapshot is wrong: {what}\n{WRONG_SNAPSHOT}. {UNSUPPORTED}"),
+    }
+}

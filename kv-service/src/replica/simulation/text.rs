@@ -1,0 +1,48 @@
+//! The `Debug` text of commands, replies and states.
+//!
+//! No text decides whether a run fails. It only helps to choose the cause of a difference between two programs.
+
+use std::any::type_name;
+use std::fmt::Debug;
+
+/// The maximum length of a value in a description, in characters.
+const SHOWN: usize = 600;
+
+pub(super) fn shown(value: &impl Debug) -> String {
+    let text = format!("{value:?}");
+    match text.char_indices().nth(SHOWN) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text,
+    }
+}
+
+/// The name of the variant or struct. It is empty for a tuple.
+pub(super) fn name(value: &impl Debug) -> String {
+    format!("{value:?}").chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_').collect()
+}
+
+/// The text without the name of the type, and with sorted fields, maps and sets. Lists and tuples keep their order.
+pub(super) fn sorted<T: Debug>(value: &T) -> String {
+    let text = format!("{value:#?}");
+    let own = type_name::<T>().split('<').next().and_then(|path| path.rsplit("::").next());
+    let text = own.and_then(|own| text.strip_prefix(own)).unwrap_or(&text);
+    // For each open bracket: the text up to it, and the items before that text.
+    let (mut open, mut items) = (Vec::<(String, Vec<String>)>::new(), Vec::new());
+    for line in text.lines().map(str::trim) {
+        let mut item = line.to_owned();
+        if line.starts_with(['}', ']', ')'])
+            && let Some((head, outer)) = open.pop()
+        {
+            if line.starts_with('}') {
+                items.sort_unstable();
+            }
+            item = head + &std::mem::replace(&mut items, outer).concat() + line;
+        }
+        if line.ends_with(['{', '[', '(']) {
+            open.push((item, std::mem::take(&mut items)));
+        } else {
+            items.push(item);
+        }
+    }
+    items.concat()
+}

@@ -1,0 +1,93 @@
+//! The simulation of a rolling upgrade.
+
+#[cfg(test)]
+mod tests;
+
+use std::any::Any;
+use std::fmt::Debug;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::history::Subject;
+use super::witness::OldProgram;
+use super::{Dice, Failure, Report, Simulation, Transition};
+use crate::replica::Application;
+
+/// A test of the upgrade from the program `Old` to the program `A`. [`Simulation::upgrade_from`] creates it.
+///
+/// Each run starts with the old program on all nodes, and replaces it on one node after the other, during the usual
+/// faults. Some nodes return to the old program. When all nodes have the new one, the version rises, and the run
+/// continues with the commands of the new program.
+///
+/// Until the rise, both programs apply each command, and each one must load its own state from the snapshot of the
+/// other. The simulation sees only the commands that the generators produce. So they must cover each variant and each
+/// rule, and give different values to different fields.
+#[must_use = "call `run`"]
+#[non_exhaustive]
+pub struct Upgrade<Old: Application, A: Application> {
+    new: Simulation<A>,
+    old: OldProgram<Old, A>,
+}
+
+impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq> Simulation<A> {
+    /// Tests the [`Upgrade`] from an earlier program to this one. `initial` and `command` belong to the earlier
+    /// program, and have the same meaning as in [`new`](Self::new).
+    pub fn upgrade_from<Old: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq>(
+        self,
+        initial: impl Fn() -> Old + Send + Sync + 'static,
+        command: impl Fn(&mut Dice, &Old) -> Old::Command + Send + Sync + 'static,
+    ) -> Upgrade<Old, A> {
+        let subject =
+            Subject { initial: Box::new(initial), command: Box::new(command), invariants: Vec::new() };
+        let replies = |old: &Old::Reply, new: &A::Reply| {
+            (old as &dyn Any).downcast_ref::<A::Reply>().is_none_or(|old| old == new)
+        };
+        Upgrade { new: self, old: OldProgram { subject: Arc::new(subject), replies: Arc::new(replies) } }
+    }
+}
+
+impl<Old, A> Upgrade<Old, A>
+where
+    Old: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq,
+    A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq,
+{
+    /// Sets the condition for the replies of the old and the new program to one command of the old version. By
+    /// default, replies of the same type must be equal, and replies of different types are not compared.
+    pub fn replies(mut self, agree: impl Fn(&Old::Reply, &A::Reply) -> bool + Send + Sync + 'static) -> Self {
+        self.old.replies = Arc::new(agree);
+        self
+    }
+
+    /// The same as [`Simulation::seeds`].
+    pub fn seeds(self, seeds: Range<u64>) -> Self {
+        Self { new: self.new.seeds(seeds), ..self }
+    }
+
+    /// Adds a condition for the state of the new program. It must also hold after commands of the old version.
+    pub fn invariant(self, name: &str, holds: impl Fn(&A) -> bool + Send + Sync + 'static) -> Self {
+        Self { new: self.new.invariant(name, holds), ..self }
+    }
+
+    /// Adds a condition for each command that the new program applies. [`Transition::version`] tells its version.
+    pub fn transition(
+        self,
+        name: &str,
+        holds: impl Fn(&Transition<'_, A>) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        Self { new: self.new.transition(name, holds), ..self }
+    }
+
+    /// The same as [`Simulation::chart`].
+    pub fn chart(self, path: impl Into<PathBuf>) -> Self {
+        Self { new: self.new.chart(path), ..self }
+    }
+
+    /// Runs each seed. A run with few commands can end before the rise, see [`Report::upgrades`].
+    ///
+    /// # Errors
+    /// The first run that fails.
+    pub fn run(self) -> Result<Report, Failure> {
+        self.new.run_after(Some(&self.old))
+    }
+}

@@ -1,0 +1,384 @@
+//! Upgrades a job queue. The parameters of a program's type select its command, its state and its mistake.
+
+use std::collections::HashMap;
+use std::fmt::Debug;
+use std::marker::PhantomData;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::replica::simulation::{Cause, Dice, Simulation, Upgrade};
+use crate::replica::{Application, OldVersion};
+
+/// The program has version 1.
+const UNVERSIONED: u8 = 0;
+/// The program has version 1, and refuses duplicate jobs.
+const UNVERSIONED_RULE: u8 = 1;
+/// This program and the following ones have version 2, and refuse duplicate jobs.
+const CORRECT: u8 = 2;
+const UNCHECKED_RULE: u8 = 3;
+const UNCHECKED_REPLY: u8 = 4;
+const UNCHECKED_FIELD: u8 = 5;
+const NO_OLD_VERSION: u8 = 6;
+const UNCONVERTED_COMMAND: u8 = 7;
+const UNCONVERTED_STATE: u8 = 8;
+const TO_OLD_ACCEPTS_ALL: u8 = 9;
+const FROM_OLD_CHANGES_COMMAND: u8 = 10;
+const TO_OLD_LOSES_STATE: u8 = 11;
+const ITERATES: u8 = 12;
+
+trait Data: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + 'static {}
+
+impl<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + 'static> Data for T {}
+
+/// The meaning of a command of any program.
+#[derive(Clone, Copy)]
+enum Action {
+    Add { owner: u8, job: u8, urgent: bool },
+    Take(u8),
+    Cancel(u8),
+    Clear,
+}
+
+trait Command: Data {
+    /// Returns `None` if the type cannot express the action.
+    fn of(action: Action) -> Option<Self>;
+    fn action(&self) -> Action;
+}
+
+/// Defines a type of commands. Each pair of patterns is an action and its command.
+macro_rules! command {
+    ($name:ident $variants:tt $([$($action:tt)*] = [$($command:tt)*]),*) => {
+        #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+        enum $name $variants
+
+        impl Command for $name {
+            fn of(action: Action) -> Option<Self> {
+                $(if let Action::$($action)* = action { return Some(Self::$($command)*); })*
+                None
+            }
+
+            fn action(&self) -> Action {
+                match *self { $(Self::$($command)* => Action::$($action)*),* }
+            }
+        }
+    };
+}
+
+command!(First { Add { owner: u8, job: u8 }, Take(u8), Cancel(u8) }
+    [Add { owner, job, urgent: false }] = [Add { owner, job }], [Take(o)] = [Take(o)], [Cancel(o)] = [Cancel(o)]);
+command!(WithClear { Add { owner: u8, job: u8 }, Take(u8), Cancel(u8), Clear }
+    [Add { owner, job, urgent: false }] = [Add { owner, job }], [Take(o)] = [Take(o)], [Cancel(o)] = [Cancel(o)],
+    [Clear] = [Clear]);
+command!(WithUrgent { Add { owner: u8, job: u8, urgent: bool }, Take(u8), Cancel(u8) }
+    [Add { owner, job, urgent }] = [Add { owner, job, urgent }], [Take(o)] = [Take(o)], [Cancel(o)] = [Cancel(o)]);
+command!(WithBoth { Clear, Add { urgent: bool, owner: u8, job: u8 }, Take(u8), Cancel(u8) }
+    [Add { owner, job, urgent }] = [Add { owner, job, urgent }], [Take(o)] = [Take(o)], [Cancel(o)] = [Cancel(o)],
+    [Clear] = [Clear]);
+command!(SwappedFields { Add { job: u8, owner: u8 }, Take(u8), Cancel(u8) }
+    [Add { owner, job, urgent: false }] = [Add { owner, job }], [Take(o)] = [Take(o)], [Cancel(o)] = [Cancel(o)]);
+command!(SwappedVariants { Add { owner: u8, job: u8 }, Cancel(u8), Take(u8) }
+    [Add { owner, job, urgent: false }] = [Add { owner, job }], [Take(o)] = [Take(o)], [Cancel(o)] = [Cancel(o)]);
+command!(WithoutCancel { Add { owner: u8, job: u8 }, Take(u8) }
+    [Add { owner, job, urgent: false }] = [Add { owner, job }], [Take(o)] = [Take(o)]);
+
+/// The counters in the state. A type ignores the counters that it lacks.
+trait Counters: Data + Default {
+    fn get(&mut self, name: &str) -> Option<&mut u32>;
+
+    fn count(&mut self, name: &str) {
+        self.get(name).into_iter().for_each(|counter| *counter += 1);
+    }
+
+    fn convert<T: Counters>(mut self) -> T {
+        let mut other = T::default();
+        for name in ["taken", "cancelled"] {
+            if let (Some(from), Some(to)) = (self.get(name), other.get(name)) {
+                *to = *from;
+            }
+        }
+        other
+    }
+}
+
+macro_rules! counters {
+    ($module:ident: $($field:ident),*) => {
+        mod $module {
+            #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+            pub(super) struct Totals { $($field: u32),* }
+
+            impl super::Counters for Totals {
+                fn get(&mut self, name: &str) -> Option<&mut u32> {
+                    match name { $(stringify!($field) => Some(&mut self.$field),)* _ => None }
+                }
+            }
+        }
+    };
+}
+
+counters!(first: taken, cancelled);
+counters!(added: taken, cancelled, added);
+counters!(swapped: cancelled, taken);
+counters!(removed: taken);
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(bound = "T: Counters")]
+struct Queue<C, T, const KIND: u8> {
+    /// The jobs of each owner. Each replica encodes the map in another order.
+    jobs: HashMap<u8, Vec<u8>>,
+    totals: T,
+    #[serde(skip)]
+    command: Marker<C>,
+}
+
+/// Has the same `Debug` text for all types.
+#[derive(Clone, PartialEq)]
+struct Marker<C>(PhantomData<C>);
+
+impl<C> Default for Marker<C> {
+    fn default() -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<C> Debug for Marker<C> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("_")
+    }
+}
+
+type Old = Queue<First, first::Totals, UNVERSIONED>;
+
+impl<C: Command, T: Counters, const KIND: u8> Queue<C, T, KIND> {
+    fn with(jobs: HashMap<u8, Vec<u8>>, totals: T) -> Self {
+        Self { jobs, totals, command: Marker::default() }
+    }
+
+    fn new() -> Self {
+        Self::with(HashMap::new(), T::default())
+    }
+
+    fn generate(dice: &mut Dice, _queue: &Self) -> C {
+        loop {
+            let (owner, job, urgent) = (dice.below(4) as u8, dice.below(6) as u8, dice.chance(200));
+            let (add, take) = (Action::Add { owner, job, urgent }, Action::Take(owner));
+            let action = dice.pick(&[add, add, add, add, take, take, Action::Cancel(owner)]);
+            if let Some(command) = C::of(if dice.chance(30) { Action::Clear } else { action }) {
+                return command;
+            }
+        }
+    }
+
+    fn from_old(command: First) -> C {
+        let action = match command.action() {
+            Action::Add { owner, job, .. } => {
+                Action::Add { owner, job, urgent: KIND == FROM_OLD_CHANGES_COMMAND }
+            }
+            action => action,
+        };
+        C::of(action).expect("a program with conversions has each old command")
+    }
+
+    fn to_old(command: &C) -> Option<First> {
+        First::of(match (KIND, command.action()) {
+            (TO_OLD_ACCEPTS_ALL, Action::Add { owner, job, .. }) => Action::Add { owner, job, urgent: false },
+            (TO_OLD_ACCEPTS_ALL, Action::Clear) => Action::Cancel(0),
+            (_, action) => action,
+        })
+    }
+}
+
+impl<C: Command, T: Counters, const KIND: u8> Application for Queue<C, T, KIND> {
+    type Command = C;
+    type Reply = Option<u8>;
+    const VERSION: u32 = if KIND < CORRECT { 1 } else { 2 };
+
+    fn apply(&mut self, command: C) -> Option<u8> {
+        self.apply_at(Self::VERSION, command)
+    }
+
+    fn apply_at(&mut self, version: u32, command: C) -> Option<u8> {
+        let refuses = version >= 2 || KIND == UNVERSIONED_RULE || KIND == UNCHECKED_RULE;
+        match command.action() {
+            Action::Add { owner, job, urgent } => {
+                let jobs = self.jobs.entry(owner).or_default();
+                if refuses && jobs.contains(&job) {
+                    return None;
+                }
+                jobs.insert(if urgent { 0 } else { jobs.len() }, job);
+                if version >= 2 || KIND == UNCHECKED_FIELD {
+                    self.totals.count("added");
+                }
+                Some(if KIND == UNCHECKED_REPLY { owner } else { job })
+            }
+            Action::Take(_) if KIND == ITERATES && self.jobs.len() > 1 => self.jobs.keys().next().copied(),
+            Action::Take(owner) => {
+                self.totals.count("taken");
+                self.jobs.get_mut(&owner).filter(|jobs| !jobs.is_empty()).map(|jobs| jobs.remove(0))
+            }
+            Action::Cancel(owner) => {
+                self.totals.count("cancelled");
+                self.jobs.remove(&owner)?.pop()
+            }
+            Action::Clear => {
+                self.jobs.clear();
+                None
+            }
+        }
+    }
+
+    fn old_version(_version: u32) -> Option<OldVersion<Self>> {
+        let old = match KIND {
+            NO_OLD_VERSION => return None,
+            UNCONVERTED_COMMAND => {
+                OldVersion::commands(|command: C| command, |command: &C| Some(command.clone()))
+            }
+            _ => OldVersion::commands(Self::from_old, Self::to_old),
+        };
+        let to_old = |queue: &Self| {
+            let totals = if KIND == TO_OLD_LOSES_STATE { T::default() } else { queue.totals.clone() };
+            Old::with(queue.jobs.clone(), totals.convert())
+        };
+        Some(match KIND {
+            UNCONVERTED_STATE => old,
+            _ => old.state(|old: Old| Self::with(old.jobs, old.totals.convert()), to_old),
+        })
+    }
+}
+
+fn upgrade<C: Command, T: Counters, const KIND: u8>() -> Upgrade<Old, Queue<C, T, KIND>> {
+    Simulation::new(Queue::new, Queue::generate).upgrade_from(Old::new, Old::generate)
+}
+
+/// Checks that each of two seeds alone finds the mistake, and names it with all these words.
+#[track_caller]
+fn fails<O, A>(upgrade: impl Fn() -> Upgrade<O, A>, cause: Cause, words: &[&str])
+where
+    O: Application<Command: Debug, Reply: Debug + PartialEq> + Data,
+    A: Application<Command: Debug, Reply: Debug + PartialEq> + Data,
+{
+    let chart = tempfile::NamedTempFile::new().expect("the temporary folder is writable");
+    for seed in 0..2 {
+        let failure = upgrade().seeds(seed..seed + 1).chart(chart.path()).run().expect_err("the run fails");
+        let has_words = words.iter().all(|words| failure.description.contains(words));
+        assert!(failure.cause == cause && has_words, "{:?}: {failure}", failure.cause);
+    }
+}
+
+const RAISE: &str = "Raise `Application::VERSION` to 2";
+
+#[test]
+fn a_correct_upgrade_passes_with_returns_and_snapshots_in_both_directions() {
+    let run = || {
+        let upgrade = upgrade::<WithBoth, added::Totals, CORRECT>().transition("no new duplicate", |step| {
+            let WithBoth::Add { owner, job, .. } = step.command else { return true };
+            let is_known = step.before.jobs.get(owner).is_some_and(|jobs| jobs.contains(job));
+            step.reply.is_none() == (is_known && step.version == 2)
+        });
+        upgrade.seeds(0..4).run()
+    };
+    let report = run().unwrap();
+    assert!(report.upgrades >= 3 && report.returns > 0 && report.late_commands > 0, "{report:?}");
+    assert!(report.restores_from_old > 0 && report.restores_from_new > 0 && report.crashes > 0, "{report:?}");
+    assert_eq!(run(), Ok(report));
+}
+
+#[test]
+fn an_unchanged_program_passes_without_a_new_version() {
+    type Second = Queue<WithBoth, added::Totals, CORRECT>;
+    let again = Simulation::new(Second::new, Second::generate).upgrade_from(Second::new, Second::generate);
+    assert_eq!(again.seeds(0..1).run().unwrap().upgrades, 1);
+}
+
+#[test]
+fn a_changed_rule_is_named() {
+    let rule = "a rule in `apply` has changed";
+    fails(upgrade::<First, first::Totals, UNVERSIONED_RULE>, Cause::ChangedRule, &[rule, "Add {", RAISE]);
+    fails(upgrade::<WithBoth, added::Totals, UNCHECKED_RULE>, Cause::ChangedRule, &[rule, "`apply_at`"]);
+    fails(upgrade::<First, first::Totals, UNCHECKED_REPLY>, Cause::ChangedRule, &["different replies"]);
+}
+
+#[test]
+fn a_new_command_is_named() {
+    let words = ["a command is new", "Clear", "return `None`", RAISE];
+    fails(upgrade::<WithClear, first::Totals, UNVERSIONED>, Cause::NewCommand, &words);
+    fails(upgrade::<WithClear, first::Totals, UNCONVERTED_COMMAND>, Cause::NewCommand, &words[..3]);
+    fails(
+        upgrade::<WithClear, first::Totals, TO_OLD_ACCEPTS_ALL>,
+        Cause::NewCommand,
+        &["Clear", "Cancel(0)"],
+    );
+}
+
+#[test]
+fn a_changed_command_is_named() {
+    let (cause, words) =
+        (Cause::ChangedCommand, ["has a new field", "Add {", "`OldVersion::commands`", RAISE]);
+    fails(upgrade::<WithUrgent, first::Totals, UNVERSIONED>, cause, &words);
+    fails(upgrade::<WithUrgent, first::Totals, UNCONVERTED_COMMAND>, cause, &words[..3]);
+    fails(upgrade::<WithUrgent, first::Totals, TO_OLD_ACCEPTS_ALL>, cause, &["loses", "urgent: true"]);
+    fails(
+        upgrade::<WithUrgent, first::Totals, FROM_OLD_CHANGES_COMMAND>,
+        cause,
+        &["conversion", "urgent: true"],
+    );
+    fails(upgrade::<WithoutCancel, first::Totals, UNVERSIONED>, cause, &["removed", "Cancel("]);
+    fails(
+        upgrade::<SwappedFields, first::Totals, UNVERSIONED>,
+        cause,
+        &["as different commands", "Add { job"],
+    );
+    fails(upgrade::<SwappedVariants, first::Totals, UNVERSIONED>, cause, &["Take(", "Cancel("]);
+}
+
+#[test]
+fn a_changed_state_is_named() {
+    let (cause, words) = (Cause::ChangedState, ["cannot load", "added: 0", "`OldVersion::state`", RAISE]);
+    fails(upgrade::<First, added::Totals, UNVERSIONED>, cause, &words);
+    fails(upgrade::<First, added::Totals, UNCONVERTED_STATE>, cause, &words[..3]);
+    fails(upgrade::<First, added::Totals, UNCHECKED_FIELD>, cause, &["changes a new field", "added: 1"]);
+    fails(upgrade::<First, added::Totals, TO_OLD_LOSES_STATE>, cause, &["lose or change data"]);
+    fails(upgrade::<First, removed::Totals, UNVERSIONED>, cause, &["cannot load", "removed"]);
+    fails(upgrade::<First, removed::Totals, CORRECT>, cause, &["lose or change data", "cancelled: 1"]);
+    fails(upgrade::<First, swapped::Totals, UNVERSIONED>, cause, &["another order"]);
+}
+
+#[test]
+fn a_wrong_start_is_named() {
+    type New = Queue<First, first::Totals, CORRECT>;
+    let filled = || New::with(HashMap::from([(1, vec![2])]), first::Totals::default());
+    let starts_filled = || Simulation::new(filled, New::generate).upgrade_from(Old::new, Old::generate);
+    fails(starts_filled, Cause::InitialState, &["different initial states", "{1: [2]}"]);
+    fails(upgrade::<First, first::Totals, NO_OLD_VERSION>, Cause::Version, &["`Application::old_version`"]);
+    let backwards = || Simulation::new(Old::new, Old::generate).upgrade_from(New::new, New::generate);
+    fails(backwards, Cause::Version, &["the old program has version 2"]);
+}
+
+#[test]
+fn a_fault_of_one_program_is_not_called_a_mistake_of_the_upgrade() {
+    fails(upgrade::<First, first::Totals, ITERATES>, Cause::Nondeterminism, &["not deterministic"]);
+}
+
+#[test]
+fn replies_of_different_types_are_compared_only_on_request() {
+    #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Highest<R>(u8, PhantomData<R>);
+
+    impl<R: Data + From<u8>> Application for Highest<R> {
+        type Command = u8;
+        type Reply = R;
+
+        fn apply(&mut self, bid: u8) -> R {
+            self.0 = self.0.max(bid);
+            self.0.into()
+        }
+    }
+
+    let upgrade = || {
+        Simulation::new(Highest::<f64>::default, |dice, _| dice.below(200) as u8)
+            .upgrade_from(Highest::<u8>::default, |dice, _| dice.below(200) as u8)
+    };
+    assert_eq!(upgrade().seeds(0..1).run().unwrap().upgrades, 1);
+    let negated = || upgrade().replies(|old, new| f64::from(*old) == -new);
+    fails(negated, Cause::ChangedRule, &["different replies"]);
+}
