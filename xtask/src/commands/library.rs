@@ -40,6 +40,12 @@ pub(crate) fn run() -> Result<ExitCode> {
 
     let second = blocks(&guide, "rust src/main.rs of version 2");
     upgrade_under_load(&bank, second.first().context("docs/library.md has no version 2")?)?;
+    ensure!(
+        second.iter().any(|block| block.contains("#[test]")),
+        "docs/library.md has no simulation of the upgrade"
+    );
+    fs::write(bank.dir.join("src/main.rs"), second.join("\n"))?;
+    command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
 
     ensure!(code.iter().any(|block| block.contains("#[test]")), "docs/library.md has no simulation");
     fs::write(bank.dir.join("src/main.rs"), code.join("\n"))?;
