@@ -85,7 +85,8 @@ pub trait StateMachine: Send + 'static {
     /// It calls [`apply`](Self::apply) on a background thread, so `apply` may wait for the disk.
     ///
     /// `apply` must store the id of its last entry in the same transaction as its changes. A snapshot must contain that
-    /// id, and [`restore`](Self::restore) must replace the state and the id in one transaction.
+    /// id, and [`restore`](Self::restore) must replace the state and the id in one transaction. A job outlives an
+    /// aborted node, so each transaction should fail if the stored id is not the expected one.
     fn durably_applied(&self) -> Option<EntryId> {
         None
     }

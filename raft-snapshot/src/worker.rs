@@ -12,7 +12,7 @@
 //! disk space is low, one newer snapshot is enough.
 
 use std::any::Any;
-use std::io::Write;
+use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use raft_core::snapshot::{SnapshotCheck, SnapshotInfo, SnapshotMeta, SnapshotVie
 use raft_core::storage::{Sink, SnapshotEvent};
 use raft_core::types::EntryId;
 
-use crate::error::{FsError, JobError};
+use crate::error::{Closing, FsError, JobError};
 use crate::flaw::Flaw;
 use crate::folder::{drop_cache, sync_file};
 use crate::format::encode_header;
@@ -134,9 +134,10 @@ impl<F: Fs> Worker<F> {
         }
         let snapshot = Arc::new(snapshot);
         if let Some(check) = check {
-            let mut body =
+            let body =
                 BodyReader::new(part.clone(), Arc::clone(&snapshot), self.shared.options.state_version);
-            check(&mut body).map_err(|source| JobError::Unloadable { last: meta.last, source })?;
+            check(&mut UntilClosing { body, closing: &self.closing })
+                .map_err(|source| JobError::Unloadable { last: meta.last, source })?;
         }
         drop_cache(&*snapshot.file, &part)?;
         self.enter(&part, snapshot)
@@ -239,6 +240,22 @@ impl<F: Fs> Worker<F> {
             self.published.remove(0);
         }
         Ok(())
+    }
+}
+
+/// Ends a long check when the store closes.
+struct UntilClosing<'a, R> {
+    body: R,
+    closing: &'a AtomicBool,
+}
+
+impl<R: Read> Read for UntilClosing<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.closing.load(Ordering::Relaxed) {
+            Err(io::Error::other(Closing))
+        } else {
+            self.body.read(buffer)
+        }
     }
 }
 

@@ -54,8 +54,8 @@ pub(super) struct Applier<M: StateMachine> {
     pub(super) freezes_in_background: bool,
     /// The snapshot that is due, until a job takes it.
     to_freeze: Option<SnapshotMeta>,
-    /// The result of that job, until the next flush.
-    frozen: Option<Box<dyn SnapshotView>>,
+    /// The result of that job and its last entry, until the next flush.
+    frozen: Option<(EntryId, Box<dyn SnapshotView>)>,
     /// The waiting looks, each with the entry that it needs.
     looks: Vec<(LogIndex, Look<M>)>,
     /// Whether the newest job was one of looks. Entries then go first, so that looks cannot starve them.
@@ -182,12 +182,15 @@ impl<M: StateMachine> Applier<M> {
     /// The last index that the next batch may apply. If a snapshot is about to become due, the batch stops at
     /// the next aligned index, where the snapshot can be taken. It also stops at the entry of a look.
     fn boundary(&self) -> LogIndex {
-        let next = match self.queue.front() {
-            Some(Job::Apply(blocks)) => payload_bytes(blocks),
-            _ => 0,
-        };
+        let blocks = if let Some(Job::Apply(blocks)) = self.queue.front() { &blocks[..] } else { &[] };
+        // Each batch on disk costs a sync, so it continues through the blocks that cannot make a snapshot due.
+        let (mut parts, mut bytes) = (blocks.chunks(if self.is_on_disk { 1 } else { usize::MAX }), 0);
+        let snapshot = parts.find_map(|part| {
+            bytes += payload_bytes(part);
+            self.schedule.next_stop(part[0].first_index().prev(), bytes)
+        });
         let looks = self.looks.iter().map(|(at, _)| *at).filter(|at| *at > self.applied.index);
-        looks.chain(self.schedule.next_stop(self.applied.index, next)).min().unwrap_or(LogIndex(u64::MAX))
+        looks.chain(snapshot).min().unwrap_or(LogIndex(u64::MAX))
     }
 
     /// Whether a snapshot or a look needs the state exactly as it is.
@@ -240,8 +243,8 @@ impl<M: StateMachine> Applier<M> {
             return None;
         }
         let (state, meta) = (self.state.as_ref()?, describe(self.applied));
-        let view = match self.frozen.take() {
-            Some(view) => view,
+        let view = match self.frozen.take_if(|(at, _)| *at == self.applied) {
+            Some((_, view)) => view,
             None if self.freezes_in_background => {
                 self.to_freeze = Some(meta);
                 return None;
@@ -255,7 +258,7 @@ impl<M: StateMachine> Applier<M> {
 
     /// Returns the copy that a job has made for a snapshot, if a snapshot from the leader has made it useless.
     pub(super) fn take_useless_view(&mut self) -> Option<Box<dyn SnapshotView>> {
-        self.frozen.take()
+        self.frozen.take().map(|(_, view)| view)
     }
 
     /// Returns the next job for a background thread.
@@ -332,7 +335,7 @@ impl<M: StateMachine> Applier<M> {
                 return Ok(Some((blocks, replies)));
             }
             Done::Restored => self.schedule.reset_growth(),
-            Done::Frozen(view) => self.frozen = Some(view),
+            Done::Frozen(view) => self.frozen = Some((at, view)),
             Done::Looked => {}
         }
         Ok(None)
@@ -422,4 +425,62 @@ fn split(blocks: Blocks, boundary: LogIndex) -> (Blocks, Blocks) {
         }
     }
     (now, later)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::block::BlockBuilder;
+    use crate::driver::SnapshotPolicy;
+    use crate::state_machine::ApplyError;
+    use crate::types::Term;
+
+    struct Count(u8);
+
+    impl SnapshotView for Count {
+        fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
+            out.write_all(&[self.0])
+        }
+    }
+
+    impl StateMachine for Count {
+        type Reply = ();
+
+        fn apply(&mut self, _: &[Block], replies: &mut Vec<()>) -> Result<(), ApplyError> {
+            self.0 += 1;
+            replies.push(());
+            Ok(())
+        }
+
+        fn freeze(&self) -> Box<dyn SnapshotView> {
+            Box::new(Self(self.0))
+        }
+
+        fn restore(&mut self, _: &mut dyn io::Read) -> Result<(), ApplyError> {
+            Err("no snapshot arrives".into())
+        }
+    }
+
+    #[test]
+    fn a_copy_that_a_received_snapshot_has_overtaken_is_not_stored_under_a_later_entry() {
+        let schedule = Schedule::new(SnapshotPolicy::default(), 0, LogIndex::ZERO);
+        let mut applier = Applier::new(Count(0), EntryId::ZERO, None, schedule);
+        applier.freezes_in_background = true;
+        let describe = |last| SnapshotMeta { last, ..SnapshotMeta::NONE };
+        for index in 1..=2 {
+            let mut block = BlockBuilder::new();
+            block.push(EntryKind::Normal, &[]);
+            applier.push(block.finish(LogIndex(index), Term(1)).into_iter().collect());
+            applier.covered_through(LogIndex(index - 1));
+            applier.grant_budget();
+            applier.run(|_, replies| replies.clear()).unwrap();
+            applier.want_snapshot();
+            assert!(applier.freeze_if_due(describe).is_none());
+            let done = applier.take_job().unwrap().run();
+            applier.finished(done).unwrap();
+        }
+        let ((meta, view), mut bytes) = (applier.freeze_if_due(describe).unwrap(), Vec::new());
+        view.write_to(&mut bytes).unwrap();
+        assert_eq!((meta.last.index, &bytes[..]), (LogIndex(2), &[2][..]));
+    }
 }

@@ -110,9 +110,12 @@ impl Raft {
     /// Passes only the entries after `applied` to the state machine, whose state has survived the restart. Call it before
     /// the first step. The commit index stays as it is, so the state can be ahead of it until a leader reports it.
     pub(crate) fn resume_after(&mut self, applied: EntryId) -> Result<(), StartError> {
+        let is_before_damage = self.server.first_hole().is_none_or(|hole| applied.index < hole);
         let Server { terms, damage, applying, .. } = &mut self.server;
         // A damaged log can have lost the entry, and gets it again from a peer.
-        if !terms.contains(applied) && damage.is_whole(terms.last()) {
+        let is_intact_there =
+            damage.is_whole(terms.last()) || is_before_damage && applied.index <= terms.last().index;
+        if is_intact_there && !terms.contains(applied) {
             return Err(StartError::StateNotInLog { applied, last: terms.last() });
         }
         *applying = Applying::new(applied.index);
