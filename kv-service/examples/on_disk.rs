@@ -30,14 +30,20 @@ impl Texts {
         let first = database.begin_write()?;
         first.open_table(TEXTS)?;
         let (term, index) = first.open_table(APPLIED)?.get(())?.map_or((0, 0), |found| found.value());
-        let mut texts = Self { database, applied: EntryId::ZERO };
-        texts.commit(first, EntryId { term: Term(term), index: LogIndex(index) })?;
+        let mut texts = Self { database, applied: EntryId { term: Term(term), index: LogIndex(index) } };
+        texts.commit(first, texts.applied)?;
         Ok(texts)
     }
 
     /// The changes and their last entry become durable together. So no crash repeats or skips an entry.
     fn commit(&mut self, mut changes: WriteTransaction, applied: EntryId) -> Result<(), ApplyError> {
-        changes.open_table(APPLIED)?.insert((), (applied.term.0, applied.index.0))?;
+        let before = changes
+            .open_table(APPLIED)?
+            .insert((), (applied.term.0, applied.index.0))?
+            .map(|id| id.value().1);
+        if before.unwrap_or(0) != self.applied.index.0 {
+            return Err("another replica has written to the database".into());
+        }
         // Without this, redb reads the whole file after a crash.
         changes.set_quick_repair(true);
         changes.commit()?;

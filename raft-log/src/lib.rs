@@ -47,6 +47,7 @@ pub use batch::{BatchFault, BatchKind};
 pub use error::{Action, Damage, IoFailure, OpenError, ReadError, WriteError};
 pub use inspect::{DamagedEntries, Inspection, MetadataContents, SegmentContents, inspect, inspect_metadata};
 pub use log::SegmentedLog;
+pub use map::release_free_memory;
 pub use open::{create, identify, open};
 pub use options::{LogOptions, Verify};
 pub use page::{Magic, PageFault};

@@ -1,4 +1,4 @@
-//! Read-only memory maps of segment files. This file contains all `unsafe` code of the workspace.
+//! Read-only memory maps of segment files, and the release of free memory. This file contains all `unsafe` code of the workspace.
 //!
 //! Invariant (immutable prefix): the durable bytes at the start of a segment never change. Other processes do
 //! not change them either, because this process holds the lock of the folder.
@@ -82,5 +82,18 @@ impl AsRef<[u8]> for View {
         // Mapped bytes are initialised. Nothing writes to them while the reference lives: the caller of
         // `Map::view` ensures the invariant (immutable prefix).
         unsafe { slice::from_raw_parts(self.map.as_ptr().add(self.start), self.length) }
+    }
+}
+
+/// Makes the allocator of glibc return its free memory to the system. Does nothing with other C libraries.
+#[doc(hidden)]
+pub fn release_free_memory() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        // SAFETY: this is the signature in glibc. Any thread may call the function, and it touches only free memory.
+        unsafe extern "C" {
+            safe fn malloc_trim(kept: usize) -> std::ffi::c_int;
+        }
+        malloc_trim(0);
     }
 }

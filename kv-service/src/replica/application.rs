@@ -11,6 +11,7 @@ use raft_core::state_machine::{ApplyError, Digester, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::copies::Copied;
 use super::encoding::{Stored, UNSUPPORTED, encode};
 use super::ending::panic_text;
 use super::old_version::{OldVersion, Own, StateForm};
@@ -115,12 +116,12 @@ impl<A: Application> StateMachine for Simple<A> {
     }
 
     fn prepare_digest(&self, version: u32) -> Option<Digester> {
-        let state = self.0.clone();
+        let state = Copied::new(self.0.clone());
         Some(Box::new(move || state.state_digest(version)))
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), ApplyError> {
-        self.0 = read_state(reader)?;
+        drop(Copied::new(std::mem::replace(&mut self.0, read_state(reader)?)));
         Ok(())
     }
 }
@@ -184,17 +185,19 @@ pub(super) fn encode_command<A: Application>(command: &A::Command, version: u32)
 
 /// Returns the view that writes `state` in its form of `version`.
 pub(super) fn frozen<A: Application>(state: A, version: u32) -> Box<dyn SnapshotView> {
-    Box::new(Frozen { state, version })
+    Box::new(Frozen { state: Copied::new(state), version })
 }
 
 /// A snapshot that does not decode would stop the replica permanently, once the log is discarded. So each one is decoded.
 struct Frozen<A> {
-    state: A,
+    state: Copied<A>,
     version: u32,
 }
 
 fn check<A: Application>(written: &mut dyn Read) -> io::Result<()> {
-    read_state::<A>(written).map(drop).map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))
+    read_state::<A>(written)
+        .map(|state| drop(Copied::new(state)))
+        .map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))
 }
 
 impl<A: Application> SnapshotView for Frozen<A> {
@@ -206,10 +209,10 @@ impl<A: Application> SnapshotView for Frozen<A> {
     }
 
     fn write_unchecked(&self, out: &mut dyn Write) -> io::Result<Option<SnapshotCheck>> {
-        match state_form(self.version) {
-            Ok(form) => form.write(&self.state, self.version, out)?,
+        match state_form::<A>(self.version) {
+            Ok(form) => form.write(&*self.state, self.version, out)?,
             // A new cluster has version 1 for a moment, even if its program has never supported that version.
-            Err(_) => Own.write(&self.state, A::VERSION, out)?,
+            Err(_) => Own.write(&*self.state, A::VERSION, out)?,
         }
         Ok(Some(Box::new(check::<A>)))
     }

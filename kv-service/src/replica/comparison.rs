@@ -3,6 +3,9 @@
 //! The leader names an entry, each member computes its digest exactly there, and the leader tells all of them the result.
 //! That writes nothing to the log. In an idle cluster the entry is the last one. Under load it is a future one, and its
 //! distance grows until the members get the request in time.
+//!
+//! A replica also does that after its start. In a quick upgrade, the replicas with the old program are gone before the
+//! leader's next comparison.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,6 +31,12 @@ const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The leader waits this long for the digest of a large state.
 const DIGEST_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// The pause while a starting replica waits for a leader.
+const START_PAUSE: Duration = Duration::from_millis(50);
+
+/// The number of attempts to compare after the start.
+const FIRST_ATTEMPTS: u32 = 3;
 
 /// The pause after a comparison is at least this multiple of the time that the slowest digest took.
 const PAUSE_FACTOR: u32 = 100;
@@ -78,6 +87,8 @@ pub(super) struct Comparison<M: StateMachine> {
     /// `None` if this replica takes no part.
     interval: Option<Duration>,
     state: Mutex<State>,
+    /// Held while a digest runs, so that at most one copy of the state exists for digests.
+    digests: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
@@ -89,7 +100,12 @@ struct State {
 
 impl<M: StateMachine> Comparison<M> {
     pub(super) fn new(node: NodeHandle<M>, interval: Option<Duration>) -> Self {
-        Self { node, interval, state: Mutex::default() }
+        Self { node, interval, state: Mutex::default(), digests: Arc::default() }
+    }
+
+    /// Waits for a running digest, which can have the files of a state on disk open.
+    pub(super) async fn finish(&self) {
+        drop(self.digests.lock().await);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -114,6 +130,7 @@ impl<M: StateMachine> Comparison<M> {
     }
 
     pub(super) async fn answer(&self, question: Question) -> Option<Answer> {
+        let running = Arc::clone(&self.digests).lock_owned().await;
         let (Question { at, version }, status) = (question, self.node.status().await?);
         let known = self.state().known.filter(|(asked, _)| *asked == question);
         if let Some((_, digest)) = known {
@@ -135,19 +152,25 @@ impl<M: StateMachine> Comparison<M> {
         let (applied, began, Some(digester)) = prepared else {
             return Some(Answer { applied: prepared.0, ..Answer::default() });
         };
-        let digest = spawn_blocking(digester).await.ok().flatten();
+        let (digest, _running) = spawn_blocking(move || (digester(), running)).await.ok()?;
         self.state().known = digest.map(|digest| (question, digest));
         Some(Answer { applied, digest, took: began.elapsed() })
     }
 
-    /// Compares the states whenever this replica leads, until the node stops.
+    /// Compares the states after the start, and whenever this replica leads, until the node stops.
     pub(super) async fn run(self: Arc<Self>, forwarder: Forwarder) -> Option<()> {
         let (interval, mut observed) = (self.interval?, self.node.observe());
-        let (mut pause, mut distance) = (interval, 0);
+        let (mut pause, mut distance, mut attempts) = (interval, 0, 0..FIRST_ATTEMPTS);
+        while self.node.read_index().await.is_err() {
+            observed.has_changed().ok()?;
+            sleep(START_PAUSE).await;
+        }
         loop {
-            sleep(pause).await;
-            let members =
-                observed.wait_for(|seen| seen.role == RoleName::Leader).await.ok()?.configuration.clone()?;
+            if attempts.next().is_none() {
+                sleep(pause).await;
+                observed.wait_for(|seen| seen.role == RoleName::Leader).await.ok()?;
+            }
+            let members = observed.borrow().configuration.clone()?;
             if members.members().len() == 1 {
                 self.record(None);
                 continue;
@@ -165,6 +188,7 @@ impl<M: StateMachine> Comparison<M> {
                 None => 0,
             };
             if let Some(found) = judge(&members, at, &answers) {
+                attempts = 0..0;
                 self.record(found.clone());
                 let others = answers.keys().filter(|id| **id != forwarder.id);
                 let told = others.map(|id| call(forwarder.clone(), *id, Request::Compared(found.clone())));

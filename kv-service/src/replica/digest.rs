@@ -155,15 +155,16 @@ impl<'a> Serializer for &'a mut Digest {
     }
 
     fn serialize_str(self, text: &str) -> Result<(), Error> {
-        self.serialize_bytes(text.as_bytes())
-    }
-
-    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), Error> {
-        let (words, rest) = bytes.as_chunks();
+        let (words, rest) = text.as_bytes().as_chunks();
         let digest = words
             .iter()
-            .fold(self.add(bytes.len() as u64), |digest, word| digest.add(u64::from_le_bytes(*word)));
+            .fold(self.add(text.len() as u64), |digest, word| digest.add(u64::from_le_bytes(*word)));
         digest.serialize_u64(rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)))
+    }
+
+    /// `Bytes` has the encoding of a `Vec<u8>`, so one can replace the other without a new version.
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), Error> {
+        self.collect_seq(bytes)
     }
 
     fn serialize_none(self) -> Result<(), Error> {
@@ -253,6 +254,7 @@ mod tests {
             (0..50).map(|key| (key.into(), (0..key).collect())).collect();
         let ordered: BTreeMap<u64, BTreeSet<u64>> = (0..50).map(|key| (key, (0..key).collect())).collect();
         assert_eq!(digest_of(&hashed), digest_of(&ordered));
+        assert_eq!(digest_of(&std::ffi::CString::new("text").unwrap()), digest_of(&b"text".to_vec()));
     }
 
     #[test]

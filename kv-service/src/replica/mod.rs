@@ -40,6 +40,7 @@ mod application;
 pub(crate) mod bootstrap;
 pub(crate) mod calls;
 mod comparison;
+mod copies;
 pub(crate) mod data_folder;
 mod digest;
 pub(crate) mod disk_space;
@@ -238,8 +239,7 @@ impl<M: StateMachine> Replica<M> {
         let (connected, folder, port) = connect(options, &extra, program).await?;
         let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
         let (replies, tags) = (Arc::new(Replies::new()), Arc::new(Tags::new(Os.seed())));
-        let applied = broadcast::Sender::new(streams::KEPT_BLOCKS);
-        let parts = extra_parts(Arc::clone(&replies), Arc::clone(&tags), applied.clone());
+        let (parts, applied) = extra_parts(Arc::clone(&replies), Arc::clone(&tags));
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(&Os, state_machine, parts)?;
 
@@ -424,6 +424,7 @@ impl<M: StateMachine> Replica<M> {
         self.callers.close().await;
         self.node().shutdown().await;
         self.tasks.shutdown().await;
+        self.comparison.finish().await;
         self.ending.finish(self.folder.path()).await
     }
 }
@@ -438,9 +439,9 @@ impl<M: StateMachine> Drop for Replica<M> {
 fn extra_parts<M: StateMachine>(
     replies: Arc<Replies<M::Reply>>,
     tags: Arc<Tags>,
-    blocks: broadcast::Sender<Block>,
-) -> ExtraParts<M> {
-    let mut parts = ExtraParts::default();
+) -> (ExtraParts<M>, broadcast::Sender<Block>) {
+    let (mut parts, applied) = (ExtraParts::default(), broadcast::Sender::new(streams::KEPT_BLOCKS));
+    let blocks = applied.clone();
     parts.freezes_in_background = true;
     parts.unclaimed = Some(Arc::new(move |applied| replies.offer(applied)));
     parts.applied = Some(Arc::new(move |block| {
@@ -448,7 +449,7 @@ fn extra_parts<M: StateMachine>(
         // The send fails while no stream exists.
         drop(blocks.send(block));
     }));
-    parts
+    (parts, applied)
 }
 
 /// Joins a cluster, and raises its version. Stops the replica if that cluster is recovered without it, or has become

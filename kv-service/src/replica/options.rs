@@ -87,7 +87,8 @@ pub struct ExtraOptions {
     /// rise. While the cluster keeps the old version, each replica can return to the old program.
     pub hold_version: Option<u32>,
     /// The shortest time between two [comparisons of the states](super::Replica::difference). The default is 2 seconds.
-    /// With `None`, this replica takes no part in them.
+    /// `None` turns them off. Use the same value on all replicas, because the leader's value counts, and a difference
+    /// ends only when all members take part.
     pub compare_interval: Option<Duration>,
 }
 

@@ -59,7 +59,12 @@ impl<M: StateMachine> Handler for Requests<M> {
         {
             None => responder.send(Verdict::Retry, Message::default()),
             Some(Request::Version) => drop(tokio::spawn(async move {
-                answer(responder, Some(this.program.of_running(&this.node).await));
+                let mut program = this.program.of_running(&this.node).await;
+                // The old program may be the way back to the right state.
+                if this.comparison.difference().is_some() {
+                    program.allowed = 1;
+                }
+                answer(responder, Some(program));
             })),
             Some(Request::Digest(question)) => {
                 drop(tokio::spawn(async move { answer(responder, this.comparison.answer(question).await) }));

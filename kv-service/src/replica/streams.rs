@@ -1,6 +1,7 @@
 //! The streams of applied commands and of leaders.
 
 use std::fmt;
+use std::panic::resume_unwind;
 
 use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Member;
@@ -8,6 +9,7 @@ use raft_core::error::ReadError;
 use raft_core::node::{NodeHandle, Observation};
 use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use tokio::sync::{broadcast, watch};
+use tokio::task::{JoinError, JoinHandle};
 
 use super::application::{Application, Simple, decode_command};
 
@@ -42,11 +44,13 @@ pub struct Events<A: Application> {
     block: Option<Block>,
     /// The last entry that the consumer knows. `None` if the consumer needs the whole state.
     known: Option<LogIndex>,
+    /// Copies the state. A cancelled call leaves it to the next one.
+    copying: Option<JoinHandle<Result<(LogIndex, A), ReadError>>>,
 }
 
 impl<A: Application> Events<A> {
     pub(super) const fn new(node: NodeHandle<Simple<A>>, blocks: broadcast::Receiver<Block>) -> Self {
-        Self { node, blocks, block: None, known: None }
+        Self { node, blocks, block: None, known: None, copying: None }
     }
 
     /// Waits for the next event. Returns `None` when the replica has stopped. A cancelled call loses no event.
@@ -82,7 +86,14 @@ impl<A: Application> Events<A> {
     async fn state(&mut self) -> Option<Event<A>> {
         loop {
             let copy = |state: &Simple<A>, applied: EntryId| (applied.index, state.0.clone());
-            match self.node.read_in_background(LogIndex::ZERO, copy).await {
+            let node = self.node.clone();
+            let read = async move { node.read_in_background(LogIndex::ZERO, copy).await };
+            let copied = self.copying.get_or_insert_with(|| tokio::spawn(read)).await;
+            self.copying = None;
+            let copied = copied.map_err(JoinError::try_into_panic);
+            match copied
+                .unwrap_or_else(|panic| panic.map_or(Err(ReadError::Stopped), |panic| resume_unwind(panic)))
+            {
                 Ok((index, state)) => {
                     self.known = Some(index);
                     return Some(Event::State(index, state));

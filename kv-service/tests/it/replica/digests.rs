@@ -47,8 +47,8 @@ async fn a_changed_rule_is_reported_in_an_idle_cluster_until_the_old_program_ret
     let new = start(&site, 2, Queue::<true>::default()).await;
     let mut majority = site.addresses[..2].to_vec();
     majority.sort();
-    let found = eventually("a difference", async || new.difference()).await;
-    assert_eq!(found.groups, [majority, site.addresses[2..].to_vec()]);
+    let groups = [majority, site.addresses[2..].to_vec()];
+    eventually("a difference", async || new.difference().filter(|found| found.groups == groups)).await;
     for replica in &old {
         eventually("a report", async || replica.problem().filter(|text| text.contains("different states")))
             .await;
@@ -59,6 +59,44 @@ async fn a_changed_rule_is_reported_in_an_idle_cluster_until_the_old_program_ret
     old.push(start(&site, 2, Queue::<false>::default()).await);
     eventually("equal states", async || old.iter().all(|replica| replica.problem().is_none()).then_some(()))
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_starting_replica_compares_at_once_and_a_difference_holds_the_version() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Second(usize);
+    impl Application for Second {
+        type Command = ();
+        type Reply = ();
+        const VERSION: u32 = 2;
+
+        fn apply(&mut self, (): ()) {}
+
+        fn old_version(_: u32) -> Option<OldVersion<Self>> {
+            Some(OldVersion::commands(|(): ()| (), |()| None))
+        }
+    }
+    let site = Site::new(3);
+    let start = async |at: usize, hold_version| {
+        let options = Options::new(
+            site.dir.path().join(at.to_string()),
+            site.addresses[at].parse().unwrap(),
+            &site.addresses,
+        );
+        let mut extra = ExtraOptions::default();
+        (extra.timeout, extra.log.segment_bytes) = (PATIENCE, 1 << 20);
+        (extra.compare_interval, extra.hold_version) = (Some(Duration::from_hours(1)), hold_version);
+        Replica::start_with_extra(options, extra, Simple(Second(at))).await.unwrap()
+    };
+    let mut replicas = join_all((0..3).map(|at| start(at, (at == 2).then_some(1)))).await;
+    eventually("a difference", async || {
+        replicas[..2].iter().all(|one| one.difference().is_some()).then_some(())
+    })
+    .await;
+    replicas.pop().unwrap().stop().await.unwrap();
+    replicas.push(start(2, None).await);
+    eventually("the same difference", async || replicas[2].difference()).await;
+    assert_eq!(replicas[2].execute(&()).await, Err(kv_service::replica::ProposeError::TooNew { version: 1 }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
