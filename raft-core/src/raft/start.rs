@@ -113,8 +113,8 @@ impl Raft {
         let is_before_damage = self.server.first_hole().is_none_or(|hole| applied.index < hole);
         let Server { terms, damage, applying, .. } = &mut self.server;
         // A damaged log can have lost the entry, and gets it again from a peer.
-        let is_intact_there =
-            damage.is_whole(terms.last()) || is_before_damage && applied.index <= terms.last().index;
+        let is_inside = (terms.base().index..=terms.last().index).contains(&applied.index);
+        let is_intact_there = damage.is_whole(terms.last()) || is_before_damage && is_inside;
         if is_intact_there && !terms.contains(applied) {
             return Err(StartError::StateNotInLog { applied, last: terms.last() });
         }
