@@ -172,6 +172,16 @@ pub trait File: Send + Sync + 'static {
         self.write_all_at(bytes, offset)
     }
 
+    /// Opens a second handle of this file, whose [`write_all_at`](Self::write_all_at) bypasses the page cache. That saves
+    /// the system calls with which [`write_direct_at`](Self::write_direct_at) switches the mode. Such a write fails with
+    /// [`io::ErrorKind::InvalidInput`] if it is not aligned. Returns `None` if the system has no such handles.
+    fn open_direct(&self) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        None
+    }
+
     /// Changes the length of the file. New bytes are zero.
     ///
     /// # Errors

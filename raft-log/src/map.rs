@@ -15,24 +15,53 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::slice;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use bytes::Bytes;
-use memmap2::{MmapOptions, MmapRaw};
+use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
+
+/// The maximum length of a [`Window`], unless one view is longer.
+const WINDOW_BYTES: usize = 4 << 20;
+
+/// The kernel also maps the cached neighbours of a page, in aligned ranges of at most this length.
+const NEIGHBOURS_BYTES: usize = 2 << 20;
 
 /// A memory map of a whole segment file.
 #[derive(Debug)]
-pub(crate) struct Map(Arc<MmapRaw>);
+pub(crate) struct Map {
+    raw: Arc<MmapRaw>,
+    newest: Mutex<Weak<Window>>,
+}
+
+/// A range with consecutive views. After the last of them, its pages leave the memory of the process. They stay in the
+/// page cache.
+#[derive(Debug)]
+struct Window {
+    map: Arc<MmapRaw>,
+    start: usize,
+    end: AtomicUsize,
+}
+
+impl Drop for Window {
+    fn drop(&mut self) {
+        let start = self.start.saturating_sub(NEIGHBOURS_BYTES);
+        let end = (*self.end.get_mut() + NEIGHBOURS_BYTES).min(self.map.len());
+        // SAFETY: the map is a shared one of a file. So the next access to these pages, even through another view, finds
+        // the same bytes.
+        _ = unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) };
+    }
+}
 
 impl Map {
     /// Maps the file. If this fails, the caller reads from the file itself.
     pub(crate) fn new(file: BorrowedFd<'_>) -> io::Result<Self> {
-        Ok(Self(Arc::new(MmapOptions::new().map_raw_read_only(&file)?)))
+        Ok(Self { raw: Arc::new(MmapOptions::new().map_raw_read_only(&file)?), newest: Mutex::default() })
     }
 
     /// Drops the map. Returns `false` if a view still uses it.
     pub(crate) fn release(self) -> bool {
-        Arc::into_inner(self.0).is_some()
+        Arc::into_inner(self.raw).is_some()
     }
 
     /// The bytes `start..start + length`, without a copy. This method first loads the bytes from the disk.
@@ -43,17 +72,27 @@ impl Map {
     /// The disk cannot read the bytes, or the kernel cannot load them in advance, which needs Linux 5.14 or
     /// newer. The caller then reads from the file instead.
     pub(crate) fn view(&self, start: usize, length: usize) -> io::Result<Bytes> {
-        let end = start.checked_add(length).filter(|&end| end <= self.0.len());
-        if end.is_none() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
+        let end = start.checked_add(length).filter(|&end| end <= self.raw.len());
+        let end = end.ok_or(io::ErrorKind::UnexpectedEof)?;
         if length == 0 {
             return Ok(Bytes::new());
         }
+        let window = self.window(start, end);
         // Load the pages now, so that an unreadable page causes an error here instead of a SIGBUS at the
         // first access.
-        populate(&self.0, start, length)?;
-        Ok(Bytes::from_owner(View { map: self.0.clone(), start, length }))
+        populate(&self.raw, start, length)?;
+        Ok(Bytes::from_owner(View { window, start, length }))
+    }
+
+    fn window(&self, start: usize, end: usize) -> Arc<Window> {
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let open =
+            newest.upgrade().filter(|window| window.start <= start && end <= window.start + WINDOW_BYTES);
+        let window =
+            open.unwrap_or_else(|| Arc::new(Window { map: Arc::clone(&self.raw), start, end: end.into() }));
+        window.end.fetch_max(end, Relaxed);
+        *newest = Arc::downgrade(&window);
+        window
     }
 }
 
@@ -71,17 +110,17 @@ fn populate(_map: &MmapRaw, _start: usize, _length: usize) -> io::Result<()> {
 
 /// A range of a map. Its bytes never change.
 struct View {
-    map: Arc<MmapRaw>,
+    window: Arc<Window>,
     start: usize,
     length: usize,
 }
 
 impl AsRef<[u8]> for View {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `Map::view` checked that the range lies inside the map, and `self.map` keeps the map alive.
+        // SAFETY: `Map::view` checked that the range lies inside the map, and the window keeps the map alive.
         // Mapped bytes are initialised. Nothing writes to them while the reference lives: the caller of
         // `Map::view` ensures the invariant (immutable prefix).
-        unsafe { slice::from_raw_parts(self.map.as_ptr().add(self.start), self.length) }
+        unsafe { slice::from_raw_parts(self.window.map.as_ptr().add(self.start), self.length) }
     }
 }
 

@@ -279,7 +279,7 @@ impl<F: Fs> Changes<'_, F> {
 fn wipe<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
     let mut wiped = false;
     for &page in dirty_pages.iter().filter(|&&page| page >= segment.durable_end()) {
-        segment.write(&AlignedBuffer::zeros(PAGE), page)?;
+        segment.write(None, &AlignedBuffer::zeros(PAGE), page)?;
         wiped = true;
     }
     if wiped { segment.sync() } else { Ok(()) }

@@ -172,16 +172,27 @@ impl<F: Fs> Segment<F> {
         map.into_inner().flatten().is_none_or(Map::release).then_some(file)
     }
 
-    /// Writes whole pages after the last durable batch.
+    /// Opens a handle for [`write`](Self::write).
+    pub(crate) fn open_direct(&self) -> Option<F::File> {
+        self.file.open_direct()
+    }
+
+    /// Writes whole pages after the last durable batch. `direct` is from [`open_direct`](Self::open_direct).
     ///
     /// # Panics
     /// If the range starts before `durable_end`. Durable bytes must never change, see [`crate::map`].
-    pub(crate) fn write(&self, pages: &[u8], offset: u64) -> Result<(), IoFailure> {
+    pub(crate) fn write(&self, direct: Option<&F::File>, pages: &[u8], offset: u64) -> Result<(), IoFailure> {
         let end = offset + pages.len() as u64;
         assert!(self.durable_end() <= offset && end <= self.capacity, "durable bytes never change");
         let is_direct = self.is_direct.lock().unwrap_or_else(PoisonError::into_inner);
         let written = match *is_direct {
-            true => self.file.write_direct_at(pages, offset),
+            true => match direct.map(|direct| direct.write_all_at(pages, offset)) {
+                None => self.file.write_direct_at(pages, offset),
+                Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
+                    self.file.write_all_at(pages, offset)
+                }
+                Some(written) => written,
+            },
             false => self.file.write_all_at(pages, offset),
         };
         written.map_err(IoFailure::on(Action::Write, &self.path))

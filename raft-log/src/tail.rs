@@ -50,6 +50,8 @@ pub(crate) struct Tail<F: Fs> {
     durable: Arc<Durable<F>>,
     stats: Arc<LogStats>,
     segment: Arc<Segment<F>>,
+    /// The handle of `segment` for direct writes.
+    direct: Option<F::File>,
     /// End of the durable batches in the segment. The log writes the buffer to this offset.
     offset: u64,
     /// The sequence number and the checksum that the next batch must contain.
@@ -85,6 +87,7 @@ impl<F: Fs> Tail<F> {
             options,
             durable,
             stats,
+            direct: segment.open_direct(),
             segment,
             offset,
             link,
@@ -157,7 +160,7 @@ impl<F: Fs> Tail<F> {
             self.segment.use_page_cache();
         }
         let started = Instant::now();
-        self.segment.write(&self.buffer, self.offset)?;
+        self.segment.write(self.direct.as_ref(), &self.buffer, self.offset)?;
         self.segment.sync()?;
         Ok(started.elapsed())
     }
@@ -228,7 +231,7 @@ impl<F: Fs> Tail<F> {
         }
         if let Some(next) = self.next.take() {
             self.stats.segments_created.add(1);
-            self.segment = Arc::new(next);
+            (self.direct, self.segment) = (next.open_direct(), Arc::new(next));
             self.offset = FIRST_BATCH;
             self.durable.add_segment(self.segment.clone());
         }

@@ -116,6 +116,15 @@ impl File for fs::File {
         FileExt::write_all_at(self, bytes, offset)
     }
 
+    #[cfg(target_os = "linux")]
+    fn open_direct(&self) -> Option<Self> {
+        use rustix::fs::{Mode, OFlags, open};
+        use std::os::fd::AsRawFd;
+
+        let flags = OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
+        open(format!("/proc/self/fd/{}", self.as_raw_fd()), flags, Mode::empty()).ok().map(Self::from)
+    }
+
     fn set_len(&self, length: u64) -> io::Result<()> {
         Self::set_len(self, length)
     }
