@@ -174,6 +174,12 @@ pub trait SnapshotView: Send {
     fn write_unchecked(&self, out: &mut dyn io::Write) -> io::Result<Option<SnapshotCheck>> {
         self.write_to(out).map(|()| None)
     }
+
+    /// Whether the view keeps much memory that the state no longer needs. The snapshot then waits for no other member,
+    /// and the store writes it at the full speed of the disk.
+    fn is_urgent(&self) -> bool {
+        false
+    }
 }
 
 /// Reads the bytes that [`SnapshotView::write_unchecked`] has written, and fails if they cannot be loaded.

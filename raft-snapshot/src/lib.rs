@@ -23,6 +23,7 @@ mod lock;
 mod name;
 mod options;
 mod page;
+mod read_ahead;
 mod reader;
 mod recovery;
 mod scan;

@@ -11,6 +11,7 @@ use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, Sn
 use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 
 use crate::error::JobError;
+use crate::read_ahead::ReadAhead;
 use crate::shared::Shared;
 use crate::sink::FileSink;
 use crate::store::{MAX_WAITING, SnapshotFiles, busy};
@@ -98,7 +99,7 @@ impl<F: Fs> SnapshotStore for SnapshotThread<F> {
     }
 
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
-        self.shared.reader()
+        self.shared.reader().map(|(meta, reader)| (meta, Box::new(ReadAhead::new(reader)) as _))
     }
 
     fn fatal_error(&self) -> Option<StoreError> {

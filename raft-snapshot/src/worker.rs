@@ -155,6 +155,7 @@ impl<F: Fs> Worker<F> {
         let header = encode_header(meta, page_bytes, state_version);
         let mut writer =
             FileWriter::new(&file, meta.last, page_bytes, header.len(), &self.closing, self.is_throttled);
+        writer.view = Some(view);
         let written = writer.write_all(&header);
         let written = written
             .and_then(|()| view.write_unchecked(&mut writer))

@@ -6,7 +6,7 @@
 //!
 //! A large file must not delay the log, which syncs to the same disk. So the writer syncs after each piece of
 //! [`PIECE_BYTES`]. Then it pauses for as long as writing the piece took, but at most for [`LONGEST_PAUSE`].
-//! A writer without throttling does neither.
+//! A writer without throttling does neither, and an urgent snapshot has no pauses.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +14,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use raft_core::fs::File;
+use raft_core::snapshot::SnapshotView;
 use raft_core::types::EntryId;
 
 use crate::error::Closing;
@@ -32,6 +33,7 @@ pub(crate) struct FileWriter<'a, F> {
     /// Set when the store is closing. The next write then fails.
     closing: &'a AtomicBool,
     is_throttled: bool,
+    pub(crate) view: Option<&'a dyn SnapshotView>,
     last: EntryId,
     page_bytes: usize,
     /// Content of the current page.
@@ -69,6 +71,7 @@ impl<'a, F: File> FileWriter<'a, F> {
             file,
             closing,
             is_throttled,
+            view: None,
             last,
             page_bytes,
             page: Vec::with_capacity(page_bytes),
@@ -142,6 +145,7 @@ impl<'a, F: File> FileWriter<'a, F> {
         let end = Instant::now() + self.piece.1.elapsed().min(LONGEST_PAUSE);
         // When the store closes, it unparks this thread, which ends the pause early.
         while self.is_throttled
+            && !self.view.is_some_and(SnapshotView::is_urgent)
             && !self.closing.load(Ordering::Relaxed)
             && let Some(rest) = end.checked_duration_since(Instant::now())
         {

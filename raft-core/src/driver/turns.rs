@@ -52,9 +52,10 @@ impl Turns {
         self.starts_at = Time::ZERO;
     }
 
-    /// Whether the store is idle, and the planned time has come.
+    /// Whether the store is idle, and the planned time has come or the snapshot is urgent.
     pub(super) fn may_start(&self, now: Time) -> bool {
-        self.writing_since.is_none() && now >= self.starts_at
+        let is_urgent = || self.waiting.as_ref().is_some_and(|(_, view)| view.is_urgent());
+        self.writing_since.is_none() && (now >= self.starts_at || is_urgent())
     }
 
     /// Whether the store has been writing its snapshot for so long that it may hang.
