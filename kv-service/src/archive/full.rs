@@ -85,6 +85,7 @@ impl Checks {
 
 /// Stores a copy of the store from the moment `end`.
 pub(super) fn store(target: &dyn Target, chain: &str, store: Store, end: Moment) -> io::Result<Object> {
+    let _held = store.hold();
     let contents = Contents::of(store.without_secret().freeze())?;
     let object = Object::new(chain, 0, end, contents.length());
     target.create(&object.key, object.bytes, &|out| backup::write(&contents, out))?;

@@ -11,6 +11,7 @@ use crate::membership::Profile;
 use crate::replica::remedies::Mode;
 use crate::service::RequestLimits;
 use crate::store::bcrypt::{LEAST_COST, MOST_COST, nearest_cost};
+use crate::tasks::memory::Memory;
 
 const MOST_THREADS: u64 = 1024;
 
@@ -26,6 +27,13 @@ pub struct ExtraSettings {
     /// consensus thread also serves the connections that cause little work]
     #[arg(long, env = "KV_CLIENT_THREADS", value_name = "COUNT")]
     pub client_threads: Option<u32>,
+    /// Memory that the node may use. It lowers the defaults of --quota and --request-memory [default: the limit of the
+    /// cgroup, or the memory of the machine]
+    #[arg(long, env = "KV_MEMORY_LIMIT", value_name = "SIZE")]
+    pub memory_limit: Option<ByteSize>,
+    /// What follows from that limit.
+    #[arg(skip)]
+    pub(crate) memory: Option<Memory>,
     /// Maximum size of a write in the etcd API, up to 10MiB [default: the limits of kvctl]
     #[arg(long, env = "KV_MAX_REQUEST_BYTES", value_name = "SIZE")]
     pub max_request_bytes: Option<ByteSize>,
@@ -143,6 +151,7 @@ impl ExtraSettings {
             return Err(format!("--bcrypt-cost is {cost} (expected {LEAST_COST} to {MOST_COST})"));
         }
         let zeros = [
+            ("memory-limit", self.memory_limit.is_some_and(|limit| limit.bytes() == 0)),
             ("max-txn-ops", self.max_txn_ops == Some(0)),
             ("history-revisions", self.history_revisions == Some(0)),
             ("token-ttl", self.token_ttl == Some(Duration::ZERO)),

@@ -15,6 +15,7 @@ mod extra;
 mod file;
 pub(crate) mod listen;
 pub(crate) mod logging;
+mod memory;
 mod moment;
 mod plausibility;
 pub(crate) mod port_zero;
@@ -134,7 +135,14 @@ impl Config {
             ),
         ];
         let retention = extra.archive(&self.dir).map(|archive| ("backup-retention", time(archive.retention)));
-        settings.into_iter().chain(retention).map(|(name, value)| (name.to_owned(), value)).collect()
+        let memory = extra.memory.filter(|memory| memory.usual_quota.is_some());
+        let memory = memory.map(|memory| ("memory-limit", format!("{} B", memory.limit)));
+        settings
+            .into_iter()
+            .chain(retention)
+            .chain(memory)
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
     }
 
     fn unchecked(settings: Settings) -> Self {

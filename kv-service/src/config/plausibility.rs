@@ -13,7 +13,8 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 /// The sizes with their least, usual and largest plausible values, in bytes.
-const SIZES: [(&str, u64, u64, u64); 6] = [
+const SIZES: [(&str, u64, u64, u64); 7] = [
+    ("memory_limit", 128 * MIB, 16 * GIB, 16384 * GIB),
     ("max_request_bytes", KIB, 2 * MIB, 10 * MIB),
     ("quota", MIB, 8 * GIB, 2048 * GIB),
     ("request_memory", 4 * MIB, 256 * MIB, 32 * GIB),

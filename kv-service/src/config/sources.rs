@@ -18,6 +18,7 @@ use kv_client::input::arguments::{innermost, printable_error};
 use super::convert::{CONVERT, ConvertCommand};
 use super::etcd::{self, Translation};
 use super::file::{Kind, SettingsFile};
+use super::memory::{self, Fitted};
 use super::{
     Address, Cli, Command, Config, ConfigError, ConvertArgs, ExtraRecoverArgs, ExtraSettings, MomentArgs,
     RestoreArgs, Settings, SnapshotCommand, VerifyArgs, plausibility, values,
@@ -46,6 +47,7 @@ pub struct Invocation {
     matches: ArgMatches,
     file: Option<SettingsFile>,
     etcd: Option<Translation>,
+    fitted: Fitted,
 }
 
 impl Invocation {
@@ -124,10 +126,17 @@ impl Invocation {
         let (_name, matches) = matches.remove_subcommand().expect("the command line has a subcommand");
         let (mut extra, mut restore, flags) =
             (ExtraSettings::default(), RestoreArgs::default(), innermost(&matches));
-        let mut recover = ExtraRecoverArgs::default();
+        let (mut recover, mut fitted) = (ExtraRecoverArgs::default(), Fitted::default());
         match &mut command {
-            Command::Run(_) | Command::Config(_) => {
+            Command::Run(args) | Command::Config(args) => {
                 extra = ExtraSettings::from_arg_matches(flags)?.checked().map_err(invalid)?;
+                let is_default = |name: &str| {
+                    let id = name.replace('-', "_");
+                    etcd.as_ref().is_some_and(|etcd| etcd.is_default(name))
+                        || flags.value_source(&id) == Some(ValueSource::DefaultValue)
+                            && !file.as_ref().is_some_and(|file| file.contains(name))
+                };
+                fitted = memory::fit(&mut args.settings, &mut extra, is_default);
             }
             Command::Snapshot(SnapshotCommand::Verify { .. }) => {
                 restore.verify = VerifyArgs::from_arg_matches(flags)?;
@@ -149,7 +158,7 @@ impl Invocation {
             }
             _ => {}
         }
-        Ok(Self { command, extra, restore, convert, recover, matches, file, etcd })
+        Ok(Self { command, extra, restore, convert, recover, matches, file, etcd, fitted })
     }
 
     /// Checks the settings together. Only the program refuses a useless quota: a test that embeds a node may
@@ -201,6 +210,7 @@ impl Invocation {
         let is_own = |name: &str| self.translated_from(name).is_none();
         let mut warnings = plausibility::warnings(innermost(&self.matches), is_own);
         warnings.extend(self.etcd.iter().flat_map(|etcd| etcd.notes.clone()).chain(self.restore.warnings()));
+        warnings.extend(self.fitted.warning.clone());
         warnings
     }
 
@@ -226,6 +236,10 @@ impl Invocation {
 
     fn line(&self, setting: &Arg, config: Option<&Config>) -> String {
         let name = setting.get_long().expect("each setting is a flag");
+        if let Some((_, bytes)) = self.fitted.lowered.iter().find(|(lowered, _)| *lowered == name) {
+            let setting = format!("# {name} = {bytes}");
+            return format!("{setting:<ORIGIN_COLUMN$}  # default, lowered to fit the memory\n");
+        }
         let Some(values) = values::clean(&self.matches, setting) else {
             return match config.and_then(|config| following(name, config)) {
                 Some(value) => {

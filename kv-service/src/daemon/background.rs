@@ -11,6 +11,7 @@ use crate::replica::bootstrap::{Ended, Newcomer, Note, find_survivor, join_clust
 use crate::replica::data_folder::format::follow_cluster_version;
 use crate::replica::disk_space;
 use crate::service::{Parts, Service, Shared, removal, upgrade};
+use crate::tasks::workers::Workers;
 use crate::tasks::{clock, retention};
 
 /// Runs all tasks. Returns only if the cluster was recovered without this node.
@@ -66,7 +67,8 @@ async fn tasks(
         clock::run(clock.clone(), node.clone(), *election_timeout),
         service.run_retention(limits),
         health.run(node.clone(), watches.clone(), *election_timeout),
-        watches.run(node.clone(), workers.clone()),
+        // Each applied batch wakes the notifier. In its own task, that does not poll all the others.
+        Workers::default().run(watches.clone().run(node.clone(), workers.clone())),
         workers.run(Arc::clone(budget).evict_hoarders()),
         leases.run(node.clone(), clock),
         follow_cluster_version(fs.clone(), dir.clone(), node.observe()),

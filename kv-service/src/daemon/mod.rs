@@ -50,6 +50,8 @@ use crate::service::{self, Budget, Service, Shared};
 use crate::store::Store;
 use crate::store::journal::Journal;
 use crate::tasks::clock::ClusterClock;
+use crate::tasks::memory;
+use crate::tasks::retention::Quota;
 use crate::tasks::workers::Workers;
 use descriptors::Connections;
 use notify::{State, Supervisor};
@@ -94,6 +96,7 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
             }
         };
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
+        let copies = Arc::clone(&daemon.service.parts().shared.activity.copies);
         let stop = async {
             let signal = signals.next().await;
             supervisor.report(State::Stopping);
@@ -116,6 +119,7 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
         tokio::select! {
             ended = daemon.serve(stop) => ended,
             never = supervised => match never {},
+            never = memory::return_freed(&copies) => match never {},
         }
     })
 }
@@ -159,7 +163,8 @@ impl<F: Fs> Daemon<F> {
         let (election_timeout, advertised) = (config.raft.election_timeout, extra.listen.advertised(&config));
         let shared_settings = config.shared_settings(extra);
         let limits = Connections::of_process(config.max_clients, &extra.listen);
-        let shared = Shared { clock: ClusterClock::on(host.clock()), workers, ..Shared::default() };
+        let (clock, quota) = (ClusterClock::on(host.clock()), Quota::new(config.limits.quota));
+        let shared = Shared { clock, quota, workers, ..Shared::default() };
         let connected = Connected {
             opened,
             local: local.clone(),
@@ -197,7 +202,6 @@ impl<F: Fs> Daemon<F> {
             shared,
             budget: Budget::new(config.request_memory),
             request_timeout: config.request_timeout,
-            quota: config.limits.quota,
             shared_settings,
             election_timeout,
             stopping: stop.clone(),

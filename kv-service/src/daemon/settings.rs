@@ -16,6 +16,7 @@ pub(super) fn of_service(extra: &ExtraSettings) -> Settings {
         history_revisions: extra.history_revisions,
         etcd_snapshots: extra.etcd_snapshots,
         bcrypt_cost: extra.bcrypt_cost.map(bcrypt::nearest_cost),
+        memory: extra.memory,
     }
 }
 

@@ -125,7 +125,7 @@ impl Service {
         let store = self.copy().await?;
         let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else { return Ok(()) };
         let stats = store.stats();
-        let free = self.parts.quota.saturating_sub(stats.bytes + stats.history_bytes);
+        let free = self.parts.shared.quota.bytes().saturating_sub(stats.bytes + stats.history_bytes);
         if store.copied_bytes(&transaction) > free.max(MAX_COPIED_BYTES) {
             Err(Refusal::NoRoom)
         } else {

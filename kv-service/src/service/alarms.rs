@@ -6,6 +6,7 @@
 //! until a client disarms it.
 
 use std::mem;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -27,11 +28,12 @@ pub(super) struct Unreported {
 impl Service {
     /// Keeps the store within its limits, and reports a lack of room. Returns when the node has stopped.
     pub(crate) async fn run_retention(&self, limits: Limits) {
-        let Shared { quota, clock, .. } = self.parts.shared.clone();
+        let Shared { quota, clock, activity, .. } = self.parts.shared.clone();
         let revisions = self.parts.settings.history_revisions;
+        let memory = (quota, self.parts.settings.memory, Arc::clone(&activity.copies));
         tokio::select! {
             biased;
-            () = retention::run(limits, revisions, quota, clock, self.parts.node.clone()) => {}
+            () = retention::run(limits, revisions, memory, clock, self.parts.node.clone()) => {}
             () = self.follow_room() => {}
         }
     }

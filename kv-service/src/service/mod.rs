@@ -145,8 +145,6 @@ pub(crate) struct Parts {
     pub(crate) request_limits: RequestLimits,
     /// The time limit for a request whose client sets no time limit.
     pub(crate) request_timeout: Duration,
-    /// The maximum size of the store in bytes.
-    pub(crate) quota: u64,
     /// See [`NodeStatus::shared_settings`](kv_client::protocol::NodeStatus::shared_settings).
     pub(crate) shared_settings: BTreeMap<String, String>,
     /// The time without a message from a member after which the member counts as unreachable.

@@ -13,4 +13,6 @@ pub(crate) struct Settings {
     pub(crate) etcd_snapshots: bool,
     /// The cost with which bcrypt hashes new passwords. Without it, they use PBKDF2.
     pub(crate) bcrypt_cost: Option<u8>,
+    /// `None` if the node knows no limit of its memory.
+    pub(crate) memory: Option<crate::tasks::memory::Memory>,
 }

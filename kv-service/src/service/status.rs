@@ -128,7 +128,7 @@ impl Service {
         let note =
             note.or_else(|| self.foreign_callers()).or_else(|| self.parts.backup.as_ref()?.report().problem);
         let observation = self.observed.borrow().clone();
-        let (lacks_room, quota) = (self.lacks_room(), self.parts.quota);
+        let (lacks_room, quota) = (self.lacks_room(), self.parts.shared.quota.bytes());
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Some(NodeStatus {

@@ -1,5 +1,6 @@
 //! Counts what this node has done with its store since its start. The counts are not part of the replicated state.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use kv_client::command::{Operation, Put};
@@ -26,6 +27,7 @@ pub(crate) struct Activity {
     /// The time to write the state, for a snapshot or a backup.
     pub(crate) saves: Histogram,
     pub(crate) is_restoring: AtomicBool,
+    pub(crate) copies: Arc<super::Copies>,
 }
 
 impl Activity {

@@ -29,6 +29,9 @@ pub(super) use version::Version;
 /// a key does not exist.
 const FIRST_REVISION: u64 = 1;
 
+/// The estimated memory overhead of each key and each lease, in bytes.
+pub(crate) const KEY_BYTES: u64 = 100;
+
 /// A version is *long* if it has more bytes than this.
 const LONG_BYTES: u64 = 16 << 10;
 
@@ -308,13 +311,13 @@ impl Keys {
         self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
     }
 
-    /// Removes at most `most` compacted changes from memory.
-    pub(super) fn release(&mut self, most: usize) {
+    /// Removes at most `most` compacted changes from memory. Returns their estimated memory.
+    pub(super) fn release(&mut self, most: usize) -> u64 {
         self.changes.release(most, |Change { new, .. }| {
             if new.is_tombstone() && self.gone.get(new.key()).map(Version::revision) == Some(new.revision()) {
                 self.gone.remove(new.key());
             }
-        });
+        })
     }
 
     /// Returns all changes of the history, in the order in which they were made.
@@ -348,6 +351,14 @@ impl Keys {
     /// The size of all keys and values in bytes.
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The estimated memory of the keys, the leases and all changes, in bytes.
+    pub(super) fn memory(&self) -> u64 {
+        self.bytes
+            + (self.len() + self.leases.len()) * KEY_BYTES
+            + self.history_bytes()
+            + self.compacted_bytes()
     }
 
     /// The estimated memory that the readable history uses, in bytes.

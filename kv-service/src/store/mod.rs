@@ -32,6 +32,7 @@ mod backlog;
 pub(crate) mod backup;
 pub(crate) mod bcrypt;
 mod builder;
+mod copies;
 mod cost;
 mod entry;
 mod extra;
@@ -61,7 +62,7 @@ use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, O
 use raft_core::block::{Block, EntryKind, EntryRef};
 use raft_core::configuration::Configuration;
 use raft_core::snapshot::SnapshotView;
-use raft_core::state_machine::{ApplyError, StateMachine};
+use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
@@ -69,8 +70,10 @@ pub(crate) use activity::Activity;
 pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
 pub(crate) use backlog::Backlog;
 pub(crate) use builder::Builder;
+pub(crate) use copies::{Copies, Held};
 pub(crate) use entry::{Entry, VERSION_2, VERSION_3, encode_envelope, other_command};
 pub(crate) use extra::ExtraCommand;
+pub(crate) use keys::KEY_BYTES;
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub(crate) use query::Sorted;
@@ -81,7 +84,7 @@ pub use snapshot::RestoreError;
 use state::{Parsed, State};
 use transaction::{LongResults, Rules};
 pub use watch::{Changed, Position};
-pub(crate) use watch::{Events, Feed};
+pub(crate) use watch::{Encoded, Events, Feed};
 
 /// The number of log entries between two saved state hashes. The store saves its state hash at each
 /// log index that is a multiple of this number.
@@ -214,6 +217,11 @@ impl Store {
     pub(crate) fn with_activity(mut self, activity: Arc<Activity>) -> Self {
         self.state.activity = activity;
         self
+    }
+
+    /// Counts this copy of the store while the result lives.
+    pub(crate) fn hold(&self) -> Held {
+        self.state.activity.copies.hold(self.state.keys.memory())
     }
 
     /// The users and roles.
@@ -498,6 +506,13 @@ impl StateMachine for Store {
     type Reply = Applied;
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
+        // In that state, `cost` sends each entry to a background thread.
+        if let [block] = batch
+            && block.entry_count() == 1
+            && self.state.activity.copies.is_slow()
+        {
+            std::thread::sleep(Copies::pause(block.payload().len()));
+        }
         let (before, compacted) = (self.state.keys.revision(), self.state.keys.count_compacted());
         let mut released = 0;
         let entries = batch.iter().flat_map(Block::entries).map(|entry| (entry.id, parse(&entry)));
@@ -514,7 +529,7 @@ impl StateMachine for Store {
         // A put removes two changes: one for itself, and one for the deletion of its key. So the compacted
         // changes do not accumulate, although a large deletion removes only a few.
         let added = self.state.keys.count_changes_after(before).min(cost::RELEASED_IN_BACKGROUND);
-        self.state.keys.release(released + 2 * added);
+        self.state.activity.copies.add_freed(self.state.keys.release(released + 2 * added));
         if let Some(journal) = &self.journal {
             journal.record(batch, &self.state);
         }
@@ -522,7 +537,7 @@ impl StateMachine for Store {
     }
 
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        cost::of_entry(&self.state, entry)
+        if self.state.activity.copies.is_slow() { LONG_COST } else { cost::of_entry(&self.state, entry) }
     }
 
     fn copy_for_reads(&self) -> Option<Self> {
@@ -530,12 +545,19 @@ impl StateMachine for Store {
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
-        Box::new(snapshot::View(self.state.clone()))
+        Box::new(snapshot::View(self.state.clone(), None))
+    }
+
+    fn freeze_for(&self, _members: &Configuration) -> Box<dyn SnapshotView> {
+        let held = self.hold();
+        held.start_writing();
+        Box::new(snapshot::View(self.state.clone(), Some(held)))
     }
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
         let activity = Arc::clone(&self.state.activity);
         activity.is_restoring.store(true, Ordering::Relaxed);
+        activity.copies.add_freed(self.state.keys.memory());
         // The old state is released first, so that memory never contains both states.
         *self = Self::sharing(self.shared.clone())
             .with_backlog(self.backlog.clone())

@@ -31,14 +31,14 @@ use super::alarms::Alarms;
 use super::keys::prefetch::{self, AT_ONCE};
 use super::keys::{Draft, Horizon, Keys, Version};
 use super::state::State;
-use super::{Applied, Lease, VERSION_3, record};
+use super::{Applied, Held, Lease, VERSION_3, record};
 
 /// The size of the buffers for reading and writing, in bytes. The buffers reduce the number of
 /// system calls for small records.
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// A copy of the state that does not change, and can be written as a snapshot.
-pub(super) struct View(pub(super) State);
+pub(super) struct View(pub(super) State, pub(super) Option<Held>);
 
 impl SnapshotView for View {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
@@ -46,6 +46,10 @@ impl SnapshotView for View {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
         write(state, &mut out, |out| write_keys(&state.keys, out))?;
         out.flush().inspect(|()| state.activity.saves.record(began.elapsed()))
+    }
+
+    fn is_urgent(&self) -> bool {
+        self.1.as_ref().is_some_and(Held::is_large)
     }
 }
 

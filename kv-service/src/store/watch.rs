@@ -1,8 +1,9 @@
 //! Reads the changes of keys that watches return to clients.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
+use bytes::Bytes;
 use kv_client::command::{AccessError, ChangeRecord, KeyRange, Keys as Selection, UserId};
 use kv_client::protocol::WatchQuery;
 
@@ -71,13 +72,23 @@ impl Store {
 
     /// Returns a feed that can serve every watch, in constant time.
     pub(crate) fn feed(&self) -> Feed {
-        Feed { keys: self.state.keys.clone(), has_keys: true, access: Arc::clone(&self.state.access) }
+        Feed {
+            keys: self.state.keys.clone(),
+            has_keys: true,
+            access: Arc::clone(&self.state.access),
+            encoded: Arc::default(),
+        }
     }
 
     /// Returns a feed for the watches that are up to date. While a copy of the keys exists, each write copies a path of
     /// their tree. This feed has only the history, so it can stay alive at little cost.
     pub(crate) fn history_feed(&self) -> Feed {
-        Feed { keys: self.state.keys.only_history(), has_keys: false, access: Arc::clone(&self.state.access) }
+        Feed {
+            keys: self.state.keys.only_history(),
+            has_keys: false,
+            access: Arc::clone(&self.state.access),
+            encoded: Arc::default(),
+        }
     }
 }
 
@@ -87,11 +98,40 @@ pub(crate) struct Feed {
     pub(super) keys: Keys,
     has_keys: bool,
     access: Arc<Access>,
+    /// The newest results of [`remember`](Self::remember).
+    encoded: Arc<Mutex<Vec<(WatchQuery, Encoded)>>>,
+}
+
+/// The number of results that a feed remembers.
+const REMEMBERED: usize = 16;
+
+/// [`Events`] of whole revisions in the form that a client gets, so that all watches with the same query can share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Encoded {
+    pub(crate) bytes: Bytes,
+    /// The revision of the last event, if there is one.
+    pub(crate) last: Option<u64>,
+    /// The first revision that the read has not finished.
+    pub(crate) next: u64,
 }
 
 impl Feed {
     pub(crate) fn revision(&self) -> u64 {
         self.keys.revision()
+    }
+
+    /// Whether the feed has all changes after `revision`, and they are no more than `changes`.
+    pub(crate) fn has_at_most(&self, changes: usize, revision: u64) -> bool {
+        revision >= self.keys.history_start() && self.keys.count_changes_after(revision) <= changes
+    }
+
+    /// The estimated memory of the feed, in bytes.
+    pub(crate) fn memory(&self) -> u64 {
+        if self.has_keys {
+            self.keys.memory()
+        } else {
+            self.keys.history_bytes() + self.keys.compacted_bytes()
+        }
     }
 
     /// The oldest revision from which every watch can start.
@@ -102,6 +142,22 @@ impl Feed {
     /// The oldest revision that can be read.
     pub(crate) const fn oldest_revision(&self) -> u64 {
         self.keys.oldest_revision()
+    }
+
+    /// Keeps the events of a query for [`recall`](Self::recall), unless they are long.
+    pub(crate) fn remember(&self, query: &WatchQuery, events: &Encoded) {
+        if events.bytes.len() <= 2 * MAX_RECORD_BYTES {
+            let mut encoded = self.encoded.lock().unwrap_or_else(PoisonError::into_inner);
+            if encoded.len() == REMEMBERED {
+                encoded.remove(0);
+            }
+            encoded.push((query.clone(), events.clone()));
+        }
+    }
+
+    pub(crate) fn recall(&self, query: &WatchQuery) -> Option<Encoded> {
+        let encoded = self.encoded.lock().unwrap_or_else(PoisonError::into_inner);
+        encoded.iter().rev().find(|(known, _)| known == query).map(|(_, events)| events.clone())
     }
 
     /// Whether the user may read the watched keys.

@@ -4,6 +4,7 @@
 
 pub mod clock;
 pub(crate) mod lease_expiry;
+pub(crate) mod memory;
 pub(crate) mod notifier;
 pub mod retention;
 pub(crate) mod workers;

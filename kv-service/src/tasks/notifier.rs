@@ -11,8 +11,8 @@
 //! A waiting watch needs no history, and a woken watch continues at the change that has woken it. So a
 //! compaction cancels a watch only if the compaction passes one of its changes, or if the watch is behind.
 //!
-//! The notifier and the watches run on the workers, and read a [`Feed`]. The consensus thread only creates the feeds,
-//! and never takes the lock of the watches.
+//! The notifier and the watches run on the workers, and read a [`Feed`]. The consensus thread creates the feeds. With
+//! few cores, it also matches a few changes against a few watches, because that costs less than waking a worker.
 //!
 //! Invariant (paused): a watch registers and reads only while the notifier is [paused](Notifier::pause), with a feed
 //! that contains all changes that the notifier has processed.
@@ -42,6 +42,10 @@ const IDLE: Duration = Duration::from_secs(5);
 
 /// The pause before the next attempt to read the store, while the store loads a snapshot.
 const PAUSE: Duration = Duration::from_millis(10);
+
+/// The most changes and watches that the consensus thread matches itself.
+const FEW_CHANGES: usize = 32;
+const FEW_WATCHES: u64 = 1024;
 
 /// The registered watches of a node. Clones share the same data.
 #[derive(Clone, Debug, Default)]
@@ -203,12 +207,19 @@ impl Notifier {
     /// Matches changes against the watches until the time [`IDLE`] has passed without any watch. Returns `None`
     /// if the node has stopped.
     async fn notify_until_idle(&self, node: &NodeHandle<Store>, workers: &Workers) -> Option<()> {
-        let mut busy_at = Instant::now();
+        let (mut busy_at, mut processed) = (Instant::now(), None);
         loop {
             let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
             match node.read(Consistency::Serializable, copy).await {
                 Ok((feed, applied)) => {
-                    workers.run(self.clone().process(feed)).await?;
+                    let is_small = processed
+                        .replace(feed.revision())
+                        .is_some_and(|before| feed.has_at_most(FEW_CHANGES, before));
+                    if is_small && self.count() <= FEW_WATCHES && workers.shared_thread().is_some() {
+                        self.clone().process(feed).await;
+                    } else {
+                        workers.run(self.clone().process(feed)).await?;
+                    }
                     drop(timeout(IDLE, node.wait_applied(applied.next())).await);
                 }
                 Err(ReadError::Stopped) => return None,

@@ -10,20 +10,28 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kv_client::command::Command;
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::Term;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::clock::ClusterClock;
-use crate::store::{Stats, Store};
+use super::memory::{self, Memory};
+use crate::store::{Copies, KEY_BYTES, Stats, Store};
 
-/// The time between two measurements of the store.
+/// The longest and the shortest time between two measurements of the store.
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
+const LEAST_PAUSE: Duration = Duration::from_millis(5);
+
+/// No store grows faster. So the next measurement comes before the store can exceed its quota by much.
+const MOST_BYTES_PER_MICROSECOND: u64 = 500;
+
+/// From this size on, an idle store frees its compacted revisions without pauses.
+const MUCH_COMPACTED_BYTES: u64 = 16 << 20;
 
 /// The time between two compactions by number of revisions, as in etcd. With shorter pauses, a small number would abort
 /// the scans and watches of a busy store.
@@ -37,6 +45,9 @@ const MARK_EVERY: Duration = Duration::from_secs(1);
 /// Otherwise, one large deletion would cause a compaction that aborts all watches and scans. Keeping the
 /// values needs little extra memory, because they were in memory before the deletion too.
 const DELETED_STAY: Duration = Duration::from_secs(30);
+
+/// The same after a compaction at the deletion, which keeps the changes of its own revision for the watches.
+const COMPACTED_STAY: Duration = Duration::from_secs(10);
 
 /// The maximum size of the history while the disks are full, in bytes. Removing all history would
 /// cancel every watch that has not yet received the newest revision.
@@ -66,16 +77,37 @@ impl Limits {
     }
 }
 
-/// The estimated memory overhead of each key and each lease, in bytes.
-const KEY_BYTES: u64 = 100;
-
-/// Whether the store has reached its quota. All clones share the same value.
+/// The quota of the store, and whether the store has reached it. All clones share the same values.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Quota(Arc<AtomicBool>);
+pub(crate) struct Quota(Arc<(AtomicU64, AtomicBool)>);
 
 impl Quota {
+    pub(crate) fn new(bytes: u64) -> Self {
+        Self(Arc::new((bytes.into(), false.into())))
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.0.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn is_reached(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.0.1.load(Ordering::Relaxed)
+    }
+
+    /// Lets a store that fits into the memory keep accepting writes, although it is larger than the lowered default.
+    fn raise_for(&self, stats: &Stats, memory: Memory, copies: &Copies) {
+        // The leader removes the history before it refuses a write.
+        let resident =
+            memory::resident().map_or(memory.limit, |bytes| bytes.saturating_sub(stats.history_bytes));
+        if let Some(quota) = memory.raised_quota(self.bytes(), live_bytes(stats), resident) {
+            tracing::warn!(
+                quota,
+                "the store is larger than the default quota for this memory, so the quota has risen: give the node more \
+                 memory, or set --quota"
+            );
+            self.0.0.store(quota, Ordering::Relaxed);
+            copies.set_limit(memory::for_copies(quota, Some(memory)));
+        }
     }
 }
 
@@ -84,13 +116,14 @@ impl Quota {
 pub(crate) async fn run(
     limits: Limits,
     revisions: Option<u64>,
-    quota: Quota,
+    (quota, memory, copies): (Quota, Option<Memory>, Arc<Copies>),
     clock: ClusterClock,
     node: NodeHandle<Store>,
 ) {
     let mut history = History::default();
     let observed = node.observe();
-    let mut checked_at = Instant::now();
+    let (mut checked_at, mut raised_in, mut revision) = (Instant::now(), None, 0);
+    copies.set_limit(memory::for_copies(limits.quota, memory));
     loop {
         let stats = match node.read(Consistency::Serializable, Store::stats).await {
             Ok(stats) => stats,
@@ -101,42 +134,80 @@ pub(crate) async fn run(
                 continue;
             }
         };
-        let now = Instant::now();
-        history.measured(now, &stats);
-        let is_reached = history.reaches(limits.quota, &stats);
-        if quota.0.swap(is_reached, Ordering::Relaxed) != is_reached {
-            report(is_reached, limits.quota);
-        }
         let (leads, term, lacks_room) = {
             let seen = observed.borrow();
             (seen.own_term_committed, seen.term, seen.lacks_room)
         };
+        // Only the quota of the leader has an effect. A new leader can still be applying its log.
+        if let Some(memory) = memory.filter(|memory| memory.usual_quota.is_some())
+            && leads
+            && raised_in != Some(term)
+            && let Ok(Ok(stats)) = timeout(PAUSE, node.read(Consistency::Linearizable, Store::stats)).await
+        {
+            raised_in = Some(term);
+            quota.raise_for(&stats, memory, &copies);
+        }
+        let (now, limits) = (Instant::now(), Limits { quota: quota.bytes(), ..limits });
+        history.measured(now, &stats);
+        let is_reached = history.reaches(limits.quota, &stats);
+        if quota.0.1.swap(is_reached, Ordering::Relaxed) != is_reached {
+            report(is_reached, limits.quota);
+        }
+        let is_changing = std::mem::replace(&mut revision, stats.revision) != stats.revision;
+        let pause = if leads && !lacks_room { pause(limits.quota, &stats, is_changing) } else { PAUSE };
         let limits = if lacks_room { limits.on_full_disks(&stats) } else { limits };
         let by_count = revisions.and_then(|kept| history.surplus(kept, &stats, now));
         if leads {
-            let by_size = match history.shrinks_to(&limits, &stats) {
-                Some(bytes) => {
-                    let find = move |store: &Store| store.oldest_revision_within(bytes);
-                    node.read(Consistency::Serializable, find).await.ok()
-                }
-                None => None,
-            };
             // The store frees the memory of compacted revisions only while it applies entries. An
             // idle cluster has no new entries, so the leader proposes the last compaction again
             // until the memory is free.
             let repeated = (stats.compacted_bytes > 0 && !lacks_room).then_some(stats.oldest_revision);
             let by_age = history.expired(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
-            if let Some(revision) = by_size.max(by_age).max(by_count).max(repeated)
-                && let Err(error) = clock.propose(&node, term, &Command::Compact { revision }).await
-            {
-                tracing::debug!(revision, %error, "cannot remove old history yet; retrying");
-            }
+            compact(
+                &node,
+                &clock,
+                term,
+                history.shrinks_to(&limits, &stats),
+                by_age.max(by_count).max(repeated),
+            )
+            .await;
         }
         if leads && checked_at.elapsed() >= CHECK_SESSIONS_EVERY {
             checked_at = Instant::now();
             end_idle_sessions(&node, &clock, term).await;
         }
-        sleep(PAUSE).await;
+        sleep(pause).await;
+    }
+}
+
+/// Removes the history before `revision`, and as much more as is necessary to keep at most `bytes`.
+async fn compact(
+    node: &NodeHandle<Store>,
+    clock: &ClusterClock,
+    term: Term,
+    bytes: Option<u64>,
+    revision: Option<u64>,
+) {
+    let by_size = match bytes {
+        Some(bytes) => {
+            node.read(Consistency::Serializable, move |store| store.oldest_revision_within(bytes)).await.ok()
+        }
+        None => None,
+    };
+    if let Some(revision) = by_size.max(revision)
+        && let Err(error) = clock.propose(node, term, &Command::Compact { revision }).await
+    {
+        tracing::debug!(revision, %error, "cannot remove old history yet; retrying");
+    }
+}
+
+/// The time until the leader's next measurement.
+fn pause(quota: u64, stats: &Stats, is_changing: bool) -> Duration {
+    match is_changing {
+        true => Duration::from_micros(quota.saturating_sub(used_bytes(stats)) / MOST_BYTES_PER_MICROSECOND)
+            .clamp(LEAST_PAUSE, PAUSE),
+        false if stats.compacted_bytes >= MUCH_COMPACTED_BYTES => LEAST_PAUSE,
+        false => PAUSE,
     }
 }
 
@@ -179,7 +250,7 @@ struct History {
     /// The recorded measurements, in ascending order of their revisions.
     marks: VecDeque<Mark>,
     /// The samples of [`live_bytes`] that are no older than [`DELETED_STAY`].
-    live: VecDeque<(Instant, u64)>,
+    live: VecDeque<(Mark, u64)>,
     /// When the revisions were last counted.
     counted_at: Option<Instant>,
     /// The oldest revision at the last measurement, if the store was above its quota then.
@@ -195,8 +266,9 @@ struct Mark {
 impl History {
     fn measured(&mut self, now: Instant, stats: &Stats) {
         let Stats { revision, oldest_revision, .. } = *stats;
-        while self.live.pop_front_if(|(at, _)| *at + DELETED_STAY < now).is_some() {}
-        self.live.push_back((now, live_bytes(stats)));
+        let stay = |mark: &Mark| if mark.revision < oldest_revision { COMPACTED_STAY } else { DELETED_STAY };
+        while self.live.pop_front_if(|(mark, _)| mark.at + stay(mark) < now).is_some() {}
+        self.live.push_back((Mark { at: now, revision }, live_bytes(stats)));
         while self.marks.get(1).is_some_and(|mark| mark.revision <= oldest_revision) {
             self.marks.pop_front();
         }
@@ -301,6 +373,17 @@ mod tests {
             (Limits { history_bytes: 1 << 30, quota: 1 << 30, ..LIMITS }, stats(0, 1 << 25));
         let kept = History::default().shrinks_to(&limits.on_full_disks(&stats), &stats).unwrap();
         assert!((KEPT_ON_FULL_DISKS / 2..KEPT_ON_FULL_DISKS).contains(&kept), "{kept}");
+    }
+
+    #[test]
+    fn a_compaction_at_a_large_deletion_shortens_its_stay() {
+        let (mut history, start) = (History::default(), Instant::now());
+        history.measured(start, &stats(5000, 0));
+        let compacted = Stats { revision: 2, oldest_revision: 2, ..stats(0, 5050) };
+        for (after, expected) in [(COMPACTED_STAY, None), (COMPACTED_STAY + PAUSE, Some(750))] {
+            history.measured(start + after, &compacted);
+            assert_eq!(history.shrinks_to(&LIMITS, &compacted), expected, "{after:?}");
+        }
     }
 
     #[test]

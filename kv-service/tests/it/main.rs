@@ -32,6 +32,7 @@ mod lost_files;
 mod lost_quorum;
 mod members;
 mod members_refused;
+mod memory;
 mod metrics;
 mod operator;
 mod page;

@@ -9,6 +9,9 @@ use kv_client::input::arguments::{items, trim};
 use super::syntax::Kind;
 use super::table::{self, Flag};
 
+/// The start of the origin of a value that the operator has not given.
+pub(super) const DEFAULT_ORIGIN: &str = "etcd's default of";
+
 /// The flags of `kvd run` that can stand between those of etcd, and whether they take a value.
 pub(super) const OWN: [(&str, bool); 3] =
     [("backup-to", true), ("backup-retention", true), ("upgrade-trial", false)];
@@ -138,7 +141,7 @@ impl Given {
     pub(super) fn origin(&self, name: &str) -> String {
         self.values
             .get(name)
-            .map_or_else(|| format!("etcd's default of --{name}"), |value| value.origin.clone())
+            .map_or_else(|| format!("{DEFAULT_ORIGIN} --{name}"), |value| value.origin.clone())
     }
 
     /// Builds the error for a wrong value.

@@ -29,7 +29,7 @@ const VERSION: &str = "3.6.0";
 
 /// The settings that keep their variables `KV_…`, because no flag of etcd expresses them. The other
 /// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
-pub(super) const TUNING: [&str; 16] = [
+pub(super) const TUNING: [&str; 17] = [
     "backup-retention",
     "backup-to",
     "client-threads",
@@ -41,6 +41,7 @@ pub(super) const TUNING: [&str; 16] = [
     "log-retain",
     "log-segment",
     "max-clients",
+    "memory-limit",
     "request-memory",
     "request-timeout",
     "snapshot-bytes",

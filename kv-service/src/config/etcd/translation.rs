@@ -84,6 +84,11 @@ impl Translation {
         self.settings.get(setting).map(|(_, origin)| origin.as_str())
     }
 
+    /// Whether the setting has its value from a default of etcd.
+    pub(in crate::config) fn is_default(&self, setting: &str) -> bool {
+        self.origin(setting).is_some_and(|origin| origin.starts_with(super::given::DEFAULT_ORIGIN))
+    }
+
     pub(super) fn unset(&mut self, setting: &str) {
         self.settings.remove(setting);
     }
@@ -250,7 +255,11 @@ impl Translation {
             ..0 => i64::MAX.into(),
             bytes => bytes,
         };
-        self.set("quota", quota, given.origin("quota-backend-bytes"));
+        let origin = match given.number("quota-backend-bytes") {
+            Some(0) => format!("{} --quota-backend-bytes", super::given::DEFAULT_ORIGIN),
+            _ => given.origin("quota-backend-bytes"),
+        };
+        self.set("quota", quota, origin);
         // In etcd, only the quota limits the size of the history.
         self.set("history-size", quota, given.origin("quota-backend-bytes"));
         let Some(text) = given.text(RETENTION) else { return Ok(()) };

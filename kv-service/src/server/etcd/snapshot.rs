@@ -2,7 +2,9 @@
 //!
 //! Only the call `Snapshot` can send etcd's format. `GET /snapshot`, which `kvctl` uses, always sends ours.
 
-use std::io::{self, Write};
+mod sending;
+
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,13 +16,13 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::ETCD_VERSION;
-use crate::limits::MIN_BACKUP_PART_BYTES;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::{Answers, Outgoing, in_task, text};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::store::backup::{self, Contents, HASH_BYTES};
+use crate::store::backup::{Contents, HASH_BYTES};
+use sending::Sending;
 
 /// A backup that another thread writes in parts.
 struct Download {
@@ -37,6 +39,7 @@ impl Download {
         let permit = permit.map_err(|_all_taken| too_many())?;
         let store =
             api.service.copy_for_backup(api.user).await.map_err(|refusal| errors::refused(&refusal))?;
+        let held = store.hold();
         let has_etcd_format = prefers_etcd_format && store.allows_etcd_format();
         // The closure owns the permit, because its thread keeps running even if the client cancels the call.
         let measure = move || match has_etcd_format {
@@ -46,9 +49,10 @@ impl Download {
         let (contents, permit) = joined(spawn_blocking(measure).await).map_err(|error| failed(&error))?;
         let (sender, parts) = mpsc::channel(1);
         let length = contents.length();
+        let dir = api.service.parts().dir.clone();
         let write = move || {
             let _until_written = permit;
-            backup::write(&contents, Sending { part: Vec::new(), sender })
+            Sending::run(contents, held, &dir, sender)
         };
         let writing = spawn_blocking(write);
         Ok(Self { length, has_etcd_format, parts, writing })
@@ -121,34 +125,4 @@ pub(crate) async fn locked_out_users(api: &Api) -> Response<Outgoing> {
     let (access, matters) = (api.service.access(), api.service.parts().settings.etcd_snapshots);
     let names = if matters { access.users_without_bcrypt() } else { Vec::new() };
     Encoding::Json.whole(serde_json::json!(names).to_string().into())
-}
-
-/// Collects bytes, and sends them in parts.
-struct Sending {
-    part: Vec<u8>,
-    sender: mpsc::Sender<Vec<u8>>,
-}
-
-impl Sending {
-    fn send(&mut self) -> io::Result<()> {
-        let part = std::mem::take(&mut self.part);
-        // The receiver is gone if the client has cancelled the call.
-        self.sender.blocking_send(part).map_err(|_gone| io::ErrorKind::BrokenPipe.into())
-    }
-}
-
-impl Write for Sending {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // A long value takes several parts, because clients limit the length of a message.
-        let bytes = &bytes[..bytes.len().min(MIN_BACKUP_PART_BYTES)];
-        self.part.extend_from_slice(bytes);
-        if self.part.len() >= MIN_BACKUP_PART_BYTES {
-            self.send()?;
-        }
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        if self.part.is_empty() { Ok(()) } else { self.send() }
-    }
 }

@@ -31,7 +31,7 @@ use crate::limits::{
 };
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
-use crate::server::rpc::responses::Answers;
+use crate::server::rpc::responses::{Answers, unless_too_large};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Work};
@@ -151,14 +151,14 @@ impl Stream {
 
     /// Reads the next changes of each watch. Returns `None` if the node has no state to read.
     async fn read(&mut self, batch: &mut [Watcher]) -> Option<Vec<Found>> {
-        let (Api { service, client, user, .. }, backpressure) = (&*self.api, self.answers.backpressure());
+        let (Api { service, client, user, .. }, answers) = (&*self.api, &self.answers);
         let _permit = service.permit(client, Work::Watch).await;
         if batch.len() == MAX_WATCH_READS_PER_TURN {
             yield_now().await;
         }
         let mut read = |batch: &mut [Watcher], feed: &Feed| {
             self.revision = self.revision.max(feed.revision());
-            batch.iter_mut().map(|watcher| watcher.read(feed, *user, backpressure)).collect()
+            batch.iter_mut().map(|watcher| watcher.read(feed, *user, answers)).collect()
         };
         if let Some(feed) = &*service.watches().pause().await
             && batch.iter().all(|watcher| watcher.can_read(feed))
@@ -203,16 +203,22 @@ impl Stream {
         };
         match found {
             Found::Changes(records) => {
-                let mut events = events(&records)?;
-                events.truncate(events.partition_point(|event| events::revision(event) < watcher.position()));
+                let events = events::before(&records, watcher.position())?;
                 if let Some(last) = events.last() {
                     watcher.has_sent(events::revision(last));
                     self.answers.send(&WatchResponse { events, ..response });
                 }
             }
+            Found::Encoded(_, None) => {}
+            Found::Encoded(events, Some(last)) => {
+                watcher.has_sent(last);
+                self.answers.send_with(&response, &events);
+            }
             Found::Blocked(bytes) => self.needed_bytes = self.needed_bytes.max(bytes),
             Found::Long(long) => {
-                if long.send(&self.api, &self.answers, response, watcher.accepts_fragments).await? {
+                let copy = self.api.service.parts().shared.activity.copies.hold(long.feed.memory());
+                let fragments = watcher.accepts_fragments;
+                if unless_too_large(copy, long.send(&self.api, &self.answers, response, fragments)).await? {
                     watcher.has_sent(watcher.position() - 1);
                 }
             }

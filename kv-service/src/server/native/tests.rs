@@ -183,7 +183,6 @@ impl Node {
             profile: Default::default(),
             advertised: Default::default(),
             request_timeout: Duration::from_secs(10),
-            quota: 1 << 30,
             shared_settings: BTreeMap::new(),
             election_timeout: Duration::from_millis(500),
             stopping: stop.clone(),

@@ -14,11 +14,15 @@ use prost::Message;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::framing::Encoding;
+use super::framing::{Encoding, PREFIX_BYTES, prefix};
 use super::status::{Code, Status, add_result};
 use crate::limits::{MAX_UNREAD_BYTES, UNREAD_ANSWER_TIMEOUT};
 use crate::service::{Backpressure, Share};
+use crate::store::Held;
 use crate::tasks::workers::Workers;
+
+/// The time between two checks of the memory that a copy of the store keeps.
+pub(crate) const COPY_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 
 /// The body of a response.
 pub(crate) enum Outgoing {
@@ -87,6 +91,23 @@ pub(crate) fn in_task<F: Future<Output = Result<(), Status>> + Send + 'static>(
     async move { task.await.unwrap_or_else(|| Err(super::errors::stopped())) }
 }
 
+/// Runs a handler that answers from a copy of the store, and ends it if that copy keeps too much memory.
+pub(crate) async fn unless_too_large<T>(
+    copy: Held,
+    handler: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let mut handler = std::pin::pin!(handler);
+    while !copy.is_too_large() {
+        if let Ok(result) = timeout(COPY_CHECK_INTERVAL, &mut handler).await {
+            return result;
+        }
+    }
+    Err(Status::new(
+        Code::Unavailable,
+        "the keys have changed too much while the client was reading the answer: read faster",
+    ))
+}
+
 impl Answers {
     pub(crate) fn new(encoding: Encoding, backpressure: Backpressure) -> Self {
         Self(Arc::new(Buffer { encoding, backpressure, state: Mutex::default() }))
@@ -111,6 +132,17 @@ impl Answers {
                 Encoding::Json.write(message, out);
                 out.extend_from_slice(b"}\n");
             }
+        });
+    }
+
+    /// Adds a gRPC message that consists of `head` and of further, encoded fields.
+    pub(crate) fn send_with(&self, head: &impl Message, fields: &[u8]) {
+        self.add(|State { bytes, .. }| {
+            let length = head.encoded_len() + fields.len();
+            bytes.reserve(PREFIX_BYTES + length);
+            bytes.extend_from_slice(&prefix(length));
+            head.encode_raw(bytes);
+            bytes.extend_from_slice(fields);
         });
     }
 

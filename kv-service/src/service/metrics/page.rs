@@ -172,6 +172,9 @@ impl Page {
         to.gauge("kv_store_keys", "The number of keys", store.keys)?;
         to.gauge("kv_store_bytes", "The size of all keys and values", store.bytes)?;
         to.gauge("kv_store_history_bytes", "The memory of earlier versions", store.history_bytes)?;
+        let help =
+            "An upper bound of the old versions that only snapshots, backups and long reads keep in memory";
+        to.gauge("kv_store_copies_bytes", help, self.activity.copies.kept())?;
         to.gauge("kv_store_quota_bytes", "The maximum size of all keys and values", store.quota)?;
         let help = "The part of the quota that keys and leases use";
         to.gauge("kv_store_quota_used_bytes", help, store.quota_used)?;

@@ -294,18 +294,19 @@ impl History {
     }
 
     /// Removes at most `most` compacted changes from memory, and passes each of them to `released`.
-    pub(super) fn release(&mut self, most: usize, mut released: impl FnMut(Change)) {
+    pub(super) fn release(&mut self, most: usize, mut released: impl FnMut(Change)) -> u64 {
         let positions = (self.changes.start()..self.end_of(self.oldest)).take(most);
         // The versions are rarely in the processor's cache. Summing their sizes in a separate pass
         // lets the processor overlap the cache misses.
-        self.released +=
-            positions.clone().filter_map(|position| self.get(position)).map(Change::bytes).sum::<u64>();
+        let bytes = positions.clone().filter_map(|position| self.get(position)).map(Change::bytes).sum();
+        self.released += bytes;
         for change in positions.filter_map(|_| self.changes.pop()) {
             while self.ends.start() < change.new.revision() {
                 self.ends.pop();
             }
             released(change);
         }
+        bytes
     }
 
     fn get(&self, position: u64) -> Option<&Change> {

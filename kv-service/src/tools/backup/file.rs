@@ -9,8 +9,10 @@ use kv_client::escape::printable;
 
 use super::continuous::Unused;
 use super::{BackupError, etcd, folder};
+use crate::config::Settings;
 use crate::store::backup::{self, ReadError};
 use crate::store::{SNAPSHOT_FORMAT, Store};
+use crate::tasks::{memory, retention};
 
 /// A complete backup that was read into memory.
 #[derive(Debug)]
@@ -111,6 +113,14 @@ impl fmt::Display for Backup {
         writeln!(f, "{}: the {kind} is intact\n", printable(&self.path.to_string_lossy()))?;
         writeln!(f, "  keys       {}", stats.keys)?;
         writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
+        let (used, mebibytes) = (retention::used_bytes(&stats), |bytes: u64| bytes.div_ceil(1 << 20));
+        let needed = memory::needed(used, Settings::default().request_memory.bytes());
+        writeln!(
+            f,
+            "  memory     {} MiB of the quota; a node needs {} MiB",
+            mebibytes(used),
+            mebibytes(needed)
+        )?;
         writeln!(f, "  revisions  {} to {}", stats.oldest_revision, stats.revision)?;
         writeln!(f, "  leases     {}", stats.leases)?;
         match self.is_of_etcd {

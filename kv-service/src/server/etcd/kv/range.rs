@@ -25,7 +25,7 @@ use crate::limits::MAX_RANGE_KEYS_PER_TURN;
 use crate::server::rpc::call::{Call, Served, unexpected, until};
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, prefix};
-use crate::server::rpc::responses::{Answers, Outgoing, in_task};
+use crate::server::rpc::responses::{Answers, Outgoing, in_task, unless_too_large};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Use, Work};
@@ -174,6 +174,14 @@ impl Long {
 
     /// Sends a message for each page, and then one with the head.
     async fn send_chunks(self: Box<Self>, answers: Answers) -> Result<(), Status> {
+        unless_too_large(self.store.hold(), self.send_pages(answers)).await
+    }
+
+    async fn send(self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
+        unless_too_large(self.store.hold(), self.send_whole(encoding, answers)).await
+    }
+
+    async fn send_pages(self: Box<Self>, answers: Answers) -> Result<(), Status> {
         answers.ready_or_stalled(0).await?;
         let permit = self.api.service.permit(&self.api.client, Work::LongRead).await;
         let prepare = move || {
@@ -191,7 +199,7 @@ impl Long {
         Ok(())
     }
 
-    async fn send(mut self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
+    async fn send_whole(mut self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
         answers.ready_or_stalled(0).await?;
         let permit = self.api.service.permit(&self.api.client, Work::LongRead).await;
         let measure = move || {

@@ -9,13 +9,15 @@ use kv_client::etcd::etcdserverpb::WatchCreateRequest;
 use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
 use kv_client::protocol::WatchQuery;
 
-use super::DENIED;
 use super::long_revision::LongRevision;
+use super::{DENIED, events};
 use crate::limits::WATCH_COST_BYTES;
 use crate::server::etcd::kv;
+use crate::server::rpc::framing::Encoding;
+use crate::server::rpc::responses::Answers;
 use crate::server::rpc::{Api, errors};
 use crate::service::{Backpressure, Share, Use};
-use crate::store::{Events, Feed};
+use crate::store::{Encoded, Events, Feed};
 use crate::tasks::notifier::{Inbox, Registration};
 
 /// The cancel reason for a watch whose user must log in again. Clients of etcd log in again when
@@ -46,6 +48,8 @@ pub(super) enum Found {
     /// Encoded changes. Those before the new position of the watch form whole revisions. The watch reads the
     /// others again.
     Changes(Bytes),
+    /// The same for a gRPC stream: the encoded events, and the revision of the last one.
+    Encoded(Bytes, Option<u64>),
     /// The client must first have memory for this many bytes.
     Blocked(usize),
     /// The next revision is too long for one read.
@@ -118,13 +122,14 @@ impl Watcher {
 
     /// Reads the next changes, and waits for those after them. The notifier must be paused, so that it
     /// passes no change between the two steps.
-    pub(super) fn read(&mut self, feed: &Feed, user: UserId, backpressure: &Backpressure) -> Found {
-        let found = self.advance(feed, user, backpressure);
+    pub(super) fn read(&mut self, feed: &Feed, user: UserId, answers: &Answers) -> Found {
+        let found = self.advance(feed, user, answers);
         self.wait();
         found
     }
 
-    fn advance(&mut self, feed: &Feed, user: UserId, backpressure: &Backpressure) -> Found {
+    fn advance(&mut self, feed: &Feed, user: UserId, answers: &Answers) -> Found {
+        let backpressure = answers.backpressure();
         if let Err(error) = feed.may_watch(user, &self.query) {
             return Found::Denied(error);
         }
@@ -132,6 +137,11 @@ impl Watcher {
             return Found::Blocked(0);
         }
         self.query.revision = self.registration.skip_quiet(self.query.revision);
+        // The events of the compacted revision differ from those that other watches get.
+        let shares = answers.encoding() == Encoding::Grpc && self.compacted < self.query.revision;
+        if let Some(encoded) = shares.then(|| feed.recall(&self.query)).flatten() {
+            return self.take(&encoded, backpressure);
+        }
         let Some(Events { records, next, visited }) = feed.events(&self.query, 0, self.compacted) else {
             return Found::Compacted { oldest: feed.oldest_watchable() };
         };
@@ -144,8 +154,22 @@ impl Watcher {
         if !backpressure.admits(records.len()) {
             return Found::Blocked(records.len());
         }
+        let records = backpressure.count(records);
+        if let Some(Ok(encoded)) = shares.then(|| events::encode(&records, next)) {
+            drop(records);
+            feed.remember(&self.query, &encoded);
+            return self.take(&encoded, backpressure);
+        }
         self.query.revision = next;
-        Found::Changes(backpressure.count(records))
+        Found::Changes(records)
+    }
+
+    fn take(&mut self, encoded: &Encoded, backpressure: &Backpressure) -> Found {
+        if !backpressure.admits(encoded.bytes.len()) {
+            return Found::Blocked(encoded.bytes.len());
+        }
+        self.query.revision = encoded.next;
+        Found::Encoded(backpressure.count(encoded.bytes.to_vec()), encoded.last)
     }
 
     /// Records that the watch has sent the changes of `revision`.

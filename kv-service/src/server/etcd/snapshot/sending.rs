@@ -1,0 +1,148 @@
+//! Passes a backup to its client in parts.
+//!
+//! A slow client keeps a copy of the store alive. If that copy needs too much memory, the rest of the backup goes to a
+//! *spool*, a file without a name in the data folder. The copy then ends, and the client continues at its own speed.
+
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::mem;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use raft_core::fs::{File as _, Fs, StdFs};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::Sender;
+use tokio::time::timeout;
+
+use crate::limits::MIN_BACKUP_PART_BYTES;
+use crate::server::rpc::responses::COPY_CHECK_INTERVAL;
+use crate::store::Held;
+use crate::store::backup::{self, Contents};
+
+/// A spool leaves this many times the length of the backup free on the disk, for the next snapshot and the log.
+const SPARE_LENGTHS: u64 = 3;
+
+/// The spool is synced after this many bytes, so that it neither delays the log nor fills the page cache.
+const SYNCED_BYTES: u64 = 4 << 20;
+
+/// Without space for a spool, a copy that is too large ends if its client takes no part for this long.
+const STALLED: Duration = Duration::from_secs(5);
+
+pub(super) struct Sending<'a> {
+    part: Vec<u8>,
+    sender: Sender<Vec<u8>>,
+    copy: Held,
+    dir: &'a Path,
+    length: u64,
+    spool: Option<Spool>,
+}
+
+struct Spool {
+    file: File,
+    /// The lengths of the parts from `sent` to `written`.
+    parts: VecDeque<usize>,
+    sent: u64,
+    written: u64,
+}
+
+fn cancelled<E>(_receiver_is_gone: E) -> io::Error {
+    io::ErrorKind::BrokenPipe.into()
+}
+
+impl<'a> Sending<'a> {
+    /// Blocks until the client has taken all parts.
+    pub(super) fn run(
+        contents: Contents,
+        copy: Held,
+        dir: &'a Path,
+        sender: Sender<Vec<u8>>,
+    ) -> io::Result<()> {
+        let mut sending =
+            Self { part: Vec::new(), sender, copy, dir, length: contents.length(), spool: None };
+        backup::write(&contents, &mut sending)?;
+        let Self { sender, copy, mut spool, .. } = sending;
+        drop((contents, copy));
+        while let Some(part) = spool.as_mut().and_then(Spool::pop) {
+            sender.blocking_send(part?).map_err(cancelled)?;
+        }
+        Ok(())
+    }
+
+    fn send(&mut self) -> io::Result<()> {
+        let (part, began) = (mem::take(&mut self.part), Instant::now());
+        loop {
+            if self.spool.is_none() && self.copy.is_large() {
+                self.spool = Spool::create(self.dir, self.length).inspect(|_| self.copy.start_writing());
+            }
+            if let Some(spool) = &mut self.spool {
+                spool.push(&part)?;
+                if let Ok(place) = self.sender.try_reserve()
+                    && let Some(part) = spool.pop()
+                {
+                    place.send(part?);
+                }
+                return if self.sender.is_closed() { Err(cancelled(())) } else { Ok(()) };
+            }
+            if let Ok(place) = Handle::current()
+                .block_on(async { timeout(COPY_CHECK_INTERVAL, self.sender.reserve()).await })
+            {
+                return place.map(|place| place.send(part)).map_err(cancelled);
+            }
+            if began.elapsed() >= STALLED && self.copy.is_too_large() {
+                return Err(io::Error::other(
+                    "the client does not read it, and the node lacks the space to keep it",
+                ));
+            }
+        }
+    }
+}
+
+impl Spool {
+    /// Returns `None` if the disk has no space for it.
+    fn create(dir: &Path, length: u64) -> Option<Self> {
+        StdFs.available(dir).ok().filter(|free| *free / (1 + SPARE_LENGTHS) >= length)?;
+        let path = dir.join(format!("backup-{:016x}.tmp", rand::random::<u64>()));
+        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path).ok()?;
+        fs::remove_file(path).ok()?;
+        tracing::info!(
+            bytes = length,
+            "a backup is read more slowly than the keys change, so its rest waits on the disk"
+        );
+        Some(Self { file, parts: VecDeque::new(), sent: 0, written: 0 })
+    }
+
+    fn push(&mut self, part: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(part, self.written)?;
+        self.parts.push_back(part.len());
+        self.written += part.len() as u64;
+        if self.written % SYNCED_BYTES < part.len() as u64 {
+            self.file.sync_data().and_then(|()| self.file.drop_cache())?;
+        }
+        Ok(())
+    }
+
+    fn pop(&mut self) -> Option<io::Result<Vec<u8>>> {
+        let mut part = vec![0; self.parts.pop_front()?];
+        let read = self.file.read_exact_at(&mut part, self.sent);
+        self.sent += part.len() as u64;
+        Some(read.map(|()| part))
+    }
+}
+
+impl Write for Sending<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // A long value takes several parts, because clients limit the length of a message.
+        let bytes = &bytes[..bytes.len().min(MIN_BACKUP_PART_BYTES)];
+        self.part.extend_from_slice(bytes);
+        if self.part.len() >= MIN_BACKUP_PART_BYTES {
+            self.send()?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.part.is_empty() { Ok(()) } else { self.send() }
+    }
+}

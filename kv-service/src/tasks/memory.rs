@@ -1,0 +1,145 @@
+//! Relates the memory of a node to its quota, and returns freed memory to the system.
+
+use std::convert::Infallible;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::store::Copies;
+
+const MIB: u64 = 1 << 20;
+
+/// The memory of the program, of its buffers for the log and the peers, and the part of the budget of clients that
+/// `--request-memory` does not contain.
+const FIXED_BYTES: u64 = 144 * MIB;
+
+/// The lowest limits of the copies of the store, and of a lowered quota.
+const LEAST_BYTES: u64 = 16 * MIB;
+
+/// The time without freed data after which the allocator returns its free memory.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// The memory that a node needs for this quota. The allocator rounds each value up by at most a quarter, and copies of
+/// the store can keep a quarter of the quota.
+pub(crate) const fn needed(quota: u64, request_memory: u64) -> u64 {
+    (quota / 5).saturating_mul(8).saturating_add(request_memory).saturating_add(FIXED_BYTES)
+}
+
+/// The memory of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Memory {
+    pub(crate) limit: u64,
+    pub(crate) request_memory: u64,
+    /// The default of the quota, if the limit has lowered it.
+    pub(crate) usual_quota: Option<u64>,
+}
+
+impl Memory {
+    /// The largest quota that fits, in whole MiB.
+    pub(crate) fn quota(self) -> u64 {
+        (self.for_data() / 8 * 5 / MIB * MIB).max(LEAST_BYTES)
+    }
+
+    const fn for_data(self) -> u64 {
+        self.limit.saturating_sub(self.request_memory).saturating_sub(FIXED_BYTES)
+    }
+
+    /// Returns a quota for a store that is larger than the lowered one, because it comes from a time or a member with
+    /// another limit. The store gets half of the memory that is free. `resident` is the memory of the process.
+    pub(crate) fn raised_quota(self, quota: u64, live: u64, resident: u64) -> Option<u64> {
+        // The writes that are under way can take a full store this far beyond its quota.
+        const EXCESS_BYTES: u64 = 40 * MIB;
+        let free = self.limit.saturating_sub(resident + self.request_memory + FIXED_BYTES / 2);
+        let raised = (live + free / 2).min(self.usual_quota?);
+        (live > quota + EXCESS_BYTES && raised > live).then_some(raised)
+    }
+}
+
+/// The bytes that copies of the store may keep: a quarter of the quota, or what the limit leaves.
+pub(crate) fn for_copies(quota: u64, memory: Option<Memory>) -> u64 {
+    let left = memory.filter(|memory| memory.usual_quota.is_some());
+    let left = left.map_or(u64::MAX, |memory| (memory.for_data() / 5 * 4).saturating_sub(quota));
+    (quota / 4).min(left).max(LEAST_BYTES)
+}
+
+/// Returns the lowest limit of the cgroups of this process and of the machine. `root` has the folders `proc` and `sys`.
+pub(crate) fn system_limit(root: &Path) -> Option<u64> {
+    let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
+    let mut limits: Vec<u64> = Vec::new();
+    for line in read("proc/self/cgroup".as_ref()).lines() {
+        let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("sys/fs/cgroup", "memory.max", group),
+            [_, kinds, group] if kinds.split(',').any(|kind| kind == "memory") => {
+                ("sys/fs/cgroup/memory", "memory.limit_in_bytes", group)
+            }
+            _ => continue,
+        };
+        // A container can see only its own group, as the root of the mount.
+        let files = Path::new(group.trim_start_matches('/'))
+            .ancestors()
+            .map(|group| Path::new(mount).join(group).join(file));
+        limits.extend(files.filter_map(|file| read(&file).trim().parse::<u64>().ok()));
+    }
+    // Equal machines report slightly different sizes, and their quotas should be equal.
+    let machine = kibibytes(&read("proc/meminfo".as_ref()), "MemTotal:").filter(|bytes| *bytes >= MIB);
+    limits.extend(machine.map(|bytes| bytes - bytes % (1 << (bytes.ilog2() - 4))));
+    limits.into_iter().min()
+}
+
+/// The memory of this process that the system cannot reclaim, or `None` if the system does not report it.
+pub(crate) fn resident() -> Option<u64> {
+    kibibytes(&fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
+}
+
+fn kibibytes(text: &str, name: &str) -> Option<u64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
+    line.split_whitespace().next()?.parse::<u64>().ok().map(|count| count << 10)
+}
+
+/// Makes the allocator return its free memory whenever the store has stopped freeing data. By itself, it does that only
+/// during later allocations. The consensus thread runs this task, because its heap has the keys.
+pub(crate) async fn return_freed(copies: &Copies) -> Infallible {
+    let mut before = copies.freed();
+    loop {
+        sleep(QUIET).await;
+        if std::mem::replace(&mut before, copies.freed()) + MIB > before {
+            // The system calls for much memory take long, so another thread makes them first.
+            drop(spawn_blocking(|| mimalloc::collect(true)).await);
+            mimalloc::collect(false);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_all_groups_and_of_the_machine_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: &str, text: &str| {
+            fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
+            fs::write(root.path().join(path), text).unwrap();
+            system_limit(root.path()).map(|bytes| bytes / MIB)
+        };
+        assert_eq!(write("proc/self/cgroup", "0::/pods/one\n4:cpu,memory:/hidden\n"), None);
+        assert_eq!(write("proc/meminfo", "MemTotal:  8140000 kB\nMemFree: 1 kB\n"), Some(7936));
+        assert_eq!(write("sys/fs/cgroup/pods/one/memory.max", "max\n"), Some(7936));
+        assert_eq!(write("sys/fs/cgroup/pods/memory.max", "1073741824\n"), Some(1024));
+        assert_eq!(write("sys/fs/cgroup/memory/memory.limit_in_bytes", "536870912\n"), Some(512));
+    }
+
+    #[test]
+    fn a_lowered_quota_fits_and_rises_only_for_a_larger_store_with_free_memory() {
+        let memory = Memory { limit: 512 * MIB, request_memory: 32 * MIB, usual_quota: Some(8 << 30) };
+        let quota = memory.quota();
+        assert!(needed(quota, 32 * MIB) <= 512 * MIB && needed(quota + MIB, 32 * MIB) > 512 * MIB);
+        assert_eq!(memory.raised_quota(quota, quota + MIB, 280 * MIB), None);
+        assert_eq!(memory.raised_quota(quota, 300 * MIB, 348 * MIB), Some(330 * MIB));
+        assert_eq!(memory.raised_quota(quota, 400 * MIB, 450 * MIB), None);
+        assert_eq!(Memory { usual_quota: None, ..memory }.raised_quota(quota, 300 * MIB, 348 * MIB), None);
+    }
+}
