@@ -40,10 +40,9 @@ pub(super) fn fit(
     let warning = (needed > limit).then(|| {
         format!(
             "a full store needs {} MiB of memory with this --quota and --request-memory, but the node has {} MiB, so the \
-             system can kill it: give it more memory, or set a --quota of at most {}MiB",
+             system can kill it: give it more memory, or lower these settings",
             needed >> 20,
-            limit >> 20,
-            memory.quota() >> 20
+            limit >> 20
         )
     });
     Fitted { lowered, warning }

@@ -56,6 +56,7 @@ pub use sources::Invocation;
 
 use crate::limits::MAX_REQUEST_FRAME_BYTES;
 use crate::service::RequestLimits;
+use crate::tasks::memory::needed;
 use crate::tasks::retention::Limits;
 
 /// The checked options of a node.
@@ -135,8 +136,12 @@ impl Config {
             ),
         ];
         let retention = extra.archive(&self.dir).map(|archive| ("backup-retention", time(archive.retention)));
-        let memory = extra.memory.filter(|memory| memory.usual_quota.is_some());
-        let memory = memory.map(|memory| ("memory-limit", format!("{} B", memory.limit)));
+        // Machines of different sizes are no problem while each one has enough memory.
+        let memory = extra.memory.map(|memory| {
+            let is_enough = memory.usual_quota.is_none()
+                && needed(self.limits.quota, memory.request_memory) <= memory.limit;
+            ("memory-limit", if is_enough { "enough".to_owned() } else { format!("{} B", memory.limit) })
+        });
         settings
             .into_iter()
             .chain(retention)

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Service, Shared};
 use crate::store::{Alarm, AlarmKind, ExtraCommand, VERSION_3};
-use crate::tasks::retention::{self, Limits, PAUSE};
+use crate::tasks::retention::{self, Fitting, Limits, PAUSE};
 
 /// A lack of room that no replicated alarm reports yet.
 #[derive(Debug, Default)]
@@ -28,12 +28,13 @@ pub(super) struct Unreported {
 impl Service {
     /// Keeps the store within its limits, and reports a lack of room. Returns when the node has stopped.
     pub(crate) async fn run_retention(&self, limits: Limits) {
-        let Shared { quota, clock, activity, .. } = self.parts.shared.clone();
+        let Shared { quota, clock, activity, alarms, .. } = self.parts.shared.clone();
         let revisions = self.parts.settings.history_revisions;
-        let memory = (quota, self.parts.settings.memory, Arc::clone(&activity.copies));
+        let fitting =
+            Fitting { memory: self.parts.settings.memory, copies: Arc::clone(&activity.copies), alarms };
         tokio::select! {
             biased;
-            () = retention::run(limits, revisions, memory, clock, self.parts.node.clone()) => {}
+            () = retention::run(limits, revisions, (quota, fitting), clock, self.parts.node.clone()) => {}
             () = self.follow_room() => {}
         }
     }

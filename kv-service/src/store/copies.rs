@@ -1,7 +1,7 @@
 //! Counts the memory that long-lived copies of the store keep.
 //!
-//! A copy shares all memory with the store until the store frees old versions of keys. So a copy keeps at most the bytes
-//! that the store has freed since, and at most its own size. The owners of copies keep the sum within a limit:
+//! A copy shares all memory with the store until the store frees old versions of keys. So a copy keeps at most the freed
+//! versions that are as old as the newest copy, and at most its own size. The owners of copies keep the sum within a limit:
 //!
 //! | copy | from half of the limit | from the limit |
 //! |---|---|---|
@@ -9,7 +9,7 @@
 //! | backup | moves to a file | the same, until the file is complete |
 //! | long range or event | | the call ends |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -22,8 +22,12 @@ const SLOW_BYTES_PER_SECOND: u64 = 16 << 20;
 pub(crate) struct Copies {
     /// The bytes that the store has freed since the start of the node.
     freed: AtomicU64,
+    /// The part of them that a copy may have had.
+    left: AtomicU64,
+    /// The revision of the newest copy, or 0.
+    revision: AtomicU64,
     limit: AtomicU64,
-    /// The value of `freed` from which on the store applies slowly.
+    /// The value of `left` from which on the store applies slowly.
     slow_from: AtomicU64,
     state: Mutex<State>,
 }
@@ -31,13 +35,15 @@ pub(crate) struct Copies {
 #[derive(Debug, Default)]
 struct State {
     last_id: u64,
-    /// The sizes of all copies, and of those that a disk is writing.
-    all: BTreeMap<Key, u64>,
+    all: BTreeSet<Key>,
+    /// The revision and the id of each copy.
+    revisions: BTreeSet<(u64, u64)>,
+    /// The sizes of the copies that a disk is writing.
     writing: BTreeMap<Key, u64>,
     sum: u64,
 }
 
-/// The value of `freed` when a copy was made, and an id.
+/// The value of `left` when a copy was made, and an id.
 type Key = (u64, u64);
 
 /// Counts a copy until it is dropped.
@@ -45,12 +51,20 @@ type Key = (u64, u64);
 pub(crate) struct Held {
     copies: Arc<Copies>,
     key: Key,
+    revision: u64,
     bytes: u64,
 }
 
 impl Default for Copies {
     fn default() -> Self {
-        Self { freed: 0.into(), limit: u64::MAX.into(), slow_from: u64::MAX.into(), state: Mutex::default() }
+        Self {
+            freed: 0.into(),
+            left: 0.into(),
+            revision: 0.into(),
+            limit: u64::MAX.into(),
+            slow_from: u64::MAX.into(),
+            state: Mutex::default(),
+        }
     }
 }
 
@@ -64,8 +78,19 @@ impl Copies {
         self.limit.store(bytes, Relaxed);
     }
 
-    pub(super) fn add_freed(&self, bytes: u64) {
-        self.freed.fetch_add(bytes, Relaxed);
+    /// No copy has a version from after this revision.
+    pub(super) fn revision(&self) -> u64 {
+        self.revision.load(Relaxed)
+    }
+
+    /// Records freed bytes, and the part of them that is not newer than [`revision`](Self::revision).
+    pub(super) fn add_freed(&self, (all, old): (u64, u64)) {
+        self.freed.fetch_add(all, Relaxed);
+        self.left.fetch_add(old, Relaxed);
+    }
+
+    fn left(&self) -> u64 {
+        self.left.load(Relaxed)
     }
 
     pub(crate) fn freed(&self) -> u64 {
@@ -73,22 +98,24 @@ impl Copies {
     }
 
     /// Counts a new copy of this size.
-    pub(crate) fn hold(self: &Arc<Self>, bytes: u64) -> Held {
+    pub(super) fn hold(self: &Arc<Self>, revision: u64, bytes: u64) -> Held {
         let mut state = self.state();
         (state.last_id, state.sum) = (state.last_id + 1, state.sum + bytes);
-        let key = (self.freed(), state.last_id);
-        state.all.insert(key, bytes);
-        Held { copies: Arc::clone(self), key, bytes }
+        let key = (self.left(), state.last_id);
+        state.all.insert(key);
+        state.revisions.insert((revision, key.1));
+        self.update(&state);
+        Held { copies: Arc::clone(self), key, revision, bytes }
     }
 
     /// An upper bound of the bytes that only copies keep.
     pub(crate) fn kept(&self) -> u64 {
         let state = self.state();
-        state.all.keys().next().map_or(0, |(oldest, _)| (self.freed() - oldest).min(state.sum))
+        state.all.first().map_or(0, |(oldest, _)| (self.left() - oldest).min(state.sum))
     }
 
     pub(super) fn is_slow(&self) -> bool {
-        self.freed() >= self.slow_from.load(Relaxed)
+        self.left() >= self.slow_from.load(Relaxed)
     }
 
     /// The pause before the store applies an entry of this length, while it [is slow](Self::is_slow).
@@ -99,15 +126,20 @@ impl Copies {
     fn update(&self, state: &State) {
         let limit = self.limit.load(Relaxed);
         let oldest = state.writing.iter().find(|(_, bytes)| **bytes > limit);
-        self.slow_from.store(oldest.map_or(u64::MAX, |((freed, _), _)| freed.saturating_add(limit)), Relaxed);
+        self.slow_from.store(oldest.map_or(u64::MAX, |((left, _), _)| left.saturating_add(limit)), Relaxed);
+        self.revision.store(state.revisions.last().map_or(0, |(revision, _)| *revision), Relaxed);
     }
 }
 
 impl Held {
-    /// Records that only the speed of the disk decides how long the copy lives. So the store can wait for it.
-    pub(crate) fn start_writing(&self) {
+    /// Records whether only the speed of the disk decides how long the copy lives. The store can then wait for it.
+    pub(crate) fn set_writing(&self, is_writing: bool) {
         let mut state = self.copies.state();
-        state.writing.insert(self.key, self.bytes);
+        _ = if is_writing {
+            state.writing.insert(self.key, self.bytes)
+        } else {
+            state.writing.remove(&self.key)
+        };
         self.copies.update(&state);
     }
 
@@ -122,7 +154,7 @@ impl Held {
     }
 
     fn exceeds(&self, bytes: u64) -> bool {
-        self.copies.freed() - self.key.0 > bytes && self.copies.kept() > bytes
+        self.copies.left() - self.key.0 > bytes && self.copies.kept() > bytes
     }
 }
 
@@ -131,9 +163,9 @@ impl Drop for Held {
         let mut state = self.copies.state();
         state.all.remove(&self.key);
         state.sum -= self.bytes;
-        if state.writing.remove(&self.key).is_some() {
-            self.copies.update(&state);
-        }
+        state.revisions.remove(&(self.revision, self.key.1));
+        state.writing.remove(&self.key);
+        self.copies.update(&state);
     }
 }
 
@@ -145,23 +177,26 @@ mod tests {
     fn only_old_copies_of_a_large_store_count_and_only_those_on_their_way_to_the_disk_slow_it() {
         let copies = Arc::<Copies>::default();
         copies.set_limit(100);
-        let small = copies.hold(40);
-        small.start_writing();
-        copies.add_freed(1000);
+        let small = copies.hold(1, 40);
+        small.set_writing(true);
+        copies.add_freed((2000, 1000));
         assert_eq!((copies.kept(), small.is_large(), copies.is_slow()), (40, false, false));
         drop(small);
-        let old = copies.hold(500);
-        copies.add_freed(60);
-        let young = copies.hold(500);
+        let old = copies.hold(2, 500);
+        copies.add_freed((2000, 60));
+        let young = copies.hold(3, 500);
         assert_eq!((old.is_large(), old.is_too_large()), (true, false));
-        copies.add_freed(45);
+        copies.add_freed((2000, 45));
         assert_eq!(
             (copies.kept(), old.is_too_large(), young.is_large(), copies.is_slow()),
             (105, true, false, false)
         );
-        old.start_writing();
+        old.set_writing(true);
         assert!(copies.is_slow());
         drop(old);
         assert_eq!((copies.kept(), copies.is_slow()), (45, false));
+        assert_eq!(copies.revision(), 3);
+        drop(young);
+        assert_eq!((copies.revision(), copies.kept()), (0, 0));
     }
 }

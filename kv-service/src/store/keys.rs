@@ -311,9 +311,10 @@ impl Keys {
         self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
     }
 
-    /// Removes at most `most` compacted changes from memory. Returns their estimated memory.
-    pub(super) fn release(&mut self, most: usize) -> u64 {
-        self.changes.release(most, |Change { new, .. }| {
+    /// Removes at most `most` compacted changes from memory. Returns their estimated memory, and the part of it that the
+    /// revision `copied` had.
+    pub(super) fn release(&mut self, most: usize, copied: u64) -> (u64, u64) {
+        self.changes.release(most, copied, |Change { new, .. }| {
             if new.is_tombstone() && self.gone.get(new.key()).map(Version::revision) == Some(new.revision()) {
                 self.gone.remove(new.key());
             }

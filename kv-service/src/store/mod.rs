@@ -181,6 +181,8 @@ pub struct Store {
     backlog: Backlog,
     alarms: SharedAlarms,
     journal: Option<journal::Journal>,
+    /// Whether the next entry waits for a copy. Only `apply` changes this, so that `cost` agrees with it.
+    is_slow: bool,
 }
 
 impl Store {
@@ -221,7 +223,7 @@ impl Store {
 
     /// Counts this copy of the store while the result lives.
     pub(crate) fn hold(&self) -> Held {
-        self.state.activity.copies.hold(self.state.keys.memory())
+        self.state.activity.copies.hold(self.state.keys.revision(), self.state.keys.memory())
     }
 
     /// The users and roles.
@@ -509,7 +511,7 @@ impl StateMachine for Store {
         // In that state, `cost` sends each entry to a background thread.
         if let [block] = batch
             && block.entry_count() == 1
-            && self.state.activity.copies.is_slow()
+            && self.is_slow
         {
             std::thread::sleep(Copies::pause(block.payload().len()));
         }
@@ -529,7 +531,9 @@ impl StateMachine for Store {
         // A put removes two changes: one for itself, and one for the deletion of its key. So the compacted
         // changes do not accumulate, although a large deletion removes only a few.
         let added = self.state.keys.count_changes_after(before).min(cost::RELEASED_IN_BACKGROUND);
-        self.state.activity.copies.add_freed(self.state.keys.release(released + 2 * added));
+        let copies = &self.state.activity.copies;
+        copies.add_freed(self.state.keys.release(released + 2 * added, copies.revision()));
+        self.is_slow = copies.is_slow();
         if let Some(journal) = &self.journal {
             journal.record(batch, &self.state);
         }
@@ -537,7 +541,7 @@ impl StateMachine for Store {
     }
 
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        if self.state.activity.copies.is_slow() { LONG_COST } else { cost::of_entry(&self.state, entry) }
+        if self.is_slow { LONG_COST } else { cost::of_entry(&self.state, entry) }
     }
 
     fn copy_for_reads(&self) -> Option<Self> {
@@ -550,14 +554,14 @@ impl StateMachine for Store {
 
     fn freeze_for(&self, _members: &Configuration) -> Box<dyn SnapshotView> {
         let held = self.hold();
-        held.start_writing();
+        held.set_writing(true);
         Box::new(snapshot::View(self.state.clone(), Some(held)))
     }
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
         let activity = Arc::clone(&self.state.activity);
         activity.is_restoring.store(true, Ordering::Relaxed);
-        activity.copies.add_freed(self.state.keys.memory());
+        activity.copies.add_freed((self.state.keys.memory(), self.state.keys.memory()));
         // The old state is released first, so that memory never contains both states.
         *self = Self::sharing(self.shared.clone())
             .with_backlog(self.backlog.clone())

@@ -8,7 +8,7 @@ use kv_client::command::{AccessError, ChangeRecord, KeyRange, Keys as Selection,
 use kv_client::protocol::WatchQuery;
 
 use super::keys::{Change, Keys, Version};
-use super::{Access, Store};
+use super::{Access, Copies, Held, Store};
 
 /// The maximum number of changes that one read visits, so that the read is quick.
 const QUICK_CHANGES: usize = 1000;
@@ -72,23 +72,18 @@ impl Store {
 
     /// Returns a feed that can serve every watch, in constant time.
     pub(crate) fn feed(&self) -> Feed {
-        Feed {
-            keys: self.state.keys.clone(),
-            has_keys: true,
-            access: Arc::clone(&self.state.access),
-            encoded: Arc::default(),
-        }
+        self.feed_of(self.state.keys.clone(), true)
     }
 
     /// Returns a feed for the watches that are up to date. While a copy of the keys exists, each write copies a path of
     /// their tree. This feed has only the history, so it can stay alive at little cost.
     pub(crate) fn history_feed(&self) -> Feed {
-        Feed {
-            keys: self.state.keys.only_history(),
-            has_keys: false,
-            access: Arc::clone(&self.state.access),
-            encoded: Arc::default(),
-        }
+        self.feed_of(self.state.keys.only_history(), false)
+    }
+
+    fn feed_of(&self, keys: Keys, has_keys: bool) -> Feed {
+        let (access, copies) = (Arc::clone(&self.state.access), Arc::clone(&self.state.activity.copies));
+        Feed { keys, has_keys, access, freed: copies.freed(), copies, encoded: Arc::default() }
     }
 }
 
@@ -98,6 +93,9 @@ pub(crate) struct Feed {
     pub(super) keys: Keys,
     has_keys: bool,
     access: Arc<Access>,
+    copies: Arc<Copies>,
+    /// The bytes that the store had freed before this feed.
+    freed: u64,
     /// The newest results of [`remember`](Self::remember).
     encoded: Arc<Mutex<Vec<(WatchQuery, Encoded)>>>,
 }
@@ -120,18 +118,25 @@ impl Feed {
         self.keys.revision()
     }
 
-    /// Whether the feed has all changes after `revision`, and they are no more than `changes`.
-    pub(crate) fn has_at_most(&self, changes: usize, revision: u64) -> bool {
-        revision >= self.keys.history_start() && self.keys.count_changes_after(revision) <= changes
+    /// The revision, and the bytes that the store had freed.
+    pub(crate) fn mark(&self) -> (u64, u64) {
+        (self.revision(), self.freed)
     }
 
-    /// The estimated memory of the feed, in bytes.
-    pub(crate) fn memory(&self) -> u64 {
-        if self.has_keys {
-            self.keys.memory()
-        } else {
-            self.keys.history_bytes() + self.keys.compacted_bytes()
-        }
+    /// Whether the feed has all changes after an earlier feed with this [`mark`](Self::mark), and only few have come and
+    /// gone. Matching the new changes, and dropping the earlier feed, is then quick.
+    pub(crate) fn is_close_to(&self, (revision, freed): (u64, u64)) -> bool {
+        const FEW_CHANGES: usize = 32;
+        const FEW_BYTES: u64 = 256 << 10;
+        revision >= self.keys.history_start()
+            && self.keys.count_changes_after(revision) <= FEW_CHANGES
+            && self.freed - freed <= FEW_BYTES
+    }
+
+    /// Counts this copy of the store while the result lives.
+    pub(crate) fn hold(&self) -> Held {
+        let history = self.keys.history_bytes() + self.keys.compacted_bytes();
+        self.copies.hold(self.revision(), if self.has_keys { self.keys.memory() } else { history })
     }
 
     /// The oldest revision from which every watch can start.

@@ -43,18 +43,21 @@ impl Memory {
         (self.for_data() / 8 * 5 / MIB * MIB).max(LEAST_BYTES)
     }
 
-    const fn for_data(self) -> u64 {
-        self.limit.saturating_sub(self.request_memory).saturating_sub(FIXED_BYTES)
+    /// An operator can allow requests far more memory than they ever use. That must leave room for data.
+    fn for_requests(self) -> u64 {
+        self.request_memory.min(self.limit / 4)
     }
 
-    /// Returns a quota for a store that is larger than the lowered one, because it comes from a time or a member with
-    /// another limit. The store gets half of the memory that is free. `resident` is the memory of the process.
-    pub(crate) fn raised_quota(self, quota: u64, live: u64, resident: u64) -> Option<u64> {
-        // The writes that are under way can take a full store this far beyond its quota.
-        const EXCESS_BYTES: u64 = 40 * MIB;
-        let free = self.limit.saturating_sub(resident + self.request_memory + FIXED_BYTES / 2);
-        let raised = (live + free / 2).min(self.usual_quota?);
-        (live > quota + EXCESS_BYTES && raised > live).then_some(raised)
+    fn for_data(self) -> u64 {
+        (self.limit - self.for_requests()).saturating_sub(FIXED_BYTES)
+    }
+
+    /// Returns a quota for a store of the size `live`, which comes from a time or a member with another limit. The store
+    /// gets half of the memory that is free. `resident` is the memory of the process.
+    pub(crate) fn raised_quota(self, live: u64, resident: u64) -> Option<u64> {
+        let free =
+            (self.limit - self.for_requests()).saturating_sub(resident).saturating_sub(FIXED_BYTES / 2);
+        Some((live + free / 2).min(self.usual_quota?)).filter(|raised| *raised > live)
     }
 }
 
@@ -102,13 +105,20 @@ fn kibibytes(text: &str, name: &str) -> Option<u64> {
 /// Makes the allocator return its free memory whenever the store has stopped freeing data. By itself, it does that only
 /// during later allocations. The consensus thread runs this task, because its heap has the keys.
 pub(crate) async fn return_freed(copies: &Copies) -> Infallible {
-    let mut before = copies.freed();
+    let (mut before, mut collected) = (0, (0, 0));
     loop {
         sleep(QUIET).await;
-        if std::mem::replace(&mut before, copies.freed()) + MIB > before {
+        let (freed, now) = (copies.freed(), resident().unwrap_or(0));
+        let is_quiet = std::mem::replace(&mut before, freed) + MIB > freed;
+        // The buffers of clients also leave free memory.
+        if is_quiet && (freed > collected.0 + MIB || now > collected.1 + LEAST_BYTES) {
             // The system calls for much memory take long, so another thread makes them first.
             drop(spawn_blocking(|| mimalloc::collect(true)).await);
             mimalloc::collect(false);
+            // A copy of the store can still have the freed data.
+            if copies.kept() == 0 && resident().unwrap_or(0) + MIB > now {
+                collected = (freed, now);
+            }
         }
     }
 }
@@ -137,9 +147,9 @@ mod tests {
         let memory = Memory { limit: 512 * MIB, request_memory: 32 * MIB, usual_quota: Some(8 << 30) };
         let quota = memory.quota();
         assert!(needed(quota, 32 * MIB) <= 512 * MIB && needed(quota + MIB, 32 * MIB) > 512 * MIB);
-        assert_eq!(memory.raised_quota(quota, quota + MIB, 280 * MIB), None);
-        assert_eq!(memory.raised_quota(quota, 300 * MIB, 348 * MIB), Some(330 * MIB));
-        assert_eq!(memory.raised_quota(quota, 400 * MIB, 450 * MIB), None);
-        assert_eq!(Memory { usual_quota: None, ..memory }.raised_quota(quota, 300 * MIB, 348 * MIB), None);
+        assert_eq!(memory.raised_quota(300 * MIB, 348 * MIB), Some(330 * MIB));
+        assert_eq!(memory.raised_quota(400 * MIB, 450 * MIB), None);
+        assert_eq!(Memory { usual_quota: None, ..memory }.raised_quota(300 * MIB, 348 * MIB), None);
+        assert_eq!(Memory { request_memory: u64::MAX, ..memory }.quota(), 150 * MIB);
     }
 }

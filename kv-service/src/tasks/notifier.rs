@@ -43,8 +43,7 @@ const IDLE: Duration = Duration::from_secs(5);
 /// The pause before the next attempt to read the store, while the store loads a snapshot.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The most changes and watches that the consensus thread matches itself.
-const FEW_CHANGES: usize = 32;
+/// The most watches that the consensus thread matches itself.
 const FEW_WATCHES: u64 = 1024;
 
 /// The registered watches of a node. Clones share the same data.
@@ -212,9 +211,8 @@ impl Notifier {
             let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
             match node.read(Consistency::Serializable, copy).await {
                 Ok((feed, applied)) => {
-                    let is_small = processed
-                        .replace(feed.revision())
-                        .is_some_and(|before| feed.has_at_most(FEW_CHANGES, before));
+                    let is_small =
+                        processed.replace(feed.mark()).is_some_and(|before| feed.is_close_to(before));
                     if is_small && self.count() <= FEW_WATCHES && workers.shared_thread().is_some() {
                         self.clone().process(feed).await;
                     } else {

@@ -17,11 +17,11 @@ use kv_client::command::Command;
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::Term;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::clock::ClusterClock;
 use super::memory::{self, Memory};
-use crate::store::{Copies, KEY_BYTES, Stats, Store};
+use crate::store::{Copies, KEY_BYTES, SharedAlarms, Stats, Store};
 
 /// The longest and the shortest time between two measurements of the store.
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
@@ -93,21 +93,38 @@ impl Quota {
     pub(crate) fn is_reached(&self) -> bool {
         self.0.1.load(Ordering::Relaxed)
     }
+}
 
-    /// Lets a store that fits into the memory keep accepting writes, although it is larger than the lowered default.
-    fn raise_for(&self, stats: &Stats, memory: Memory, copies: &Copies) {
+/// Lets a store that fits into the memory keep accepting writes, although it is larger than the lowered default.
+#[derive(Debug)]
+pub(crate) struct Fitting {
+    pub(crate) memory: Option<Memory>,
+    pub(crate) copies: Arc<Copies>,
+    pub(crate) alarms: SharedAlarms,
+}
+
+impl Fitting {
+    /// Returns the quota for this store. A store that has filled the quota of its cluster has an alarm, and gets no more.
+    fn quota(&self, configured: u64, stats: &Stats, is_final: bool) -> u64 {
+        let is_full = || self.alarms.list().iter().any(|alarm| alarm.is_automatic);
+        let is_larger =
+            |memory: &Memory| memory.usual_quota.is_some() && live_bytes(stats) >= configured && !is_full();
         // The leader removes the history before it refuses a write.
-        let resident =
-            memory::resident().map_or(memory.limit, |bytes| bytes.saturating_sub(stats.history_bytes));
-        if let Some(quota) = memory.raised_quota(self.bytes(), live_bytes(stats), resident) {
+        let resident = || Some(memory::resident()?.saturating_sub(stats.history_bytes));
+        let raised = self
+            .memory
+            .filter(is_larger)
+            .and_then(|memory| memory.raised_quota(live_bytes(stats), resident()?));
+        let quota = raised.unwrap_or(configured);
+        if is_final && raised.is_some() {
             tracing::warn!(
                 quota,
                 "the store is larger than the default quota for this memory, so the quota has risen: give the node more \
                  memory, or set --quota"
             );
-            self.0.0.store(quota, Ordering::Relaxed);
-            copies.set_limit(memory::for_copies(quota, Some(memory)));
         }
+        self.copies.set_limit(memory::for_copies(quota, self.memory));
+        quota
     }
 }
 
@@ -116,15 +133,23 @@ impl Quota {
 pub(crate) async fn run(
     limits: Limits,
     revisions: Option<u64>,
-    (quota, memory, copies): (Quota, Option<Memory>, Arc<Copies>),
+    (quota, fitting): (Quota, Fitting),
     clock: ClusterClock,
     node: NodeHandle<Store>,
 ) {
     let mut history = History::default();
     let observed = node.observe();
-    let (mut checked_at, mut raised_in, mut revision) = (Instant::now(), None, 0);
-    copies.set_limit(memory::for_copies(limits.quota, memory));
+    let (mut checked_at, mut fixed_in, mut revision) = (Instant::now(), None, 0);
     loop {
+        let (leads, term, lacks_room) = {
+            let seen = observed.borrow();
+            (seen.own_term_committed, seen.term, seen.lacks_room)
+        };
+        // The quota follows the store until this node leads, and has applied the entries of earlier terms.
+        let follows = fixed_in != Some(term);
+        if follows && leads && node.status().await.is_some_and(|status| status.applied.term == term) {
+            fixed_in = Some(term);
+        }
         let stats = match node.read(Consistency::Serializable, Store::stats).await {
             Ok(stats) => stats,
             Err(ReadError::Stopped) => return,
@@ -134,18 +159,8 @@ pub(crate) async fn run(
                 continue;
             }
         };
-        let (leads, term, lacks_room) = {
-            let seen = observed.borrow();
-            (seen.own_term_committed, seen.term, seen.lacks_room)
-        };
-        // Only the quota of the leader has an effect. A new leader can still be applying its log.
-        if let Some(memory) = memory.filter(|memory| memory.usual_quota.is_some())
-            && leads
-            && raised_in != Some(term)
-            && let Ok(Ok(stats)) = timeout(PAUSE, node.read(Consistency::Linearizable, Store::stats)).await
-        {
-            raised_in = Some(term);
-            quota.raise_for(&stats, memory, &copies);
+        if follows {
+            quota.0.0.store(fitting.quota(limits.quota, &stats, fixed_in == Some(term)), Ordering::Relaxed);
         }
         let (now, limits) = (Instant::now(), Limits { quota: quota.bytes(), ..limits });
         history.measured(now, &stats);

@@ -44,7 +44,7 @@ fn a_limit_lowers_the_defaults_and_warns_of_a_quota_that_does_not_fit() {
     for given in [&["--quota=8GiB", "--request-memory=256MiB"], &["--config", file.to_str().unwrap()]] {
         let (text, warnings) = settings(&[&["config"], &given[..]].concat());
         assert!(
-            !text.contains("lowered") && warnings.contains("--quota of at most 70MiB"),
+            !text.contains("lowered") && warnings.contains("needs 13507 MiB of memory"),
             "{text}{warnings}"
         );
     }

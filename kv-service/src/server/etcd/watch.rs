@@ -216,9 +216,10 @@ impl Stream {
             }
             Found::Blocked(bytes) => self.needed_bytes = self.needed_bytes.max(bytes),
             Found::Long(long) => {
-                let copy = self.api.service.parts().shared.activity.copies.hold(long.feed.memory());
                 let fragments = watcher.accepts_fragments;
-                if unless_too_large(copy, long.send(&self.api, &self.answers, response, fragments)).await? {
+                if unless_too_large(&long.copy, long.send(&self.api, &self.answers, response, fragments))
+                    .await?
+                {
                     watcher.has_sent(watcher.position() - 1);
                 }
             }

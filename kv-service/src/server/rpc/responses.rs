@@ -93,7 +93,7 @@ pub(crate) fn in_task<F: Future<Output = Result<(), Status>> + Send + 'static>(
 
 /// Runs a handler that answers from a copy of the store, and ends it if that copy keeps too much memory.
 pub(crate) async fn unless_too_large<T>(
-    copy: Held,
+    copy: &Held,
     handler: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let mut handler = std::pin::pin!(handler);

@@ -294,12 +294,21 @@ impl History {
     }
 
     /// Removes at most `most` compacted changes from memory, and passes each of them to `released`.
-    pub(super) fn release(&mut self, most: usize, mut released: impl FnMut(Change)) -> u64 {
+    pub(super) fn release(
+        &mut self,
+        most: usize,
+        copied: u64,
+        mut released: impl FnMut(Change),
+    ) -> (u64, u64) {
         let positions = (self.changes.start()..self.end_of(self.oldest)).take(most);
         // The versions are rarely in the processor's cache. Summing their sizes in a separate pass
         // lets the processor overlap the cache misses.
-        let bytes = positions.clone().filter_map(|position| self.get(position)).map(Change::bytes).sum();
-        self.released += bytes;
+        let changes = positions.clone().filter_map(|position| self.get(position));
+        let bytes = changes.fold((0, 0), |(all, old), change| {
+            let is_copied = change.old.as_ref().unwrap_or(&change.new).revision() <= copied;
+            (all + change.bytes(), old + u64::from(is_copied) * change.bytes())
+        });
+        self.released += bytes.0;
         for change in positions.filter_map(|_| self.changes.pop()) {
             while self.ends.start() < change.new.revision() {
                 self.ends.pop();

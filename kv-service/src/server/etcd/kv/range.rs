@@ -174,11 +174,11 @@ impl Long {
 
     /// Sends a message for each page, and then one with the head.
     async fn send_chunks(self: Box<Self>, answers: Answers) -> Result<(), Status> {
-        unless_too_large(self.store.hold(), self.send_pages(answers)).await
+        unless_too_large(&self.store.hold(), self.send_pages(answers)).await
     }
 
     async fn send(self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
-        unless_too_large(self.store.hold(), self.send_whole(encoding, answers)).await
+        unless_too_large(&self.store.hold(), self.send_whole(encoding, answers)).await
     }
 
     async fn send_pages(self: Box<Self>, answers: Answers) -> Result<(), Status> {

@@ -9,7 +9,6 @@ use std::io::{self, Write};
 use std::mem;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use raft_core::fs::{File as _, Fs, StdFs};
 use tokio::runtime::Handle;
@@ -27,9 +26,6 @@ const SPARE_LENGTHS: u64 = 3;
 /// The spool is synced after this many bytes, so that it neither delays the log nor fills the page cache.
 const SYNCED_BYTES: u64 = 4 << 20;
 
-/// Without space for a spool, a copy that is too large ends if its client takes no part for this long.
-const STALLED: Duration = Duration::from_secs(5);
-
 pub(super) struct Sending<'a> {
     part: Vec<u8>,
     sender: Sender<Vec<u8>>,
@@ -37,6 +33,7 @@ pub(super) struct Sending<'a> {
     dir: &'a Path,
     length: u64,
     spool: Option<Spool>,
+    has_failed_spool: bool,
 }
 
 struct Spool {
@@ -59,41 +56,46 @@ impl<'a> Sending<'a> {
         dir: &'a Path,
         sender: Sender<Vec<u8>>,
     ) -> io::Result<()> {
-        let mut sending =
-            Self { part: Vec::new(), sender, copy, dir, length: contents.length(), spool: None };
+        let mut sending = Self {
+            part: Vec::new(),
+            sender,
+            copy,
+            dir,
+            length: contents.length(),
+            spool: None,
+            has_failed_spool: false,
+        };
         backup::write(&contents, &mut sending)?;
-        let Self { sender, copy, mut spool, .. } = sending;
+        let Self { sender, copy, spool, .. } = sending;
         drop((contents, copy));
-        while let Some(part) = spool.as_mut().and_then(Spool::pop) {
-            sender.blocking_send(part?).map_err(cancelled)?;
-        }
-        Ok(())
+        spool.map_or(Ok(()), |spool| spool.drain(&sender))
     }
 
     fn send(&mut self) -> io::Result<()> {
-        let (part, began) = (mem::take(&mut self.part), Instant::now());
+        let part = mem::take(&mut self.part);
         loop {
-            if self.spool.is_none() && self.copy.is_large() {
-                self.spool = Spool::create(self.dir, self.length).inspect(|_| self.copy.start_writing());
+            if self.spool.is_none() && !self.has_failed_spool && self.copy.is_large() {
+                self.spool = Spool::create(self.dir, self.length).inspect(|_| self.copy.set_writing(true));
             }
-            if let Some(spool) = &mut self.spool {
-                spool.push(&part)?;
+            if let Some(mut spool) = self.spool.take() {
+                if let Err(error) = spool.push(&part) {
+                    tracing::warn!(%error, "cannot keep a backup on the disk, so its copy of the store stays in memory");
+                    self.has_failed_spool = true;
+                    self.copy.set_writing(false);
+                    spool.drain(&self.sender)?;
+                    continue;
+                }
                 if let Ok(place) = self.sender.try_reserve()
                     && let Some(part) = spool.pop()
                 {
                     place.send(part?);
                 }
+                self.spool = Some(spool);
                 return if self.sender.is_closed() { Err(cancelled(())) } else { Ok(()) };
             }
-            if let Ok(place) = Handle::current()
-                .block_on(async { timeout(COPY_CHECK_INTERVAL, self.sender.reserve()).await })
-            {
+            let reserved = async { timeout(COPY_CHECK_INTERVAL, self.sender.reserve()).await };
+            if let Ok(place) = Handle::current().block_on(reserved) {
                 return place.map(|place| place.send(part)).map_err(cancelled);
-            }
-            if began.elapsed() >= STALLED && self.copy.is_too_large() {
-                return Err(io::Error::other(
-                    "the client does not read it, and the node lacks the space to keep it",
-                ));
             }
         }
     }
@@ -115,12 +117,17 @@ impl Spool {
 
     fn push(&mut self, part: &[u8]) -> io::Result<()> {
         self.file.write_all_at(part, self.written)?;
-        self.parts.push_back(part.len());
-        self.written += part.len() as u64;
-        if self.written % SYNCED_BYTES < part.len() as u64 {
+        let end = self.written + part.len() as u64;
+        if end % SYNCED_BYTES < part.len() as u64 {
             self.file.sync_data().and_then(|()| self.file.drop_cache())?;
         }
+        self.parts.push_back(part.len());
+        self.written = end;
         Ok(())
+    }
+
+    fn drain(mut self, sender: &Sender<Vec<u8>>) -> io::Result<()> {
+        std::iter::from_fn(|| self.pop()).try_for_each(|part| sender.blocking_send(part?).map_err(cancelled))
     }
 
     fn pop(&mut self) -> Option<io::Result<Vec<u8>>> {

@@ -23,7 +23,7 @@ use crate::server::rpc::framing::{Encoding, prefix};
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::{Code, Status};
 use crate::service::{Share, Use, Work};
-use crate::store::{Events, Feed};
+use crate::store::{Events, Feed, Held};
 
 /// Clients of gRPC refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
 const MAX_UNFRAGMENTED_BYTES: usize = i32::MAX as usize - 1024;
@@ -31,6 +31,7 @@ const MAX_UNFRAGMENTED_BYTES: usize = i32::MAX as usize - 1024;
 /// One revision of a watch.
 pub(super) struct LongRevision {
     pub(super) feed: Feed,
+    pub(super) copy: Held,
     /// The query from the start of the revision.
     pub(super) query: WatchQuery,
     /// See [`Feed::events`].
@@ -92,7 +93,7 @@ impl Parts<'_> {
 
     /// Returns the records after `visited` changes, and the position of the following part.
     async fn read(&self, visited: u64) -> Result<(Bytes, Option<u64>), Status> {
-        let LongRevision { feed, query, compacted } = self.long;
+        let LongRevision { feed, query, compacted, .. } = self.long;
         let _permit = self.api.service.permit(&self.api.client, Work::Watch).await;
         yield_now().await;
         let Events { records, next, visited } =

@@ -146,8 +146,12 @@ impl Watcher {
             return Found::Compacted { oldest: feed.oldest_watchable() };
         };
         if next == self.query.revision && visited > 0 {
-            let long =
-                LongRevision { feed: feed.clone(), query: self.query.clone(), compacted: self.compacted };
+            let long = LongRevision {
+                feed: feed.clone(),
+                copy: feed.hold(),
+                query: self.query.clone(),
+                compacted: self.compacted,
+            };
             self.query.revision += 1;
             return Found::Long(Box::new(long));
         }
