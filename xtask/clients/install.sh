@@ -2,6 +2,7 @@
 # Installs real clients of etcd in the current folder, from the registries that this machine uses.
 # Each client has its own folder. If a client cannot be installed, its folder is missing.
 # With the argument etcd-newest, installs only the server that `cargo xtask bench --etcd` measures.
+# With the arguments bench NAME…, installs only these other programs of that command: kubernetes, etcd-load, strace.
 # With the argument kubernetes-source, installs only what `cargo xtask test --conformance` compiles.
 set -uo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -113,6 +114,20 @@ if [ "${1-}" = etcd-newest ]; then
     # An interrupted download leaves a folder without the program.
     [ -x etcd-newest/bin/etcd ] || rm -rf etcd-newest
     provide etcd-newest etcd_newest
+    exit 0
+fi
+if [ "${1-}" = bench ]; then
+    for name in "${@:2}"; do
+        case $name in
+            kubernetes) provide kubernetes kubernetes ;;
+            strace) command -v strace > /dev/null || apt-get install -y --no-install-recommends strace >&2 ;;
+            etcd-load)
+                provide rust rust
+                [ ! -e rust ] || cargo build --release --locked --bin etcd-load \
+                    --manifest-path "$here/rust/Cargo.toml" --target-dir rust-target || exit
+                ;;
+        esac
+    done
     exit 0
 fi
 provide etcd-3.4 etcd_3_4

@@ -1,6 +1,6 @@
 //! Measures kvd and etcd under the same loads, alone and beside a noisy client.
 //!
-//! The servers take short turns, so a change of the machine's speed affects both alike.
+//! The servers take turns, so a change of the machine's speed affects both alike.
 
 mod callers;
 mod chart;
@@ -40,7 +40,7 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
     /// Duration of each measurement, in seconds
-    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..))]
     seconds: u32,
     /// Skip the measurements beside the noisy client
     #[arg(long)]
@@ -48,6 +48,9 @@ pub(crate) struct Args {
     /// Write the chart to this file as SVG
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
+    /// Print lines of JSON instead of tables
+    #[arg(long)]
+    json: bool,
 }
 
 /// Runs the benchmark. The noisy client runs on `second`.
@@ -77,9 +80,12 @@ pub(crate) async fn run(args: &Args, kvd: &Program, folder: &Path, second: &Hand
         }
         clusters.reverse();
     }
-    println!("\nRounds: {} of {} s.{versus}", args.rounds, args.seconds);
-    report::print(&results);
-    println!("\n{}", chart::text(&results));
+    if args.json {
+        report::print_json(&results);
+    } else {
+        eprintln!("\n{}\n\nRounds: {} of {} s.{versus}", chart::text(&results), args.rounds, args.seconds);
+        report::print(&results);
+    }
     if let Some(path) = &args.svg {
         fs::write(path, chart::svg(&results)).with_context(|| format!("cannot write {}", path.display()))?;
         eprintln!("the chart is in {}", path.display());

@@ -17,17 +17,30 @@ pub(crate) fn count(number: f64) -> String {
     text
 }
 
+/// Formats a measured number with two significant digits, because runs differ in the third.
+pub(crate) fn figure(number: f64) -> String {
+    let number = rounded(number);
+    match number {
+        0.0 | 10.0.. => count(number),
+        _ => format!("{number:.*}", (1.0 - number.log10().floor()) as usize),
+    }
+}
+
+fn rounded(number: f64) -> f64 {
+    format!("{number:.1e}").parse().unwrap_or(number)
+}
+
 pub(crate) fn time(seconds: f64) -> String {
-    let (number, unit) = match seconds {
+    let (number, unit) = match rounded(seconds) {
         ..1e-3 => (seconds * 1e6, "µs"),
         1e-3..1.0 => (seconds * 1e3, "ms"),
         _ => (seconds, "s"),
     };
-    format!("{number:.*} {unit}", usize::from(number < 100.0))
+    format!("{} {unit}", figure(number))
 }
 
 pub(crate) fn factor(ratio: f64) -> String {
-    format!("{ratio:.*}x", if ratio < 1.0 { 2 } else { 1 })
+    figure(ratio) + "x"
 }
 
 /// Formats a figure, or returns a dash if the figure is missing.

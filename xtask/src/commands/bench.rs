@@ -5,6 +5,7 @@
 //! compare results only with others from the same machine.
 
 mod grpc;
+mod tools;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,8 +26,8 @@ const OPERATIONS: [&str; 2] = ["put", "get"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Duration of each measurement, in seconds [default: 5, or 1 with --etcd]
-    #[arg(long)]
+    /// Duration of each measurement, in seconds [default: 5, or 10 with --etcd]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: Option<u32>,
     /// Numbers of concurrent callers
     #[arg(long, value_delimiter = ',', value_name = "N,N,..", default_values_t = [1, 64, 256], value_parser = clap::value_parser!(u32).range(1..))]

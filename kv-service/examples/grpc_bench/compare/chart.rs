@@ -2,7 +2,7 @@
 
 use super::loads::Load;
 use super::results::{Results, Rounds, SERVERS, Server, ratio};
-use crate::markdown::{count, factor};
+use crate::markdown::{factor, figure};
 
 const TITLE: &str = "Operations per second. Each load has its own scale.";
 
@@ -35,7 +35,7 @@ fn bars(results: &Results, load: Load, noisy: bool) -> impl Iterator<Item = Bar>
     SERVERS.into_iter().zip(rates).filter_map(move |(server, rate)| {
         let gain = ratio(rate, etcd).filter(|_| server == Server::Kvd);
         let gain = gain.map(|gain| format!(" ({})", factor(gain))).unwrap_or_default();
-        Some(Bar { server, length: rate? / highest, label: count(rate?) + &gain })
+        Some(Bar { server, length: rate? / highest, label: figure(rate?) + &gain })
     })
 }
 

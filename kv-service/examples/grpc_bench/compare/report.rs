@@ -1,12 +1,12 @@
-//! Prints the results of the comparison as Markdown.
+//! Prints the results of the comparison as Markdown or JSON.
 
 use super::loads::Load;
 use super::results::{Results, Round, Rounds, SERVERS, Server, ratio};
-use crate::markdown::{cell, count, factor, print_table, time};
+use crate::markdown::{cell, factor, figure, print_table, time};
 
 pub(super) fn print(results: &Results) {
     let header = [
-        "alone",
+        "minimal client",
         "etcd, per second",
         "kvd, per second",
         "kvd / etcd",
@@ -57,6 +57,22 @@ pub(super) fn print(results: &Results) {
     }
 }
 
+/// Prints a line of JSON for each load and server.
+pub(super) fn print_json(results: &Results) {
+    for server in SERVERS {
+        for (load, rounds) in results.of_server(server) {
+            let line = serde_json::json!({
+                "server": server.to_string(),
+                "load": load,
+                "per_second": rounds.rate(),
+                "cpu_seconds_per_operation": rounds.cpu_per_operation(),
+                "failures": rounds.sum(|round| round.tally.failures),
+            });
+            println!("{line}");
+        }
+    }
+}
+
 fn table(
     results: &Results,
     noisy: bool,
@@ -72,7 +88,7 @@ fn table(
 
 fn rates(both: [Rounds<'_>; 2]) -> Vec<String> {
     let [etcd, kvd] = both.map(Rounds::rate);
-    vec![cell(etcd, count), cell(kvd, count), cell(ratio(kvd, etcd), factor)]
+    vec![cell(etcd, figure), cell(kvd, figure), cell(ratio(kvd, etcd), factor)]
 }
 
 fn print_failures(results: &Results, server: Server) {
@@ -81,13 +97,12 @@ fn print_failures(results: &Results, server: Server) {
     let total = |figure: fn(&Round) -> usize| -> usize {
         results.of_server(server).map(|(_, rounds)| rounds.sum(figure)).sum()
     };
-    println!(
-        "* {server}: {} failed operations, {} new terms, {} of {} batches of noise refused.",
-        total(failures),
-        total(terms),
-        total(|round| round.noise.failures),
-        total(|round| round.noise.failures + round.noise.successes),
-    );
+    let refused = total(|round| round.noise.failures);
+    let noise = match refused + total(|round| round.noise.successes) {
+        0 => String::new(),
+        batches => format!(", {refused} of {batches} batches of noise refused"),
+    };
+    println!("* {server}: {} failed operations, {} new terms{noise}.", total(failures), total(terms));
     for (title, rounds) in results.of_server(server) {
         let (failures, terms) = (rounds.sum(failures), rounds.sum(terms));
         if failures + terms > 0 {

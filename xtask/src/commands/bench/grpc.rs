@@ -1,12 +1,14 @@
-//! `bench --etcd` and `bench --turns`: run the example `grpc_bench`, which starts its own clusters.
+//! `bench --etcd` and `bench --turns`, which start their own clusters.
+//!
+//! `clients/side_by_side.py` measures the table of `--etcd`. The example `grpc_bench` has the minimal client.
 
-use std::ffi::OsString;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use clap::ValueEnum;
 
+use super::tools::{Tools, version};
 use crate::machine::Machine;
 use crate::{build, command, workspace};
 
@@ -14,10 +16,27 @@ use crate::{build, command, workspace};
 const LOCAL: [&str; 4] = ["callers", "connections", "json", "dir"];
 
 /// The options of `--etcd`.
-const COMPARISON: [&str; 6] = ["seconds", "loads", "rounds", "kvd_only", "no_noise", "svg"];
+const COMPARISON: [&str; 8] =
+    ["seconds", "rows", "megabytes", "loads", "rounds", "kvd_only", "no_noise", "svg"];
 
-/// The folder in which `install.sh` unpacks Debian's newest etcd.
-const NEWEST_ETCD: &str = "etcd-newest";
+const DEFAULT_SECONDS: u32 = 10;
+const DEFAULT_ROUNDS: u32 = 3;
+const DEFAULT_MEGABYTES: u32 = 600;
+
+/// Each load takes a minute, and another one beside noise.
+const DEFAULT_LOADS: &str = "put,get";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Row {
+    Kubernetes,
+    Puts,
+    OnePut,
+    Failover,
+    SlowDisk,
+    Restart,
+    Watchers,
+    Minimal,
+}
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Benchmarks that start their own clusters")]
@@ -26,8 +45,14 @@ pub(super) struct GrpcArgs {
     #[arg(long, value_name = "FILE", group = "own_clusters", conflicts_with_all = LOCAL)]
     #[arg(conflicts_with_all = ["sizes", "events"])]
     etcd: Option<Option<PathBuf>>,
-    /// Loads of the comparison: put, get, put-all, get-all, one-put, one-put-follower, one-get, kubernetes,
-    /// watchers, quiet [default: all]
+    /// Rows of the comparison [default: all, or only minimal with --loads]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "etcd")]
+    rows: Vec<Row>,
+    /// Size of the store in the row restart [default: 600]
+    #[arg(long, requires = "etcd", value_parser = clap::value_parser!(u32).range(1..))]
+    megabytes: Option<u32>,
+    /// Loads of the minimal client, alone and beside a noisy client: put, get, put-all, get-all, one-put,
+    /// one-put-follower, one-get, kubernetes, watchers, quiet [default: put and get, only alone]
     #[arg(long, value_name = "NAME,…", requires = "etcd")]
     loads: Option<String>,
     /// Number of measurements of each load [default: 3]
@@ -39,7 +64,7 @@ pub(super) struct GrpcArgs {
     /// Skip the measurements beside the noisy client
     #[arg(long, requires = "etcd")]
     no_noise: bool,
-    /// Write the chart to this file [default: etcd.svg in the target folder]
+    /// Write the chart of the minimal client to this file [default: etcd.svg in the target folder]
     #[arg(long, value_name = "FILE", requires = "etcd")]
     svg: Option<PathBuf>,
     /// Measure the longest turn of the node's loop with many keys, leases or watches
@@ -60,52 +85,126 @@ impl GrpcArgs {
     pub(super) const fn is_set(&self) -> bool {
         self.etcd.is_some() || self.turns
     }
+
+    /// Returns the chosen rows in the order of the output.
+    fn rows(&self) -> Vec<Row> {
+        let all = self.rows.is_empty() && self.loads.is_none();
+        let minimal = self.loads.is_some() || self.svg.is_some();
+        let chosen = |row: &Row| all || self.rows.contains(row) || (minimal && *row == Row::Minimal);
+        Row::value_variants().iter().copied().filter(chosen).collect()
+    }
+
+    /// Returns the folder of kvd, and its version. Builds kvd only without `--bin-dir`.
+    fn kvd(&self) -> Result<(PathBuf, String)> {
+        let folder = self.bin_dir.clone().map_or_else(|| build::programs("release"), Ok)?;
+        let version = version(Command::new(folder.join("kvd")).arg("--version"));
+        Ok((folder, version.context("kvd does not run: name its folder with --bin-dir DIR")?))
+    }
 }
 
 pub(super) fn run(args: &GrpcArgs, seconds: Option<u32>) -> Result<ExitCode> {
     let target = workspace::target()?;
-    let etcd = args.etcd.as_ref().filter(|_| !args.kvd_only);
-    let etcd = etcd.map(|given| working_etcd(given.as_deref(), &target)).transpose()?;
-    let svg = (!args.turns).then(|| args.svg.clone().unwrap_or_else(|| target.join("etcd.svg")));
-    let bin_dir = args.bin_dir.clone().map_or_else(|| build::programs("release"), Ok)?;
-    let benchmark = if args.turns { "turns" } else { "compare" };
-    let mut arguments: Vec<OsString> = vec!["--bin-dir".into(), bin_dir.into(), benchmark.into()];
-    let options = [
-        ("--etcd", etcd.map(OsString::from)),
-        ("--svg", svg.map(OsString::from)),
-        ("--loads", args.loads.as_ref().map(OsString::from)),
-        ("--rounds", args.rounds.map(|rounds| rounds.to_string().into())),
-        ("--seconds", seconds.map(|seconds| seconds.to_string().into())),
-        ("--sizes", args.sizes.as_ref().map(OsString::from)),
-        ("--events", args.events.as_ref().map(OsString::from)),
-    ];
-    arguments.extend(options.into_iter().filter_map(|(name, value)| Some([name.into(), value?])).flatten());
-    arguments.extend(args.no_noise.then(|| "--no-noise".into()));
-    command::run(&mut workspace::cargo(["build", "--release", "--example", "grpc_bench"]))?;
-    let status = command::status(Command::new(target.join("release/examples/grpc_bench")).args(arguments))?;
-    println!("\nmachine: {}", Machine::here());
+    let tools = Tools::new(&target)?;
+    if args.turns { turns(args, &tools) } else { compare(args, seconds, &tools, &target) }
+}
+
+fn turns(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
+    let (bin_dir, _) = args.kvd()?;
+    let mut turns = Command::new(tools.grpc_bench()?);
+    turns.arg("--bin-dir").arg(bin_dir).arg("turns");
+    turns.args(args.sizes.iter().map(|sizes| format!("--sizes={sizes}")));
+    turns.args(args.events.iter().map(|events| format!("--events={events}")));
+    let status = command::status(&mut turns)?;
+    println!("\nMachine: {}.", Machine::here());
     Ok(status)
 }
 
-/// Returns the given program or Debian's etcd. Runs it once, so that an error appears before the long build.
-fn working_etcd(given: Option<&Path>, target: &Path) -> Result<PathBuf> {
-    let etcd = given.map_or_else(|| download_etcd(&target.join("clients")), |path| Ok(path.to_owned()))?;
-    command::run(Command::new(&etcd).arg("--version"))
-        .context("etcd does not run: name a working program with --etcd FILE, or add --kvd-only")?;
-    Ok(etcd)
+fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) -> Result<ExitCode> {
+    let (seconds, rounds) = (seconds.unwrap_or(DEFAULT_SECONDS), args.rounds.unwrap_or(DEFAULT_ROUNDS));
+    let mut shared = vec![format!("--rounds={rounds}"), format!("--seconds={seconds}")];
+    let mut versions = Vec::new();
+    // The other programs come before kvd, so that an error appears before the long build.
+    if !args.kvd_only {
+        let etcd = args.etcd.clone().flatten().map_or_else(|| tools.etcd(), Ok)?;
+        let version = version(Command::new(&etcd).arg("--version"))
+            .context("etcd does not run: name a working program with --etcd FILE, or add --kvd-only")?;
+        versions.push(format!("etcd {version}"));
+        shared.push(format!("--etcd={}", etcd.display()));
+    }
+    let rows = args.rows();
+    let table = table(args, &rows, tools, &mut versions)?;
+    let minimal = rows.contains(&Row::Minimal).then(|| tools.grpc_bench()).transpose()?;
+    let (bin_dir, version) = args.kvd()?;
+    let versions = [vec![format!("kvd {version}")], versions].concat().join(", ");
+    println!("Machine: {}.\nVersions: {versions}. Rounds: {rounds} of {seconds} s.", Machine::here());
+    let mut status = ExitCode::SUCCESS;
+    if let Some(mut table) = table {
+        status = command::status(table.arg("--bin-dir").arg(&bin_dir).args(&shared))?;
+    }
+    if let Some(program) = minimal {
+        let mut minimal = Command::new(program);
+        minimal.arg("--bin-dir").arg(&bin_dir).arg("compare").args(&shared);
+        minimal.args(["--loads", args.loads.as_deref().unwrap_or(DEFAULT_LOADS)]);
+        minimal.args((args.no_noise || args.loads.is_none()).then_some("--no-noise"));
+        command::run(minimal.arg("--svg").arg(args.svg.clone().unwrap_or_else(|| target.join("etcd.svg"))))?;
+    }
+    Ok(status)
 }
 
-fn download_etcd(dir: &Path) -> Result<PathBuf> {
-    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let script = workspace::root().join("xtask/clients/install.sh");
-    command::run(Command::new(script).arg(NEWEST_ETCD).current_dir(dir))?;
-    let folder = dir.join(NEWEST_ETCD);
-    let etcd = folder.join("bin/etcd");
-    ensure!(
-        etcd.exists(),
-        "cannot get Debian's etcd, which needs apt-get and a Debian mirror (see {}.log): \
-         name a program with --etcd FILE, or add --kvd-only",
-        command::shown(&folder)
-    );
-    Ok(etcd)
+/// Installs what the rows of the table need, and returns the command that measures them.
+fn table(
+    args: &GrpcArgs,
+    rows: &[Row],
+    tools: &Tools,
+    versions: &mut Vec<String>,
+) -> Result<Option<Command>> {
+    if rows == [Row::Minimal] {
+        return Ok(None);
+    }
+    version(Command::new("python3").arg("--version")).context("all rows except minimal need python3")?;
+    let mut script = Command::new("python3");
+    script.arg("-B").arg(workspace::root().join("xtask/clients/side_by_side.py"));
+    let values = rows.iter().filter(|&&row| row != Row::Minimal).filter_map(Row::to_possible_value);
+    script.args(values.map(|value| value.get_name().to_owned()));
+    script.arg(format!("--megabytes={}", args.megabytes.unwrap_or(DEFAULT_MEGABYTES)));
+    if rows.contains(&Row::Kubernetes) {
+        let server = tools.api_server()?;
+        versions.push(format!("Kubernetes {}", version(Command::new(&server).arg("--version"))?));
+        script.arg("--api-server").arg(server);
+    }
+    if rows.contains(&Row::SlowDisk) {
+        tools.strace()?;
+    }
+    if rows.iter().any(|row| matches!(row, Row::Puts | Row::OnePut | Row::SlowDisk)) {
+        script.arg("--etcd-load").arg(tools.etcd_load()?);
+    }
+    if rows.contains(&Row::Watchers) {
+        script.arg("--grpc-bench").arg(tools.grpc_bench()?);
+    }
+    Ok(Some(script))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        args: crate::commands::bench::Args,
+    }
+
+    fn rows(flags: &[&str]) -> Vec<Row> {
+        Cli::parse_from([&["bench", "--etcd"], flags].concat()).args.grpc.rows()
+    }
+
+    #[test]
+    fn the_flags_choose_the_rows() {
+        assert_eq!(rows(&["--svg=chart.svg"]), Row::value_variants());
+        assert_eq!(rows(&["--loads=put"]), [Row::Minimal]);
+        assert_eq!(rows(&["--rows=restart,puts,puts"]), [Row::Puts, Row::Restart]);
+        assert_eq!(rows(&["--rows=restart", "--loads=put"]), [Row::Restart, Row::Minimal]);
+    }
 }

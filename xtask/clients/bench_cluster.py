@@ -1,0 +1,199 @@
+"""Starts and observes the processes that side_by_side.py measures."""
+
+import contextlib
+import ctypes
+import dataclasses
+import http.client
+import json
+import os
+import pathlib
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Self
+
+import nodes
+
+# This module has no type annotations.
+free_address: Any = nodes.free_address
+
+Process = subprocess.Popen[bytes]
+
+# The time limit for a start or an election, in seconds.
+LIMIT = 120
+# Long rounds exceed the default quota of etcd.
+QUOTA = f"--quota-backend-bytes={8 << 30}"
+PR_SET_PDEATHSIG = 1
+LIBC = ctypes.CDLL(None)
+
+
+class Failure(Exception):
+    """A measurement has no valid result."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Store:
+    name: str
+    # A command that accepts the flags of etcd.
+    command: tuple[str, ...]
+
+
+class Processes(contextlib.ExitStack):
+    """Processes and their data, which end with the `with` statement. Their logs stay in `logs`."""
+
+    def __init__(self, root: pathlib.Path, name: str) -> None:
+        super().__init__()
+        self.logs = pathlib.Path(tempfile.mkdtemp(prefix=f"{name}-", dir=root))
+        self.data = self.logs / "data"
+        self.data.mkdir()
+        self.callback(shutil.rmtree, self.data, ignore_errors=True)
+        self.running: dict[str, Process] = {}
+
+    def start(self, name: str, command: Sequence[str], **options: Any) -> Process:
+        with open(self.logs / f"{name}.log", "ab") as log:
+            options = {"stdout": log, "stderr": log, **options}
+            process: Process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                start_new_session=True,
+                # The kernel ends the process even if this script is killed.
+                preexec_fn=lambda: LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL),  # noqa: PLW1509
+                **options,
+            )
+        self.callback(kill, process)
+        self.running[name] = process
+        return process
+
+    def output(self, name: str, command: Sequence[str], **options: Any) -> str:
+        """Runs a command to its end."""
+        process = self.start(name, command, stdout=subprocess.PIPE, **options)
+        output, _ = process.communicate()
+        self.check(expected=name)
+        if process.returncode != 0:
+            raise self.ended(name)
+        del self.running[name]
+        return output.decode()
+
+    def last_words(self, name: str) -> str:
+        return "\n".join((self.logs / f"{name}.log").read_text(errors="replace").splitlines()[-5:])
+
+    def ended(self, name: str) -> Failure:
+        return Failure(
+            f"{name} has ended with status {self.running[name].returncode}\n{self.last_words(name)}"
+        )
+
+    def check(self, expected: str = "") -> None:
+        """Fails if a process other than `expected` has ended."""
+        for name, process in self.running.items():
+            if name != expected and process.poll() is not None:
+                raise self.ended(name)
+
+    def until(self, what: str, condition: Callable[[], object], pause: float = 0.005) -> None:
+        end = time.monotonic() + LIMIT
+        while not condition():
+            self.check()
+            if time.monotonic() > end:
+                raise Failure(f"{what}: not reached within {LIMIT} s")
+            time.sleep(pause)
+
+
+def kill(process: Process) -> None:
+    """Kills a process and its children."""
+    if process.poll() is None:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+class Cluster(Processes):
+    """The nodes of a store. Both stores get the same flags."""
+
+    def __init__(self, root: pathlib.Path, store: Store, flags: Sequence[str] = (), size: int = 3) -> None:
+        super().__init__(root, store.name)
+        self.store, self.flags = store, flags
+        self.names = [f"n{number}" for number in range(1, size + 1)]
+        self.clients: dict[str, str] = {name: free_address() for name in self.names}
+        self.peers = {name: f"http://{free_address()}" for name in self.names}
+
+    def __enter__(self) -> Self:
+        with contextlib.ExitStack() as after_error:
+            after_error.push(self)
+            for name in self.names:
+                self.start_node(name)
+            self.settle()
+            after_error.pop_all()
+        return self
+
+    def start_node(self, name: str) -> None:
+        client, peer = f"http://{self.clients[name]}", self.peers[name]
+        flags = [
+            f"--name={name}",
+            f"--data-dir={self.data / name}",
+            f"--listen-client-urls={client}",
+            f"--advertise-client-urls={client}",
+            f"--listen-peer-urls={peer}",
+            f"--initial-advertise-peer-urls={peer}",
+            "--initial-cluster=" + ",".join(map("=".join, self.peers.items())),
+        ]
+        self.start(name, [*self.store.command, *flags, *self.flags])
+
+    def call(self, name: str, path: str, body: bytes = b"{}", limit: float = LIMIT) -> Any:
+        """Calls the JSON API of a node."""
+        try:
+            with contextlib.closing(http.client.HTTPConnection(self.clients[name], timeout=limit)) as node:
+                node.request("POST", f"/v3/{path}", body)
+                response = node.getresponse()
+                text = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise Failure(f"{path} at {name}: {error}") from error
+        if response.status != http.HTTPStatus.OK:
+            raise Failure(f"{path} at {name}: {text.decode(errors='replace')}")
+        return json.loads(text)
+
+    def await_success(self, name: str, path: str, limit: float = LIMIT) -> None:
+        """Repeats a call with one key until it succeeds. Each attempt has the time `limit`."""
+
+        def succeeds() -> bool:
+            with contextlib.suppress(Failure):
+                return bool(self.call(name, path, b'{"key": "YQ=="}', limit))
+            return False
+
+        self.until(f"{path} at {name}", succeeds)
+
+    def leader(self) -> str:
+        for name in self.names:
+            status = self.call(name, "maintenance/status")
+            if status.get("leader") == status["header"]["member_id"]:
+                return name
+        raise Failure("no node is the leader")
+
+    def other_than(self, name: str) -> str:
+        return next(other for other in self.names if other != name)
+
+    def pids(self) -> list[int]:
+        return [self.running[name].pid for name in self.names]
+
+    def cpu_seconds(self) -> float:
+        """The user and system time of all nodes since their start."""
+        self.check()
+        stats = [pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2] for pid in self.pids()]
+        return sum(int(ticks) for stat in stats for ticks in stat.split()[11:13]) / os.sysconf("SC_CLK_TCK")
+
+    def peak_bytes(self, name: str) -> int:
+        """The highest resident memory of a node since its start."""
+        status = pathlib.Path(f"/proc/{self.running[name].pid}/status").read_text()
+        return int(status.partition("VmHWM:")[2].split()[0]) * 1024
+
+    def settle(self) -> None:
+        """Waits until all nodes have applied the committed entries, and use less than 30 % of a core."""
+        for name in self.names:
+            self.await_success(name, "kv/range", limit=1)
+
+        def is_idle() -> bool:
+            before = self.cpu_seconds()
+            time.sleep(0.1)
+            return self.cpu_seconds() - before < 0.03
+
+        self.until("the nodes are idle", is_idle)

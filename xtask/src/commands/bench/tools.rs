@@ -1,0 +1,114 @@
+//! Installs and builds the programs that the benchmarks with their own clusters need.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{command, workspace};
+
+/// The folder in which `install.sh` unpacks Debian's newest etcd.
+const NEWEST_ETCD: &str = "etcd-newest";
+
+/// The target folder of the load programs, which `install.sh` also uses.
+const RUST_TARGET: &str = "rust-target";
+
+/// The folder with the installed programs, which `test --clients` shares.
+pub(super) struct Tools(PathBuf);
+
+impl Tools {
+    pub(super) fn new(target: &Path) -> Result<Self> {
+        let dir = target.join("clients");
+        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        Ok(Self(dir))
+    }
+
+    pub(super) fn etcd(&self) -> Result<PathBuf> {
+        self.install(&[NEWEST_ETCD])?;
+        let advice = "Debian's etcd needs apt-get and a Debian mirror: \
+                      name a program with --etcd FILE, or add --kvd-only";
+        self.installed(NEWEST_ETCD, advice).map(|folder| folder.join("bin/etcd"))
+    }
+
+    pub(super) fn api_server(&self) -> Result<PathBuf> {
+        version(Command::new("openssl").arg("version")).context("the row kubernetes needs openssl")?;
+        self.install(&["bench", "kubernetes"])?;
+        let advice = "the API server needs micromamba: install it, or use --rows without kubernetes";
+        self.installed("kubernetes", advice).map(|folder| folder.join("bin/kube-apiserver"))
+    }
+
+    pub(super) fn strace(&self) -> Result<()> {
+        self.install(&["bench", "strace"])?;
+        let advice = "slow syncs need strace: install it, or use --rows without slow-disk";
+        version(Command::new("strace").arg("-V")).context(advice).map(drop)
+    }
+
+    /// Builds the load program that uses the library etcd-client.
+    pub(super) fn etcd_load(&self) -> Result<PathBuf> {
+        self.install(&["bench", "etcd-load"])?;
+        let advice = "the library etcd-client needs protoc and its standard definitions: \
+                      install them, or use --rows without puts, one-put and slow-disk";
+        self.installed("rust", advice)?;
+        Ok(self.0.join(RUST_TARGET).join("release/etcd-load"))
+    }
+
+    /// Builds the load program with the minimal client, without the server.
+    pub(super) fn grpc_bench(&self) -> Result<PathBuf> {
+        let (package, target) = (workspace::root().join("xtask/grpc-bench"), self.0.join(RUST_TARGET));
+        fs::copy(workspace::root().join("Cargo.lock"), package.join("Cargo.lock"))
+            .with_context(|| format!("cannot copy Cargo.lock to {}", package.display()))?;
+        let mut build = workspace::cargo(["build", "--release", "--manifest-path"]);
+        command::run(build.arg(package.join("Cargo.toml")).arg("--target-dir").arg(&target))?;
+        Ok(target.join("release/grpc_bench"))
+    }
+
+    fn install(&self, arguments: &[&str]) -> Result<()> {
+        let script = workspace::root().join("xtask/clients/install.sh");
+        command::run(Command::new(script).args(arguments).current_dir(&self.0))
+    }
+
+    fn installed(&self, name: &str, advice: &str) -> Result<PathBuf> {
+        let folder = self.0.join(name);
+        ensure!(folder.exists(), "cannot install {name} (see {}.log); {advice}", command::shown(&folder));
+        Ok(folder)
+    }
+}
+
+/// Runs a command that prints a version, and returns the last word of its first line.
+pub(super) fn version(command: &mut Command) -> Result<String> {
+    let line = command::typed(command);
+    let output = command.output().with_context(|| format!("cannot start `{line}`"))?;
+    ensure!(output.status.success(), "`{line}` failed: {}", output.status);
+    let text = String::from_utf8_lossy(&output.stdout);
+    let word = text.lines().next().and_then(|first| first.split_whitespace().last());
+    word.map(str::to_owned).with_context(|| format!("`{line}` prints no version"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sources(path: &Path) -> String {
+        match fs::read_dir(path) {
+            Ok(entries) => entries.map(|entry| sources(&entry.unwrap().path())).collect(),
+            Err(_) => fs::read_to_string(path).unwrap(),
+        }
+    }
+
+    /// No other test builds this package.
+    #[test]
+    fn the_package_of_grpc_bench_has_each_crate_that_its_sources_name() {
+        let root = workspace::root();
+        let code =
+            ["kv-service/testkit", "kv-service/examples/grpc_bench"].map(|dir| sources(&root.join(dir)));
+        let (code, manifest) = (code.concat(), sources(&root.join("xtask/grpc-bench/Cargo.toml")));
+        let packages = workspace::metadata(root).unwrap().packages;
+        let service = packages.iter().find(|package| package.name == "kv-service").unwrap();
+        for name in service.dependencies.iter().map(|dependency| &dependency.name).chain([&service.name]) {
+            let path = name.replace('-', "_") + "::";
+            let used = [" ", "(", "[", "<"].iter().any(|before| code.contains(&format!("{before}{path}")));
+            assert!(!used || manifest.contains(&format!("\n{name} = ")), "add {name} to xtask/grpc-bench");
+        }
+    }
+}
