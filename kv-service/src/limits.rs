@@ -22,6 +22,7 @@
 
 #[cfg(test)]
 mod tests;
+pub(crate) mod top;
 
 use std::time::Duration;
 

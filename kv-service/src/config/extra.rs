@@ -53,6 +53,9 @@ pub struct ExtraSettings {
     /// asked for them [default: 1m]
     #[arg(long, env = "KV_WATCH_PROGRESS_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub watch_progress_interval: Option<Duration>,
+    /// Time above which a request gets a line in the log, with its client, its keys and its stages [default: 500ms]
+    #[arg(long, env = "KV_SLOW_REQUEST", value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub slow_request: Option<Duration>,
     /// Time after which an unused token of a login expires [default: unlimited]
     #[arg(long, env = "KV_TOKEN_TTL", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub token_ttl: Option<Duration>,
@@ -154,6 +157,7 @@ impl ExtraSettings {
             ("memory-limit", self.memory_limit.is_some_and(|limit| limit.bytes() == 0)),
             ("max-txn-ops", self.max_txn_ops == Some(0)),
             ("history-revisions", self.history_revisions == Some(0)),
+            ("slow-request", self.slow_request == Some(Duration::ZERO)),
             ("token-ttl", self.token_ttl == Some(Duration::ZERO)),
             ("backup-retention", self.backup_retention == Some(Duration::ZERO)),
         ];

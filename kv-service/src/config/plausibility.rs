@@ -24,10 +24,11 @@ const SIZES: [(&str, u64, u64, u64); 7] = [
 ];
 
 /// The times with their least, usual and largest plausible values.
-const TIMES: [(&str, Duration, Duration, Duration); 7] = [
+const TIMES: [(&str, Duration, Duration, Duration); 8] = [
     ("backup_retention", Duration::from_mins(10), Duration::from_hours(72), Duration::MAX),
     ("token_ttl", Duration::from_secs(1), Duration::from_mins(5), Duration::from_hours(30 * 24)),
     ("watch_progress_interval", Duration::from_millis(100), Duration::from_mins(1), Duration::from_hours(24)),
+    ("slow_request", Duration::from_millis(1), Duration::from_millis(500), Duration::from_hours(1)),
     ("election_timeout", Duration::from_millis(20), Duration::from_millis(500), Duration::from_mins(1)),
     ("heartbeat", Duration::from_millis(2), Duration::from_millis(100), Duration::from_secs(30)),
     ("request_timeout", Duration::from_millis(100), Duration::from_secs(10), Duration::from_hours(1)),

@@ -13,6 +13,7 @@ use crate::store::bcrypt;
 pub(super) fn of_service(extra: &ExtraSettings) -> Settings {
     Settings {
         watch_progress_interval: extra.watch_progress_interval,
+        slow_request: extra.slow_request,
         history_revisions: extra.history_revisions,
         etcd_snapshots: extra.etcd_snapshots,
         bcrypt_cost: extra.bcrypt_cost.map(bcrypt::nearest_cost),

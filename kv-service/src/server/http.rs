@@ -6,6 +6,7 @@ mod health;
 mod http2;
 mod pages;
 mod routes;
+mod top;
 mod ui;
 
 pub(super) use connection::{Version, serve, serve_with};

@@ -1,4 +1,5 @@
 //! Counts the bytes of a connection. They distinguish a busy client from one that hoards memory.
+//! `kvctl top` also shows them.
 
 use std::io;
 use std::pin::Pin;
@@ -8,16 +9,22 @@ use std::task::{Context, Poll};
 use raft_net::connector::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::service::Account;
+use crate::service::Client;
 
 pub(super) struct Metered {
     pub(super) stream: BoxStream,
-    pub(super) account: Arc<Account>,
+    pub(super) client: Arc<Client>,
 }
 
 impl Metered {
-    fn count(&self, bytes: usize) -> usize {
-        self.account.note_transfer(bytes);
+    fn count_received(&self, bytes: usize) {
+        self.client.memory.note_transfer(bytes);
+        self.client.meter.iter().for_each(|meter| meter.count_received(bytes));
+    }
+
+    fn count_sent(&self, bytes: usize) -> usize {
+        self.client.memory.note_transfer(bytes);
+        self.client.meter.iter().for_each(|meter| meter.count_sent(bytes));
         bytes
     }
 }
@@ -31,7 +38,7 @@ impl AsyncRead for Metered {
         let before = into.filled().len();
         Pin::new(&mut self.stream)
             .poll_read(context, into)
-            .map_ok(|()| _ = self.count(into.filled().len() - before))
+            .map_ok(|()| self.count_received(into.filled().len() - before))
     }
 }
 
@@ -41,7 +48,7 @@ impl AsyncWrite for Metered {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes).map_ok(|bytes| self.count(bytes))
+        Pin::new(&mut self.stream).poll_write(context, bytes).map_ok(|bytes| self.count_sent(bytes))
     }
 
     fn poll_write_vectored(
@@ -49,7 +56,7 @@ impl AsyncWrite for Metered {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts).map_ok(|bytes| self.count(bytes))
+        Pin::new(&mut self.stream).poll_write_vectored(context, parts).map_ok(|bytes| self.count_sent(bytes))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -25,7 +25,6 @@ pub(crate) mod waiting;
 use std::collections::VecDeque;
 use std::future::pending;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -178,8 +177,7 @@ impl Server {
     ) -> Pin<Box<impl Future<Output = ()> + use<>>> {
         let Accepted { stream, remote, access } = accepted;
         let (context, policy) = (self.context.clone(), Arc::clone(&self.policy));
-        let source = remote.parse().ok().map(|address: SocketAddr| address.ip());
-        let client = Client::new(&context.service.parts().budget, source);
+        let client = context.service.connect(remote.parse().ok());
         Box::pin(async move {
             let ended = tokio::select! {
                 biased;
@@ -221,7 +219,7 @@ async fn serve(
     context: ServerContext,
     policy: Arc<Policy>,
 ) -> Result<(), ConnectionError> {
-    let stream = Box::new(metered::Metered { stream, account: Arc::clone(&client.memory) });
+    let stream = Box::new(metered::Metered { stream, client: Arc::clone(&client) });
     match introduce(stream, &access, &context.service, &policy, capacity, client.source).await? {
         Caller::Native(introduced) => {
             Connection::new(introduced, &context, client).run(context.stopping).await

@@ -8,7 +8,7 @@ use tokio::time::timeout_at;
 
 use super::reply::{Answered, CallId, Outlet, Reply};
 use super::request::Request;
-use super::{Client, Service};
+use super::{Client, Service, Trace};
 
 /// Receives the answer to a single request.
 struct Call {
@@ -57,6 +57,7 @@ impl Service {
         self: &Arc<Self>,
         request: Request,
         client: &Arc<Client>,
+        trace: Option<Trace>,
     ) -> impl Future<Output = Answered> + use<> {
         let (answer, answered) = oneshot::channel();
         let (deadline, late_refusal) = (request.context.deadline, request.late_refusal());
@@ -64,7 +65,7 @@ impl Service {
             state: Mutex::new(State { answer: Some(answer), late_refusal }),
             client: Arc::clone(client),
         });
-        let submitted = self.perform(request, Reply::new(Arc::clone(&call) as _, CallId(0)));
+        let submitted = self.perform(request, Reply::new(Arc::clone(&call) as _, CallId(0)).traced(trace));
         let service = Arc::clone(self);
         async move {
             let answered = async {

@@ -4,8 +4,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kv_client::command::UserId;
+use tokio::time::Instant;
+
 use super::budget::{Account, Budget, Share, Use};
 use super::fairness::Permits;
+use super::top::{Meter, Watching};
 use crate::limits::{
     INITIAL_RESULT_RESERVATION_BYTES, MAX_EXPECTED_RESULT_BYTES, MAX_RESULT_RESERVATION_BYTES,
     MIN_RESULT_RESERVATION_BYTES,
@@ -17,6 +21,8 @@ pub(crate) struct Client {
     /// The address of the client's machine.
     pub(crate) source: Option<IpAddr>,
     pub(crate) memory: Arc<Account>,
+    /// `None` for the other nodes, which count their clients themselves.
+    pub(crate) meter: Option<Arc<Meter>>,
     pub(super) permits: Permits,
     /// The expected length of the next results. The real length is known only after a write is applied, when the
     /// node can no longer refuse the write.
@@ -25,13 +31,34 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(budget: &Arc<Budget>, source: Option<IpAddr>) -> Arc<Self> {
+        Self::with_meter(budget, source, None)
+    }
+
+    pub(super) fn with_meter(
+        budget: &Arc<Budget>,
+        source: Option<IpAddr>,
+        meter: Option<Arc<Meter>>,
+    ) -> Arc<Self> {
         let (memory, permits) = (budget.open_account(), Permits::of_connection());
         Arc::new(Self {
             source,
             memory,
+            meter,
             permits,
             expected_results: AtomicUsize::new(INITIAL_RESULT_RESERVATION_BYTES),
         })
+    }
+
+    /// Counts calls that have arrived at `now`, for `kvctl top`.
+    pub(crate) fn count_calls(&self, user: UserId, calls: usize, now: Instant) {
+        if let Some(meter) = &self.meter {
+            meter.count_calls(user, calls as u64, now);
+        }
+    }
+
+    /// Counts an open watch until the result is dropped.
+    pub(crate) fn watching(&self) -> Option<Watching> {
+        self.meter.as_ref().map(Meter::watching)
     }
 
     /// Reserves memory for the results of a write that returns values.

@@ -24,7 +24,7 @@ pub(super) use old_leader::OldLeader;
 use super::peers::{PeerRequest, decode_answer, has_entry};
 use super::reply::{Answered, Reply};
 use super::request::{Caller, Request};
-use super::{AFTER_ALL_KEYS, Service, Work};
+use super::{AFTER_ALL_KEYS, Service, Stage, Work};
 use crate::limits::MAX_FORWARD_MARGIN_TIME;
 use crate::replica::calls::Message;
 use crate::replica::calls::forward::{Forwarded, Repeat};
@@ -47,7 +47,8 @@ impl Service {
     }
 
     /// Sends a request to the leader, and returns the leader's answer to the client.
-    pub(super) fn forward(self: &Arc<Self>, request: Request, reply: Reply) {
+    pub(super) fn forward(self: &Arc<Self>, request: Request, mut reply: Reply) {
+        reply.enter(Stage::Forward);
         let service = Arc::clone(self);
         spawn(async move {
             let _permit = match is_long_read(&request.body) {
@@ -78,6 +79,7 @@ impl Service {
                 };
             let waits = has_entry(&request.body) && answered.result.is_ok();
             drop((head, request));
+            reply.enter(Stage::Apply);
             // If the node stops or does not catch up in time, the client gets the answer anyway, because the leader
             // has applied the write.
             let index = LogIndex(answered.index);

@@ -33,10 +33,12 @@ mod reply;
 mod request;
 mod settings;
 mod status;
+mod top;
 pub(crate) mod upgrade;
 mod watch;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -81,6 +83,8 @@ use request::Effect;
 pub(crate) use request::{Caller, Request, RequestContext, RequestLimits};
 pub(crate) use settings::Settings;
 pub(crate) use status::member_status;
+use top::{LastScan, Load, SlowLog, Stage};
+pub(crate) use top::{Meter, Trace, Watching};
 
 use crate::archive;
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
@@ -103,6 +107,8 @@ pub(crate) struct Service {
     seen: Seen,
     requests: Arc<Requests>,
     grpc_calls: Arc<GrpcCalls>,
+    load: Arc<Load>,
+    last_scan: LastScan,
     unreported: alarms::Unreported,
     old_leader: OldLeader,
     /// The source of random waiting times.
@@ -186,6 +192,8 @@ impl Service {
             lease_ids: LeaseIds::new(parts.seed),
             peers: Client::new(&parts.budget, None),
             permits: Permits::of_node(parts.shared.workers.count()),
+            load: Arc::new(Load::new(SlowLog::new(parts.settings.slow_request, parts.shared.access.clone()))),
+            last_scan: LastScan::default(),
             parts,
             started: Instant::now(),
             seen: Seen::default(),
@@ -202,6 +210,12 @@ impl Service {
 
     pub(crate) const fn parts(&self) -> &Parts {
         &self.parts
+    }
+
+    /// Creates the state of a new connection. `remote` is `None` for a Unix socket.
+    pub(crate) fn connect(&self, remote: Option<SocketAddr>) -> Arc<Client> {
+        let meter = Arc::new(Meter::new(&self.load, remote));
+        Client::with_meter(&self.parts.budget, remote.map(|remote| remote.ip()), Some(meter))
     }
 
     /// The name and the addresses of this node.
@@ -399,8 +413,9 @@ impl Service {
         caller: Caller,
         body: Bytes,
         share: Share,
-        reply: Reply,
+        mut reply: Reply,
     ) -> Submitted {
+        reply.enter(Stage::Consensus);
         let envelope = Envelope { tag, user: caller.user, cluster_time_micros: self.cluster_time() };
         let is_whole = caller.wants_whole_results && self.cluster_version() >= Some(VERSION_2);
         let command =

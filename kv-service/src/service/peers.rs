@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::reply::{Answered, CallId, Outlet, Reply};
 use super::{Caller, Request, RequestContext, Service, Use, own_credentials};
+use crate::limits::top::PEER_COUNTS_TIMEOUT;
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
 use crate::replica::bootstrap::GREETING_TIMEOUT;
@@ -45,6 +46,8 @@ pub(super) enum PeerRequest {
     Edit { deadline_ms: u32, user: UserId, edit: Edit },
     /// Measures a round trip. Each program answers it with a refusal.
     Ping,
+    /// Requests the counts for `kvctl top`, which are the tail of the answer. Release 0.1.2 refuses it as undecodable.
+    Counts,
 }
 
 impl PeerRequest {
@@ -161,6 +164,10 @@ impl Handler for Service {
                 let deadline = began + self.time_limit(deadline_ms);
                 let reply = reply(deadline, false);
                 spawn(async move { reply.send(service.answer_edit(&edit, user, deadline).await) });
+            }
+            Ok(PeerRequest::Counts) if is_member => {
+                let reply = reply(began + PEER_COUNTS_TIMEOUT, false);
+                self.workers().spawn(async move { reply.send(service.answer_counts().await) });
             }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
             Err(_) => {

@@ -17,11 +17,11 @@ use raft_core::node::{self, Submitted};
 use raft_core::types::{EntryId, LogIndex};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Service;
 use super::budget::{Share, Use};
 use super::fairness::{Permit, Work};
 use super::reply::{Answered, Reply};
 use super::request::Caller;
+use super::{Service, Stage};
 use crate::limits::{
     INITIAL_WHOLE_RESULT_BYTES, MAX_INLINE_COMMAND_BYTES, MAX_VISITS_PER_WRITE, MAX_WHOLE_RESULT_BYTES,
 };
@@ -108,7 +108,8 @@ impl Read {
 }
 
 impl Service {
-    pub(super) fn read(self: &Arc<Self>, read: Read) -> Submitted {
+    pub(super) fn read(self: &Arc<Self>, mut read: Read) -> Submitted {
+        read.reply.enter(Stage::Consensus);
         let service = Arc::clone(self);
         let consistency = match read.consistency {
             Consistency::Linearizable => node::Consistency::Linearizable,
@@ -121,6 +122,7 @@ impl Service {
     /// Executes a read of a few keys on the node's task, and passes each other read to another thread.
     fn look(self: &Arc<Self>, mut read: Read, state: Result<(&Store, EntryId), ReadError>) {
         let Some((store, applied)) = self.readable(&read.reply, state) else { return };
+        read.reply.enter(Stage::Execute);
         if !read.subject.is_long()
             && let Err(refusal) = read.check(store)
         {
@@ -140,6 +142,7 @@ impl Service {
                 Consistency::Linearizable | Consistency::Lease => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable if !read.waits => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable => {
+                    read.reply.waits_by_design();
                     read.reply.set_late_refusal(refusal);
                     self.read_later(read, applied.index);
                 }
@@ -243,7 +246,8 @@ impl Service {
     /// Waits for a permit, and then repeats the read. The first attempt has already
     /// met the requested consistency, and the applied state only advances. So the second attempt
     /// can use `Serializable`, which only reads the local state.
-    fn read_with_permit(self: &Arc<Self>, read: Read, work: Work) {
+    fn read_with_permit(self: &Arc<Self>, mut read: Read, work: Work) {
+        read.reply.enter(Stage::Queue);
         let service = Arc::clone(self);
         self.workers().spawn(async move {
             match service.permit_for_read(&read.reply, work, read.deadline).await {

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_client::command::{KEPT_RESULT_BYTES, MAX_RESULT_BYTES, Outcome};
-use kv_client::protocol::{Answer, Refusal};
+use kv_client::protocol::{Answer, Body, Reason, Refusal};
 use tokio::time::Instant;
 
 use super::admission::Admitted;
 use super::budget::{Share, Use};
 use super::client::Client;
 use super::request::Request;
+use super::top::{Stage, Trace, Watching};
 use crate::limits::TASK_COST_BYTES;
 use crate::service::metrics::{Kind, Requests};
 
@@ -26,6 +27,22 @@ pub(crate) struct Answered {
     pub(crate) result: Result<Answer, Refusal>,
     /// The data that belongs to the answer, for example the value of a key.
     pub(crate) data: Bytes,
+}
+
+impl Answered {
+    /// Whether a request had no effect, and can succeed at this node a little later. Clients of etcd do not repeat a
+    /// write, because no error tells them that it had no effect. A repeated write waits for the next leader.
+    pub(crate) const fn must_repeat(&self, is_change: bool) -> bool {
+        match self.result {
+            Err(Refusal::NoLeader) => is_change,
+            Err(
+                Refusal::Busy
+                | Refusal::NotLeader { .. }
+                | Refusal::NotApplied(Reason::LeadershipLost | Reason::Transferring),
+            ) => true,
+            _ => false,
+        }
+    }
 }
 
 /// Identifies a request of an [`Outlet`]. No two requests of the same outlet have the same id.
@@ -48,9 +65,7 @@ pub(crate) trait Outlet: Send + Sync + 'static {
     fn set_late_refusal(&self, call: CallId, refusal: Refusal);
 }
 
-/// Answers one request. All clones answer the same request, and the client gets only the first
-/// answer.
-#[derive(Clone)]
+/// Answers one request. The client gets only the first answer.
 pub(crate) struct Reply {
     outlet: Arc<dyn Outlet>,
     call: CallId,
@@ -60,17 +75,45 @@ pub(crate) struct Reply {
     admitted: Option<Arc<Admitted>>,
     /// See [`in_task`](Self::in_task).
     _memory: Option<Arc<Share>>,
+    trace: Option<Trace>,
+    _watching: Option<Watching>,
 }
 
 impl Reply {
     pub(crate) fn new(outlet: Arc<dyn Outlet>, call: CallId) -> Self {
-        Self { outlet, call, measured: None, is_read: false, admitted: None, _memory: None }
+        Self {
+            outlet,
+            call,
+            measured: None,
+            is_read: false,
+            admitted: None,
+            _memory: None,
+            trace: None,
+            _watching: None,
+        }
+    }
+
+    /// Logs the request if it is slow.
+    pub(crate) fn traced(self, trace: Option<Trace>) -> Self {
+        Self { trace, ..self }
+    }
+
+    pub(super) fn enter(&mut self, stage: Stage) {
+        if let Some(trace) = &mut self.trace {
+            trace.enter(stage);
+        }
+    }
+
+    /// Marks a request that waits because its client has asked for that. Such a request is not slow.
+    pub(super) fn waits_by_design(&self) {
+        self.trace.iter().for_each(Trace::discard);
     }
 
     /// Measures the time until the answer to `request`.
     pub(super) fn for_request(self, requests: &Arc<Requests>, request: &Request) -> Self {
         let measured = Some((Arc::clone(requests), Kind::of(&request.body), request.context.began));
-        Self { measured, is_read: !request.is_change(), ..self }
+        let _watching = if matches!(request.body, Body::Watch(_)) { self.client().watching() } else { None };
+        Self { measured, is_read: !request.is_change(), _watching, ..self }
     }
 
     pub(super) fn holding(self, admitted: Admitted) -> Self {
@@ -79,7 +122,8 @@ impl Reply {
 
     /// Counts the memory of `request` and of the task that serves it, until the reply is dropped. The task can outlive
     /// the call of the client.
-    pub(super) fn in_task(self, request: Share) -> Self {
+    pub(super) fn in_task(mut self, request: Share) -> Self {
+        self.enter(Stage::Execute);
         let memory = self.client().memory.charge(Use::Running, request.bytes() + TASK_COST_BYTES);
         Self { _memory: Some(Arc::new(memory)), ..self }
     }
@@ -125,6 +169,9 @@ impl Reply {
         self.fit(&mut answered);
         if let Some((requests, kind, began)) = &self.measured {
             requests.answered(*kind, *began, answered.result.as_ref().err());
+        }
+        if let Some(trace) = &self.trace {
+            trace.answered(&answered, || self.is_awaited());
         }
         self.outlet.answer(self.call, answered);
     }

@@ -9,6 +9,7 @@ use kv_client::protocol::{Body, Reason, Refusal};
 use tokio::time::Instant;
 
 use super::budget::Share;
+use super::top::Touched;
 use crate::store::{ExtraCommand, VERSION_3};
 
 /// The limits that the operator sets. The node that receives a request from a client checks them.
@@ -61,6 +62,7 @@ pub(crate) struct Request {
     pub(super) needed_version: u32,
     /// The time to live, if the request grants a lease and leaves its id to the cluster.
     pub(super) unnamed_lease_ms: Option<u64>,
+    pub(super) touched: Option<Touched>,
     pub(super) context: RequestContext,
 }
 
@@ -148,9 +150,10 @@ impl Request {
         command: Bytes,
         context: RequestContext,
     ) -> Result<Self, CommandError> {
-        let mut unnamed_lease_ms = None;
-        let (effect, costs, needed_version) = check(reads, wide, &body, &command, &mut unnamed_lease_ms)?;
-        Ok(Self { body, command, effect, costs, needed_version, unnamed_lease_ms, context })
+        let (mut unnamed_lease_ms, mut touched) = (None, None);
+        let (effect, costs, needed_version) =
+            check(reads, wide, &body, &command, &mut unnamed_lease_ms, &mut touched)?;
+        Ok(Self { body, command, effect, costs, needed_version, unnamed_lease_ms, touched, context })
     }
 
     /// Lets a wide transaction of a native client copy as much as one of an etcd client. The limit of the results
@@ -188,6 +191,7 @@ fn check(
     body: &Body,
     command: &[u8],
     unnamed_lease_ms: &mut Option<u64>,
+    touched: &mut Option<Touched>,
 ) -> Result<(Effect, Costs, u32), CommandError> {
     let mut costs = Costs::default();
     let effect = match body {
@@ -206,7 +210,10 @@ fn check(
                 _ => Effect::Shrinks,
             };
             match &command {
-                Command::Transaction(transaction) => costs.add(transaction),
+                Command::Transaction(transaction) => {
+                    costs.add(transaction);
+                    *touched = Touched::of_transaction(transaction);
+                }
                 Command::GrantLease { lease: 0, ttl_ms } => *unnamed_lease_ms = Some(*ttl_ms),
                 _ => {}
             }
@@ -217,7 +224,10 @@ fn check(
         _ if !command.is_empty() => {
             return Err(CommandError::TrailingBytes { found: command.len() as u64 });
         }
-        Body::Read { query, .. } => reads.check_query(query).map(|()| Effect::None)?,
+        Body::Read { query, .. } => {
+            *touched = Some(Touched::of_keys(query.keys()));
+            reads.check_query(query).map(|()| Effect::None)?
+        }
         Body::Watch(query) => {
             reads.check_range(&query.start, &query.end, &query.after).map(|()| Effect::None)?
         }

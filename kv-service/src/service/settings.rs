@@ -7,6 +7,8 @@ use std::time::Duration;
 pub(crate) struct Settings {
     /// The interval at which a watch without changes reports its progress.
     pub(crate) watch_progress_interval: Option<Duration>,
+    /// The time above which a request gets a line in the log.
+    pub(crate) slow_request: Option<Duration>,
     /// The number of earlier revisions that a regular compaction keeps.
     pub(crate) history_revisions: Option<u64>,
     /// Whether the call `Snapshot` sends etcd's format.

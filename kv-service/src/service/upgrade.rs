@@ -69,7 +69,7 @@ pub(crate) async fn report(service: &Arc<Service>, id: NodeId, newest_version: u
         share: Share::none(),
     };
     let request = Request::new(body, Bytes::new(), context).expect("a change of the members has no command");
-    service.call(request, &service.peers).await.result.map(drop)
+    service.call(request, &service.peers, None).await.result.map(drop)
 }
 
 /// Keeps a change that adds or edits a member from raising its version. Enforces invariant `raised on request`.

@@ -53,12 +53,16 @@ impl Browser {
     /// Waits until the page shows all these texts. The page is not loaded again.
     pub(crate) async fn shows(&mut self, texts: &[&str]) {
         eventually(&format!("{texts:?} on the page"), async || {
-            let found =
-                self.call("Runtime.evaluate", json!({ "expression": "document.body.innerText" })).await;
-            let page = found["result"]["value"].as_str()?;
+            let found = self.evaluate("document.body.innerText").await;
+            let page = found.as_str()?;
             texts.iter().all(|text| page.contains(text)).then_some(())
         })
         .await;
+    }
+
+    /// Returns the value of a JavaScript expression in the page.
+    pub(crate) async fn evaluate(&mut self, expression: &str) -> Value {
+        self.call("Runtime.evaluate", json!({ "expression": expression })).await["result"]["value"].take()
     }
 
     async fn call(&mut self, method: &str, params: Value) -> Value {

@@ -7,8 +7,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 /// The paths that a node serves with GET.
-pub(crate) const PAGES: [&str; 9] =
-    ["/livez", "/readyz", "/health", "/version", "/metrics", "/snapshot", "/ui", "/ui/cluster", "/ui/app.js"];
+pub(crate) const PAGES: [&str; 10] = [
+    "/livez",
+    "/readyz",
+    "/health",
+    "/version",
+    "/metrics",
+    "/snapshot",
+    "/top",
+    "/ui",
+    "/ui/cluster",
+    "/ui/app.js",
+];
 
 /// Returns the JSON path and the gRPC path of each call. The list comes from the node's source
 /// code, so that the tests also cover new calls.

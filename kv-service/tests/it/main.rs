@@ -55,6 +55,7 @@ mod supervision;
 mod survival;
 #[path = "../../testkit/mod.rs"]
 mod testkit;
+mod top;
 mod trial;
 mod tutorial;
 mod undo;

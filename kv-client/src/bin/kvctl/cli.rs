@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, txn, undo,
+    access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, top, txn, undo,
     upgrade, watch, write,
 };
 use crate::options::{Global, ShellArgs};
@@ -73,6 +73,11 @@ pub(crate) enum Command {
     Status,
     /// Measure all nodes for a few seconds, and name each problem with its remedy
     Doctor(doctor::DoctorArgs),
+    /// Show the prefixes that fill the store, and the prefixes and clients that cause the load
+    ///
+    /// The rates cover the last 10 to 20 seconds, and the clients of all nodes. With access control,
+    /// the command needs the role root.
+    Top(top::TopArgs),
     /// List, add, remove, promote and replace members
     #[command(subcommand)]
     Member(member::MemberCommand),
@@ -127,6 +132,7 @@ impl Command {
             | Self::Compact { .. }
             | Self::Status
             | Self::Doctor(_)
+            | Self::Top(_)
             | Self::Member(_)
             | Self::Leader(_)
             | Self::Upgrade(_)

@@ -13,6 +13,7 @@ pub(crate) mod member;
 pub(crate) mod read;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod top;
 pub(crate) mod txn;
 pub(crate) mod undo;
 pub(crate) mod upgrade;

@@ -13,6 +13,7 @@ mod exit;
 mod lines;
 mod new_file;
 mod options;
+mod pages;
 mod parse;
 mod password;
 mod progress;

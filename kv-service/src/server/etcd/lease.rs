@@ -84,6 +84,7 @@ pub(crate) async fn keep_alive(
             .poll_until(|| reserve(MAX_RENEWALS_PER_BATCH).or_else(|| reserve(MAX_RENEWALS_PER_SMALL_BATCH)))
             .await;
         let leases = waiting.take(most);
+        api.client.count_calls(api.user, leases.len(), Instant::now());
         let mut renewing =
             pin!(api.service.renew(&leases, api.user, Instant::now() + api.service.time_limit(0)));
         let renewed = loop {

@@ -1,12 +1,13 @@
-//! Answers the GET requests of operators and their tools: version, metrics, backups and `/ui`.
+//! Answers the GET requests of operators and their tools: version, metrics, backups, `/top` and `/ui`.
 
 use std::sync::Arc;
 
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::{Request, Response, StatusCode};
 use serde_json::json;
+use tokio::time::Instant;
 
-use super::ui;
+use super::{top, ui};
 use crate::server::etcd::{ETCD_VERSION, snapshot};
 use crate::server::placement::leave_consensus_thread;
 use crate::server::rpc::Api;
@@ -25,6 +26,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
             Err(refused) => return refused,
         },
     };
+    api.client.count_calls(api.user, 1, Instant::now());
     if path == "/metrics" {
         // The page counts the open files, one by one.
         leave_consensus_thread().await;
@@ -37,6 +39,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
         "/metrics" => metrics(&api, request.headers()).await,
         "/snapshot" => snapshot::file(&api).await,
         "/snapshot/locked-out-users" => snapshot::locked_out_users(&api).await,
+        "/top" => top::answer(&api, request.uri().query()).await,
         path if path == "/ui" || path.starts_with("/ui/") => ui::answer(&api, path).await,
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }

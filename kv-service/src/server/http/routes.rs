@@ -7,7 +7,9 @@ use hyper::header::{
     VARY,
 };
 use hyper::{Method, Request, Response, StatusCode};
+use kv_client::command::UserId;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::calls::{Route, Row, answered, boxed, json_call, unknown};
 use super::{Version, health, pages};
@@ -133,7 +135,10 @@ fn call(api: Arc<Api>, request: Request<Incoming>) -> Route {
         return answered(text(StatusCode::BAD_REQUEST, reason));
     }
     let grpc_path = (encoding == Encoding::Grpc).then_some(path);
-    let api = match api.identified(row.is_none_or(|row| row.needs_login), grpc_path, request.headers()) {
+    let client = Arc::clone(&api.client);
+    let identified = api.identified(row.is_none_or(|row| row.needs_login), grpc_path, request.headers());
+    client.count_calls(identified.as_ref().map_or(UserId::NONE, |api| api.user), 1, Instant::now());
+    let api = match identified {
         Ok(api) => api,
         Err(status) if lock::serves(path) => return answered(encoding.failed(&lock::as_in_etcd(status))),
         Err(status) => return answered(encoding.failed(&status)),

@@ -16,10 +16,11 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 /// The files of the page, with their types.
-const FILES: [(&str, &str, &str); 5] = [
+const FILES: [(&str, &str, &str); 6] = [
     ("/ui", "text/html; charset=utf-8", include_str!("../../../ui/index.html")),
     ("/ui/app.js", "text/javascript; charset=utf-8", include_str!("../../../ui/app.js")),
     ("/ui/texts.js", "text/javascript; charset=utf-8", include_str!("../../../ui/texts.js")),
+    ("/ui/top.js", "text/javascript; charset=utf-8", include_str!("../../../ui/top.js")),
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../../ui/app.css")),
     ("/ui/icon.svg", "image/svg+xml", include_str!("../../../ui/icon.svg")),
 ];

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::outbox::Outbox;
 use super::waiting::Waiter;
 use crate::server::error::ConnectionError;
-use crate::service::{Caller, Reply, Request, RequestContext, Service, Share};
+use crate::service::{Caller, Outlet, Reply, Request, RequestContext, Service, Share, Trace};
 
 /// Decodes a request and passes it to the service. `outbox` gets the answer, at the latest when the
 /// time limit of the request has passed.
@@ -40,6 +40,7 @@ pub(super) async fn take(
         caller.user = user.unwrap_or(UserId::CLUSTER);
     }
     let began = Instant::now();
+    outbox.client().count_calls(caller.user, 1, began);
     let deadline = began + service.time_limit(deadline_ms);
     let wide = service.parts().request_limits.wide();
     match Request::within(
@@ -52,8 +53,11 @@ pub(super) async fn take(
         Err(error) => refuse(id, BadRequest::Command(error)),
         Ok(mut request) => {
             request.allow_long_copies();
+            service.count_keys(outbox.client(), &request);
             let call = outbox.add(Waiter { id, deadline, then: request.late_refusal() });
-            service.perform(request, Reply::new(Arc::clone(outbox) as _, call)).await;
+            let reply =
+                Reply::new(Arc::clone(outbox) as _, call).traced(Trace::of(outbox.client(), &request));
+            service.perform(request, reply).await;
         }
     }
     Ok(())

@@ -15,7 +15,7 @@ use super::status::{Code, Status};
 use super::{Api, errors};
 use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_ANSWER_BYTES, MAX_RETRY_BACKOFF};
 use crate::server::placement::leave_consensus_thread;
-use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Use};
+use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Trace, Use};
 use crate::store::{AlarmKind, ExtraCommand};
 
 /// A call of an etcd client, with its time limit and the memory reserved for its request.
@@ -74,21 +74,33 @@ impl Call {
     async fn perform(&mut self, caller: Caller, body: Body, command: Bytes) -> Result<Served, Status> {
         let (api, deadline) = (&*self.api, self.deadline);
         let caller = Caller { forwards: true, needs_revision_now: true, ..caller };
-        let send = |share| {
-            let context = RequestContext { began: Instant::now(), deadline, caller, share };
+        let check = |share, began| {
+            let context = RequestContext { began, deadline, caller, share };
             let wide = api.service.parts().request_limits.wide();
-            let request = Request::within(&Limits::WIDE, &wide, body.clone(), command.clone(), context)
-                .map_err(|error| errors::command(&error))?;
-            Ok((request.is_change(), api.service.call(request, &api.client)))
+            Request::within(&Limits::WIDE, &wide, body.clone(), command.clone(), context)
+                .map_err(|error| errors::command(&error))
         };
-        let bytes = self.share.bytes();
-        let (is_change, answered) = send(mem::replace(&mut self.share, Share::none()))?;
+        let (bytes, began) = (self.share.bytes(), Instant::now());
+        let (is_change, answered) =
+            check(mem::replace(&mut self.share, Share::none()), began).map(|request| {
+                api.service.count_keys(&api.client, &request);
+                let trace = Trace::of_first_attempt(&api.client, &request);
+                (request.is_change(), api.service.call(request, &api.client, trace))
+            })?;
         let mut answered = answered.await;
         // The caller of a watch repeats it. Its long wait must not occupy a turn.
-        if !matches!(body, Body::Watch(_)) && must_repeat(&answered, is_change) {
+        if !matches!(body, Body::Watch(_)) && answered.must_repeat(is_change) {
             let _request = api.client.memory.charge(Use::Running, bytes);
-            answered =
-                Box::pin(api.repeat(answered, is_change, deadline, || Ok(send(Share::none())?.1))).await?;
+            let repeat = Box::pin(async {
+                let trace = Trace::of_retries(&api.client, &check(Share::none(), began)?);
+                let send = || Ok(api.service.call(check(Share::none(), Instant::now())?, &api.client, None));
+                let last = api.repeat(answered, is_change, deadline, send).await?;
+                if let Some(trace) = trace {
+                    trace.answered(&last, || true);
+                }
+                Ok::<_, Status>(last)
+            });
+            answered = repeat.await?;
         }
         if answered.data.len() > MAX_INLINE_ANSWER_BYTES {
             leave_consensus_thread().await;
@@ -228,7 +240,7 @@ impl Api {
         send: impl Fn() -> Result<F, Status>,
     ) -> Result<Answered, Status> {
         let (mut turn, mut pause) = (None, INITIAL_MEMORY_BACKOFF);
-        while must_repeat(&answered, is_change) {
+        while answered.must_repeat(is_change) {
             let wait = async {
                 if !is_change && answered.result == Err(Refusal::Busy) && turn.is_none() {
                     turn = self.retries.acquire().await.ok();
@@ -272,20 +284,6 @@ impl Api {
         let cluster_id = self.service.cluster_id().map_or(0, |cluster_id| cluster_id.0 as u64);
         let member_id = self.service.local().node_id.get();
         ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term: term }
-    }
-}
-
-/// Whether a request had no effect, and can succeed at this node a little later. Clients of etcd do not repeat a write,
-/// because no error tells them that it had no effect. A repeated write waits for the next leader.
-const fn must_repeat(answered: &Answered, is_change: bool) -> bool {
-    match answered.result {
-        Err(Refusal::NoLeader) => is_change,
-        Err(
-            Refusal::Busy
-            | Refusal::NotLeader { .. }
-            | Refusal::NotApplied(Reason::LeadershipLost | Reason::Transferring),
-        ) => true,
-        _ => false,
     }
 }
 

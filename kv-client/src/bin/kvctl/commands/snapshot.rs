@@ -1,32 +1,20 @@
 //! The command `snapshot save`, which downloads a backup of the store over HTTP.
 
-use std::future::poll_fn;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{Context, Result, bail, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine};
+use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
-use hyper::body::{Body, Bytes, Incoming};
-use hyper::client::conn::http1;
-use hyper::header::{AUTHORIZATION, HOST, WWW_AUTHENTICATE};
-use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
-use kv_client::command::AccessError;
-use kv_client::protocol::{Credentials, Refusal};
-use kv_client::{Cause, Connector, Error, NodeError, Problem};
+use hyper::Response;
+use hyper::body::{Body, Incoming};
 use tokio::time::timeout;
 
 use crate::clients::connector;
 use crate::new_file::NewFile;
 use crate::options::Global;
+use crate::pages::{self, next, request};
 use crate::progress;
-
-/// The maximum wait for the next bytes of the backup. The limit is long, because the node computes the size
-/// of the whole backup before it sends the first bytes.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -45,7 +33,7 @@ pub(crate) async fn snapshot(global: &Global, command: SnapshotCommand) -> Resul
     let connector = connector(&global.tls)?;
     let mut last_error = None;
     for endpoint in &global.endpoints {
-        match request(&*connector, global, endpoint, "/snapshot").await {
+        match request(&*connector, global, endpoint, "/snapshot", "a snapshot").await {
             Ok(response) => return save(response, &file).await.with_context(|| file.display().to_string()),
             Err(error) => last_error = Some(error.context(endpoint.clone())),
         }
@@ -58,55 +46,11 @@ pub(crate) async fn snapshot(global: &Global, command: SnapshotCommand) -> Resul
 pub(crate) async fn locked_out_users(global: &Global, endpoint: &str) -> Option<Vec<String>> {
     let ask = async {
         let connector = connector(&global.tls).ok()?;
-        let mut response = request(&*connector, global, endpoint, "/snapshot/locked-out-users").await.ok()?;
-        let mut list = Vec::new();
-        while let Some(part) = next(&mut response).await.ok()? {
-            list.extend(part);
-        }
-        serde_json::from_slice(&list).ok()
+        let response =
+            request(&*connector, global, endpoint, "/snapshot/locked-out-users", "the users").await;
+        serde_json::from_slice(&pages::whole(response.ok()?).await.ok()?).ok()
     };
     timeout(global.timeout, ask).await.ok()?
-}
-
-/// Requests a page from a node.
-async fn request(
-    connector: &dyn Connector,
-    global: &Global,
-    endpoint: &str,
-    path: &str,
-) -> Result<Response<Incoming>> {
-    let stream =
-        timeout(global.timeout, connector.connect(endpoint)).await.context("cannot connect in time")??;
-    let (mut requests, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // The connection's task ends when the response has been read or dropped.
-    tokio::spawn(connection);
-    let mut request = Request::get(path).header(HOST, endpoint);
-    if let Some(Credentials::Password { user, password }) = &global.login.credentials {
-        let login = BASE64_STANDARD.encode(format!("{user}:{}", password.0));
-        request = request.header(AUTHORIZATION, format!("Basic {login}"));
-    }
-    let request = request.body(String::new())?;
-    let response = timeout(STALL_TIMEOUT, requests.send_request(request)).await;
-    let mut response = response.context("the node does not answer")??;
-    let needs_login = response.headers().contains_key(WWW_AUTHENTICATE);
-    let problem = match response.status() {
-        StatusCode::UNAUTHORIZED if needs_login => match global.login.credentials {
-            None => Some(AccessError::NoUser),
-            Some(_) => Some(AccessError::WrongPassword),
-        },
-        StatusCode::FORBIDDEN => Some(AccessError::Denied),
-        _ => None,
-    };
-    if let Some(problem) = problem {
-        let node =
-            NodeError { address: endpoint.to_owned(), problem: Problem::Refused(Refusal::Access(problem)) };
-        return Err(Error::NotApplied(Cause::Refused(Box::new(node))).into());
-    }
-    if !response.status().is_success() {
-        let reason = next(&mut response).await?.unwrap_or_default();
-        bail!("the node refuses to send a snapshot: {}", String::from_utf8_lossy(&reason).trim());
-    }
-    Ok(response)
 }
 
 async fn save(mut response: Response<Incoming>, path: &Path) -> Result<()> {
@@ -124,17 +68,4 @@ async fn save(mut response: Response<Incoming>, path: &Path) -> Result<()> {
     file.finish()?;
     eprintln!("saved {:.1} MB in {:.2} s", total as f64 / 1e6, started.elapsed().as_secs_f64());
     Ok(())
-}
-
-/// Returns the next bytes of the response, or `None` at its end.
-async fn next(response: &mut Response<Incoming>) -> Result<Option<Bytes>> {
-    loop {
-        let frame = poll_fn(|context| Pin::new(response.body_mut()).poll_frame(context));
-        let frame = timeout(STALL_TIMEOUT, frame).await.context("the node has stopped sending")?;
-        match frame.transpose()?.map(|frame| frame.into_data()) {
-            None => return Ok(None),
-            Some(Ok(data)) => return Ok(Some(data)),
-            Some(Err(_trailers)) => {}
-        }
-    }
 }

@@ -16,7 +16,7 @@ use crate::server::etcd::kv;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::Answers;
 use crate::server::rpc::{Api, errors};
-use crate::service::{Backpressure, Share, Use};
+use crate::service::{Backpressure, Share, Use, Watching};
 use crate::store::{Encoded, Events, Feed};
 use crate::tasks::notifier::{Inbox, Registration};
 
@@ -41,6 +41,7 @@ pub(super) struct Watcher {
     has_sent: bool,
     is_behind: bool,
     _memory: Share,
+    _counted: Option<Watching>,
 }
 
 /// The result of reading the store.
@@ -101,6 +102,7 @@ impl Watcher {
             reports_progress: request.progress_notify,
             has_sent: false,
             is_behind: false,
+            _counted: api.client.watching(),
         })
     }
 

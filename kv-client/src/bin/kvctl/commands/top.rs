@@ -1,0 +1,158 @@
+//! The command `top`, which shows what fills the store and which clients cause the load.
+
+use std::io::{self, Write};
+
+use anyhow::{Context, Result, anyhow};
+use clap::{Args, ValueEnum};
+use futures_util::FutureExt;
+use futures_util::future::select_ok;
+use hyper::StatusCode;
+use indicatif::HumanBytes;
+use kv_client::escape::{printable, printable_json};
+use kv_client::{Cause, Client, Error};
+use serde_json::Value;
+
+use crate::clients::connector;
+use crate::format::{self, Format};
+use crate::options::Global;
+use crate::pages::{self, Refused};
+
+#[derive(Debug, Args)]
+pub(crate) struct TopArgs {
+    /// Number of rows for each measure. A table has the largest rows of each of its measures
+    #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=100))]
+    limit: u8,
+    /// Sort the tables that have this measure by it [default: the first measure of each table]
+    #[arg(long, value_enum, value_name = "MEASURE")]
+    sort: Option<Measure>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Measure {
+    Keys,
+    Bytes,
+    Writes,
+    Reads,
+    Calls,
+    Watches,
+}
+
+/// The places of the tables in the report.
+const TABLES: [&str; 4] = ["/store/prefixes", "/prefixes", "/clients", "/connections"];
+
+pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Result<()> {
+    let mut report = ask(client, global, args.limit).await?;
+    if let Some(measure) = args.sort.and_then(|measure| measure.to_possible_value()) {
+        sort(&mut report, measure.get_name());
+    }
+    let mut out = io::stdout().lock();
+    match global.output {
+        Some(Format::Json) => writeln!(out, "{}", printable_json(&report.to_string()))?,
+        _ => print(&mut out, &report)?,
+    }
+    for node in rows(&report["nodes"]).filter(|node| node["problem"].is_string()) {
+        eprintln!("warning: {} {}", text(&node["name"]), text(&node["problem"]));
+    }
+    Ok(())
+}
+
+/// Returns the report of the first endpoint that has one. Each node reports on the whole cluster.
+async fn ask(client: &Client, global: &Global, limit: u8) -> Result<Value> {
+    let (connector, path) = (connector(&global.tls)?, format!("/top?limit={limit}"));
+    // A report can take long, so its time limit cannot detect a node that hangs. The status can.
+    let statuses = global
+        .endpoints
+        .iter()
+        .map(|endpoint| client.status(endpoint).map(move |status| status.map(|_| endpoint)).boxed());
+    let (first, _) =
+        select_ok(statuses).await.map_err(|last| Error::NotApplied(Cause::Refused(Box::new(last))))?;
+    let mut first_error = None;
+    for endpoint in [first].into_iter().chain(global.endpoints.iter().filter(|endpoint| *endpoint != first)) {
+        let report = async {
+            let response = pages::request(&*connector, global, endpoint, &path, "its counts").await?;
+            serde_json::from_slice(&pages::whole(response).await?).context("the node's report is no JSON")
+        };
+        let error = match report.await {
+            Ok(report) => return Ok(report),
+            Err(error)
+                if error
+                    .downcast_ref()
+                    .is_some_and(|refused: &Refused| refused.status == StatusCode::NOT_FOUND) =>
+            {
+                anyhow!(
+                    "the node runs an older release of kvd, which counts no clients: upgrade it, or ask another node"
+                )
+            }
+            Err(error) => error,
+        };
+        first_error.get_or_insert(error.context(endpoint.clone()));
+    }
+    Err(first_error.context("there is no endpoint")?)
+}
+
+fn sort(report: &mut Value, measure: &str) {
+    for table in TABLES {
+        if let Some(Value::Array(rows)) = report.pointer_mut(table) {
+            rows.sort_by(|left, right| number(&right[measure]).total_cmp(&number(&left[measure])));
+        }
+    }
+}
+
+fn rows(table: &Value) -> impl Iterator<Item = &Value> {
+    table.as_array().into_iter().flatten()
+}
+
+/// The value of a measure, which is a number or a rate.
+fn number(measure: &Value) -> f64 {
+    measure.get("per_second").unwrap_or(measure).as_f64().unwrap_or(0.0)
+}
+
+fn rate(measure: &Value) -> String {
+    let rate = number(measure);
+    format!("{rate:.*}", usize::from(rate < 100.0))
+}
+
+fn size(measure: &Value) -> String {
+    HumanBytes(number(measure) as u64).to_string()
+}
+
+fn text(value: &Value) -> String {
+    printable(value.as_str().unwrap_or("-")).into_owned()
+}
+
+fn print(out: &mut impl Write, report: &Value) -> io::Result<()> {
+    let store = &report["store"];
+    if store.is_null() {
+        writeln!(out, "Stored: the node cannot read its keys now. kvctl status shows why.")?;
+    } else {
+        let (keys, revision) = (&store["keys"], &store["revision"]);
+        let (bytes, history) = (size(&store["bytes"]), size(&store["history_bytes"]));
+        writeln!(out, "Stored at revision {revision}: {keys} keys with {bytes}, and {history} of history")?;
+        let row = |row: &Value| [size(&row["bytes"]), row["keys"].to_string(), text(&row["prefix"])];
+        writeln!(out, "{}", format::table(["BYTES", "KEYS", "PREFIX"], rows(&store["prefixes"]).map(row)))?;
+    }
+    let seconds = rows(&report["nodes"]).map(|node| number(&node["seconds"])).fold(1.0, f64::max);
+    writeln!(out, "\nLoad of the last {seconds:.0} s")?;
+    let row =
+        |row: &Value| [rate(&row["writes"]), size(&row["bytes"]), rate(&row["reads"]), text(&row["prefix"])];
+    let header = ["WRITES/S", "WRITTEN/S", "READS/S", "PREFIX"];
+    writeln!(out, "{}", format::table(header, rows(&report["prefixes"]).map(row)))?;
+    for (title, table) in [("CLIENT", "clients"), ("CONNECTION", "connections")] {
+        let header = [title, "USER", "NODES", "CALLS/S", "WRITES/S", "BYTES/S", "WATCHES", "MAIN PREFIX"];
+        writeln!(out, "\n{}", format::table(header, rows(&report[table]).map(source)))?;
+    }
+    Ok(())
+}
+
+fn source(row: &Value) -> [String; 8] {
+    [
+        text(&row["address"]),
+        text(&row["user"]),
+        rows(&row["nodes"]).map(text).collect::<Vec<_>>().join(","),
+        rate(&row["calls"]),
+        rate(&row["writes"]),
+        size(&row["bytes"]),
+        row["watches"].to_string(),
+        text(&row["prefix"]),
+    ]
+}

@@ -1,0 +1,61 @@
+//! The limits of the counts for `kvctl top`, and of the log of slow requests.
+
+use std::time::Duration;
+
+/// The counts cover the current period of this length, and the previous one.
+pub(crate) const COUNT_PERIOD_TIME: Duration = Duration::from_secs(10);
+
+/// The counts and the log see only this many bytes of a key, so that they can copy it without an allocation.
+pub(crate) const MAX_PREFIX_BYTES: usize = 64;
+
+/// The segments of the longest prefix. `/registry/pods/NAMESPACE/` has three.
+pub(crate) const MAX_SEGMENTS_PER_PREFIX: usize = 3;
+
+/// The length of the prefix of a key that has no separator and no name before a number.
+pub(crate) const MIN_PREFIX_BYTES: usize = 4;
+
+/// The items that compete for the same places of a sketch. Their hashes fill one cache line.
+pub(crate) const ITEMS_PER_BUCKET: usize = 8;
+
+/// A sketch has 512 places, and keeps each item that causes more than about 0.2% of its load.
+pub(crate) const BUCKETS_PER_SKETCH: usize = 64;
+
+/// The sets of sketches of a node. Each has about 400 KiB, and threads share one only above this number.
+pub(crate) const MAX_COUNT_SHARDS: usize = 16;
+
+/// A sketch decides which items to keep as if each call and each write had this many further bytes.
+pub(crate) const CALL_WEIGHT_BYTES: u64 = 1 << 10;
+
+/// The items of each kind that a node reports to another node, for each measure.
+pub(crate) const MAX_REPORTED_ITEMS: usize = 512;
+
+/// The rows that a table has for each measure.
+pub(crate) const DEFAULT_TOP_ROWS: usize = 5;
+
+/// The rows that a request can ask for, for each measure.
+pub(crate) const MAX_TOP_ROWS: usize = 100;
+
+/// The time for which a node waits for the counts of another node.
+pub(crate) const PEER_COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The keys that a scan reads from one copy of the store, which takes a few milliseconds.
+pub(crate) const MAX_SCANNED_KEYS_PER_TURN: usize = 20_000;
+
+/// The time after which a node reports the load without the stored keys.
+pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A node reuses a scan for this multiple of its duration. So open pages use at most 5% of one core.
+pub(crate) const PAUSES_PER_SCAN: u32 = 20;
+
+/// The time above which a request is slow. The leader logs the stages of its own slow writes from the same time.
+pub(crate) const DEFAULT_SLOW_REQUEST_TIME: Duration = Duration::from_millis(500);
+
+/// The lines about slow requests that a node logs at once.
+pub(crate) const MAX_SLOW_LINES_PER_BURST: u32 = 10;
+
+/// The time between two further lines.
+pub(crate) const SLOW_LINE_INTERVAL: Duration = Duration::from_secs(1);
+
+// The length of a prefix is stored in one byte.
+const _: () = assert!(MIN_PREFIX_BYTES <= MAX_PREFIX_BYTES && MAX_PREFIX_BYTES <= u8::MAX as usize);
+const _: () = assert!(DEFAULT_TOP_ROWS <= MAX_TOP_ROWS && MAX_TOP_ROWS <= MAX_REPORTED_ITEMS);

@@ -1,0 +1,122 @@
+//! Finds what fills the store and which clients cause the load, for `kvctl top` and the page `/ui`.
+//!
+//! ```text
+//!  connection ─► meter ─► sketch ─► counts of a node ─┐
+//!                         counts of the other members ┼─► report
+//!                           store ─► stored prefixes ─┘
+//! ```
+//! Invariant (counted once): only the node that a client is connected to counts its requests. The leader does not
+//! count a forwarded request, so the sum of all nodes has each request once, under its real client.
+
+mod counts;
+mod keys;
+mod meter;
+mod prefix;
+mod ranking;
+mod report;
+mod sketch;
+mod slow;
+mod stored;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_client::protocol::{Answer, BadRequest, Reason, Refusal, decode_head, encode_head};
+use raft_core::types::NodeId;
+use serde_json::Value;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+pub(super) use counts::Load;
+use counts::NodeCounts;
+pub(super) use keys::Touched;
+pub(crate) use meter::{Meter, Watching};
+use report::Missing;
+pub(super) use slow::SlowLog;
+pub(crate) use slow::{Stage, Trace};
+pub(super) use stored::LastScan;
+
+use super::peers::{PeerRequest, decode_answer};
+use super::{Answered, Client, Request, Service, Work};
+use crate::limits::top::{PEER_COUNTS_TIMEOUT, SCAN_TIMEOUT};
+use crate::replica::calls::CallError;
+
+impl Service {
+    /// Counts the keys of a client's request, unless the client must send the request to the leader instead.
+    pub(crate) fn count_keys(&self, client: &Client, request: &Request) {
+        let is_redirected = !request.context.caller.forwards && request.is_change() && self.follows();
+        if let Some(meter) = client.meter.as_ref().filter(|_| !is_redirected) {
+            meter.count_keys(request);
+        }
+    }
+
+    /// Returns the report for the whole cluster, with `rows` rows for each measure. The caller runs on a worker, and
+    /// has checked that its user may read all keys.
+    pub(crate) async fn top(self: &Arc<Self>, client: &Arc<Client>, rows: usize) -> Value {
+        let local = self.local();
+        let mut asking = JoinSet::new();
+        let configuration = self.observed.borrow().configuration.clone();
+        for member in configuration.iter().flat_map(|configuration| configuration.members()) {
+            if member.id != local.node_id {
+                let (service, id, name) = (Arc::clone(self), member.id, member.name.clone());
+                asking.spawn(async move { (name, service.counts_of(id).await) });
+            }
+        }
+        let mut nodes = vec![(local.name.clone(), Ok(self.own_counts(client).await))];
+        let stored = timeout(SCAN_TIMEOUT, self.stored(client)).await.ok().flatten();
+        while let Some(answered) = asking.join_next().await {
+            nodes.extend(answered);
+        }
+        nodes.sort_by(|left, right| left.0.cmp(&right.0));
+        let _permit = self.permit(client, Work::Read).await;
+        report::create(&nodes, stored.as_deref(), &self.access(), rows)
+    }
+
+    /// Answers the request of another member for the counts of this node.
+    pub(super) async fn answer_counts(&self) -> Answered {
+        match timeout(PEER_COUNTS_TIMEOUT, self.own_counts(&self.peers)).await {
+            Ok(counts) => self.answered(Ok(Answer::Status), encode_head(&counts).into()),
+            Err(_) => self.refused(Refusal::NotApplied(Reason::DeadlinePassed)),
+        }
+    }
+
+    async fn own_counts(&self, client: &Client) -> NodeCounts {
+        let _permit = self.permit(client, Work::Read).await;
+        self.load.counts()
+    }
+
+    async fn counts_of(&self, member: NodeId) -> Result<NodeCounts, Missing> {
+        let (calls, request) = (&self.parts.forwarder.calls, PeerRequest::Counts.encode(Bytes::new()));
+        let answer = calls.call(member, self.cluster_id(), request, sleep(PEER_COUNTS_TIMEOUT)).await;
+        decode_counts(answer.map(|answer| decode_answer(answer.message)))
+    }
+}
+
+fn decode_counts(answer: Result<Option<Answered>, CallError>) -> Result<NodeCounts, Missing> {
+    match answer {
+        Ok(Some(Answered { result: Ok(_), data, .. })) => decode_head(&data).map_err(|_| Missing::Silent),
+        Ok(Some(Answered { result: Err(Refusal::BadRequest(BadRequest::Undecodable { .. })), .. }))
+        | Err(CallError::OldPeer) => Err(Missing::OldRelease),
+        _ => Err(Missing::Silent),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_client::protocol::ProtocolRange;
+
+    use super::*;
+
+    #[test]
+    fn a_member_that_does_not_know_the_request_has_an_old_release() {
+        let refused = |refusal| {
+            Ok(Some(Answered { revision: 0, term: 0, index: 0, result: Err(refusal), data: Bytes::new() }))
+        };
+        let unknown = Refusal::BadRequest(BadRequest::Undecodable { protocol: ProtocolRange::OURS });
+        assert_eq!(decode_counts(refused(unknown)), Err(Missing::OldRelease));
+        assert_eq!(decode_counts(Err(CallError::OldPeer)), Err(Missing::OldRelease));
+        assert_eq!(decode_counts(refused(Refusal::Busy)), Err(Missing::Silent));
+        assert_eq!(decode_counts(Err(CallError::NotSent)), Err(Missing::Silent));
+        assert_eq!(encode_head(&PeerRequest::Counts), [6]);
+    }
+}

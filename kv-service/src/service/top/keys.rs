@@ -1,0 +1,103 @@
+//! Finds the keys of a request.
+
+use kv_client::command::{Keys, Operation, Properties, Transaction};
+use kv_client::escape::printable_bytes;
+
+use super::prefix::Prefix;
+use crate::limits::top::MAX_PREFIX_BYTES;
+
+/// The main key or range of a request: that of its first write, or else that of its first read. It has no values.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::service) struct Touched {
+    pub(super) start: Prefix,
+    /// `None` for a single key.
+    end: Option<Prefix>,
+    /// The number of operations that write.
+    pub(super) writes: u32,
+    /// The length of the key and the value of the first write.
+    pub(super) bytes: u32,
+}
+
+impl Touched {
+    pub(in crate::service) fn of_keys(keys: Keys<'_>) -> Self {
+        let end = if let Keys::Range(range) = keys { Some(Prefix::new(range.end)) } else { None };
+        Self { start: Prefix::new(start(keys)), end, writes: 0, bytes: 0 }
+    }
+
+    pub(in crate::service) fn of_transaction(transaction: &Transaction<'_>) -> Option<Self> {
+        let mut first = None;
+        each_write(transaction, &mut |keys, bytes| {
+            first.get_or_insert_with(|| Self { bytes, ..Self::of_keys(keys) }).writes += 1;
+        });
+        let read = || transaction.then.iter().chain(&transaction.or_else).find_map(Operation::properties);
+        let compared = || transaction.compare.first().map(|comparison| comparison.keys);
+        first.or_else(|| read().map(|read| read.keys).or_else(compared).map(Self::of_keys))
+    }
+
+    /// The key or the range, as text for the log.
+    pub(super) fn text(&self) -> String {
+        let quoted = |key: &Prefix| {
+            let more = if key.bytes().len() == MAX_PREFIX_BYTES { "…" } else { "" };
+            format!("{}{more}", quoted(key.bytes()))
+        };
+        match &self.end {
+            Some(end) => format!("{}..{}", quoted(&self.start), quoted(end)),
+            None => quoted(&self.start),
+        }
+    }
+}
+
+/// Quotes a key or a name, so that it cannot look like further fields of a line in the log.
+pub(super) fn quoted(text: &[u8]) -> String {
+    let escaped =
+        text.iter().flat_map(|byte| matches!(byte, b'"' | b'\\').then_some(b'\\').into_iter().chain([*byte]));
+    format!("\"{}\"", printable_bytes(&escaped.collect::<Vec<_>>()))
+}
+
+pub(super) const fn start(keys: Keys<'_>) -> &[u8] {
+    match keys {
+        Keys::One(key) => key,
+        Keys::Range(range) => range.start,
+    }
+}
+
+/// Calls `visit` with the keys and the length of each write, and returns whether there is one. Only one branch runs.
+/// The node does not know that branch yet, so it takes the first one that writes.
+pub(super) fn each_write(transaction: &Transaction<'_>, visit: &mut dyn FnMut(Keys<'_>, u32)) -> bool {
+    [&transaction.then, &transaction.or_else].into_iter().any(|branch| {
+        let mut has_write = false;
+        for operation in branch {
+            if let Operation::Transaction(nested) = operation {
+                has_write |= each_write(nested, visit);
+            } else if let Some(Properties { keys, value, writes: true, .. }) = operation.properties() {
+                visit(keys, u32::try_from(start(keys).len() + value.len()).unwrap_or(u32::MAX));
+                has_write = true;
+            }
+        }
+        has_write
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_client::command::KeyRange;
+
+    use super::*;
+
+    #[test]
+    fn only_the_writes_of_one_branch_count() {
+        let nested = Operation::Transaction(Transaction::of(Operation::put(b"b", b"")));
+        let both =
+            Transaction::of(Operation::put(b"a", b"123")).then(nested).or_else(Operation::put(b"c", b""));
+        let touched = Touched::of_transaction(&both).unwrap();
+        assert_eq!((touched.text(), touched.writes, touched.bytes), ("\"a\"".to_owned(), 2, 4));
+        let second = Transaction::default().or_else(Operation::put(b"c", b""));
+        assert_eq!(Touched::of_transaction(&second).unwrap().text(), "\"c\"");
+    }
+
+    #[test]
+    fn a_range_is_short_text_on_one_line() {
+        let range = Touched::of_keys(Keys::Range(KeyRange { start: b"\"\\\n\xff", end: &[b'z'; 999] }));
+        assert_eq!(range.text(), format!(r#""\"\\\n\xff".."{}"…"#, "z".repeat(MAX_PREFIX_BYTES)));
+    }
+}

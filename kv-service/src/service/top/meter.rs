@@ -1,0 +1,158 @@
+//! Counts the calls, keys, bytes and watches of one connection.
+
+use std::hash::BuildHasher;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
+
+use kv_client::command::{Command, UserId};
+use tokio::time::Instant;
+
+use super::counts::{Connection, Load, Sketches, Source};
+use super::keys::{each_write, start};
+use super::prefix::{Prefix, prefixes};
+use super::sketch::Counts;
+use crate::service::Request;
+
+#[derive(Debug)]
+pub(crate) struct Meter {
+    pub(super) load: Arc<Load>,
+    pub(super) connection: Arc<Connection>,
+    /// The hashes of the address, without and with the port.
+    hashes: [u64; 2],
+    /// Before its first call, the user of the connection is unknown.
+    has_called: AtomicBool,
+    uncounted_bytes: AtomicU64,
+    /// Set by the first watch.
+    is_watcher: OnceLock<()>,
+}
+
+/// Counts as an open watch until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Watching(Arc<Meter>);
+
+impl Meter {
+    pub(in crate::service) fn new(load: &Arc<Load>, remote: Option<SocketAddr>) -> Self {
+        let connection = Connection { remote, user: AtomicU64::new(0), watches: AtomicU64::new(0) };
+        let hash = |source: Source| load.hasher.hash_one((source.address, source.port));
+        Self {
+            load: Arc::clone(load),
+            hashes: connection.sources(UserId::NONE).map(hash),
+            connection: Arc::new(connection),
+            has_called: AtomicBool::new(false),
+            uncounted_bytes: AtomicU64::new(0),
+            is_watcher: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn count_calls(&self, user: UserId, calls: u64, now: Instant) {
+        self.connection.user.store(user.0, Relaxed);
+        self.has_called.store(true, Relaxed);
+        let counts = Counts { calls, writes: 0, bytes: self.uncounted_bytes.swap(0, Relaxed) };
+        self.load.count(now, |sketches, period| self.add(sketches, period, user, counts));
+    }
+
+    /// The next call or answer counts the bytes, because a request arrives before its user is known.
+    pub(crate) fn count_received(&self, bytes: usize) {
+        self.uncounted_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    pub(crate) fn count_sent(&self, bytes: usize) {
+        self.uncounted_bytes.fetch_add(bytes as u64, Relaxed);
+        if self.has_called.load(Relaxed) {
+            self.count_calls(self.connection.user(), 0, Instant::now());
+        }
+    }
+
+    pub(crate) fn watching(self: &Arc<Self>) -> Watching {
+        self.is_watcher.get_or_init(|| self.load.add_watcher(&self.connection));
+        self.connection.watches.fetch_add(1, Relaxed);
+        Watching(Arc::clone(self))
+    }
+
+    pub(super) fn count_keys(&self, request: &Request) {
+        let (user, now) = (request.context.caller.user, request.context.began);
+        // The node makes some reads for itself, such as that of the current revision.
+        let Some(touched) = request.touched.as_ref().filter(|_| user != UserId::CLUSTER) else { return };
+        let count = |key: &[u8], writes: u32, bytes: u32| {
+            self.count_key(user, now, key, Counts { calls: 1, writes: writes.into(), bytes: bytes.into() });
+        };
+        if touched.writes <= 1 {
+            count(touched.start.bytes(), touched.writes, touched.bytes);
+        } else if let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) {
+            each_write(&transaction, &mut |keys, bytes| count(start(keys), 1, bytes));
+        }
+    }
+
+    fn count_key(&self, user: UserId, now: Instant, key: &[u8], counts: Counts) {
+        let (hasher, sources) = (&self.load.hasher, self.connection.sources(user));
+        self.load.count(now, |sketches, period| {
+            if counts.writes > 0 {
+                self.add(sketches, period, user, Counts { writes: counts.writes, ..Counts::default() });
+            }
+            for prefix in prefixes(key) {
+                let hash = hasher.hash_one(prefix);
+                sketches.prefixes.add(hash, period, counts, || Prefix::new(prefix));
+                for (kind, uses) in sketches.uses.iter_mut().enumerate() {
+                    let hash = hasher.hash_one((self.hashes[kind] ^ user.0, hash));
+                    uses.add(hash, period, counts, || (sources[kind], Prefix::new(prefix)));
+                }
+            }
+        });
+    }
+
+    fn add(&self, sketches: &mut Sketches, period: u64, user: UserId, counts: Counts) {
+        for (kind, sources) in sketches.sources.iter_mut().enumerate() {
+            let hash = self.load.hasher.hash_one((self.hashes[kind], user.0));
+            sources.add(hash, period, counts, || self.connection.sources(user)[kind]);
+        }
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        if self.is_watcher.get().is_some() {
+            self.load.remove_watcher(&self.connection);
+        }
+    }
+}
+
+impl Drop for Watching {
+    fn drop(&mut self) {
+        self.0.connection.watches.fetch_sub(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+    use crate::limits::top::COUNT_PERIOD_TIME;
+    use crate::service::top::SlowLog;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_connections_of_a_client_add_up_for_the_recent_past() {
+        let load = Arc::new(Load::new(SlowLog::new(None, Default::default())));
+        let connect = |port| Arc::new(Meter::new(&load, Some(([10, 0, 0, 1], port).into())));
+        let watch = connect(1).watching();
+        for port in 2..10_002 {
+            let meter = connect(port);
+            meter.count_received(3);
+            meter.count_sent(1);
+            meter.count_calls(UserId(7), 1, Instant::now());
+            meter.count_sent(2);
+        }
+        advance(COUNT_PERIOD_TIME * 3 / 2).await;
+        let client = Source { address: Some([10, 0, 0, 1].into()), port: None, user: UserId(7) };
+        let counts = load.counts();
+        assert_eq!(counts.sources[0], (client, Counts { calls: 10_000, writes: 0, bytes: 60_000 }));
+        assert_eq!((counts.millis, counts.watches.len()), (15_000, 2));
+
+        drop(watch);
+        advance(COUNT_PERIOD_TIME).await;
+        let counts = load.counts();
+        assert_eq!((counts.millis, counts.sources, counts.watches), (15_000, vec![], vec![]));
+    }
+}

@@ -1,0 +1,35 @@
+//! Selects the rows of a table.
+
+use std::cmp::Reverse;
+
+/// Keeps the `most` largest items of each measure, sorted by the first measure. So an item with few calls but many
+/// bytes is not lost.
+pub(super) fn keep_largest<T, const N: usize>(
+    items: &mut Vec<T>,
+    most: usize,
+    measures: impl Fn(&T) -> [u64; N],
+) {
+    let mut marked: Vec<_> = items.drain(..).map(|item| (measures(&item), false, item)).collect();
+    for measure in (0..N).rev() {
+        marked.sort_by_key(|(values, ..)| Reverse(values[measure]));
+        marked.iter_mut().take(most).for_each(|(values, is_kept, _)| *is_kept |= values[measure] > 0);
+    }
+    items.extend(marked.into_iter().filter(|(_, is_kept, _)| *is_kept).map(|(.., item)| item));
+}
+
+/// Whether a longer prefix has 90% of each measure of a shorter one, whose row then says nothing new.
+pub(super) fn replaces<const N: usize>(longer: [u64; N], shorter: [u64; N]) -> bool {
+    longer.into_iter().zip(shorter).all(|(part, whole)| part >= whole - whole / 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_items_of_each_measure_stay() {
+        let mut items = vec![[1, 900, 0], [5, 5, 0], [9, 1, 0], [2, 2, 0]];
+        keep_largest(&mut items, 1, |item| *item);
+        assert_eq!(items, [[9, 1, 0], [1, 900, 0]]);
+    }
+}

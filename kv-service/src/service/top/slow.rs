@@ -1,0 +1,199 @@
+//! Logs one line for each slow request, with its client, its keys and its stages. The line has no values.
+
+use std::mem;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use kv_client::command::UserId;
+use kv_client::protocol::Body;
+use tokio::time::Instant;
+
+use super::keys::{Touched, quoted};
+use super::meter::Meter;
+use crate::limits::top::{DEFAULT_SLOW_REQUEST_TIME, MAX_SLOW_LINES_PER_BURST, SLOW_LINE_INTERVAL};
+use crate::service::{Answered, Client, Request};
+use crate::store::SharedAccess;
+
+/// What a request waits for. docs/monitoring.md describes each stage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Admission,
+    Forward,
+    Consensus,
+    Queue,
+    Execute,
+    Apply,
+    Retries,
+}
+
+/// The names of the stages, in their order.
+const STAGES: [&str; Stage::Retries as usize + 1] =
+    ["admission", "forward", "consensus", "queue", "execute", "apply", "retries"];
+
+/// Decides which requests get a line.
+#[derive(Debug)]
+pub(in crate::service) struct SlowLog {
+    threshold: Duration,
+    access: SharedAccess,
+    /// Only slow requests take this lock.
+    allowance: Mutex<Allowance>,
+}
+
+#[derive(Debug)]
+struct Allowance {
+    /// Each line moves this time forward by one interval. It must not be more than a burst ahead of the clock.
+    used_until: Instant,
+    omitted: u64,
+}
+
+impl SlowLog {
+    pub(in crate::service) fn new(threshold: Option<Duration>, access: SharedAccess) -> Self {
+        let allowance = Mutex::new(Allowance { used_until: Instant::now(), omitted: 0 });
+        Self { threshold: threshold.unwrap_or(DEFAULT_SLOW_REQUEST_TIME), access, allowance }
+    }
+
+    /// If a line is allowed, returns the number of slow requests without a line since the previous one.
+    fn allow(&self, now: Instant) -> Option<u64> {
+        // A panic never leaves the allowance invalid, so a poisoned lock is safe to use.
+        let mut allowance = self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = allowance.used_until.max(now) + SLOW_LINE_INTERVAL;
+        if until > now + SLOW_LINE_INTERVAL * MAX_SLOW_LINES_PER_BURST {
+            allowance.omitted += 1;
+            return None;
+        }
+        allowance.used_until = until;
+        Some(mem::take(&mut allowance.omitted))
+    }
+}
+
+/// Measures the stages of one request. A slow request that ends without an answer is logged when its trace is dropped.
+#[derive(Debug)]
+pub(crate) struct Trace {
+    meter: Arc<Meter>,
+    user: UserId,
+    kind: &'static str,
+    touched: Option<Touched>,
+    began: Instant,
+    stage: Stage,
+    /// The time in each stage, without the time since the request has entered the current one.
+    micros: [u32; STAGES.len()],
+    /// If the node repeats the request after a temporary refusal: whether the request is a change.
+    repeats: Option<bool>,
+    has_ended: AtomicBool,
+}
+
+impl Trace {
+    /// Returns `None` for the node's own requests, and for those that wait by design.
+    pub(crate) fn of(client: &Client, request: &Request) -> Option<Self> {
+        let kind = match request.body {
+            Body::Write { .. } if request.is_change() => "write",
+            Body::Write { .. } | Body::Read { .. } => "read",
+            Body::Hash { .. } => "hash",
+            Body::RenewLease { .. } | Body::Lease { .. } | Body::Leases { .. } => "lease",
+            _ => return None,
+        };
+        let user = Some(request.context.caller.user).filter(|user| *user != UserId::CLUSTER)?;
+        Some(Self {
+            meter: Arc::clone(client.meter.as_ref()?),
+            user,
+            kind,
+            touched: request.touched,
+            began: request.context.began,
+            stage: Stage::Admission,
+            micros: [0; STAGES.len()],
+            repeats: None,
+            has_ended: AtomicBool::new(false),
+        })
+    }
+
+    /// Leaves the line to the trace of the [retries](Self::of_retries), if the answer makes the node repeat the request.
+    pub(crate) fn of_first_attempt(client: &Client, request: &Request) -> Option<Self> {
+        let mut trace = Self::of(client, request)?;
+        trace.repeats = Some(request.is_change());
+        Some(trace)
+    }
+
+    /// Measures all attempts of a request as one stage.
+    pub(crate) fn of_retries(client: &Client, request: &Request) -> Option<Self> {
+        let mut trace = Self::of(client, request)?;
+        trace.stage = Stage::Retries;
+        Some(trace)
+    }
+
+    pub(in crate::service) fn enter(&mut self, stage: Stage) {
+        (self.micros, self.stage) = (self.micros_after(self.began.elapsed()), stage);
+    }
+
+    fn micros_after(&self, took: Duration) -> [u32; STAGES.len()] {
+        let (mut micros, total) = (self.micros, u32::try_from(took.as_micros()).unwrap_or(u32::MAX));
+        micros[self.stage as usize] += total.saturating_sub(self.micros.iter().sum());
+        micros
+    }
+
+    /// Ends the trace without a line.
+    pub(in crate::service) fn discard(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+    }
+
+    /// Ends the trace with the answer to its request.
+    pub(crate) fn answered(&self, answered: &Answered, is_awaited: impl FnOnce() -> bool) {
+        if self.repeats.is_some_and(|is_change| answered.must_repeat(is_change)) {
+            return self.discard();
+        }
+        self.end(|| match (&answered.result, is_awaited()) {
+            (Err(refusal), _) => refusal.to_string(),
+            (Ok(_), true) => "done".to_owned(),
+            (Ok(_), false) => "done after the client stopped waiting".to_owned(),
+        });
+    }
+
+    fn end(&self, outcome: impl FnOnce() -> String) {
+        if self.has_ended.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (log, now) = (&self.meter.load.slow, Instant::now());
+        let took = now.saturating_duration_since(self.began);
+        if took < log.threshold {
+            return;
+        }
+        let Some(omitted) = log.allow(now) else { return };
+        let stages = STAGES.iter().zip(self.micros_after(took)).filter(|(_, micros)| *micros > 0);
+        let stages: Vec<_> =
+            stages.map(|(name, micros)| format!("{name} {:.1} ms", f64::from(micros) / 1e3)).collect();
+        let remote = self.meter.connection.remote;
+        tracing::warn!(
+            kind = self.kind,
+            took_ms = took.as_millis() as u64,
+            client = %remote.map_or_else(|| "unix".to_owned(), |remote| remote.to_string()),
+            user = log.access.get().name(self.user).map(|name| tracing::field::display(quoted(name.as_bytes()))),
+            range = self.touched.map(|touched| tracing::field::display(touched.text())),
+            writes = self.touched.map(|touched| touched.writes).filter(|writes| *writes > 1),
+            stages = stages.join(", "),
+            outcome = outcome(),
+            omitted = (omitted > 0).then_some(omitted),
+            "slow request"
+        );
+    }
+}
+
+impl Drop for Trace {
+    fn drop(&mut self) {
+        self.end(|| "the client stopped waiting".to_owned());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_gets_a_burst_of_lines_and_then_one_in_each_interval() {
+        let log = SlowLog::new(None, SharedAccess::default());
+        let start = Instant::now();
+        let lines = |now| (0..1000).filter_map(|_| log.allow(now)).collect::<Vec<_>>();
+        assert_eq!(lines(start), [0; MAX_SLOW_LINES_PER_BURST as usize]);
+        assert_eq!(lines(start + SLOW_LINE_INTERVAL), [990]);
+        assert_eq!(lines(start + SLOW_LINE_INTERVAL * 1000).len(), MAX_SLOW_LINES_PER_BURST as usize);
+    }
+}

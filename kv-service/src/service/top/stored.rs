@@ -1,0 +1,167 @@
+//! Finds the prefixes with the most keys and bytes in the store.
+//!
+//! The keys are sorted, so those of a prefix are adjacent. A scan therefore needs counts only for the prefixes of the
+//! current key, and for the largest prefixes so far. It reads each batch of keys from a new copy of the store, so
+//! it keeps no old state in memory, and other long reads run between its batches.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv_client::command::RangeQuery;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::prefix::{Prefix, prefixes};
+use super::ranking::{keep_largest, replaces};
+use crate::limits::top::{MAX_SCANNED_KEYS_PER_TURN, MAX_TOP_ROWS, PAUSES_PER_SCAN};
+use crate::service::{Client, Service, Work};
+use crate::store::{Stats, Store};
+
+/// The result of a scan.
+#[derive(Debug)]
+pub(super) struct Stored {
+    /// The state of the store at the start of the scan.
+    pub(super) stats: Stats,
+    /// The largest prefixes, with their keys and bytes.
+    pub(super) prefixes: Vec<(Prefix, [u64; 2])>,
+    pub(super) ended: Instant,
+    reused_until: Instant,
+}
+
+/// Concurrent requests wait for this lock, and so share one scan.
+#[derive(Debug, Default)]
+pub(in crate::service) struct LastScan(Mutex<Option<Arc<Stored>>>);
+
+#[derive(Default)]
+struct Scan {
+    /// The first key of the next batch.
+    next: Vec<u8>,
+    /// The prefixes of the current key, from the shortest to the longest.
+    open: Vec<Open>,
+    largest: Vec<(Prefix, [u64; 2])>,
+    /// A prefix that exceeds neither of these sizes is not among the largest.
+    least: [u64; 2],
+}
+
+struct Open {
+    prefix: Prefix,
+    size: [u64; 2],
+    /// The size of the longer prefix with the most keys.
+    part: [u64; 2],
+}
+
+impl Service {
+    /// Returns `None` if the node has no state that clients may read.
+    pub(super) async fn stored(&self, client: &Client) -> Option<Arc<Stored>> {
+        let mut last = self.last_scan.0.lock().await;
+        if let Some(stored) = last.as_ref().filter(|stored| Instant::now() < stored.reused_until) {
+            return Some(Arc::clone(stored));
+        }
+        let (mut scan, mut first, mut worked) = (Scan::default(), None, Duration::ZERO);
+        loop {
+            let permit = self.permit(client, Work::LongRead).await;
+            let store = self.copy().await.ok()?;
+            let stats = *first.get_or_insert_with(|| store.stats());
+            if self.nothing_to_read(stats.applied_index).is_some() {
+                return None;
+            }
+            let batch = self.workers().runtime().spawn_blocking(move || {
+                let (_permit, began) = (permit, Instant::now());
+                let has_more = scan.read_batch(store, MAX_SCANNED_KEYS_PER_TURN);
+                (scan, has_more, began.elapsed())
+            });
+            let (continued, has_more, took) = batch.await.ok()?;
+            (scan, worked) = (continued, worked + took);
+            if !has_more {
+                let (prefixes, ended) = (scan.finish(), Instant::now());
+                let stored =
+                    Stored { stats, prefixes, ended, reused_until: ended + worked * PAUSES_PER_SCAN };
+                return Some(Arc::clone(last.insert(Arc::new(stored))));
+            }
+        }
+    }
+}
+
+impl Scan {
+    /// Returns whether more keys follow.
+    fn read_batch(&mut self, store: Store, keys: usize) -> bool {
+        let batch = store.sorted(&RangeQuery { start: self.next.clone(), ..RangeQuery::default() }, keys);
+        drop(store);
+        for pair in (0..batch.len()).filter_map(|at| batch.get(at)) {
+            self.add(pair.key, pair.value.len());
+        }
+        if let Some(last) = batch.len().checked_sub(1).and_then(|at| batch.get(at)) {
+            self.next = [last.key, &[0]].concat();
+        }
+        batch.more()
+    }
+
+    fn add(&mut self, key: &[u8], value_bytes: usize) {
+        while self.open.last().is_some_and(|open| !key.starts_with(open.prefix.bytes())) {
+            self.close();
+        }
+        for prefix in prefixes(key) {
+            if let Err(at) = self.open.binary_search_by_key(&prefix.len(), |open| open.prefix.bytes().len()) {
+                // The keys of the next longer prefix also have the new one.
+                let size = self.open.get(at).map_or([0; 2], |longer| longer.size);
+                self.open.insert(at, Open { prefix: Prefix::new(prefix), size, part: [0; 2] });
+            }
+        }
+        for Open { size: [keys, bytes], .. } in &mut self.open {
+            *keys += 1;
+            *bytes += (key.len() + value_bytes) as u64;
+        }
+    }
+
+    /// Ends the longest open prefix.
+    fn close(&mut self) {
+        let Some(Open { prefix, size, part }) = self.open.pop() else { return };
+        if let Some(shorter) = self.open.last_mut() {
+            shorter.part = shorter.part.max(size);
+        }
+        if !replaces(part, size) && (size[0] > self.least[0] || size[1] > self.least[1]) {
+            self.largest.push((prefix, size));
+        }
+        if self.largest.len() >= 8 * MAX_TOP_ROWS {
+            keep_largest(&mut self.largest, MAX_TOP_ROWS, |(_, size)| *size);
+            self.least = [0, 1].map(|measure| {
+                let mut sizes: Vec<_> = self.largest.iter().map(|(_, size)| size[measure]).collect();
+                sizes.sort_unstable();
+                sizes[sizes.len() - MAX_TOP_ROWS]
+            });
+        }
+    }
+
+    fn finish(mut self) -> Vec<(Prefix, [u64; 2])> {
+        while !self.open.is_empty() {
+            self.close();
+        }
+        keep_largest(&mut self.largest, MAX_TOP_ROWS, |(_, size)| *size);
+        self.largest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_of_many_prefixes_have_exact_sizes() {
+        let mut keys: Vec<_> = (0..50_000).map(|at| (format!("/jobs/{at:05}/state"), 0)).collect();
+        keys.extend((0..300).map(|at| (format!("/registry/pods/prod/{at:03}"), 7)));
+        keys.push(("/video/raw".to_owned(), 9_000_000));
+        let mut scan = Scan::default();
+        for (key, value_bytes) in keys {
+            scan.add(key.as_bytes(), value_bytes);
+            assert!(scan.largest.len() < 8 * MAX_TOP_ROWS && scan.open.len() <= 3);
+        }
+        let mut found = scan.finish();
+        keep_largest(&mut found, 2, |(_, size)| *size);
+        let expected = [
+            ("/jobs/", [50_000, 850_000]),
+            ("/registry/pods/prod/", [300, 9000]),
+            ("/video/", [1, 9_000_010]),
+        ];
+        assert_eq!(found, expected.map(|(prefix, size)| (Prefix::new(prefix.as_bytes()), size)));
+    }
+}
