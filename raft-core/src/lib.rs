@@ -76,7 +76,7 @@ pub use options::{Lease, Options, OptionsError};
 pub use raft::effect::Effect;
 pub use raft::input::{Input, Ticket};
 pub use raft::message::{self, Message, ReadProof};
-pub use raft::{PeerStatus, Raft, RoleName, Status};
+pub use raft::{AutomaticTransfer, PeerStatus, Raft, RoleName, Status, TransferCause};
 pub use time::Time;
 pub use types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteId};
 

@@ -5,8 +5,10 @@ use std::time::Duration;
 /// The options of a node. The defaults are suitable for a local network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// A node campaigns if it receives no message from a leader for a random time of one to two election
-    /// timeouts. After a message from a leader, a node votes for no other candidate for one election timeout.
+    /// A node campaigns if it receives no message from a leader for a random time of 1 to 1.1 election
+    /// timeouts. After its start, a campaign or a vote, it waits for one to two election timeouts.
+    ///
+    /// After a message from a leader, a node votes for no other candidate for one election timeout.
     /// `[Ongaro §4.2.3]` If lease reads are disabled, nodes skip both waits when the transport reports that
     /// the leader's process has ended.
     ///

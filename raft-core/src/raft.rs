@@ -31,6 +31,7 @@ mod status;
 use std::sync::Arc;
 
 pub use role::RoleName;
+pub use server::transfers::{AutomaticTransfer, TransferCause};
 pub use status::{PeerStatus, Status};
 
 use crate::block::BlockBuilder;
@@ -159,9 +160,10 @@ impl Raft {
     }
 
     /// Starts a transfer of leadership to `to`, and returns the successor. If `to` is `None`, the leader
-    /// chooses the voter with the highest match index among those that can win an election. Leadership
-    /// changes when the successor wins its election. If the successor does not win within an election
-    /// timeout, the leader gives up the transfer and continues to lead.
+    /// chooses the voter with the highest match index among those that can win an election. It avoids
+    /// voters with a full or slow disk. Leadership changes when the successor wins its election. If the
+    /// successor does not win within an election timeout, the leader gives up the transfer and continues to
+    /// lead.
     ///
     /// # Errors
     /// [`TransferError`]: this call has not started a transfer.

@@ -87,6 +87,7 @@ impl Raft {
         let is_by_leader = term == self.server.hard_state.current_term && self.leader_id() == Some(from);
         // Enforces invariant `order-expires`: the node ignores an expired `TimeoutNow`.
         if is_by_leader && self.server.now < expires_at && self.server.can_take_over() {
+            self.server.transfers.record(self.server.now);
             self.campaign(true);
         }
     }
@@ -98,6 +99,9 @@ impl Raft {
         // part of a leadership transfer.
         let refuses_votes = !forced && self.hears_from_leader();
         if !refuses_votes && !pre && term > self.server.hard_state.current_term {
+            if forced {
+                self.server.transfers.record(self.server.now);
+            }
             self.become_follower(term, None);
         }
         let current_term = self.server.hard_state.current_term;
@@ -190,8 +194,9 @@ impl Raft {
             // This node waits for its election timer, so that a node with free disk space can win first.
             return server.restart_election_timer();
         }
-        server.election_timer = ElectionTimer::at(server.now.max(server.refuses_votes_until));
-        if server.now >= server.refuses_votes_until {
+        let campaign_at = server.now.max(server.refuses_votes_until) + server.campaign_delay();
+        server.election_timer = ElectionTimer::at(campaign_at);
+        if server.now >= campaign_at {
             self.election_timeout();
         }
     }

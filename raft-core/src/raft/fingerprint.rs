@@ -4,6 +4,9 @@
 //! inputs. Only the exact times of their reactions can differ. The fingerprint contains no clock readings,
 //! only facts derived from them, for example whether a lease has expired. States that differ only in exact
 //! times therefore share a fingerprint, so an exhaustive test can examine every state of a small cluster.
+//!
+//! The fingerprint also omits the measured latencies and the recent transfers. They affect only when a node
+//! campaigns or starts a transfer, and which successor it prefers. No safety rule depends on these choices.
 
 mod values;
 
@@ -77,6 +80,7 @@ impl Raft {
             leader_contact,
             refuses_votes_until,
             outcomes_expire_at: _,
+            transfers: _,
             effects: _,
             halted,
         } = &self.server;
@@ -181,6 +185,8 @@ impl Leader {
             asks_since,
             disk_hung,
             announce_at,
+            latency: _,
+            measured_through: _,
         } = self;
         mixer.index(*term_start);
         mixer.set(progress.iter(), |mixer, (peer, progress)| {

@@ -9,6 +9,7 @@
 #![doc = include_str!("../../docs/figure-8.svg")]
 
 mod admission;
+mod latency;
 mod lost_snapshot;
 pub(super) mod progress;
 mod reads;
@@ -21,6 +22,7 @@ pub(super) mod transfer;
 use crate::block::{BlockBuilder, EntryKind};
 use crate::error::{ProposeError, ReadError};
 use crate::raft::leader::admission::Admission;
+use crate::raft::leader::latency::Latency;
 use crate::raft::leader::progress::{Peers, Progress, ProgressState};
 use crate::raft::leader::renewal::Renewal;
 use crate::raft::leader::rounds::ReadRounds;
@@ -57,6 +59,10 @@ pub(super) struct Leader {
     pub(super) announce_at: Option<Time>,
     /// Whether the disk was hanging at the last heartbeat.
     pub(super) disk_hung: bool,
+    /// How long this node takes to store an entry.
+    pub(super) latency: Latency,
+    /// The last entry of the log when the leader last updated the latencies.
+    pub(super) measured_through: LogIndex,
 }
 
 impl Leader {
@@ -81,6 +87,8 @@ impl Leader {
             asks_since: None,
             announce_at: None,
             disk_hung: false,
+            latency: Latency::UNKNOWN,
+            measured_through: server.terms.last().index,
         };
         server.outcomes_expire_at = None;
         leader.follow_configuration(server);
@@ -91,9 +99,12 @@ impl Leader {
     }
 
     /// Ends the leadership of this node, and refuses the reads that still wait. Proposals that still have no
-    /// outcome after one election timeout fail with `Unknown`, see `Raft::outcomes_expire_at`.
+    /// outcome after one election timeout fail with `Unknown`, see `Raft::outcomes_expire_at`. A node
+    /// with a slow disk also waits for the sync that is under way, and for the next one.
     pub(super) fn step_down(self, server: &mut Server) {
-        server.outcomes_expire_at = Some(server.now + server.options.election_timeout);
+        let syncs = if server.transfers.was_slow(server.now) { 2 } else { 0 };
+        let wait = server.options.election_timeout + self.latency.last * syncs;
+        server.outcomes_expire_at = Some(server.now + wait);
         server.forget_peer_fetches();
         for reader in self.reads.into_readers() {
             server.answer_read(reader, Err(ReadError::NotLeader { leader: None }));
@@ -137,6 +148,7 @@ impl Leader {
 
     /// Runs after each batch of inputs: sends the new entries to the followers, and answers confirmed reads.
     pub(super) fn settle(&mut self, server: &mut Server) {
+        self.measure_latencies(server);
         if self.reads.begin_round() {
             self.send_heartbeats(server);
         }

@@ -87,7 +87,7 @@ impl Raft {
         if server.options.lease.is_some() {
             server.refuses_votes_until = server.now + server.options.election_timeout;
         }
-        server.restart_election_timer();
+        server.await_next_heartbeat();
         Some((server, follower))
     }
 

@@ -8,6 +8,7 @@ pub(super) mod reader;
 mod readiness;
 pub(super) mod snapshots;
 pub(super) mod timer;
+pub(super) mod transfers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use crate::raft::server::fetch::Fetch;
 use crate::raft::server::held::Held;
 use crate::raft::server::snapshots::Installing;
 use crate::raft::server::timer::ElectionTimer;
+use crate::raft::server::transfers::Transfers;
 use crate::rng::Rng;
 use crate::snapshot::SnapshotMeta;
 use crate::time::Time;
@@ -82,6 +84,7 @@ pub(super) struct Server {
     /// The time at which this node, having lost leadership, fails its pending proposals with `Unknown`.
     /// `None` if the node leads, or has not led since it started.
     pub(super) outcomes_expire_at: Option<Time>,
+    pub(super) transfers: Transfers,
     pub(super) effects: Vec<Effect>,
     pub(super) halted: bool,
 }
@@ -145,10 +148,36 @@ impl Server {
         self.configuration().is_some_and(|configuration| configuration.quorum().contains(self.id))
     }
 
+    /// Restarts the election timer with one to two election timeouts, so that a split vote is not repeated.
     pub(super) fn restart_election_timer(&mut self) {
-        // A node whose disk is full waits longer, so that a node with free space can win the election first.
-        let extra_delay = if self.disk_is_full { self.options.election_timeout * 2 } else { Duration::ZERO };
-        self.election_timer = ElectionTimer::started(self.now + extra_delay, &self.options, &mut self.rng);
+        self.start_election_timer(self.options.election_timeout);
+    }
+
+    /// Restarts the election timer after a message from the leader. The timer expires soon after the voters
+    /// stop refusing votes. If several followers then campaign at once, `Raft::yields_to` selects one.
+    pub(super) fn await_next_heartbeat(&mut self) {
+        self.start_election_timer(self.follower_spread());
+    }
+
+    fn follower_spread(&self) -> Duration {
+        self.options.election_timeout / 10
+    }
+
+    fn start_election_timer(&mut self, spread: Duration) {
+        let start = self.now + self.campaign_delay();
+        self.election_timer = ElectionTimer::started(start, spread, &self.options, &mut self.rng);
+    }
+
+    /// How much later than others this node campaigns, so that a node with a better disk can win first.
+    pub(super) fn campaign_delay(&self) -> Duration {
+        if self.disk_is_full {
+            self.options.election_timeout * 2
+        } else if self.transfers.was_slow(self.now) {
+            // Within this time, the other followers have sent their requests and repeated them once.
+            self.follower_spread() + self.options.heartbeat_interval
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Whether the current term is durable.

@@ -20,6 +20,7 @@ use crate::raft::server::Server;
 use crate::raft::server::apply::Applying;
 use crate::raft::server::held::Held;
 use crate::raft::server::timer::ElectionTimer;
+use crate::raft::server::transfers::Transfers;
 use crate::rng::Rng;
 use crate::snapshot::SnapshotMeta;
 use crate::storage::{Recovered, VoteFloor};
@@ -88,6 +89,7 @@ impl Raft {
             leader_contact: None,
             refuses_votes_until,
             outcomes_expire_at: None,
+            transfers: Transfers::default(),
             effects: Vec::new(),
             halted: false,
             options,

@@ -6,6 +6,7 @@ use crate::raft::Raft;
 use crate::raft::leader::progress::{Progress, ProgressState};
 use crate::raft::role::{Role, RoleName};
 use crate::raft::server::snapshots::Installing;
+use crate::raft::server::transfers::AutomaticTransfer;
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId};
 
@@ -99,7 +100,8 @@ impl Raft {
     ///
     /// A leader that steps down for lack of a quorum reports the outcomes as unknown at once, because a
     /// partition can last for hours. A leader that steps down for another reason waits for one election
-    /// timeout, because it usually learns the outcomes from the next leader.
+    /// timeout, because it usually learns the outcomes from the next leader. If it has left because of a
+    /// slow disk, it also waits for the time of two writes.
     #[must_use]
     pub const fn outcomes_expire_at(&self) -> Option<Time> {
         self.server.outcomes_expire_at
@@ -110,6 +112,12 @@ impl Raft {
     pub fn transferring_to(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         leader.transfer.map(|transfer| transfer.to)
+    }
+
+    /// The last transfer of leadership that this node has started without a request, since the node started.
+    #[must_use]
+    pub const fn last_automatic_transfer(&self) -> Option<AutomaticTransfer> {
+        self.server.transfers.automatic
     }
 
     /// Whether this node is the leader and can reach a quorum, but too few of the reachable voters have free

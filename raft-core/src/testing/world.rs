@@ -19,6 +19,8 @@ mod phases;
 mod plan;
 mod queue;
 mod recording;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -320,7 +322,8 @@ impl World {
         let start = self.now.max(site.stalled_until);
         for (job, _, duration) in jobs.into_iter().filter(|(_, is_needed, _)| *is_needed) {
             if !std::mem::replace(&mut site.busy[job as usize], true) {
-                let wait = site.sync_time(&self.plan.disk) * duration;
+                let delay = self.plan.disk.delays.get(node).copied().unwrap_or_default();
+                let wait = site.sync_time(&self.plan.disk) * duration + delay;
                 self.queue.push(start + wait, Event::Job { node, incarnation, job, writes });
             }
         }

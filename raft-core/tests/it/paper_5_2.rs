@@ -50,8 +50,9 @@ fn a_clock_that_runs_backwards_does_not_shorten_a_timeout() {
     let latest = node.now;
     node.now = latest - ELECTION_TIMEOUT;
     node.receives(2, heartbeat(1, 0));
-    let until = node.raft.next_deadline().saturating_since(latest);
-    assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 2).contains(&until), "{until:?}");
+    // The timer first fires one heartbeat interval before the campaign.
+    let until = node.raft.next_deadline().saturating_since(latest) + HEARTBEAT;
+    assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 11 / 10).contains(&until), "{until:?}");
 }
 
 /// `[Raft §5.2]` A candidate wins with the votes of a majority of all voters. The candidate's own vote
@@ -226,11 +227,17 @@ fn each_campaign_draws_a_new_random_election_timeout() {
 /// when it grants a vote.
 #[test]
 fn the_leaders_messages_and_a_granted_vote_restart_the_timer() {
-    for message in [heartbeat(1, 0), append(1, entry(1, 1), &[], 0), request_vote(2, entry(1, 1))] {
+    let soon = ELECTION_TIMEOUT * 11 / 10;
+    for (message, longest) in [
+        (heartbeat(1, 0), soon),
+        (append(1, entry(1, 1), &[], 0), soon),
+        (request_vote(2, entry(1, 1)), ELECTION_TIMEOUT * 2),
+    ] {
         let mut node = Peer::with_log(&[1]);
         node.receives(2, message.clone());
-        let until = node.raft.next_deadline().saturating_since(node.now);
-        assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 2).contains(&until), "{message:?}: {until:?}");
+        // The timer first fires one heartbeat interval before the campaign.
+        let until = node.raft.next_deadline().saturating_since(node.now) + HEARTBEAT;
+        assert!((ELECTION_TIMEOUT..longest).contains(&until), "{message:?}: {until:?}");
     }
 }
 

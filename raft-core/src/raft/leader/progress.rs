@@ -11,6 +11,7 @@ mod fingerprint;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::raft::leader::latency::{Advantage, Latency};
 use crate::raft::log::damage::Damage;
 use crate::raft::server::Server;
 use crate::time::Time;
@@ -76,6 +77,9 @@ pub(in crate::raft) struct Progress {
     pub(in crate::raft) answered_at: Time,
     /// The round-trip time of the last heartbeat that the peer has answered.
     pub(in crate::raft) round_trip: Option<Duration>,
+    /// How long the peer takes to acknowledge an entry.
+    pub(in crate::raft) latency: Latency,
+    pub(in crate::raft) advantage: Advantage,
     /// Measures whether a `Promotable` learner has caught up and can become a voter. `None` for other peers.
     pub(in crate::raft) catch_up: Option<CatchUp>,
     /// If the peer has lost entries that it had acknowledged, its match index from before the loss. `None` if
@@ -160,6 +164,8 @@ impl Progress {
             catch_up: None,
             lost_through: None,
             round_trip: None,
+            latency: Latency::UNKNOWN,
+            advantage: Advantage::NONE,
             has_hole: false,
             was_heard: false,
             can_lead: true,

@@ -1,7 +1,8 @@
 //! Transfers leadership to another node. `[Ongaro §3.10]`
 //!
 //! A leader transfers leadership at an operator's request. It starts an *automatic* transfer when its disk
-//! hangs or is full, when it has lost log entries, or when it is no longer a voter.
+//! hangs, is full or stays slow (see `latency.rs`), when it has lost log entries, or when it is no longer a
+//! voter.
 //!
 //! First the target of the transfer, the *successor*, confirms in a heartbeat response that it can lead. The
 //! leader then refuses proposals and sends the successor all missing entries. Finally it sends `TimeoutNow`,
@@ -11,9 +12,11 @@
 
 use crate::error::TransferError;
 use crate::raft::leader::Leader;
+use crate::raft::leader::latency::is_much_longer;
 use crate::raft::leader::progress::Progress;
 use crate::raft::message::{HeartbeatResponse, Message, TimeoutNow};
 use crate::raft::server::Server;
+use crate::raft::server::transfers::{AutomaticTransfer, TransferCause};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
@@ -62,8 +65,9 @@ impl Leader {
     }
 
     /// The voter with the highest match index, among those that could win an election now. Voters with free
-    /// disk space are preferred. A voter that cannot win is never chosen: its campaign would raise the term
-    /// and make this leader step down, and the cluster would have no leader.
+    /// disk space are preferred, and then those that are not much slower than the fastest. A voter that
+    /// cannot win is never chosen: its campaign would raise the term and make this leader step down, and the
+    /// cluster would have no leader.
     fn best_successor(&self, server: &Server, is_eligible: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let voters = &server.history.latest()?.quorum().incoming;
         let candidates = voters.iter().filter_map(|id| Some((self.progress.get(*id)?, *id)));
@@ -74,7 +78,13 @@ impl Leader {
                 && progress.match_index >= server.commit_index
                 && self.could_win(server, progress)
         });
-        able.map(|(progress, id)| (!progress.disk_is_full, progress.match_index, id)).max().map(|(.., id)| id)
+        let able: Vec<_> = able.collect();
+        let fastest = able.iter().map(|(progress, _)| progress.latency.at(server.now)).min()?;
+        let rank = |(progress, id): (&Progress, NodeId)| {
+            let is_slow = is_much_longer(progress.latency.at(server.now), fastest);
+            (!progress.disk_is_full, !is_slow, progress.match_index, id)
+        };
+        able.into_iter().map(rank).max().map(|(.., id)| id)
     }
 
     /// Whether a quorum of voters would vote for `successor`. A voter does not count if its disk is too slow
@@ -147,36 +157,55 @@ impl Leader {
         }
     }
 
-    /// Starts a transfer if this node should not lead: its disk hangs or is full, it has lost entries, or it
-    /// is no longer a voter. If no other node could win an election, this node continues to lead, and tries
-    /// again at the next heartbeat.
+    /// Starts a transfer if this node should not lead. If no suitable node could win an election, this node
+    /// continues to lead, and tries again at the next heartbeat.
     pub(super) fn transfer_if_necessary(&mut self, server: &mut Server) {
-        let must_leave = self.must_leave(server);
-        if !must_leave && !server.disk_is_full {
-            return;
-        }
-        // The leader accepts a successor with a nearly full disk only if its own problem is worse than a full
-        // disk (`must_leave`). That successor can still commit commands that delete data.
+        let Some(cause) = self.transfer_cause(server) else { return };
         let is_eligible = |progress: &Progress| {
-            server.now >= progress.transfer_backoff_until && (must_leave || !progress.disk_is_full)
+            server.now >= progress.transfer_backoff_until && progress.is_improvement(server, cause)
         };
-        if let Some(successor) = self.best_successor(server, is_eligible) {
-            // The result is ignored, because the only possible error is that a transfer is already under way.
-            let _begun = self.begin_transfer(server, Some(successor));
+        // `begin_transfer` fails only if a transfer is already under way.
+        if let Some(to) = self.best_successor(server, is_eligible)
+            && self.begin_transfer(server, Some(to)).is_ok()
+        {
+            server.transfers.automatic = Some(AutomaticTransfer { to, began: server.now, cause });
+            self.forget_advantages();
         }
     }
 
-    fn must_leave(&self, server: &Server) -> bool {
+    /// The most serious reason why this node should not lead.
+    fn transfer_cause(&self, server: &Server) -> Option<TransferCause> {
         // The disk must appear to hang at two consecutive heartbeats. One check can be wrong: after this
         // process was suspended, a finished write still looks pending until its completion event is handled.
         let disk_hangs = self.disk_hung && server.disk_hangs();
-        let is_whole = server.damage.is_whole(server.terms.last());
         let is_removed = server.history.latest_index() <= server.commit_index && !server.is_voter();
-        disk_hangs || !is_whole || is_removed
+        if is_removed {
+            Some(TransferCause::Removed)
+        } else if !server.damage.is_whole(server.terms.last()) {
+            Some(TransferCause::LogIsDamaged)
+        } else if disk_hangs {
+            Some(TransferCause::DiskHangs)
+        } else if server.disk_is_full {
+            Some(TransferCause::DiskIsFull)
+        } else {
+            self.slow_disk(server)
+        }
     }
 }
 
 impl Progress {
+    /// Whether the peer would be a better leader than this node. A leader that cannot serve accepts a successor
+    /// with a nearly full disk, because that successor can still commit commands that delete data.
+    fn is_improvement(&self, server: &Server, cause: TransferCause) -> bool {
+        match cause {
+            TransferCause::Removed | TransferCause::LogIsDamaged => true,
+            // A full disk hangs until it has space again, however fast it is.
+            TransferCause::DiskHangs => server.disk_is_full || self.is_faster_than_hang(server),
+            TransferCause::DiskIsFull => !self.disk_is_full,
+            TransferCause::DiskIsSlow { .. } => !self.disk_is_full && self.stays_faster(server),
+        }
+    }
+
     /// The last entry that the leader can send to the peer: the last one of the leader's log, or the one
     /// before the next damaged entry.
     fn last_sendable(&self, server: &Server) -> LogIndex {

@@ -25,10 +25,10 @@ impl ElectionTimer {
         Self { expires_at: moment, has_warned: true }
     }
 
-    /// A timer that starts a campaign after one to two election timeouts. The time is random, so that votes
-    /// are rarely split.
-    pub(super) fn started(now: Time, options: &Options, rng: &mut Rng) -> Self {
-        let spread = u64::try_from(options.election_timeout.as_nanos()).unwrap_or(u64::MAX);
+    /// A timer that starts a campaign after an election timeout and a part of `spread`. The part is random,
+    /// so that votes are rarely split.
+    pub(super) fn started(now: Time, spread: Duration, options: &Options, rng: &mut Rng) -> Self {
+        let spread = u64::try_from(spread.as_nanos()).unwrap_or(u64::MAX).max(1);
         let jitter = Duration::from_nanos(rng.below(spread));
         // The first stage is one heartbeat interval shorter, because `has_expired` adds that interval as the
         // second stage. `Options::validate` limits the interval, so the subtraction cannot underflow.
@@ -70,7 +70,7 @@ mod tests {
         let (options, mut rng) = (Options::default(), Rng::new(1));
         let (timeout, heartbeat) = (options.election_timeout, options.heartbeat_interval);
         for _ in 0..100 {
-            let mut timer = ElectionTimer::started(Time::ZERO, &options, &mut rng);
+            let mut timer = ElectionTimer::started(Time::ZERO, timeout, &options, &mut rng);
             let on_time = timer.expires_at() + heartbeat;
             assert!(Time::ZERO + timeout <= on_time && on_time < Time::ZERO + timeout * 2);
             let late = Time::ZERO + timeout * 9;

@@ -13,7 +13,7 @@ use crate::testing::dice::Dice;
 
 impl Plan {
     /// Adapts the plan to a combination of faults, which `focus` selects. The caller draws `focus` from
-    /// `0..16`. The values from 9 on leave the plan unchanged.
+    /// `0..16`. The values from 10 on leave the plan unchanged.
     pub(super) fn concentrate(&mut self, focus: u64, dice: &mut Dice) {
         let timeout = self.election_timeout();
         match focus {
@@ -23,6 +23,7 @@ impl Plan {
             6 => self.concentrate_on_damage(dice, timeout),
             7 => self.concentrate_on_slow_disks(dice, timeout),
             8 => self.concentrate_on_snapshots(dice, timeout),
+            9 => self.concentrate_on_unequal_disks(dice, timeout),
             _ => {}
         }
     }
@@ -115,6 +116,18 @@ impl Plan {
         self.clients.burst_permille = 400;
         self.set_fault(Fault::Partition, timeout * 3);
         self.set_fault(Fault::Reboot, timeout * 4);
+    }
+
+    /// Makes some disks slow during all faults, so that their nodes give up the leadership. Other faults are
+    /// rare, because a leader must first measure its disk for some seconds.
+    fn concentrate_on_unequal_disks(&mut self, dice: &mut Dice, timeout: Duration) {
+        self.setup.voters = dice.pick(&[3, 5]);
+        self.network.delay.max = timeout / 200;
+        self.disk.sync.max = timeout / 100;
+        self.disk.delays = vec![timeout / 3; self.setup.voters / 2];
+        for fault in &mut self.faults {
+            (fault.every.min, fault.every.max) = (fault.every.min * 8, fault.every.max * 8);
+        }
     }
 
     /// Keeps the logs short and the network unreliable, so that slow followers need snapshots.

@@ -49,6 +49,8 @@ pub(super) struct DiskPlan {
     /// The maximum duration of an unusually slow sync.
     pub(super) late: Duration,
     pub(super) snapshot_fails_permille: u64,
+    /// The additional time of each disk job, by node. Nodes after the end of the list have none.
+    pub(super) delays: Vec<Duration>,
 }
 
 #[derive(Clone, Debug)]
@@ -152,6 +154,7 @@ impl Plan {
         self.clients.patience = self.clients.patience.min(timeout);
         (network.late_permille, network.loss_permille, network.duplicate_permille) = (0, 0, 0);
         (disk.late_permille, disk.snapshot_fails_permille) = (0, 0);
+        disk.delays.clear();
     }
 }
 
@@ -213,6 +216,7 @@ fn draw_disk(dice: &mut Dice, timeout: Duration) -> DiskPlan {
         late_permille: dice.pick(&[0, 0, 5, 30]),
         late: timeout * dice.pick(&[1, 3, 10]),
         snapshot_fails_permille: dice.pick(&[0, 0, 100]),
+        delays: Vec::new(),
     }
 }
 

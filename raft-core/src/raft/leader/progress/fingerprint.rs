@@ -14,6 +14,8 @@ impl Progress {
             read_seq,
             answered_at,
             round_trip: _,
+            latency: _,
+            advantage: _,
             catch_up,
             lost_through,
             has_hole,

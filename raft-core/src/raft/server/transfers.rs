@@ -1,0 +1,94 @@
+//! What a node remembers of recent transfers of leadership, across terms and roles.
+//!
+//! Each voter sees each transfer, because the successor's request for votes is `forced`. So all voters become
+//! more patient with a slow disk after a transfer, and leadership does not circle among disks that are slow
+//! in turns. The request does not say why the leader has left, so an operator's transfers count too.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::time::Time;
+use crate::types::NodeId;
+
+/// A transfer is *recent* for this long.
+const RECENT: Duration = Duration::from_mins(5);
+
+/// For how long a leader tolerates its slow disk after no, one, and more recent transfers.
+const PATIENCE: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(6), Duration::from_mins(1)];
+
+/// A transfer of leadership that a leader has started without a request. The transfer may have failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AutomaticTransfer {
+    /// The successor.
+    pub to: NodeId,
+    /// When the transfer began.
+    pub began: Time,
+    /// Why the node should not lead.
+    pub cause: TransferCause,
+}
+
+/// Why a leader starts an [`AutomaticTransfer`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TransferCause {
+    /// The leader is no longer a voter.
+    Removed,
+    /// The leader's log has damaged or lost entries.
+    LogIsDamaged,
+    /// The leader's disk has completed no write for an election timeout.
+    DiskHangs,
+    /// The leader's disk is full or nearly full.
+    DiskIsFull,
+    /// The leader's disk has stayed much slower than the disks of a quorum.
+    #[non_exhaustive]
+    DiskIsSlow {
+        /// The time that the leader has last needed to store an entry.
+        own: Duration,
+        /// The longest time that one of the faster peers has last needed to acknowledge an entry.
+        peers: Duration,
+    },
+}
+
+impl fmt::Display for TransferCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Removed => f.write_str("this node is no longer a voter"),
+            Self::LogIsDamaged => f.write_str("the log of this node is damaged"),
+            Self::DiskHangs => f.write_str("the disk of this node hangs"),
+            Self::DiskIsFull => f.write_str("the disk of this node is full or nearly full"),
+            Self::DiskIsSlow { own, peers } => write!(
+                f,
+                "the disk of this node is slow: a write takes {own:.0?} here, and {peers:.0?} on a majority"
+            ),
+        }
+    }
+}
+
+/// The transfers that this node has seen since it started.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::raft) struct Transfers {
+    /// When the successors of the last two transfers campaigned, newest first.
+    seen: [Option<Time>; 2],
+    /// The last transfer that this node has started without a request.
+    pub(in crate::raft) automatic: Option<AutomaticTransfer>,
+}
+
+impl Transfers {
+    /// Records that a successor campaigns.
+    pub(in crate::raft) const fn record(&mut self, now: Time) {
+        self.seen = [Some(now), self.seen[0]];
+    }
+
+    /// For how long a quorum must stay much faster than this node before this node gives up its leadership.
+    pub(in crate::raft) fn patience(&self, now: Time) -> Duration {
+        PATIENCE[self.seen.iter().flatten().filter(|at| now < **at + RECENT).count()]
+    }
+
+    /// Whether this node has recently started a transfer because its disk was slow.
+    pub(in crate::raft) fn was_slow(&self, now: Time) -> bool {
+        self.automatic.is_some_and(|AutomaticTransfer { began, cause, .. }| {
+            matches!(cause, TransferCause::DiskIsSlow { .. }) && now < began + RECENT
+        })
+    }
+}
