@@ -19,9 +19,9 @@ use super::turn_timer::TurnTimer;
 use super::{Clock, Events, ExtraParts};
 use crate::driver::{Driver, Event, Outcome, StateJob, StateJobDone};
 use crate::error::{Halt, ProposeError, ReadError, TransferError};
-use crate::raft::RoleName;
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
+use crate::raft::{AutomaticTransfer, RoleName, TransferCause};
 use crate::state_machine::StateMachine;
 use crate::storage::{LogStore, SnapshotStore};
 use crate::time::Time;
@@ -64,6 +64,8 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     transfers: HashMap<Ticket, oneshot::Sender<Result<NodeId, TransferError>>>,
     observed: watch::Sender<Observation>,
     applied: watch::Sender<LogIndex>,
+    /// The last automatic transfer that the node has logged.
+    reported_transfer: Option<AutomaticTransfer>,
     stopwatch: Stopwatch,
     metrics: Arc<Metrics>,
 }
@@ -112,6 +114,7 @@ where
             transfers: HashMap::default(),
             observed,
             applied,
+            reported_transfer: None,
             stopwatch: Stopwatch::default(),
             metrics: Arc::clone(&metrics),
         };
@@ -344,6 +347,7 @@ where
         // The node publishes the new state before it answers the callers. Otherwise a caller could receive
         // its answer and then observe an older state.
         self.publish();
+        self.report_transfer();
         let mut outcomes = std::mem::take(&mut self.outcomes);
         self.driver.drain_outcomes(&mut outcomes);
         for outcome in outcomes.drain(..) {
@@ -383,6 +387,22 @@ where
             tracing::warn!(%reason, "snapshot failed; the log keeps growing until one succeeds");
         }
         has_reads
+    }
+
+    /// Tells the operator why the leader has started a transfer without a request.
+    fn report_transfer(&mut self) {
+        let last = self.driver.raft().last_automatic_transfer();
+        if std::mem::replace(&mut self.reported_transfer, last) != last
+            && let Some(AutomaticTransfer { to, cause, .. }) = last
+        {
+            let is_slow = matches!(cause, TransferCause::DiskIsSlow { .. });
+            self.metrics.slow_disk_transfers.add(u64::from(is_slow));
+            if cause == TransferCause::Removed {
+                tracing::info!(%to, "transferring leadership, because {cause}");
+            } else {
+                tracing::warn!(%to, "transferring leadership, because {cause}");
+            }
+        }
     }
 
     fn spawn_state_job(&mut self, job: StateJob<M>) {

@@ -25,6 +25,8 @@ pub struct Metrics {
     /// How often the node, as the leader, has found that a peer has lost entries that the peer had
     /// acknowledged.
     pub peer_losses: Counter,
+    /// How often the node has started to transfer its leadership because its disk was slow.
+    pub slow_disk_transfers: Counter,
     /// The scheduling delay: how late the node's task ran after its timer expired. The delays are long if the
     /// process gets too little CPU time.
     pub delay: Histogram,

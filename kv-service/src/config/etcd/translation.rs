@@ -223,7 +223,7 @@ impl Translation {
         Ok(())
     }
 
-    /// Both programs wait between one and two election timeouts, so the value needs only its unit.
+    /// Both programs wait for at least one election timeout, so the value needs only its unit.
     fn times(&mut self, given: &Given) -> Result<(), String> {
         let heartbeat = given.number("heartbeat-interval").unwrap_or(100);
         let election = given.number("election-timeout").unwrap_or(1000);

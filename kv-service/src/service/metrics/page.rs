@@ -80,6 +80,8 @@ impl Page {
         to.counter("kv_raft_leader_changes", "Leaders that the node has seen since it started", changes)?;
         let help = "How often the node, as the leader, has found that a member lacks acknowledged entries";
         to.counter("kv_raft_peer_losses", help, metrics.peer_losses.get())?;
+        let help = "How often the node has started to transfer its leadership because its disk was slow";
+        to.counter("kv_raft_slow_disk_transfers", help, metrics.slow_disk_transfers.get())?;
         to.gauge("kv_raft_first_index", "The first entry of the log", log.first_index)?;
         to.gauge("kv_raft_last_index", "The last entry of the log", log.last_index)?;
         to.gauge("kv_raft_commit_index", "The last committed entry", log.commit_index)?;
