@@ -48,6 +48,7 @@ mod rude_callers;
 mod sessions;
 mod shell;
 mod slow;
+mod slow_leader;
 mod split_brain;
 mod store;
 mod strangers;

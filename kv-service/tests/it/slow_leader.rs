@@ -1,0 +1,93 @@
+//! A leader whose disk stays slow hands over, unless the other disks are slow too.
+//!
+//! `KV_SLOW_DISKS=1` is the long form. It keeps all disks slow for a minute, checks the time of a put, and
+//! also tries syncs of 900 ms.
+
+use std::time::{Duration, Instant};
+
+use kv_client::Client;
+
+use crate::cluster::{Cluster, PATIENCE, number};
+use crate::metrics::scrape;
+use crate::slow;
+
+const DELAY: Duration = Duration::from_millis(200);
+
+fn is_long_form() -> bool {
+    number("KV_SLOW_DISKS", 0) > 0
+}
+
+/// Sends one put after the other for `time`. Returns the median time of a put, and the number of failures.
+async fn write_for(client: &Client, time: Duration) -> (Duration, usize) {
+    let (end, mut times, mut failures) = (Instant::now() + time, Vec::new(), 0);
+    while times.is_empty() || Instant::now() < end {
+        let began = Instant::now();
+        failures += usize::from(client.put("key", "value").await.is_err());
+        times.push(began.elapsed());
+    }
+    times.sort_unstable();
+    (times[times.len() / 2], failures)
+}
+
+async fn metric(cluster: &Cluster, node: usize, name: &str) -> f64 {
+    scrape(&cluster.nodes[node].client).await[name]
+}
+
+/// Writes until the node `slow` follows another leader. The long form then checks the time of a put.
+async fn hands_over(cluster: &Cluster, client: &Client, slow: usize) {
+    let (began, mut failures) = (Instant::now(), 0);
+    while metric(cluster, slow, "kv_raft_is_leader").await > 0.0 {
+        assert!(began.elapsed() < PATIENCE, "the slow node still leads");
+        failures += write_for(client, DELAY).await.1;
+    }
+    let left_after = began.elapsed();
+    let (median, later_failures) = write_for(client, Duration::from_secs(1)).await;
+    let back_after = began.elapsed();
+    println!("left after {left_after:.1?}, {failures} puts failed, then a median of {median:.1?}");
+    assert_ne!(cluster.leader().await, slow);
+    if is_long_form() {
+        assert_eq!(failures + later_failures, 0);
+        assert!(median < Duration::from_millis(20) && back_after < Duration::from_secs(10));
+    }
+    cluster.nodes[slow].says("transferring leadership, because the disk of this node").await;
+}
+
+#[tokio::test]
+async fn a_slow_leader_hands_over_only_if_the_other_disks_are_fast() {
+    let cluster = Cluster::start(3);
+    let client = cluster.client();
+    cluster.leader().await;
+    cluster.settle().await;
+    let mut faults = Vec::new();
+    for node in &cluster.nodes {
+        let Some(fault) = slow::disk(node, DELAY).await else { return };
+        faults.push(fault);
+    }
+    let before = metric(&cluster, 0, "kv_raft_leader_changes_total").await;
+    let (median, _) = write_for(&client, Duration::from_secs(if is_long_form() { 60 } else { 5 })).await;
+    let changes = metric(&cluster, 0, "kv_raft_leader_changes_total").await - before;
+    println!("all disks slow: {changes} changes of the leader, a median of {median:.1?}");
+    assert!(changes <= 1.0, "{changes} changes of the leader");
+    for node in &cluster.nodes {
+        assert!(!node.log().contains("the disk of this node is slow"), "{} has handed over", node.name);
+    }
+
+    let leader = cluster.leader().await;
+    let _fault = faults.swap_remove(leader);
+    faults.clear();
+    hands_over(&cluster, &client, leader).await;
+    assert!(metric(&cluster, leader, "kv_raft_slow_disk_transfers_total").await >= 1.0);
+    if is_long_form() {
+        drop(cluster);
+        hands_over_with_very_slow_syncs().await;
+    }
+}
+
+/// Each sync is a little shorter than the election timeout of `kvd etcd`.
+async fn hands_over_with_very_slow_syncs() {
+    let cluster = Cluster::start_with(3, &["--election-timeout", "1s"]);
+    let (leader, client) = (cluster.leader().await, cluster.client());
+    println!("no slow disk: a median of {:.1?}", write_for(&client, Duration::from_secs(1)).await.0);
+    let Some(_fault) = slow::disk(&cluster.nodes[leader], Duration::from_millis(900)).await else { return };
+    hands_over(&cluster, &client, leader).await;
+}
