@@ -167,7 +167,7 @@ impl Handler for Service {
             }
             Ok(PeerRequest::Counts) if is_member => {
                 let reply = reply(began + PEER_COUNTS_TIMEOUT, false);
-                self.workers().spawn(async move { reply.send(service.answer_counts().await) });
+                self.workers().spawn(async move { reply.send(service.answer_counts()) });
             }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
             Err(_) => {

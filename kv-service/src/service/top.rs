@@ -21,7 +21,7 @@ mod stored;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::protocol::{Answer, BadRequest, Reason, Refusal, decode_head, encode_head};
+use kv_client::protocol::{Answer, BadRequest, Refusal, decode_head, encode_head};
 use raft_core::types::NodeId;
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -62,7 +62,7 @@ impl Service {
                 asking.spawn(async move { (name, service.counts_of(id).await) });
             }
         }
-        let mut nodes = vec![(local.name.clone(), Ok(self.own_counts(client).await))];
+        let mut nodes = vec![(local.name.clone(), Ok(self.load.counts()))];
         let stored = timeout(SCAN_TIMEOUT, self.stored(client)).await.ok().flatten();
         while let Some(answered) = asking.join_next().await {
             nodes.extend(answered);
@@ -73,16 +73,9 @@ impl Service {
     }
 
     /// Answers the request of another member for the counts of this node.
-    pub(super) async fn answer_counts(&self) -> Answered {
-        match timeout(PEER_COUNTS_TIMEOUT, self.own_counts(&self.peers)).await {
-            Ok(counts) => self.answered(Ok(Answer::Status), encode_head(&counts).into()),
-            Err(_) => self.refused(Refusal::NotApplied(Reason::DeadlinePassed)),
-        }
-    }
-
-    async fn own_counts(&self, client: &Client) -> NodeCounts {
-        let _permit = self.permit(client, Work::Read).await;
-        self.load.counts()
+    pub(super) fn answer_counts(&self) -> Answered {
+        // The work is bounded, so the most loaded member does not wait behind the reads of its clients.
+        self.answered(Ok(Answer::Status), encode_head(&self.load.counts()).into())
     }
 
     async fn counts_of(&self, member: NodeId) -> Result<NodeCounts, Missing> {

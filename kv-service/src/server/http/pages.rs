@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::{Request, Response, StatusCode};
+use kv_client::command::UserId;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -17,13 +18,16 @@ use crate::server::rpc::responses::{Outgoing, text};
 
 /// Answers an HTTP GET request.
 pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
-    let path = request.uri().path();
+    let (path, client) = (request.uri().path(), Arc::clone(&api.client));
     let api = match path {
         // Clients request the version without credentials.
         "/version" => api,
         _ => match api.signed_in(request.headers()).await {
             Ok(api) => api,
-            Err(refused) => return refused,
+            Err(refused) => {
+                client.count_calls(UserId::NONE, 1, Instant::now());
+                return refused;
+            }
         },
     };
     api.client.count_calls(api.user, 1, Instant::now());

@@ -94,11 +94,13 @@ impl Call {
             let repeat = Box::pin(async {
                 let trace = Trace::of_retries(&api.client, &check(Share::none(), began)?);
                 let send = || Ok(api.service.call(check(Share::none(), Instant::now())?, &api.client, None));
-                let last = api.repeat(answered, is_change, deadline, send).await?;
-                if let Some(trace) = trace {
-                    trace.answered(&last, || true);
+                let last = api.repeat(answered, is_change, deadline, send).await;
+                match (trace, &last) {
+                    (Some(trace), Ok(last)) => trace.answered(last, || true),
+                    (Some(trace), Err(status)) => trace.end(|| status.text.to_string()),
+                    (None, _) => {}
                 }
-                Ok::<_, Status>(last)
+                last
             });
             answered = repeat.await?;
         }

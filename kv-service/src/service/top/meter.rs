@@ -28,6 +28,9 @@ pub(crate) struct Meter {
     is_watcher: OnceLock<()>,
 }
 
+/// The most writes of a transaction that count for their own prefixes.
+const MAX_COUNTED_WRITES: u32 = 256;
+
 /// Counts as an open watch until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Watching(Arc<Meter>);
@@ -47,7 +50,10 @@ impl Meter {
     }
 
     pub(crate) fn count_calls(&self, user: UserId, calls: u64, now: Instant) {
-        self.connection.user.store(user.0, Relaxed);
+        // A health check or an expired token must not take the watches from their user.
+        if user != UserId::NONE {
+            self.connection.user.store(user.0, Relaxed);
+        }
         self.has_called.store(true, Relaxed);
         let counts = Counts { calls, writes: 0, bytes: self.uncounted_bytes.swap(0, Relaxed) };
         self.load.count(now, |sketches, period| self.add(sketches, period, user, counts));
@@ -78,7 +84,8 @@ impl Meter {
         let count = |key: &[u8], writes: u32, bytes: u32| {
             self.count_key(user, now, key, Counts { calls: 1, writes: writes.into(), bytes: bytes.into() });
         };
-        if touched.writes <= 1 {
+        // This can be the consensus thread, so a wide transaction counts for its first key.
+        if !(2..=MAX_COUNTED_WRITES).contains(&touched.writes) {
             count(touched.start.bytes(), touched.writes, touched.bytes);
         } else if let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) {
             each_write(&transaction, &mut |keys, bytes| count(start(keys), 1, bytes));

@@ -137,8 +137,8 @@ impl Trace {
     }
 
     /// Ends the trace with the answer to its request.
-    pub(crate) fn answered(&self, answered: &Answered, is_awaited: impl FnOnce() -> bool) {
-        if self.repeats.is_some_and(|is_change| answered.must_repeat(is_change)) {
+    pub(crate) fn answered(&self, answered: &Answered, is_awaited: impl Fn() -> bool) {
+        if self.repeats.is_some_and(|is_change| answered.must_repeat(is_change)) && is_awaited() {
             return self.discard();
         }
         self.end(|| match (&answered.result, is_awaited()) {
@@ -148,7 +148,7 @@ impl Trace {
         });
     }
 
-    fn end(&self, outcome: impl FnOnce() -> String) {
+    pub(crate) fn end(&self, outcome: impl FnOnce() -> String) {
         if self.has_ended.swap(true, Ordering::Relaxed) {
             return;
         }

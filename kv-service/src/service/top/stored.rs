@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::prefix::{Prefix, prefixes};
 use super::ranking::{keep_largest, replaces};
-use crate::limits::top::{MAX_SCANNED_KEYS_PER_TURN, MAX_TOP_ROWS, PAUSES_PER_SCAN};
+use crate::limits::top::{MAX_SCANNED_KEYS_PER_TURN, MAX_TOP_ROWS, PAUSES_PER_SCAN, SCAN_TIMEOUT};
 use crate::service::{Client, Service, Work};
 use crate::store::{Stats, Store};
 
@@ -30,9 +30,18 @@ pub(super) struct Stored {
 
 /// Concurrent requests wait for this lock, and so share one scan.
 #[derive(Debug, Default)]
-pub(in crate::service) struct LastScan(Mutex<Option<Arc<Stored>>>);
+pub(in crate::service) struct LastScan(Mutex<(Option<Arc<Stored>>, Option<Unfinished>)>);
 
-#[derive(Default)]
+/// A scan whose request has ended. The next request continues it, unless it is old.
+#[derive(Debug)]
+struct Unfinished {
+    scan: Scan,
+    first: Stats,
+    worked: Duration,
+    at: Instant,
+}
+
+#[derive(Clone, Debug, Default)]
 struct Scan {
     /// The first key of the next batch.
     next: Vec<u8>,
@@ -43,6 +52,7 @@ struct Scan {
     least: [u64; 2],
 }
 
+#[derive(Clone, Debug)]
 struct Open {
     prefix: Prefix,
     size: [u64; 2],
@@ -53,11 +63,14 @@ struct Open {
 impl Service {
     /// Returns `None` if the node has no state that clients may read.
     pub(super) async fn stored(&self, client: &Client) -> Option<Arc<Stored>> {
-        let mut last = self.last_scan.0.lock().await;
+        let (last, unfinished) = &mut *self.last_scan.0.lock().await;
         if let Some(stored) = last.as_ref().filter(|stored| Instant::now() < stored.reused_until) {
             return Some(Arc::clone(stored));
         }
-        let (mut scan, mut first, mut worked) = (Scan::default(), None, Duration::ZERO);
+        let recent = unfinished.as_ref().filter(|earlier| earlier.at.elapsed() < SCAN_TIMEOUT);
+        let (mut scan, mut first, mut worked) = recent
+            .map(|earlier| (earlier.scan.clone(), Some(earlier.first), earlier.worked))
+            .unwrap_or_default();
         loop {
             let permit = self.permit(client, Work::LongRead).await;
             let store = self.copy().await.ok()?;
@@ -72,6 +85,8 @@ impl Service {
             });
             let (continued, has_more, took) = batch.await.ok()?;
             (scan, worked) = (continued, worked + took);
+            *unfinished =
+                has_more.then(|| Unfinished { scan: scan.clone(), first: stats, worked, at: Instant::now() });
             if !has_more {
                 let (prefixes, ended) = (scan.finish(), Instant::now());
                 let stored =
