@@ -335,7 +335,7 @@ impl<M: StateMachine> Applier<M> {
                 return Ok(Some((blocks, replies)));
             }
             Done::Restored => self.schedule.reset_growth(),
-            Done::Frozen(view) => self.frozen = Some((at, view)),
+            Done::Frozen(view) => self.frozen = view.into_inner().ok().map(|view| (at, view)),
             Done::Looked => {}
         }
         Ok(None)

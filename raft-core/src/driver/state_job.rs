@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use crate::block::Blocks;
 use crate::snapshot::{SnapshotMeta, SnapshotView};
@@ -39,7 +39,8 @@ pub struct StateJobDone<M: StateMachine> {
 pub(super) enum Done<R> {
     Restored,
     Applied(Blocks, Vec<R>),
-    Frozen(Box<dyn SnapshotView>),
+    /// The lock keeps [`StateJobDone`] `Sync`.
+    Frozen(Mutex<Box<dyn SnapshotView>>),
     Looked,
 }
 
@@ -75,7 +76,7 @@ impl<M: StateMachine> Work<M> {
                 state.apply(&blocks, &mut replies)?;
                 Ok(Done::Applied(blocks, replies))
             }
-            Self::Freeze(meta) => Ok(Done::Frozen(freeze(state, &meta))),
+            Self::Freeze(meta) => Ok(Done::Frozen(freeze(state, &meta).into())),
             Self::Look(looks) => {
                 looks.into_iter().for_each(|look| look(state, at));
                 Ok(Done::Looked)
