@@ -1,7 +1,8 @@
 """Runs gRPC clients through proxies that put all calls on one connection. Then restarts the leader under load.
 
 nghttpx stops a stream whose client does not read, so the node sees a stalled stream. HAProxy would stop reading the whole
-connection, with etcd too. It therefore gets buffers that hold the unread answers.
+connection, with etcd too. It therefore gets buffers that hold the unread answers. Even then, HAProxy 2.6 sometimes stops
+reading although its socket has bytes. Such a run says nothing about the node, so the test repeats it.
 """
 
 import contextlib
@@ -10,7 +11,7 @@ import pathlib
 import subprocess
 import tempfile
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import grpc
 import nodes
@@ -59,14 +60,15 @@ class Client:
 
 
 def connections(process, address):
-    """The number of connections that a process has to `address`."""
+    """The unread bytes of each connection that a process has to `address`."""
     sockets = set()
     for descriptor in pathlib.Path(f"/proc/{process.pid}/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):
             sockets.add(os.readlink(descriptor))
     rows = [line.split() for line in pathlib.Path("/proc/net/tcp").read_text().splitlines()]
     port = f":{int(address.split(':')[1]):04X}"
-    return sum(row[2].endswith(port) and f"socket:[{row[9]}]" in sockets for row in rows)
+    own = [row for row in rows if row[2].endswith(port) and f"socket:[{row[9]}]" in sockets]
+    return [int(row[4].split(":")[1], 16) for row in own]
 
 
 def haproxy(folder, front, back):
@@ -131,7 +133,7 @@ def share_a_connection(proxy, front, back):
     with ThreadPoolExecutor() as pool:
         for done in [pool.submit(work, Client(front)) for work in (watches, leases, ranges, early_errors)]:
             done.result()
-    assert connections(proxy, back) == 1, "the clients did not share one connection"
+    assert len(connections(proxy, back)) == 1, "the clients did not share one connection"
     # The stalled calls have lost nothing.
     assert len(next(stalled[0])["kvs"]) == KEYS
     events = 0
@@ -139,6 +141,23 @@ def share_a_connection(proxy, front, back):
         events += len(next(stalled[1]).get("events", []))
     for call in stalled:
         call.cancel()
+
+
+def is_served(command, back):
+    """Returns False if HAProxy has left the same bytes of the node unread for two seconds."""
+    front, samples = nodes.free_address(), []
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(1) as pool:
+        with subprocess.Popen(command(folder, front, back)) as proxy:
+            try:
+                served = pool.submit(share_a_connection, proxy, front, back)
+                while not wait([served], 0.1).done:
+                    samples.append(sum(connections(proxy, back)))
+                    if command is haproxy and samples[-1] > 0 and samples[-20:] == samples[-1:] * 20:
+                        return False
+                served.result()
+                return True
+            finally:
+                proxy.kill()
 
 
 def restart_the_leader():
@@ -173,12 +192,7 @@ def main():
     for number in range(KEYS):
         writer.call("kv/put", {"key": b"big/%03d" % number, "value": VALUE})
     for command in haproxy, nghttpx:
-        front = nodes.free_address()
-        with tempfile.TemporaryDirectory() as folder, subprocess.Popen(command(folder, front, back)) as proxy:
-            try:
-                share_a_connection(proxy, front, back)
-            finally:
-                proxy.kill()
+        assert any(is_served(command, back) for _ in range(8)), "the proxy has stopped reading in each run"
         print(f"{command.__name__}: all clients were served on one connection")
     puts = sum(restart_the_leader() for _ in range(10))
     [counter] = Client(nodes.ADDRESSES[nodes.leader()]).call("kv/range", {"key": b"counter"})["kvs"]
