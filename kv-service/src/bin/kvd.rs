@@ -41,6 +41,10 @@ const EXIT_DAMAGED: u8 = 8;
 
 fn main() -> ExitCode {
     end_on_panic();
+    // By default, mimalloc returns only whole huge pages, so each small block that stays would keep 2 MiB. The unit is KiB.
+    if mimalloc::option_get(mimalloc::sys::mi_option_arena_purge_min_size) == 0 {
+        mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_min_size, 64);
+    }
     let mut invocation = Invocation::parse(env::args_os()).unwrap_or_else(|error| error.exit());
     if !matches!(invocation.command, Command::Manual { .. }) {
         // The node's files contain all values and the key that signs tokens, so only their owner

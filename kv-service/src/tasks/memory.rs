@@ -14,7 +14,10 @@ const MIB: u64 = 1 << 20;
 
 /// The memory of the program, of its buffers for the log and the peers, and the part of the budget of clients that
 /// `--request-memory` does not contain.
-const FIXED_BYTES: u64 = 144 * MIB;
+const FIXED_BYTES: u64 = 192 * MIB;
+
+/// The part of the memory that a raised quota leaves for buffers that an idle node does not have.
+const RESERVED_BYTES: u64 = 72 * MIB;
 
 /// The lowest limits of the copies of the store, and of a lowered quota.
 const LEAST_BYTES: u64 = 16 * MIB;
@@ -55,8 +58,7 @@ impl Memory {
     /// Returns a quota for a store of the size `live`, which comes from a time or a member with another limit. The store
     /// gets half of the memory that is free. `resident` is the memory of the process.
     pub(crate) fn raised_quota(self, live: u64, resident: u64) -> Option<u64> {
-        let free =
-            (self.limit - self.for_requests()).saturating_sub(resident).saturating_sub(FIXED_BYTES / 2);
+        let free = (self.limit - self.for_requests()).saturating_sub(resident).saturating_sub(RESERVED_BYTES);
         Some((live + free / 2).min(self.usual_quota?)).filter(|raised| *raised > live)
     }
 }
@@ -150,6 +152,6 @@ mod tests {
         assert_eq!(memory.raised_quota(300 * MIB, 348 * MIB), Some(330 * MIB));
         assert_eq!(memory.raised_quota(400 * MIB, 450 * MIB), None);
         assert_eq!(Memory { usual_quota: None, ..memory }.raised_quota(300 * MIB, 348 * MIB), None);
-        assert_eq!(Memory { request_memory: u64::MAX, ..memory }.quota(), 150 * MIB);
+        assert_eq!(Memory { request_memory: u64::MAX, ..memory }.quota(), 120 * MIB);
     }
 }

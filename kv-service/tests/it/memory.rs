@@ -33,7 +33,7 @@ async fn write(client: &Client, keys: std::ops::Range<u64>, byte: u8) {
 #[test]
 fn a_limit_lowers_the_defaults_and_warns_of_a_quota_that_does_not_fit() {
     let (text, warnings) = settings(&["config"]);
-    assert!(text.contains(&format!("# quota = {} ", 210 * MIB)), "{text}");
+    assert!(text.contains(&format!("# quota = {} ", 180 * MIB)), "{text}");
     assert!(
         text.contains(&format!("# request-memory = {} ", 32 * MIB)) && warnings.is_empty(),
         "{text}{warnings}"
@@ -44,7 +44,7 @@ fn a_limit_lowers_the_defaults_and_warns_of_a_quota_that_does_not_fit() {
     for given in [&["--quota=8GiB", "--request-memory=256MiB"], &["--config", file.to_str().unwrap()]] {
         let (text, warnings) = settings(&[&["config"], &given[..]].concat());
         assert!(
-            !text.contains("lowered") && warnings.contains("needs 13507 MiB of memory"),
+            !text.contains("lowered") && warnings.contains("needs 13555 MiB of memory"),
             "{text}{warnings}"
         );
     }
