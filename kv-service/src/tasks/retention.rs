@@ -79,19 +79,22 @@ impl Limits {
 
 /// The quota of the store, and whether the store has reached it. All clones share the same values.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Quota(Arc<(AtomicU64, AtomicBool)>);
+pub(crate) struct Quota {
+    bytes: Arc<AtomicU64>,
+    is_reached: Arc<AtomicBool>,
+}
 
 impl Quota {
     pub(crate) fn new(bytes: u64) -> Self {
-        Self(Arc::new((bytes.into(), false.into())))
+        Self { bytes: Arc::new(bytes.into()), is_reached: Arc::default() }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.0.0.load(Ordering::Relaxed)
+        self.bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_reached(&self) -> bool {
-        self.0.1.load(Ordering::Relaxed)
+        self.is_reached.load(Ordering::Relaxed)
     }
 }
 
@@ -160,12 +163,12 @@ pub(crate) async fn run(
             }
         };
         if follows {
-            quota.0.0.store(fitting.quota(limits.quota, &stats, fixed_in == Some(term)), Ordering::Relaxed);
+            quota.bytes.store(fitting.quota(limits.quota, &stats, fixed_in == Some(term)), Ordering::Relaxed);
         }
         let (now, limits) = (Instant::now(), Limits { quota: quota.bytes(), ..limits });
         history.measured(now, &stats);
         let is_reached = history.reaches(limits.quota, &stats);
-        if quota.0.1.swap(is_reached, Ordering::Relaxed) != is_reached {
+        if quota.is_reached.swap(is_reached, Ordering::Relaxed) != is_reached {
             report(is_reached, limits.quota);
         }
         let is_changing = std::mem::replace(&mut revision, stats.revision) != stats.revision;
@@ -264,7 +267,7 @@ fn report(is_reached: bool, quota: u64) {
 struct History {
     /// The recorded measurements, in ascending order of their revisions.
     marks: VecDeque<Mark>,
-    /// The samples of [`live_bytes`] that are no older than [`DELETED_STAY`].
+    /// The samples of [`live_bytes`] that are no older than [`DELETED_STAY`], and larger than all later ones.
     live: VecDeque<(Mark, u64)>,
     /// When the revisions were last counted.
     counted_at: Option<Instant>,
@@ -283,6 +286,7 @@ impl History {
         let Stats { revision, oldest_revision, .. } = *stats;
         let stay = |mark: &Mark| if mark.revision < oldest_revision { COMPACTED_STAY } else { DELETED_STAY };
         while self.live.pop_front_if(|(mark, _)| mark.at + stay(mark) < now).is_some() {}
+        while self.live.pop_back_if(|(_, bytes)| *bytes <= live_bytes(stats)).is_some() {}
         self.live.push_back((Mark { at: now, revision }, live_bytes(stats)));
         while self.marks.get(1).is_some_and(|mark| mark.revision <= oldest_revision) {
             self.marks.pop_front();
@@ -305,7 +309,7 @@ impl History {
     /// below the limit, so that compactions are rare.
     fn shrinks_to(&self, limits: &Limits, stats: &Stats) -> Option<u64> {
         let free = limits.quota.saturating_sub(live_bytes(stats));
-        let most_live = self.live.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        let most_live = self.live.front().map_or(0, |(_, bytes)| *bytes);
         // The history may exceed its limit by the size of the recently deleted data. That size is
         // multiplied by 4/3, because a key takes up to a third more memory in the history than it
         // did before its deletion.

@@ -15,7 +15,7 @@ use kv_client::protocol::WatchQuery;
 use prost::Message;
 use tokio::task::yield_now;
 
-use super::events::{events, revision};
+use super::events;
 use crate::limits::{DECODED_COST_PER_RECORD_BYTE, JSON_EVENT_COST_BYTES, MAX_DECODED_PART_BYTES};
 use crate::server::rpc::Api;
 use crate::server::rpc::call::unexpected;
@@ -103,9 +103,7 @@ impl Parts<'_> {
 
     /// Decodes the records, without those of later revisions.
     fn decode(&self, records: &Bytes) -> Result<Vec<Event>, Status> {
-        let mut events = events(records)?;
-        events.truncate(events.partition_point(|event| revision(event) == self.long.query.revision));
-        Ok(events)
+        events::before(records, self.long.query.revision + 1)
     }
 }
 
