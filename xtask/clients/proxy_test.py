@@ -146,18 +146,21 @@ def share_a_connection(proxy, front, back):
 def is_served(command, back):
     """Returns False if HAProxy has left the same bytes of the node unread for two seconds."""
     front, samples = nodes.free_address(), []
-    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(1) as pool:
-        with subprocess.Popen(command(folder, front, back)) as proxy:
-            try:
-                served = pool.submit(share_a_connection, proxy, front, back)
-                while not wait([served], 0.1).done:
-                    samples.append(sum(connections(proxy, back)))
-                    if command is haproxy and samples[-1] > 0 and samples[-20:] == samples[-1:] * 20:
-                        return False
-                served.result()
-                return True
-            finally:
-                proxy.kill()
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ThreadPoolExecutor(1) as pool,
+        subprocess.Popen(command(folder, front, back)) as proxy,
+    ):
+        try:
+            served = pool.submit(share_a_connection, proxy, front, back)
+            while not wait([served], 0.1).done:
+                samples.append(sum(connections(proxy, back)))
+                if command is haproxy and samples[-1] > 0 and samples[-20:] == samples[-1:] * 20:
+                    return False
+            served.result()
+            return True
+        finally:
+            proxy.kill()
 
 
 def restart_the_leader():
