@@ -172,7 +172,7 @@ impl Server {
     pub(super) fn campaign_delay(&self) -> Duration {
         if self.disk_is_full {
             self.options.election_timeout * 2
-        } else if self.transfers.was_slow(self.now) {
+        } else if self.transfers.was_slow(self.now) || self.disk_is_slow() {
             // Within this time, the other followers have sent their requests and repeated them once.
             self.follower_spread() + self.options.heartbeat_interval
         } else {
@@ -206,6 +206,12 @@ impl Server {
     /// Whether the disk hangs: it has completed no write for an election timeout, although one was pending.
     pub(super) fn disk_hangs(&self) -> bool {
         self.disk_lags(self.options.election_timeout)
+    }
+
+    /// Whether the last write, or the pending one, has taken a heartbeat interval.
+    fn disk_is_slow(&self) -> bool {
+        let limit = self.options.heartbeat_interval;
+        self.writes.last_duration() >= limit || self.disk_lags(limit)
     }
 
     fn disk_lags(&self, by: Duration) -> bool {

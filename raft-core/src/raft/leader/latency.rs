@@ -19,13 +19,20 @@ use crate::types::LogIndex;
 const FACTOR: u32 = 4;
 const MARGIN: Duration = Duration::from_millis(20);
 
-/// A peer counts as faster from this score on, see [`Advantage`]. So fewer slow writes never move the leader.
-const NEEDED_SCORE: u8 = 4;
-const MAX_SCORE: u8 = 8;
-const PENALTY: u8 = 2;
+/// Fewer slow writes never move the leader.
+const NEEDED_WINS: u8 = 4;
+
+/// The weight of the time in which the leader keeps up with a peer, see [`Advantage`].
+const PENALTY: u32 = 3;
+
+/// A comparison says nothing about an idle time that is longer than this.
+const LONGEST_GAP: Duration = Duration::from_secs(1);
 
 /// After its disk has hung for this many election timeouts, a leader also accepts a slow successor.
 const LONGEST_HANG: u32 = 8;
+
+/// After frequent transfers, a leader tolerates a hang of this many election timeouts.
+const TOLERATED_HANG: u32 = 4;
 
 pub(super) fn is_much_longer(latency: Duration, other: Duration) -> bool {
     latency >= other * FACTOR + MARGIN
@@ -62,32 +69,37 @@ impl Latency {
 
 /// For how long a peer has been much faster than the leader.
 ///
-/// Each measurement of the leader's own disk is one comparison. The score rises by 1 if the leader's latency
-/// is much longer than the peer's, and falls by `PENALTY` otherwise. The advantage ends at a score of 0. So it
-/// survives a single slow write of the peer, and ends after a few fast writes of the leader.
+/// Each measurement of the leader's own disk is one comparison, which stands for the time since the one before. The peer
+/// gains that time if the leader's latency is much longer than its own, and otherwise loses `PENALTY` times as much. So
+/// the advantage survives a single slow write of the peer, and grows even if only every second write of the leader stalls.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct Advantage {
-    score: u8,
-    /// The times of the first and the last comparison that the peer has won.
-    first: Time,
-    last: Time,
+    time: Duration,
+    /// The comparisons that the peer has won since `time` was zero.
+    wins: u8,
+    compared_at: Time,
+    won_at: Time,
 }
 
 impl Advantage {
-    pub(super) const NONE: Self = Self { score: 0, first: Time::ZERO, last: Time::ZERO };
+    pub(super) const NONE: Self =
+        Self { time: Duration::ZERO, wins: 0, compared_at: Time::ZERO, won_at: Time::ZERO };
 
-    fn record(&mut self, now: Time, has_won: bool) {
+    /// Records a comparison in which the leader has had the latency `own`.
+    fn record(&mut self, now: Time, own: Duration, has_won: bool) {
+        let longest = if self.wins == 0 { own } else { own + LONGEST_GAP };
+        let span = now.saturating_since(std::mem::replace(&mut self.compared_at, now)).min(longest);
         if has_won {
-            let first = if self.score == 0 { now } else { self.first };
-            *self = Self { score: MAX_SCORE.min(self.score + 1), first, last: now };
+            (self.time, self.wins, self.won_at) = (self.time + span, self.wins.saturating_add(1), now);
         } else {
-            self.score = self.score.saturating_sub(PENALTY);
+            self.time = self.time.saturating_sub(span * PENALTY);
+            self.wins = if self.time.is_zero() { 0 } else { self.wins };
         }
     }
 
-    /// Whether the peer has been faster for long enough to replace the leader.
-    fn has_lasted(&self, patience: Duration) -> bool {
-        self.score >= NEEDED_SCORE && self.last >= self.first + patience
+    /// Whether the peer has been faster for long enough to replace the leader, and still is.
+    fn has_lasted(&self, now: Time, patience: Duration) -> bool {
+        self.wins >= NEEDED_WINS && self.time >= patience && now < self.won_at + LONGEST_GAP
     }
 }
 
@@ -100,7 +112,10 @@ impl Leader {
         for (_, peer) in self.progress.iter_mut() {
             peer.latency.update(now, peer.match_index, appended);
             if has_result {
-                peer.advantage.record(now, is_much_longer(self.latency.last, peer.latency.at(now)));
+                // With the whole round trip, a distant peer would hide a slow disk.
+                let latency = peer.latency.at(now);
+                let latency = latency - peer.round_trip.unwrap_or_default().min(latency) / 2;
+                peer.advantage.record(now, self.latency.last, is_much_longer(self.latency.last, latency));
             }
         }
     }
@@ -127,12 +142,14 @@ impl Progress {
     /// longer than an election timeout, all disks seem to hang at times, and no transfer helps.
     pub(super) fn is_faster_than_hang(&self, server: &Server) -> bool {
         let hangs_for = server.writes.stalled_since().map(|since| server.now.saturating_since(since));
-        hangs_for.is_some_and(|own| {
-            own >= self.latency.last * FACTOR || own >= server.options.election_timeout * LONGEST_HANG
-        })
+        let timeout = server.options.election_timeout;
+        let tolerated =
+            if server.transfers.are_frequent(server.now) { timeout * TOLERATED_HANG } else { timeout };
+        let least = (self.latency.last * FACTOR).clamp(tolerated, timeout * LONGEST_HANG);
+        hangs_for.is_some_and(|own| own >= least)
     }
 
     pub(super) fn stays_faster(&self, server: &Server) -> bool {
-        self.advantage.has_lasted(server.transfers.patience(server.now))
+        self.advantage.has_lasted(server.now, server.transfers.patience(server.now))
     }
 }

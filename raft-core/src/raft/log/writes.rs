@@ -12,6 +12,7 @@
 mod fingerprint;
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::block::Block;
 use crate::storage::Write;
@@ -31,6 +32,8 @@ pub(crate) struct Writes {
     /// The last write that is durable, and when the log store reported it.
     completed: WriteId,
     completed_at: Time,
+    /// The time that the disk has needed for that write.
+    last_duration: Duration,
     /// The durable hard state.
     hard_state: HardState,
     hard_state_write: WriteId,
@@ -60,6 +63,7 @@ impl Writes {
             pending: VecDeque::new(),
             completed: WriteId(0),
             completed_at: Time::ZERO,
+            last_duration: Duration::ZERO,
             hard_state,
             hard_state_write: WriteId(0),
             durable_last: last,
@@ -172,6 +176,9 @@ impl Writes {
         if id <= self.completed || id > self.last_closed {
             return false;
         }
+        // One sync can complete several writes, which the log store then reports one by one.
+        let began = self.stalled_since().filter(|began| *began < now);
+        self.last_duration = began.map_or(self.last_duration, |began| now.saturating_since(began));
         (self.completed, self.completed_at) = (id, now);
         while let Some(write) = self.pending.pop_front_if(|write| write.id <= id) {
             self.hard_state = write.hard_state.unwrap_or(self.hard_state);
@@ -205,6 +212,11 @@ impl Writes {
     /// spent queued behind other writes is excluded, because it does not mean that the disk hangs.
     pub(crate) fn stalled_since(&self) -> Option<Time> {
         self.pending.front().map(|write| write.submitted_at.max(self.completed_at))
+    }
+
+    /// The time that the disk has needed for the last durable write.
+    pub(crate) const fn last_duration(&self) -> Duration {
+        self.last_duration
     }
 
     /// Whether write `id` and all writes before it are durable.

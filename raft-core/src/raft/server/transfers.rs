@@ -82,7 +82,16 @@ impl Transfers {
 
     /// For how long a quorum must stay much faster than this node before this node gives up its leadership.
     pub(in crate::raft) fn patience(&self, now: Time) -> Duration {
-        PATIENCE[self.seen.iter().flatten().filter(|at| now < **at + RECENT).count()]
+        PATIENCE[self.recent(now)]
+    }
+
+    /// Whether this node has reached the longest patience.
+    pub(in crate::raft) fn are_frequent(&self, now: Time) -> bool {
+        self.recent(now) == self.seen.len()
+    }
+
+    fn recent(&self, now: Time) -> usize {
+        self.seen.iter().flatten().filter(|at| now < **at + RECENT).count()
     }
 
     /// Whether this node has recently started a transfer because its disk was slow.

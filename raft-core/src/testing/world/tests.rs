@@ -145,14 +145,62 @@ fn an_idle_leader_stays() {
 /// In the worst case, the disk of each new leader is the next to be slow.
 #[test]
 fn leadership_does_not_circle_among_disks_that_take_turns() {
-    for mut world in clusters() {
-        let mut changes = 0;
-        for _ in 0..6 {
-            world.slow_down(&[world.the_leader()], SLOW);
-            changes += world.passes(SECOND * 10);
+    for delay in [SLOW, VERY_SLOW] {
+        for mut world in clusters() {
+            let mut changes = 0;
+            for _ in 0..6 {
+                world.slow_down(&[world.the_leader()], delay);
+                changes += world.passes(SECOND * 10);
+            }
+            assert_eq!(changes, 2, "seed {}, {delay:?}", world.seed);
+            assert_eq!(world.passes(SECOND * 25), 1, "seed {}: the last disk stays slow", world.seed);
         }
-        assert_eq!(changes, 2, "seed {}", world.seed);
-        assert_eq!(world.passes(SECOND * 25), 1, "seed {}: the last disk stays slow", world.seed);
+    }
+}
+
+#[test]
+fn a_leader_hands_over_if_every_second_sync_stalls() {
+    let mut world = cluster(1, 3, 1);
+    let (slow, end) = (world.the_leader(), world.now + SECOND * 9);
+    while world.now < end {
+        let writes = world.cluster.tally().acknowledged;
+        world.slow_down(&[slow], if writes.is_multiple_of(2) { SLOW * 2 } else { Duration::ZERO });
+        world.passes(SECOND / 2000);
+    }
+    assert_ne!(world.the_leader(), slow);
+}
+
+#[test]
+fn a_slow_leader_hands_over_to_distant_voters() {
+    let mut world = cluster(1, 3, 1);
+    world.plan.network.delay = Range { min: SECOND / 40, max: SECOND / 40 };
+    assert_eq!(world.passes(SECOND * 10), 0);
+    world.slow_down(&[world.the_leader()], SLOW * 3 / 4);
+    assert_eq!(world.passes(SECOND * 9), 1);
+}
+
+#[test]
+fn an_idle_time_does_not_count_as_slow() {
+    let mut world = cluster(1, 3, 1);
+    world.slow_down(&[world.the_leader()], SLOW);
+    world.plan.clients.think = Range { min: SECOND * 20, max: SECOND * 20 };
+    assert_eq!(world.passes(SECOND * 19), 0);
+    world.plan.clients.think = Range { min: SECOND / 1000, max: SECOND / 1000 };
+    assert_eq!(world.passes(SECOND * 5 / 2), 0);
+    assert_eq!(world.passes(SECOND * 5), 1);
+}
+
+#[test]
+fn a_follower_with_a_slow_disk_lets_others_campaign_first() {
+    for seed in 0..12 {
+        let mut world = cluster(seed, 3, 1);
+        let slow = (world.the_leader() + 1) % 3;
+        world.slow_down(&[slow], SLOW);
+        world.passes(SECOND);
+        world.is_closing = true;
+        world.passes(SECOND);
+        world.replaces(&[world.the_leader()]);
+        assert_ne!(world.the_leader(), slow, "seed {seed}");
     }
 }
 

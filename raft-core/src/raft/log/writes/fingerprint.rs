@@ -20,6 +20,7 @@ impl Writes {
             pending,
             completed,
             completed_at: _,
+            last_duration: _,
             hard_state,
             hard_state_write,
             durable_last,
