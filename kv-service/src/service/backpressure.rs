@@ -27,7 +27,7 @@ struct Counter {
 /// A buffer whose length is included in `backpressure`. The counter decreases when the last slice of the buffer is
 /// dropped, for example after it was written to the socket.
 struct Counted {
-    data: Vec<u8>,
+    data: Bytes,
     backpressure: Backpressure,
 }
 
@@ -64,9 +64,10 @@ impl Backpressure {
     }
 
     /// Adds the length of `data` to the counter until the returned `Bytes` is dropped. Ignores short answers.
-    pub(crate) fn count(&self, data: Vec<u8>) -> Bytes {
+    pub(crate) fn count(&self, data: impl Into<Bytes>) -> Bytes {
+        let data = data.into();
         if data.len() < MIN_CHARGED_ANSWER_BYTES {
-            return data.into();
+            return data;
         }
         self.add(data.len());
         self.counted(data)
@@ -91,8 +92,8 @@ impl Backpressure {
 
     /// Wraps `data`, so that dropping it decreases the counter. The caller must already have
     /// counted `data` with [`add`](Self::add).
-    pub(crate) fn counted(&self, data: Vec<u8>) -> Bytes {
-        Bytes::from_owner(Counted { data, backpressure: self.clone() })
+    pub(crate) fn counted(&self, data: impl Into<Bytes>) -> Bytes {
+        Bytes::from_owner(Counted { data: data.into(), backpressure: self.clone() })
     }
 }
 

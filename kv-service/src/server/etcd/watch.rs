@@ -22,7 +22,9 @@ use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchReq
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use events::Responses;
 pub(crate) use events::events;
+use long_revision::LongRevision;
 use watcher::{Found, Watcher};
 
 use crate::limits::{
@@ -63,7 +65,7 @@ struct Stream {
 /// The open watches of a stream.
 #[derive(Default)]
 struct Open {
-    watchers: BTreeMap<i64, Watcher>,
+    watchers: BTreeMap<i64, Box<Watcher>>,
     next_id: i64,
     wants_progress: Option<ProgressRequest>,
 }
@@ -150,13 +152,13 @@ impl Stream {
     }
 
     /// Reads the next changes of each watch. Returns `None` if the node has no state to read.
-    async fn read(&mut self, batch: &mut [Watcher]) -> Option<Vec<Found>> {
+    async fn read(&mut self, batch: &mut [Box<Watcher>]) -> Option<Vec<Found>> {
         let (Api { service, client, user, .. }, answers) = (&*self.api, &self.answers);
         let _permit = service.permit(client, Work::Watch).await;
         if batch.len() == MAX_WATCH_READS_PER_TURN {
             yield_now().await;
         }
-        let mut read = |batch: &mut [Watcher], feed: &Feed| {
+        let mut read = |batch: &mut [Box<Watcher>], feed: &Feed| {
             self.revision = self.revision.max(feed.revision());
             batch.iter_mut().map(|watcher| watcher.read(feed, *user, answers)).collect()
         };
@@ -181,50 +183,58 @@ impl Stream {
             sleep(FAILED_STEP_BACKOFF).await;
             return Ok(());
         };
+        let header = self.header(self.revision);
+        let mut responses = Responses::new(header, found.iter().filter_map(Found::encoded));
+        let mut long = Vec::new();
+        for (watcher, found) in batch.into_iter().zip(found) {
+            self.send(watcher, found, &mut responses, &mut long)?;
+        }
+        responses.send(&self.answers);
         // A long revision waits for the client. It comes last, so that the stream holds no other changes meanwhile.
-        let (long, short): (Vec<_>, Vec<_>) =
-            batch.into_iter().zip(found).partition(|(_, found)| matches!(found, Found::Long(_)));
-        for (watcher, found) in short.into_iter().chain(long) {
-            self.send(watcher, found).await?;
+        for (mut watcher, long) in long {
+            let response = WatchResponse { header, watch_id: watcher.id, ..Default::default() };
+            let sending = long.send(&self.api, &self.answers, response, watcher.accepts_fragments);
+            if unless_too_large(&long.copy, sending).await? {
+                watcher.has_sent(watcher.position() - 1);
+            }
+            self.open.watchers.insert(watcher.id, watcher);
         }
         Ok(())
     }
 
-    /// Sends what a watch has found.
-    async fn send(&mut self, mut watcher: Watcher, found: Found) -> Result<(), Status> {
-        let response =
-            WatchResponse { header: self.header(self.revision), watch_id: watcher.id, ..Default::default() };
+    /// Sends what a watch has found, or adds it to `responses` or `long`.
+    fn send(
+        &mut self,
+        mut watcher: Box<Watcher>,
+        found: Found,
+        responses: &mut Responses,
+        long: &mut Vec<(Box<Watcher>, Box<LongRevision>)>,
+    ) -> Result<(), Status> {
+        let watch_id = watcher.id;
         // As in etcd, a cancellation by the server has no revision.
-        let canceled = WatchResponse {
-            header: self.header(0),
-            watch_id: watcher.id,
-            canceled: true,
-            ..Default::default()
-        };
+        let canceled =
+            || WatchResponse { header: self.header(0), watch_id, canceled: true, ..Default::default() };
         match found {
             Found::Changes(records) => {
                 let events = events::before(&records, watcher.position())?;
                 if let Some(last) = events.last() {
                     watcher.has_sent(events::revision(last));
-                    self.answers.send(&WatchResponse { events, ..response });
+                    let header = self.header(self.revision);
+                    self.answers.send(&WatchResponse { header, watch_id, events, ..Default::default() });
                 }
             }
             Found::Encoded(_, None) => {}
             Found::Encoded(events, Some(last)) => {
                 watcher.has_sent(last);
-                self.answers.send_with(&response, &events);
+                responses.add(watch_id, &events);
             }
             Found::Blocked(bytes) => self.needed_bytes = self.needed_bytes.max(bytes),
-            Found::Long(long) => {
-                let fragments = watcher.accepts_fragments;
-                if unless_too_large(&long.copy, long.send(&self.api, &self.answers, response, fragments))
-                    .await?
-                {
-                    watcher.has_sent(watcher.position() - 1);
-                }
+            Found::Long(revision) => {
+                long.push((watcher, revision));
+                return Ok(());
             }
             Found::Compacted { oldest } => {
-                self.answers.send(&WatchResponse { compact_revision: oldest.cast_signed(), ..canceled });
+                self.answers.send(&WatchResponse { compact_revision: oldest.cast_signed(), ..canceled() });
                 return Ok(());
             }
             // After this error, the client logs in again and resumes its watches.
@@ -232,11 +242,11 @@ impl Stream {
                 return Err(Status::new(Code::Unavailable, "the user must log in again"));
             }
             Found::Denied(_) => {
-                self.answers.send(&WatchResponse { cancel_reason: DENIED.to_owned(), ..canceled });
+                self.answers.send(&WatchResponse { cancel_reason: DENIED.to_owned(), ..canceled() });
                 return Ok(());
             }
         }
-        self.open.watchers.insert(watcher.id, watcher);
+        self.open.watchers.insert(watch_id, watcher);
         Ok(())
     }
 
@@ -249,7 +259,7 @@ impl Stream {
             return;
         }
         request.check_at = now + (now - request.arrived).clamp(MIN_PROGRESS_BACKOFF, MAX_PROGRESS_BACKOFF);
-        let watchers = || self.open.watchers.values();
+        let watchers = || self.open.watchers.values().map(Box::as_ref);
         if let Some(revision) = watchers().map(Watcher::sent_through).min() {
             if revision < request.revision || watchers().any(|watcher| !watcher.may_report(revision)) {
                 return;
@@ -329,7 +339,7 @@ impl Open {
             self.next_id = id + 1;
         }
         watcher.wait();
-        self.watchers.insert(id, watcher);
+        self.watchers.insert(id, Box::new(watcher));
         Ok(id)
     }
 }

@@ -14,7 +14,7 @@ use prost::Message;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::framing::{Encoding, PREFIX_BYTES, prefix};
+use super::framing::Encoding;
 use super::status::{Code, Status, add_result};
 use crate::limits::{MAX_UNREAD_BYTES, UNREAD_ANSWER_TIMEOUT};
 use crate::service::{Backpressure, Share};
@@ -135,18 +135,7 @@ impl Answers {
         });
     }
 
-    /// Adds a gRPC message that consists of `head` and of further, encoded fields.
-    pub(crate) fn send_with(&self, head: &impl Message, fields: &[u8]) {
-        self.add(|State { bytes, .. }| {
-            let length = head.encoded_len() + fields.len();
-            bytes.reserve(PREFIX_BYTES + length);
-            bytes.extend_from_slice(&prefix(length));
-            head.encode_raw(bytes);
-            bytes.extend_from_slice(fields);
-        });
-    }
-
-    /// Adds an encoded part of a message to the stream.
+    /// Adds encoded messages, or a part of one, to the stream.
     pub(crate) fn send_part(&self, part: impl Into<Vec<u8>>) {
         let mut part = part.into();
         self.add(

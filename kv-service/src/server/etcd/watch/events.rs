@@ -2,15 +2,51 @@
 
 use bytes::Bytes;
 use kv_client::command::{ChangeRecord, ChangeRecords, KeyValue};
-use kv_client::etcd::etcdserverpb::WatchResponse;
+use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchResponse};
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{self, Event};
 use prost::Message;
+use prost::encoding::int64;
 
 use crate::server::etcd::kv::key_value;
 use crate::server::rpc::call::unexpected;
+use crate::server::rpc::framing::{PREFIX_BYTES, prefix};
+use crate::server::rpc::responses::Answers;
 use crate::server::rpc::status::Status;
 use crate::store::Encoded;
+
+/// The number of the field `watch_id` in a response.
+const WATCH_ID: u32 = 2;
+
+/// gRPC responses for several watches of a stream. They share their header, and reach the connection together.
+pub(super) struct Responses {
+    header: Vec<u8>,
+    bytes: Vec<u8>,
+}
+
+impl Responses {
+    /// Reserves memory for one response with each of `events`.
+    pub(super) fn new<'a>(header: Option<ResponseHeader>, events: impl Iterator<Item = &'a [u8]>) -> Self {
+        let header = WatchResponse { header, ..Default::default() }.encode_to_vec();
+        let rest = PREFIX_BYTES + header.len() + int64::encoded_len(WATCH_ID, &-1);
+        Self { bytes: Vec::with_capacity(events.map(|events| rest + events.len()).sum()), header }
+    }
+
+    /// Adds a response with events from [`encode`].
+    pub(super) fn add(&mut self, watch_id: i64, events: &[u8]) {
+        let length = self.header.len() + int64::encoded_len(WATCH_ID, &watch_id) + events.len();
+        self.bytes.extend_from_slice(&prefix(length));
+        self.bytes.extend_from_slice(&self.header);
+        int64::encode(WATCH_ID, &watch_id, &mut self.bytes);
+        self.bytes.extend_from_slice(events);
+    }
+
+    pub(super) fn send(self, answers: &Answers) {
+        if !self.bytes.is_empty() {
+            answers.send_part(self.bytes);
+        }
+    }
+}
 
 /// Converts the changes in an answer of the store. The events refer to the memory of `data`, so
 /// keys and values are not copied.

@@ -62,6 +62,13 @@ pub(super) enum Found {
     Denied(AccessError),
 }
 
+impl Found {
+    /// The encoded events that need a response.
+    pub(super) fn encoded(&self) -> Option<&[u8]> {
+        if let Self::Encoded(events, Some(_)) = self { Some(events) } else { None }
+    }
+}
+
 impl Watcher {
     /// Creates a watch, or returns the reason why it is refused. The notifier must be paused.
     pub(super) fn new(
@@ -175,7 +182,7 @@ impl Watcher {
             return Found::Blocked(encoded.bytes.len());
         }
         self.query.revision = encoded.next;
-        Found::Encoded(backpressure.count(encoded.bytes.to_vec()), encoded.last)
+        Found::Encoded(backpressure.count(encoded.bytes.clone()), encoded.last)
     }
 
     /// Records that the watch has sent the changes of `revision`.
