@@ -1,4 +1,4 @@
-"""Measures the memory of one node: beside stalled and slow backups, after a delete, and under a limit.
+"""Measures the memory of a node: beside stalled and slow backups, after a delete, under a limit, and while it catches up.
 
 Needs etcdctl, kvd and kvctl on the PATH, Linux, and ten times the quota in TMPDIR. Exits with 1 if a bound does not hold.
 """
@@ -8,25 +8,30 @@ import hashlib
 import http.client
 import json
 import pathlib
+import signal
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from switching import Site, address, answers, until
+from switching import Site, Variables, address, answers, until
 
 MIB = 1 << 20
 
 
+def peer(member: Variables) -> str:
+    return member["ETCD_LISTEN_PEER_URLS"].removeprefix("http://")
+
+
 class Node:
-    def __init__(self, site: Site, flags: str) -> None:
-        self.site, self.flags, [member] = site, flags, site.members(1)
-        self.address, self.peer = address(member), member["ETCD_LISTEN_PEER_URLS"].removeprefix("http://")
-        self.folder = member["ETCD_DATA_DIR"]
+    def __init__(self, site: Site, flags: str, member: Variables | None = None) -> None:
+        self.site, self.flags, member = site, flags, member or site.members(1)[0]
+        self.address, self.peer, self.folder = address(member), peer(member), member["ETCD_DATA_DIR"]
+        self.name = member["ETCD_NAME"]
         self.process = self.start()
 
     def start(self) -> subprocess.Popen[str]:
-        places = f"--dir {self.folder} --client {self.address} --peer {self.peer}"
+        places = f"--name {self.name} --dir {self.folder} --client {self.address} --peer {self.peer}"
         process = self.site.start(f"kvd run {places} --log warn {self.flags}", {})
         until("kvd answers", lambda: answers(self.address), 600)
         return process
@@ -49,10 +54,10 @@ class Node:
         with self.get("/metrics") as page:
             return next(float(line.split()[1]) for line in page if line.startswith(f"{name} ".encode()))
 
-    def get(self, path: str) -> http.client.HTTPResponse:
+    def get(self, path: str, body: bytes | None = None) -> http.client.HTTPResponse:
         connection = http.client.HTTPConnection(self.address, timeout=120)
         self.site.callback(connection.close)
-        connection.request("GET", path, headers={"Connection": "close"})
+        connection.request("POST" if body else "GET", path, body, headers={"Connection": "close"})
         return connection.getresponse()
 
     def put(self, keys: int, value_bytes: int, seconds: int) -> None:
@@ -134,13 +139,40 @@ def limited(value_bytes: int) -> bool:
         )
 
 
+def catching_up() -> bool:
+    """A follower with a watch loads a snapshot of the leader. The history is most of the store."""
+    with Site() as site, ThreadPoolExecutor() as pool:
+        members = site.members(3)
+        flags = f"--join {','.join(map(peer, members))} --quota 1GiB --history-size 600MiB"
+        nodes = pool.map(lambda member: Node(site, flags, member), members)
+        follower, other, leader = sorted(nodes, key=lambda node: node.metric("etcd_server_is_leader"))
+        # Unlike a client library, this call sends no pings, so it survives the pause.
+        watch = follower.get("/v3/watch", b'{"create_request": {"key": "cXVpZXQ="}}')
+        assert b"created" in watch.readline()
+
+        def write(revisions: int) -> None:
+            end = leader.metric("kv_store_revision") + revisions
+            while leader.metric("kv_store_revision") < end:
+                leader.put(100, 32 << 10, 1)
+
+        write(18_000)
+        time.sleep(5)
+        follower.process.send_signal(signal.SIGSTOP)
+        write(60_000)
+        follower.process.send_signal(signal.SIGCONT)
+        revision = leader.metric("kv_store_revision")
+        until("the follower has caught up", lambda: follower.metric("kv_store_revision") >= revision, 120)
+        # Both followers also write snapshots of their own.
+        return holds("peak while it catches up", follower.memory("VmHWM"), 1.1 * other.memory("VmHWM"))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quota", type=int, default=2048, help="in MiB; 0 skips the backups")
     parser.add_argument("--seconds", type=int, default=40, help="the length of the overwrites")
     parser.add_argument("--value-bytes", type=int, nargs="*", default=[2048, 1 << 20], help="under the limit")
     options = parser.parse_args()
-    results = [limited(size) for size in options.value_bytes]
+    results = [limited(size) for size in options.value_bytes] + [catching_up()]
     raise SystemExit(not all([*results, not options.quota or backups(options.quota, options.seconds)]))
 
 

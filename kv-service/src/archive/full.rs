@@ -1,16 +1,16 @@
 //! Stores and checks full backups, and decides when the next one is due.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Write};
 use std::time::Duration;
 
 use raft_core::state_machine::StateMachine;
 
 use super::catalog::{Chain, Object};
 use super::target::Target;
-use crate::store::Store;
 use crate::store::backup::{self, Contents, ReadError};
 use crate::store::journal::Moment;
+use crate::store::{Held, Store};
 
 /// The entries after a full backup can have this size, even if the store is small.
 const MIN_ENTRIES_BYTES: u64 = 256 << 20;
@@ -85,9 +85,32 @@ impl Checks {
 
 /// Stores a copy of the store from the moment `end`.
 pub(super) fn store(target: &dyn Target, chain: &str, store: Store, end: Moment) -> io::Result<Object> {
-    let _held = store.hold();
+    let copy = store.hold();
     let contents = Contents::of(store.without_secret().freeze())?;
     let object = Object::new(chain, 0, end, contents.length());
-    target.create(&object.key, object.bytes, &|out| backup::write(&contents, out))?;
+    target.create(&object.key, object.bytes, &|out| {
+        backup::write(&contents, &mut Upload { out, copy: &copy })
+    })?;
     Ok(object)
+}
+
+/// Fails once its copy of the store keeps too much memory. Writes never wait for the target, so nothing else bounds it.
+struct Upload<'a> {
+    out: &'a mut dyn Write,
+    copy: &'a Held,
+}
+
+impl Write for Upload<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.copy.is_too_large() {
+            return Err(io::Error::other(
+                "the keys have changed too much during the upload of a full backup: use a faster target, or raise --quota",
+            ));
+        }
+        self.out.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
 }

@@ -1,8 +1,9 @@
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
+use std::{fs, io};
 
 use kv_client::command::{AccessChange, Command, Operation, PasswordHash, ROOT, Transaction};
 use raft_core::state_machine::StateMachine;
@@ -15,7 +16,7 @@ use super::shipping::Position;
 use super::*;
 use crate::store::journal::{Journal, Moment, now_ms};
 use crate::store::tests::next_block;
-use crate::store::{Checkpoint, Store};
+use crate::store::{Activity, Checkpoint, Store};
 
 const CLUSTER: &str = "c1";
 
@@ -355,4 +356,50 @@ fn a_mistyped_bucket_does_not_become_a_folder() {
     }
     #[cfg(feature = "s3")]
     assert_eq!(Location::parse(Path::new("s3://b//x/y/")).unwrap().to_string(), "s3://b/x/y");
+}
+
+#[test]
+fn an_upload_ends_when_its_copy_keeps_too_much_memory() {
+    /// Replaces all values of the store before it takes an object.
+    struct Late<'a>(&'a dyn Target, Mutex<&'a mut Node>);
+
+    impl Target for Late<'_> {
+        fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+            self.0.list(folder)
+        }
+
+        fn exists(&self, key: &str) -> io::Result<bool> {
+            self.0.exists(key)
+        }
+
+        fn open(&self, key: &str) -> io::Result<Box<dyn io::Read + '_>> {
+            self.0.open(key)
+        }
+
+        fn create(&self, key: &str, bytes: u64, contents: target::Contents<'_>) -> io::Result<()> {
+            let mut node = self.1.lock().expect("no panic");
+            node.put(7, b"short");
+            let revision = node.store.stats().revision;
+            (0..3).for_each(|_| node.apply(&[Command::Compact { revision }]));
+            self.0.create(key, bytes, contents)
+        }
+
+        fn remove(&self, keys: &[&str]) -> io::Result<()> {
+            self.0.remove(keys)
+        }
+    }
+
+    for (limit, is_stored) in [(1 << 20, true), (10_000, false)] {
+        let (place, activity) = (Place::new(), Arc::<Activity>::default());
+        activity.copies.set_limit(limit);
+        let mut node = Node::from(&Store::new().with_activity(activity));
+        node.put(7, &[0; 10_000]);
+        node.ship(&place);
+        let (chain, store) =
+            (node.position.as_ref().expect("the node leads").chain.clone(), node.store.clone());
+        let end = Moment::now(&store);
+        let result = full::store(&Late(&*place.target, Mutex::new(&mut node)), &chain, store, end);
+        assert_eq!(result.is_ok(), is_stored, "{result:?}");
+        assert_eq!(place.chains()[0].fulls.len(), usize::from(is_stored));
+    }
 }

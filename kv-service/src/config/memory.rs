@@ -2,10 +2,7 @@
 
 use super::{ByteSize, ExtraSettings, Settings};
 use crate::limits::MAX_REQUEST_FRAME_BYTES;
-use crate::tasks::memory::{Memory, needed, system_limit};
-
-/// The requests of clients get at most this part of the memory by default.
-const REQUEST_SHARE: u64 = 16;
+use crate::tasks::memory::{Memory, REQUEST_SHARE, system_limit};
 
 /// The settings that the limit has changed, and a warning about those that do not fit.
 #[derive(Debug, Default)]
@@ -33,10 +30,11 @@ pub(super) fn fit(
     // One connection gets half of the budget, and must be able to send the longest request.
     let longest = extra.request_limits().message_bytes().max(MAX_REQUEST_FRAME_BYTES) as u64;
     lower("request-memory", &mut settings.request_memory, (limit / REQUEST_SHARE).max(2 * longest));
-    let mut memory = Memory { limit, request_memory: settings.request_memory.bytes(), usual_quota: None };
+    let (request_memory, archives) = (settings.request_memory.bytes(), extra.backup_to.is_some());
+    let mut memory = Memory { limit, request_memory, archives, usual_quota: None };
     memory.usual_quota = lower("quota", &mut settings.quota, memory.quota());
     extra.memory = Some(memory);
-    let needed = needed(settings.quota.bytes(), memory.request_memory);
+    let needed = memory.needed(settings.quota.bytes());
     let warning = (needed > limit).then(|| {
         format!(
             "a full store needs {} MiB of memory with this --quota and --request-memory, but the node has {} MiB, so the \

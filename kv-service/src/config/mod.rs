@@ -56,7 +56,6 @@ pub use sources::Invocation;
 
 use crate::limits::MAX_REQUEST_FRAME_BYTES;
 use crate::service::RequestLimits;
-use crate::tasks::memory::needed;
 use crate::tasks::retention::Limits;
 
 /// The checked options of a node.
@@ -138,8 +137,7 @@ impl Config {
         let retention = extra.archive(&self.dir).map(|archive| ("backup-retention", time(archive.retention)));
         // Machines of different sizes are no problem while each one has enough memory.
         let memory = extra.memory.map(|memory| {
-            let is_enough = memory.usual_quota.is_none()
-                && needed(self.limits.quota, memory.request_memory) <= memory.limit;
+            let is_enough = memory.usual_quota.is_none() && memory.needed(self.limits.quota) <= memory.limit;
             ("memory-limit", if is_enough { "enough".to_owned() } else { format!("{} B", memory.limit) })
         });
         settings

@@ -6,6 +6,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use tokio::sync::Notify;
+
 use super::keys::Keys;
 use super::{Feed, Position};
 
@@ -14,7 +16,10 @@ const MOST_COPIES: usize = 16;
 
 /// The copies of the history from before recent compactions. Clones share the same copies.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Backlog(Arc<Mutex<State>>);
+pub(crate) struct Backlog {
+    state: Arc<Mutex<State>>,
+    replaced: Arc<Notify>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -27,7 +32,7 @@ struct State {
 impl Backlog {
     fn state(&self) -> MutexGuard<'_, State> {
         // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts to keep the changes from `revision` on. Returns `false` if the backlog has already started.
@@ -41,6 +46,16 @@ impl Backlog {
     pub(crate) fn stop(&self) {
         // The copies are dropped without the lock, which the consensus thread needs.
         let _copies = std::mem::take(&mut *self.state());
+    }
+
+    /// Tells the notifier that the store loads a snapshot, so that it releases the old history.
+    pub(super) fn replace(&self) {
+        self.replaced.notify_one();
+    }
+
+    /// Waits for [`replace`](Self::replace).
+    pub(crate) async fn replaced(&self) {
+        self.replaced.notified().await;
     }
 
     /// Keeps `before` if `after`, the result of a compaction, lacks changes that the notifier needs.

@@ -568,6 +568,7 @@ impl StateMachine for Store {
             .with_alarms(self.alarms.clone())
             .with_journal(self.journal.clone())
             .with_activity(Arc::clone(&activity));
+        self.backlog.replace();
         let restored = read_state(reader);
         activity.is_restoring.store(false, Ordering::Relaxed);
         self.state = State { activity, ..restored? };

@@ -25,10 +25,22 @@ const LEAST_BYTES: u64 = 16 * MIB;
 /// The time without freed data after which the allocator returns its free memory.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// The memory that a node needs for this quota. The allocator rounds each value up by at most a quarter, and copies of
+/// The entries that wait for a continuous backup, and the buffers of its uploads.
+const ARCHIVE_BYTES: u64 = 88 * MIB;
+
+/// The requests of clients get at most this part of the memory by default.
+pub(crate) const REQUEST_SHARE: u64 = 16;
+
+/// The memory that the data of this quota needs. The allocator rounds each value up by at most a quarter, and copies of
 /// the store can keep a quarter of the quota.
-pub(crate) const fn needed(quota: u64, request_memory: u64) -> u64 {
-    (quota / 5).saturating_mul(8).saturating_add(request_memory).saturating_add(FIXED_BYTES)
+const fn for_quota(quota: u64) -> u64 {
+    quota.div_ceil(5).saturating_mul(8)
+}
+
+/// The lowest limit with which the default quota is at least `quota`. `request_memory` is the usual default.
+pub(crate) fn least_limit(quota: u64, request_memory: u64) -> u64 {
+    let rest = for_quota(quota.next_multiple_of(MIB)) + FIXED_BYTES;
+    rest + request_memory.min(rest.div_ceil(REQUEST_SHARE - 1))
 }
 
 /// The memory of a node.
@@ -36,11 +48,22 @@ pub(crate) const fn needed(quota: u64, request_memory: u64) -> u64 {
 pub(crate) struct Memory {
     pub(crate) limit: u64,
     pub(crate) request_memory: u64,
+    /// Whether the node has a continuous backup.
+    pub(crate) archives: bool,
     /// The default of the quota, if the limit has lowered it.
     pub(crate) usual_quota: Option<u64>,
 }
 
 impl Memory {
+    /// The memory that the node needs for this quota.
+    pub(crate) const fn needed(self, quota: u64) -> u64 {
+        for_quota(quota).saturating_add(self.request_memory).saturating_add(FIXED_BYTES + self.for_archive())
+    }
+
+    const fn for_archive(self) -> u64 {
+        if self.archives { ARCHIVE_BYTES } else { 0 }
+    }
+
     /// The largest quota that fits, in whole MiB.
     pub(crate) fn quota(self) -> u64 {
         (self.for_data() / 8 * 5 / MIB * MIB).max(LEAST_BYTES)
@@ -52,13 +75,14 @@ impl Memory {
     }
 
     fn for_data(self) -> u64 {
-        (self.limit - self.for_requests()).saturating_sub(FIXED_BYTES)
+        (self.limit - self.for_requests()).saturating_sub(FIXED_BYTES + self.for_archive())
     }
 
     /// Returns a quota for a store of the size `live`, which comes from a time or a member with another limit. The store
     /// gets half of the memory that is free. `resident` is the memory of the process.
     pub(crate) fn raised_quota(self, live: u64, resident: u64) -> Option<u64> {
-        let free = (self.limit - self.for_requests()).saturating_sub(resident).saturating_sub(RESERVED_BYTES);
+        let free =
+            (self.limit - self.for_requests()).saturating_sub(resident + RESERVED_BYTES + self.for_archive());
         Some((live + free / 2).min(self.usual_quota?)).filter(|raised| *raised > live)
     }
 }
@@ -146,9 +170,16 @@ mod tests {
 
     #[test]
     fn a_lowered_quota_fits_and_rises_only_for_a_larger_store_with_free_memory() {
-        let memory = Memory { limit: 512 * MIB, request_memory: 32 * MIB, usual_quota: Some(8 << 30) };
+        let memory = Memory {
+            limit: 512 * MIB,
+            request_memory: 32 * MIB,
+            archives: false,
+            usual_quota: Some(8 << 30),
+        };
         let quota = memory.quota();
-        assert!(needed(quota, 32 * MIB) <= 512 * MIB && needed(quota + MIB, 32 * MIB) > 512 * MIB);
+        assert!(memory.needed(quota) <= 512 * MIB && memory.needed(quota + MIB) > 512 * MIB);
+        assert_eq!(least_limit(quota, 256 * MIB), 512 * MIB);
+        assert_eq!(Memory { archives: true, ..memory }.quota(), 125 * MIB);
         assert_eq!(memory.raised_quota(300 * MIB, 348 * MIB), Some(330 * MIB));
         assert_eq!(memory.raised_quota(400 * MIB, 450 * MIB), None);
         assert_eq!(Memory { usual_quota: None, ..memory }.raised_quota(300 * MIB, 348 * MIB), None);

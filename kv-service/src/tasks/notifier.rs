@@ -29,6 +29,7 @@ use std::time::Duration;
 use kv_client::protocol::WatchQuery;
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle};
+use raft_core::types::LogIndex;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
@@ -40,7 +41,7 @@ use ranges::Ranges;
 /// The notifier goes idle after this much time without a watch.
 const IDLE: Duration = Duration::from_secs(5);
 
-/// The pause before the next attempt to read the store, while the store loads a snapshot.
+/// The pause before the next attempt to read the store, after a read has failed.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The most watches that the consensus thread matches itself.
@@ -53,7 +54,7 @@ pub(crate) struct Notifier(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// The feed whose changes the notifier processes, or `None` while it is idle.
+    /// The feed whose changes the notifier processes, or `None` while it is idle or the store loads a snapshot.
     feed: RwLock<Option<Feed>>,
     /// The number of registered watches.
     count: AtomicU64,
@@ -206,10 +207,24 @@ impl Notifier {
     /// Matches changes against the watches until the time [`IDLE`] has passed without any watch. Returns `None`
     /// if the node has stopped.
     async fn notify_until_idle(&self, node: &NodeHandle<Store>, workers: &Workers) -> Option<()> {
-        let (mut busy_at, mut processed) = (Instant::now(), None);
+        let (mut busy_at, mut processed, mut next_index) = (Instant::now(), None, LogIndex::ZERO);
         loop {
-            let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
-            match node.read(Consistency::Serializable, copy).await {
+            let next = async {
+                drop(timeout(IDLE, node.wait_applied(next_index)).await);
+                let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
+                node.read(Consistency::Serializable, copy).await
+            };
+            // A read waits while the store loads a snapshot.
+            let read = tokio::select! {
+                biased;
+                () = self.0.backlog.replaced() => {
+                    processed = None;
+                    workers.run(self.clone().release()).await?;
+                    continue;
+                }
+                read = next => read,
+            };
+            match read {
                 Ok((feed, applied)) => {
                     let is_small =
                         processed.replace(feed.mark()).is_some_and(|before| feed.is_close_to(before));
@@ -218,10 +233,13 @@ impl Notifier {
                     } else {
                         workers.run(self.clone().process(feed)).await?;
                     }
-                    drop(timeout(IDLE, node.wait_applied(applied.next())).await);
+                    next_index = applied.next();
                 }
                 Err(ReadError::Stopped) => return None,
-                Err(_loading) => sleep(PAUSE).await,
+                Err(_unreadable) => {
+                    next_index = LogIndex::ZERO;
+                    sleep(PAUSE).await;
+                }
             }
             if self.count() > 0 {
                 busy_at = Instant::now();
@@ -229,6 +247,11 @@ impl Notifier {
                 return Some(());
             }
         }
+    }
+
+    /// Releases the history of a store that loads a snapshot. The node has no memory for both.
+    async fn release(self) {
+        let _feed = self.0.feed.write().await.take();
     }
 
     /// Releases all memory, unless a watch has registered.

@@ -107,19 +107,25 @@ pub(crate) struct Fitting {
 }
 
 impl Fitting {
-    /// Returns the quota for this store. A store that has filled the quota of its cluster has an alarm, and gets no more.
-    fn quota(&self, configured: u64, stats: &Stats, is_final: bool) -> u64 {
-        let is_full = || self.alarms.list().iter().any(|alarm| alarm.is_automatic);
-        let is_larger =
-            |memory: &Memory| memory.usual_quota.is_some() && live_bytes(stats) >= configured && !is_full();
+    /// Whether the store has filled the quota of its cluster. Full disks raise the same alarm.
+    fn is_full(&self, disks_are_full: bool) -> bool {
+        !disks_are_full && self.alarms.list().iter().any(|alarm| alarm.is_automatic)
+    }
+
+    /// Returns the quota for this store. A full store keeps only its size, so that restarts do not let it grow.
+    fn quota(&self, configured: u64, stats: &Stats, is_full: bool, is_final: bool) -> u64 {
+        let live = live_bytes(stats);
         // The leader removes the history before it refuses a write.
         let resident = || Some(memory::resident()?.saturating_sub(stats.history_bytes));
         let raised = self
             .memory
-            .filter(is_larger)
-            .and_then(|memory| memory.raised_quota(live_bytes(stats), resident()?));
+            .filter(|memory| memory.usual_quota.is_some() && live >= configured)
+            .and_then(|memory| {
+                let raised = memory.raised_quota(live, resident()?)?;
+                Some(if is_full { live } else { raised })
+            });
         let quota = raised.unwrap_or(configured);
-        if is_final && raised.is_some() {
+        if is_final && raised.is_some() && !is_full {
             tracing::warn!(
                 quota,
                 "the store is larger than the default quota for this memory, so the quota has risen: give the node more \
@@ -163,7 +169,9 @@ pub(crate) async fn run(
             }
         };
         if follows {
-            quota.bytes.store(fitting.quota(limits.quota, &stats, fixed_in == Some(term)), Ordering::Relaxed);
+            let bytes =
+                fitting.quota(limits.quota, &stats, fitting.is_full(lacks_room), fixed_in == Some(term));
+            quota.bytes.store(bytes, Ordering::Relaxed);
         }
         let (now, limits) = (Instant::now(), Limits { quota: quota.bytes(), ..limits });
         history.measured(now, &stats);
@@ -344,6 +352,18 @@ mod tests {
 
     fn stats(bytes: u64, history_bytes: u64) -> Stats {
         Stats { bytes, history_bytes, ..Store::new().stats() }
+    }
+
+    #[test]
+    fn a_store_above_a_lowered_quota_keeps_its_size_if_it_is_full_and_gets_more_otherwise() {
+        let memory = Memory { limit: 1 << 50, request_memory: 0, archives: false, usual_quota: Some(900) };
+        let fitting =
+            Fitting { memory: Some(memory), copies: Arc::default(), alarms: SharedAlarms::default() };
+        let quota = |live, is_full| fitting.quota(100, &stats(live, 0), is_full, false);
+        assert_eq!(
+            [quota(50, true), quota(50, false), quota(300, true), quota(300, false)],
+            [100, 100, 300, 900]
+        );
     }
 
     #[test]

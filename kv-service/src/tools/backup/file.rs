@@ -114,7 +114,7 @@ impl fmt::Display for Backup {
         writeln!(f, "  keys       {}", stats.keys)?;
         writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
         let (used, mebibytes) = (retention::used_bytes(&stats), |bytes: u64| bytes.div_ceil(1 << 20));
-        let needed = memory::needed(used, Settings::default().request_memory.bytes());
+        let needed = memory::least_limit(used, Settings::default().request_memory.bytes());
         writeln!(
             f,
             "  memory     {} MiB of the quota; a node needs {} MiB",
