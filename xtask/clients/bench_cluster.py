@@ -181,10 +181,10 @@ class Cluster(Processes):
         stats = [pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2] for pid in self.pids()]
         return sum(int(ticks) for stat in stats for ticks in stat.split()[11:13]) / os.sysconf("SC_CLK_TCK")
 
-    def peak_bytes(self, name: str) -> int:
-        """The highest resident memory of a node since its start."""
+    def memory_bytes(self, name: str, field: str) -> int:
+        """Reads a size from the status file of a node's process."""
         status = pathlib.Path(f"/proc/{self.running[name].pid}/status").read_text()
-        return int(status.partition("VmHWM:")[2].split()[0]) * 1024
+        return int(status.partition(f"{field}:")[2].split()[0]) * 1024
 
     def settle(self) -> None:
         """Waits until all nodes have applied the committed entries, and use less than 30 % of a core."""

@@ -34,7 +34,10 @@ REACTION_TIME = 5
 ATTEMPT_LIMIT = 0.1
 # A node of kvd does not vote for one election timeout after its start.
 VOTE_DELAY = 1.5
+# A single node of etcd waits for up to one election timeout after its start.
+QUICK_ELECTION = "--heartbeat-interval=20", "--election-timeout=100"
 HISTORY_KEYS, HISTORY_VALUE_BYTES, TRANSACTION_PUTS = 4096, 2048, 128
+MEMORY = {"peak memory of that restart": "VmHWM", "memory after it, without mapped files": "RssAnon"}
 
 
 def rounded(number: float) -> float:
@@ -197,17 +200,18 @@ class Bench:
                 time.sleep(VOTE_DELAY)
                 slow, name = cluster.leader(), cluster.store.name
                 with traced(cluster, [cluster.running[slow].pid], *delay) as file:
-                    self.load(cluster, cluster.other_than(slow), 1, REACTION_TIME)
+                    first = self.load(cluster, cluster.other_than(slow), 1, REACTION_TIME)
                     result = self.load(cluster, cluster.other_than(slow), 1, self.options.seconds)
                 if "(DELAYED)" not in file.read_text():
                     raise Failure(f"strace has delayed no sync of {name}")
                 if not result.puts:
                     raise Failure(f"no put to {name} has succeeded\n{cluster.last_words('etcd-load')}")
-                title = f"a put while the leader's syncs take {SYNC_DELAY_MS} ms, median"
+                title = f"median put, from {REACTION_TIME} s after the leader's syncs slow down to {SYNC_DELAY_MS} ms"
                 self.add(title, name, result.median)
                 cluster.settle()
                 outcome = "keeps its leader" if cluster.leader() == slow else "changes its leader"
-                puts = f"{result.failures} of {result.failures + result.puts:,} measured puts fail"
+                failures = first.failures + result.failures
+                puts = f"{failures} of {failures + first.puts + result.puts:,} puts fail"
                 self.notes.append(f"With slow syncs, {name} {outcome}, and {puts}.")
 
     def restart(self) -> None:
@@ -216,7 +220,7 @@ class Bench:
             clusters = []
             for store in self.stores:
                 # By default, etcd would also hold all these transactions in its log, and read them at its start.
-                flags = [QUOTA] + ["--snapshot-count=100"] * (store.name == "etcd")
+                flags = [QUOTA, *QUICK_ELECTION] + ["--snapshot-count=100"] * (store.name == "etcd")
                 clusters.append(stack.enter_context(Cluster(self.root, store, flags, size=1)))
                 fill(clusters[-1], size * 10**6)
             for cluster in self.turns(clusters):
@@ -229,7 +233,8 @@ class Bench:
                 cluster.await_success(node, "kv/range")
                 self.add(f"restart of one node with {size:,} MB", name, time.monotonic() - began)
                 cluster.settle()
-                self.add("peak memory of that restart", name, cluster.peak_bytes(node), megabytes)
+                for title, field in MEMORY.items():
+                    self.add(title, name, cluster.memory_bytes(node, field), megabytes)
                 if cluster.call(node, "maintenance/status")["header"]["revision"] != revision:
                     raise Failure(f"{name} has another revision after its restart")
 
