@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::raft::leader::Leader;
 use crate::raft::leader::progress::Progress;
 use crate::raft::server::Server;
-use crate::raft::server::transfers::TransferCause;
+use crate::raft::server::transfers::{LONGEST_PATIENCE, TransferCause};
 use crate::time::Time;
 use crate::types::LogIndex;
 
@@ -90,7 +90,8 @@ impl Advantage {
         let longest = if self.wins == 0 { own } else { own + LONGEST_GAP };
         let span = now.saturating_since(std::mem::replace(&mut self.compared_at, now)).min(longest);
         if has_won {
-            (self.time, self.wins, self.won_at) = (self.time + span, self.wins.saturating_add(1), now);
+            self.time = LONGEST_PATIENCE.min(self.time + span);
+            (self.wins, self.won_at) = (self.wins.saturating_add(1), now);
         } else {
             self.time = self.time.saturating_sub(span * PENALTY);
             self.wins = if self.time.is_zero() { 0 } else { self.wins };
