@@ -121,6 +121,9 @@ const _: () = assert!(STREAM_COST_BYTES + WATCH_COST_BYTES < GUARANTEED_CONNECTI
 /// a native connection. The limit is low, so that the changes for many slow watches wait in the history.
 pub(crate) const MAX_UNREAD_BYTES: usize = 64 << 10;
 
+/// The time between two checks of the memory that a copy of the store keeps.
+pub(crate) const COPY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A connection that lacks memory ends those of its own streams that have not read [`MAX_UNREAD_BYTES`] in this time.
 pub(crate) const STALLED_STREAM_TIME: Duration = Duration::from_secs(3);
 

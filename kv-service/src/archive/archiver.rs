@@ -285,13 +285,13 @@ impl Shared {
             current.has_full.store(false, Ordering::Relaxed);
         }
         let copy = self.read(Consistency::Serializable, |store| (store.clone(), Moment::now(store)))?;
-        let (store, end) = copy.ok_or_else(|| io::Error::other("the store is not available"))?;
-        let object = full::store(target, &current.chain, store, end)?;
+        let copy = copy.ok_or_else(|| io::Error::other("the store is not available"))?;
+        let object = full::store(target, &current.chain, copy, &self.settings.data_folder)?;
         if !checks.is_newest_intact(target, &object)? {
             target.remove(&[&object.key])?;
             return Err(io::Error::other(format!("the target has damaged the new object {}", object.key)));
         }
-        tracing::info!(revision = end.revision, bytes = object.bytes, "stored a full backup");
+        tracing::info!(revision = object.end.revision, bytes = object.bytes, "stored a full backup");
         current.has_full.store(true, Ordering::Relaxed);
         removal.map(|()| full::entries_bytes(&object))
     }

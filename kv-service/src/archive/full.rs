@@ -1,16 +1,22 @@
 //! Stores and checks full backups, and decides when the next one is due.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::io::{self, BufReader, Write};
+use std::io::{self, BufReader};
+use std::path::Path;
+use std::thread;
 use std::time::Duration;
 
 use raft_core::state_machine::StateMachine;
+use tokio::runtime::Builder;
+use tokio::sync::mpsc::{Receiver, channel};
 
 use super::catalog::{Chain, Object};
 use super::target::Target;
+use crate::store::Store;
 use crate::store::backup::{self, Contents, ReadError};
 use crate::store::journal::Moment;
-use crate::store::{Held, Store};
+use crate::tasks::sending::Sending;
 
 /// The entries after a full backup can have this size, even if the store is small.
 const MIN_ENTRIES_BYTES: u64 = 256 << 20;
@@ -83,34 +89,39 @@ impl Checks {
     }
 }
 
-/// Stores a copy of the store from the moment `end`.
-pub(super) fn store(target: &dyn Target, chain: &str, store: Store, end: Moment) -> io::Result<Object> {
+/// Stores a copy of the store from the moment `end`. If the target is slow, the rest can wait in `data_folder`.
+pub(super) fn store(
+    target: &dyn Target,
+    chain: &str,
+    (store, end): (Store, Moment),
+    data_folder: &Path,
+) -> io::Result<Object> {
     let copy = store.hold();
     let contents = Contents::of(store.without_secret().freeze())?;
     let object = Object::new(chain, 0, end, contents.length());
-    target.create(&object.key, object.bytes, &|out| {
-        backup::write(&contents, &mut Upload { out, copy: &copy })
-    })?;
-    Ok(object)
-}
-
-/// Fails once its copy of the store keeps too much memory. Writes never wait for the target, so nothing else bounds it.
-struct Upload<'a> {
-    out: &'a mut dyn Write,
-    copy: &'a Held,
-}
-
-impl Write for Upload<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.copy.is_too_large() {
-            return Err(io::Error::other(
-                "the keys have changed too much during the upload of a full backup: use a faster target, or raise --quota",
-            ));
+    let ((sender, parts), dir) = (channel(1), data_folder.to_owned());
+    let runtime = Builder::new_current_thread().enable_time().build()?;
+    let sending = runtime.spawn_blocking(move || Sending::run(contents, copy, &dir, sender));
+    thread::scope(|scope| {
+        // This thread runs the timers of `sending`.
+        let sent = thread::Builder::new().spawn_scoped(scope, || runtime.block_on(sending)?)?;
+        let created = create(target, &object, parts);
+        match sent.join() {
+            // A failure of the target cancels the sending.
+            Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
+            _ => created.map(|()| object),
         }
-        self.out.write(bytes)
-    }
+    })
+}
 
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
+fn create(target: &dyn Target, object: &Object, parts: Receiver<Vec<u8>>) -> io::Result<()> {
+    let parts = RefCell::new(parts);
+    target.create(&object.key, object.bytes, &|out| {
+        let (mut parts, mut written) = (parts.borrow_mut(), 0);
+        while let Some(part) = parts.blocking_recv() {
+            out.write_all(&part)?;
+            written += part.len() as u64;
+        }
+        if written == object.bytes { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    })
 }

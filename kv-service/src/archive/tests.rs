@@ -111,7 +111,8 @@ impl Node {
 
     fn full(&self, place: &Place) -> Object {
         let chain = &self.position.as_ref().expect("the node leads").chain;
-        let full = full::store(&*place.target, chain, self.store.clone(), Moment::now(&self.store));
+        let copy = (self.store.clone(), Moment::now(&self.store));
+        let full = full::store(&*place.target, chain, copy, place.folder.path());
         sleep(Duration::from_millis(2));
         full.expect("the target works")
     }
@@ -359,9 +360,9 @@ fn a_mistyped_bucket_does_not_become_a_folder() {
 }
 
 #[test]
-fn an_upload_ends_when_its_copy_keeps_too_much_memory() {
-    /// Replaces all values of the store before it takes an object.
-    struct Late<'a>(&'a dyn Target, Mutex<&'a mut Node>);
+fn a_target_that_hangs_keeps_no_copy_of_the_store() {
+    /// Replaces all values of the store and takes an object only after its copy of the store has ended.
+    struct Late<'a>(&'a dyn Target, Mutex<&'a mut Node>, &'a Activity);
 
     impl Target for Late<'_> {
         fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
@@ -381,6 +382,11 @@ fn an_upload_ends_when_its_copy_keeps_too_much_memory() {
             node.put(7, b"short");
             let revision = node.store.stats().revision;
             (0..3).for_each(|_| node.apply(&[Command::Compact { revision }]));
+            let has_ended = (0..3000).any(|_| {
+                sleep(Duration::from_millis(10));
+                self.2.copies.kept() == 0
+            });
+            assert!(has_ended, "the copy keeps {} bytes", self.2.copies.kept());
             self.0.create(key, bytes, contents)
         }
 
@@ -389,17 +395,14 @@ fn an_upload_ends_when_its_copy_keeps_too_much_memory() {
         }
     }
 
-    for (limit, is_stored) in [(1 << 20, true), (10_000, false)] {
-        let (place, activity) = (Place::new(), Arc::<Activity>::default());
-        activity.copies.set_limit(limit);
-        let mut node = Node::from(&Store::new().with_activity(activity));
-        node.put(7, &[0; 10_000]);
-        node.ship(&place);
-        let (chain, store) =
-            (node.position.as_ref().expect("the node leads").chain.clone(), node.store.clone());
-        let end = Moment::now(&store);
-        let result = full::store(&Late(&*place.target, Mutex::new(&mut node)), &chain, store, end);
-        assert_eq!(result.is_ok(), is_stored, "{result:?}");
-        assert_eq!(place.chains()[0].fulls.len(), usize::from(is_stored));
-    }
+    let (place, activity) = (Place::new(), Arc::<Activity>::default());
+    activity.copies.set_limit(10_000);
+    let mut node = Node::from(&Store::new().with_activity(Arc::clone(&activity)));
+    node.put(7, &vec![0; 500_000]);
+    node.ship(&place);
+    let chain = node.position.as_ref().expect("the node leads").chain.clone();
+    let copy = (node.store.clone(), Moment::now(&node.store));
+    let late = Late(&*place.target, Mutex::new(&mut node), &activity);
+    let full = full::store(&late, &chain, copy, place.folder.path()).expect("the target works");
+    assert!(full.bytes > 3_500_000 && Checks::default().is_intact(&*place.target, &full).expect("it exists"));
 }

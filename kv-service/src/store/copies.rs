@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | snapshot | is written without pauses | the store applies writes slowly |
 //! | backup | moves to a file | the same, until the file is complete |
-//! | long range or event, upload of a full backup | | the call ends |
+//! | long range or event | | the call ends |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -1,7 +1,7 @@
-//! Passes a backup to its client in parts.
+//! Passes a backup in parts to its reader: a client, or the target of a continuous backup.
 //!
-//! A slow client keeps a copy of the store alive. If that copy needs too much memory, the rest of the backup goes to a
-//! *spool*, a file without a name in the data folder. The copy then ends, and the client continues at its own speed.
+//! A slow reader keeps a copy of the store alive. If that copy needs too much memory, the rest of the backup goes to a
+//! *spool*, a file without a name in the data folder. The copy then ends, and the reader continues at its own speed.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -15,8 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
-use crate::limits::MIN_BACKUP_PART_BYTES;
-use crate::server::rpc::responses::COPY_CHECK_INTERVAL;
+use crate::limits::{COPY_CHECK_INTERVAL, MIN_BACKUP_PART_BYTES};
 use crate::store::Held;
 use crate::store::backup::{self, Contents};
 
@@ -26,7 +25,7 @@ const SPARE_LENGTHS: u64 = 3;
 /// The spool is synced after this many bytes, so that it neither delays the log nor fills the page cache.
 const SYNCED_BYTES: u64 = 4 << 20;
 
-pub(super) struct Sending<'a> {
+pub(crate) struct Sending<'a> {
     part: Vec<u8>,
     sender: Sender<Vec<u8>>,
     copy: Held,
@@ -49,8 +48,8 @@ fn cancelled<E>(_receiver_is_gone: E) -> io::Error {
 }
 
 impl<'a> Sending<'a> {
-    /// Blocks until the client has taken all parts.
-    pub(super) fn run(
+    /// Blocks until the reader has taken all parts. The thread must be a blocking thread of a runtime.
+    pub(crate) fn run(
         contents: Contents,
         copy: Held,
         dir: &'a Path,

@@ -2,8 +2,6 @@
 //!
 //! Only the call `Snapshot` can send etcd's format. `GET /snapshot`, which `kvctl` uses, always sends ours.
 
-mod sending;
-
 use std::io;
 use std::sync::Arc;
 
@@ -22,7 +20,7 @@ use crate::server::rpc::responses::{Answers, Outgoing, in_task, text};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::store::backup::{Contents, HASH_BYTES};
-use sending::Sending;
+use crate::tasks::sending::Sending;
 
 /// A backup that another thread writes in parts.
 struct Download {

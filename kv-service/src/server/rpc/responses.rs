@@ -16,13 +16,10 @@ use tokio::time::timeout;
 
 use super::framing::Encoding;
 use super::status::{Code, Status, add_result};
-use crate::limits::{MAX_UNREAD_BYTES, UNREAD_ANSWER_TIMEOUT};
+use crate::limits::{COPY_CHECK_INTERVAL, MAX_UNREAD_BYTES, UNREAD_ANSWER_TIMEOUT};
 use crate::service::{Backpressure, Share};
 use crate::store::Held;
 use crate::tasks::workers::Workers;
-
-/// The time between two checks of the memory that a copy of the store keeps.
-pub(crate) const COPY_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 
 /// The body of a response.
 pub(crate) enum Outgoing {
