@@ -14,7 +14,7 @@ use crate::types::Term;
 /// The number of election timeouts for which a check watches for an unwanted election.
 const WATCHED: u32 = 4;
 
-/// A transfer of leadership ends within this many election timeouts.
+/// The successor in a transfer of leadership campaigns within this many election timeouts.
 const TRANSFERRED: u32 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -151,7 +151,7 @@ impl World {
 
     /// Checks that leadership moves to the node that an operator chooses. `[Ongaro §3.10]`
     pub(super) fn check_transfer(&mut self) -> Result<(), Violation> {
-        let Some(Leadership { leader, .. }) = self.await_leader()? else { return Ok(()) };
+        let Some(Leadership { leader, term }) = self.await_leader()? else { return Ok(()) };
         let is_able =
             |node: &usize| *node != leader && self.is_voter_at(leader, *node) && self.is_sound(*node);
         let able: Vec<usize> = (0..self.cluster.node_count()).filter(is_able).collect();
@@ -161,8 +161,14 @@ impl World {
         let to = self.dice.pick(&able);
         self.act(leader, Action::TransferLeadership(Some(to)))?;
         let start = self.now;
-        let bound = self.plan.election_timeout() * TRANSFERRED;
-        if self.run_until(start + bound, |world| world.cluster.node(to).leads())? {
+        let timeout = self.plan.election_timeout();
+        let campaigns = |world: &Self| {
+            world.cluster.node(to).raft().is_some_and(|raft| raft.hard_state().current_term > term)
+        };
+        // The voters do not wait for their election timeout, so the campaign is short.
+        if self.run_until(start + timeout * TRANSFERRED, campaigns)?
+            && self.run_until(self.now + timeout / 4, |world| world.cluster.node(to).leads())?
+        {
             return Ok(());
         }
         Err(self.not_recovered(start, &format!("node {} does not take over leadership", to + 1)))
