@@ -126,7 +126,8 @@ async fn a_noisy_client_and_its_prefix_are_named_among_100_quiet_ones() {
 async fn keys_stay_text_in_the_terminal_and_on_the_page() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
-    let (prefix, shown) = (b"<img src=x>\x1b[m\n\xff\xe2\x80\xae/", r"<img src=x>\u{1b}[m\n\xff\u{202e}/");
+    let (prefix, shown) =
+        (b"<img src=x>\x1b[m\n\xff\\\xe2\x80\xae/", r"<img src=x>\u{1b}[m\n\xff\\\u{202e}/");
     let writer = native(9, &cluster.nodes[0].client, true);
     // The scan of the store needs two batches for these keys.
     let keys: Vec<_> = (0..21_000).map(|number| [prefix, number.to_string().as_bytes()].concat()).collect();

@@ -49,9 +49,13 @@ impl Touched {
 
 /// Quotes a key or a name, so that it cannot look like further fields of a line in the log.
 pub(super) fn quoted(text: &[u8]) -> String {
-    let escaped =
-        text.iter().flat_map(|byte| matches!(byte, b'"' | b'\\').then_some(b'\\').into_iter().chain([*byte]));
-    format!("\"{}\"", printable_bytes(&escaped.collect::<Vec<_>>()))
+    format!("\"{}\"", escaped(text).replace('"', "\\\""))
+}
+
+/// Different keys give different texts.
+pub(super) fn escaped(key: &[u8]) -> String {
+    let parts: Vec<_> = key.split(|byte| *byte == b'\\').map(printable_bytes).collect();
+    parts.join("\\\\")
 }
 
 pub(super) const fn start(keys: Keys<'_>) -> &[u8] {

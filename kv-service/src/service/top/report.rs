@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::ops::Bound;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use kv_client::escape::{printable, printable_bytes};
+use kv_client::escape::printable;
 use serde_json::{Value, json};
 
 use super::counts::{NodeCounts, Source};
@@ -90,7 +90,7 @@ fn node((name, counts): &Node) -> Value {
 
 /// Adds a prefix to a row, as text and as exact bytes.
 fn with_prefix(mut row: Value, prefix: Option<&[u8]>) -> Value {
-    row["prefix"] = prefix.map(printable_bytes).into();
+    row["prefix"] = prefix.map(super::keys::escaped).into();
     row["prefix_base64"] = prefix.map(|prefix| BASE64_STANDARD.encode(prefix)).into();
     row
 }

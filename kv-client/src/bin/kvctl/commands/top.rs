@@ -19,7 +19,7 @@ use crate::pages::{self, Refused};
 
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
-    /// Number of rows for each measure. A table has the largest rows of each of its measures
+    /// Number of rows for each measure, up to 100. A table has the largest rows of each of its measures
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=100))]
     limit: u8,
     /// Sort the tables that have this measure by it [default: the first measure of each table]
