@@ -176,7 +176,7 @@ pub enum Refusal {
     /// Too few voters have free disk space, or the store has reached its quota. The write was not applied.
     /// Deletes, reads and elections still work.
     #[error(
-        "no room: disks are full, or the store has reached its quota (see kvctl status); delete keys, which still works"
+        "no room: disks are full, or the store has reached its quota (see kvctl doctor); delete keys, which still works"
     )]
     NoRoom,
     /// The command needs a higher cluster version (the format version that all members support). Some members

@@ -94,6 +94,9 @@ impl Service {
         let mut was_full = false;
         loop {
             _ = timeout(PAUSE, self.unreported.found.notified()).await;
+            // A new leader needs the alarm until it has measured the store. Without it, it raises the quota of a full store.
+            let Observation { own_term_committed: leads, term, .. } = *self.observed.borrow();
+            let is_measured = self.parts.shared.quota.is_measured_in(term);
             let (is_full, alarms) = (self.is_full(), self.parts.shared.alarms.list());
             let has_changed = mem::replace(&mut was_full, is_full) != is_full;
             if !is_full || has_no_space(&alarms) {
@@ -104,11 +107,10 @@ impl Service {
             let automatic = alarms.into_iter().find(|alarm| alarm.is_automatic);
             self.was_full.fetch_or(has_changed || is_full || automatic.is_some(), Relaxed);
             let command = match automatic {
-                Some(alarm) if !is_full => ExtraCommand::ClearAlarm(alarm),
+                Some(alarm) if is_measured && !is_full => ExtraCommand::ClearAlarm(alarm),
                 None if self.unreported.exists.load(Relaxed) => ExtraCommand::RaiseAlarm(self.own_alarm()),
                 _ => continue,
             };
-            let Observation { own_term_committed: leads, term, .. } = *self.observed.borrow();
             if leads && self.replicates_alarms() {
                 let mut body = Vec::new();
                 command.encode(&mut body);

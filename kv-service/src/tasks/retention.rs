@@ -82,11 +82,13 @@ impl Limits {
 pub(crate) struct Quota {
     bytes: Arc<AtomicU64>,
     is_reached: Arc<AtomicBool>,
+    /// The last term in which this node has led, and has measured the store with all entries of earlier terms.
+    measured_in: Arc<AtomicU64>,
 }
 
 impl Quota {
     pub(crate) fn new(bytes: u64) -> Self {
-        Self { bytes: Arc::new(bytes.into()), is_reached: Arc::default() }
+        Self { bytes: Arc::new(bytes.into()), ..Self::default() }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -95,6 +97,10 @@ impl Quota {
 
     pub(crate) fn is_reached(&self) -> bool {
         self.is_reached.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_measured_in(&self, term: Term) -> bool {
+        self.measured_in.load(Ordering::Acquire) == term.0
     }
 }
 
@@ -148,17 +154,16 @@ pub(crate) async fn run(
 ) {
     let mut history = History::default();
     let observed = node.observe();
-    let (mut checked_at, mut fixed_in, mut revision) = (Instant::now(), None, 0);
+    let (mut checked_at, mut revision) = (Instant::now(), 0);
     loop {
         let (leads, term, lacks_room) = {
             let seen = observed.borrow();
             (seen.own_term_committed, seen.term, seen.lacks_room)
         };
         // The quota follows the store until this node leads, and has applied the entries of earlier terms.
-        let follows = fixed_in != Some(term);
-        if follows && leads && node.status().await.is_some_and(|status| status.applied.term == term) {
-            fixed_in = Some(term);
-        }
+        let follows = !quota.is_measured_in(term);
+        let is_final =
+            follows && leads && node.status().await.is_some_and(|status| status.applied.term == term);
         let stats = match node.read(Consistency::Serializable, Store::stats).await {
             Ok(stats) => stats,
             Err(ReadError::Stopped) => return,
@@ -169,8 +174,7 @@ pub(crate) async fn run(
             }
         };
         if follows {
-            let bytes =
-                fitting.quota(limits.quota, &stats, fitting.is_full(lacks_room), fixed_in == Some(term));
+            let bytes = fitting.quota(limits.quota, &stats, fitting.is_full(lacks_room), is_final);
             quota.bytes.store(bytes, Ordering::Relaxed);
         }
         let (now, limits) = (Instant::now(), Limits { quota: quota.bytes(), ..limits });
@@ -179,8 +183,15 @@ pub(crate) async fn run(
         if quota.is_reached.swap(is_reached, Ordering::Relaxed) != is_reached {
             report(is_reached, limits.quota);
         }
+        if is_final {
+            quota.measured_in.store(term.0, Ordering::Release);
+        }
         let is_changing = std::mem::replace(&mut revision, stats.revision) != stats.revision;
-        let pause = if leads && !lacks_room { pause(limits.quota, &stats, is_changing) } else { PAUSE };
+        let pause = match leads && !lacks_room {
+            true if follows && !is_final => LEAST_PAUSE,
+            true => pause(limits.quota, &stats, is_changing),
+            false => PAUSE,
+        };
         let limits = if lacks_room { limits.on_full_disks(&stats) } else { limits };
         let by_count = revisions.and_then(|kept| history.surplus(kept, &stats, now));
         if leads {

@@ -99,3 +99,25 @@ async fn a_slow_backup_moves_to_the_disk_and_stays_intact() {
     assert_eq!(backup.store().keys().filter(|pair| pair.value[0] == 1).count(), 60);
     assert!(backup.to_string().contains("memory     31 MiB of the quota"), "{backup}");
 }
+
+#[tokio::test]
+async fn restarts_do_not_raise_the_quota_of_a_full_store() {
+    let mut cluster = Cluster::start_with(1, &["--memory-limit=256MiB"]);
+    cluster.led().await;
+    let (client, mut keys) = (cluster.client(), 0_u64);
+    while client.put(keys.to_string().as_bytes(), &vec![0; 512 << 10]).await.is_ok() {
+        keys += 1;
+    }
+    let applied = async |cluster: &Cluster| {
+        cluster.client().get(b"0").await.unwrap();
+        // The node measures its store, and changes the alarm, ten times per second.
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        cluster.nodes[0].serves().await.store
+    };
+    let before = applied(&cluster).await;
+    for _ in 0..5 {
+        cluster.nodes[0].restart_with(&[]);
+        let store = applied(&cluster).await;
+        assert!(store.lacks_room && store.quota <= before.quota_used, "{store:?}");
+    }
+}
