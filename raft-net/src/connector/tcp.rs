@@ -119,8 +119,9 @@ impl TcpListener {
 
     /// Makes this a listener for other nodes, as [`bind_for_peers`](Self::bind_for_peers) creates it.
     #[must_use]
-    pub fn for_peers(self) -> Self {
-        Self { limit: PEER_TIMEOUT, ..self }
+    pub fn for_peers(mut self) -> Self {
+        self.limit = PEER_TIMEOUT;
+        self
     }
 
     /// The local address of the listener.
@@ -143,6 +144,13 @@ impl Listener for TcpListener {
     }
 }
 
+impl Drop for TcpListener {
+    fn drop(&mut self) {
+        // A child process has a copy of the socket until it executes its program. That copy must not keep the port.
+        _ = rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both);
+    }
+}
+
 /// Sets socket options, so that small messages are sent without delay and unreachable peers are detected.
 fn tune(stream: &TcpStream, limit: Duration) -> io::Result<()> {
     use rustix::net::sockopt;
@@ -156,4 +164,20 @@ fn tune(stream: &TcpStream, limit: Duration) -> io::Result<()> {
     #[cfg(not(target_os = "linux"))]
     sockopt::set_tcp_keepcnt(stream, (limit.div_duration_f32(PROBE_EVERY) as u32).max(2))?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_copy_of_the_socket_does_not_keep_the_port_of_a_dropped_listener() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("an address").to_string();
+        let _as_in_a_child = listener.listener.as_fd().try_clone_to_owned().expect("a free descriptor");
+        drop(listener);
+        TcpListener::bind(&address).await.expect("the port is free");
+    }
 }
