@@ -29,6 +29,9 @@ use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3600);
 const HEARTBEAT: Duration = Duration::from_nanos(1);
 
+/// Exceeds each election timer, including the delay of a node with a slow disk.
+const LONG_WAIT: Duration = ELECTION_TIMEOUT.saturating_mul(3);
+
 /// Distinguishes entries that have the same index. A tag omits the payload, because all commands in the
 /// exploration are empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,7 +115,7 @@ impl Node {
                 // Advance the clock past the timeout, unless the timer is already overdue and a write is
                 // pending. In that case, a further delay would make the node assume that its disk hangs.
                 if node.queue.is_empty() || !node.is_overdue() {
-                    node.clock = node.clock + ELECTION_TIMEOUT * 2;
+                    node.clock = node.clock + LONG_WAIT;
                 }
                 // Tick twice, because a node campaigns only at the second tick after its timeout. Discard any
                 // messages from the first tick.
@@ -120,7 +123,7 @@ impl Node {
                 node.clock = node.clock + HEARTBEAT;
                 node.step(Input::Tick, &mut sent)?;
             }
-            Event::Overdue => node.clock = node.clock + ELECTION_TIMEOUT * 2,
+            Event::Overdue => node.clock = node.clock + LONG_WAIT,
             Event::Heartbeat => {
                 node.clock = node.clock + HEARTBEAT;
                 node.step(Input::Tick, &mut sent)?;
@@ -150,7 +153,7 @@ impl Node {
     /// leadership and leases, which the exploration does not cover.
     fn deliver(&mut self, envelope: &Envelope, sent: &mut Vec<Envelope>) -> Result<(), Violation> {
         if matches!(envelope.message, Message::RequestVote(_)) && !self.leads() {
-            self.clock = self.clock + ELECTION_TIMEOUT * 2;
+            self.clock = self.clock + LONG_WAIT;
         }
         let (from, mut message) = (envelope.from, envelope.message.clone());
         // `TimeoutNow` never expires in the exploration.
