@@ -208,7 +208,7 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
         let (subject, mut report, mut passed) = (Arc::new(self.subject), Report::default(), Vec::new());
         for seed in self.seeds {
             let witness = Arc::new(Witness::new(Arc::clone(&subject), old, seed));
-            let mut plan = Plan::draw(seed);
+            let mut plan = plan(seed);
             plan.setup.application = Some(Arc::new(Nodes::checked_by(Arc::clone(&witness))));
             let RecordedRun { outcome, recording } = record_seed(seed, &plan);
             let finding = match (witness.finding(), outcome) {
@@ -237,6 +237,15 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
     }
 }
 
+/// Some plans take no snapshots, and would not test the application's snapshots.
+fn plan(seed: u64) -> Plan {
+    const MAX_BYTES_PER_SNAPSHOT: usize = 6000;
+    let mut plan = Plan::draw(seed);
+    let policy = &mut plan.setup.policy;
+    policy.every_bytes = policy.every_bytes.min(MAX_BYTES_PER_SNAPSHOT);
+    plan
+}
+
 /// Draws the run. The steps do not depend on the application, so the drawing does not run it.
 fn failure(
     seed: u64,
@@ -245,7 +254,7 @@ fn failure(
     chart: Option<&Path>,
 ) -> Failure {
     let Finding { cause, description } = finding;
-    let mut setup = Plan::draw(seed).setup;
+    let mut setup = plan(seed).setup;
     setup.application = Some(Arc::new(Nodes::unchecked()));
     let violation = Violation { rule: Rule::Application, what: description.clone() };
     let page = draw(&format!("Simulation of seed {seed}: {cause:?}"), &setup, recording, Some(&violation));
