@@ -193,8 +193,8 @@ impl Stream {
         // A long revision waits for the client. It comes last, so that the stream holds no other changes meanwhile.
         for (mut watcher, long) in long {
             let response = WatchResponse { header, watch_id: watcher.id, ..Default::default() };
-            let sending = long.send(&self.api, &self.answers, response, watcher.accepts_fragments);
-            if unless_too_large(&long.copy, sending).await? {
+            let (api, answers, fragments) = (&self.api, &self.answers, watcher.accepts_fragments);
+            if unless_too_large(&long.copy, long.send(api, answers, response, fragments)).await? {
                 watcher.has_sent(watcher.position() - 1);
             }
             self.open.watchers.insert(watcher.id, watcher);
