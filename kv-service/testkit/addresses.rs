@@ -2,7 +2,8 @@
 //!
 //! Outgoing connections use 127.0.0.1, so they cannot take the ports of a node while it is stopped.
 
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::OwnedFd;
 use std::sync::Mutex;
 
 /// Reserves a loopback network until this process ends, and returns its first three bytes.
@@ -30,5 +31,12 @@ pub(crate) fn free_addresses(count: usize) -> Vec<String> {
     let host = own_host();
     let bind = |_| TcpListener::bind((&*host, 0)).or_else(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
     let ports: Vec<_> = (0..count).map(|at| bind(at).expect("a free port")).collect();
-    ports.iter().map(|port| port.local_addr().expect("it is bound").to_string()).collect()
+    ports.into_iter().map(release).collect()
+}
+
+/// Returns the address. A process that another test is starting has a copy of the socket, which must not keep the port.
+fn release(port: TcpListener) -> String {
+    let address = port.local_addr().expect("it is bound").to_string();
+    drop(TcpStream::from(OwnedFd::from(port)).shutdown(Shutdown::Both));
+    address
 }
