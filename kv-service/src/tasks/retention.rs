@@ -99,6 +99,12 @@ impl Quota {
         self.is_reached.load(Ordering::Relaxed)
     }
 
+    fn set_reached(&self, is_reached: bool) {
+        if self.is_reached.swap(is_reached, Ordering::Relaxed) != is_reached {
+            report(is_reached, self.bytes());
+        }
+    }
+
     pub(crate) fn is_measured_in(&self, term: Term) -> bool {
         self.measured_in.load(Ordering::Acquire) == term.0
     }
@@ -179,10 +185,7 @@ pub(crate) async fn run(
         }
         let (now, limits) = (Instant::now(), Limits { quota: quota.bytes(), ..limits });
         history.measured(now, &stats);
-        let is_reached = history.reaches(limits.quota, &stats);
-        if quota.is_reached.swap(is_reached, Ordering::Relaxed) != is_reached {
-            report(is_reached, limits.quota);
-        }
+        quota.set_reached(history.reaches(limits.quota, &stats));
         if is_final {
             quota.measured_in.store(term.0, Ordering::Release);
         }
