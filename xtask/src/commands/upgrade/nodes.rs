@@ -123,7 +123,8 @@ impl Nodes {
             !status.success() && said.contains("has version"),
             "the old kvd has ended with {status}: {said}"
         );
-        command::run(Command::new("diff").arg("-r").args([&node.data_dir, &copy]))
+        // A stop can interrupt the removal of compacted segments, which each start completes.
+        command::run(Command::new("diff").args(["-r", "--exclude=*.seg.tmp"]).args([&node.data_dir, &copy]))
     }
 
     /// Creates the only node from a backup, and starts it.
