@@ -115,6 +115,8 @@ impl Nodes {
     pub(super) fn expect_refusal(&self, position: usize, program: Program<'_>) -> Result<()> {
         let node = &self.cluster.nodes[position];
         let (mut command, copy) = (self.command(node, program), node.data_dir.with_extension("copy"));
+        // A stop can interrupt the removal of compacted segments, which each start completes.
+        command::run(Command::new("find").arg(&node.data_dir).args(["-name", "*.seg.tmp", "-delete"]))?;
         command::run(Command::new("cp").arg("-r").args([&node.data_dir, &copy]))?;
         let mut kvd = KillOnDrop(command.stderr(Stdio::piped()).spawn()?);
         let status = until("the old kvd ends", || kvd.0.try_wait()?.context("it runs"))?;
@@ -123,8 +125,7 @@ impl Nodes {
             !status.success() && said.contains("has version"),
             "the old kvd has ended with {status}: {said}"
         );
-        // A stop can interrupt the removal of compacted segments, which each start completes.
-        command::run(Command::new("diff").args(["-r", "--exclude=*.seg.tmp"]).args([&node.data_dir, &copy]))
+        command::run(Command::new("diff").arg("-r").args([&node.data_dir, &copy]))
     }
 
     /// Creates the only node from a backup, and starts it.
