@@ -36,8 +36,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR", requires = "programs")]
     bin_dir: Option<PathBuf>,
     /// Build and run the program of docs/library.md instead, from the last commit
-    #[arg(long)]
-    library: bool,
+    #[arg(long = "library")]
+    guide: bool,
     /// Run cargo package instead, and test kvd and kvctl as installed from the .crate files
     #[arg(long = "packages")]
     crate_files: bool,
@@ -78,7 +78,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if args.conformance {
         return conformance::run(&args.programs()?);
     }
-    if args.library {
+    if args.guide {
         return library::run();
     }
     if args.crate_files {
@@ -163,7 +163,7 @@ mod tests {
             upgrade: upgrade::UpgradeArgs::default(),
             conformance: false,
             bin_dir: None,
-            library: false,
+            guide: false,
             crate_files: false,
             packages: packages.iter().map(|&package| package.to_owned()).collect(),
             arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
