@@ -17,7 +17,8 @@ use kv_client::protocol::{
     Credentials, HelloRefusal, PREAMBLE, ServerHello, Welcome, decode_head, encode_head,
 };
 use kv_client::{Client, FRAME_LIMITS, Options};
-use kv_service::backup::{Backup, Conversion, convert};
+use kv_service::backup::{Backup, BackupError, ContinuousBackup, Conversion, convert};
+use kv_service::config::MomentArgs;
 use raft_net::frame::FrameDecoder;
 use raft_net::handshake::ProtocolRange;
 use tempfile::TempDir;
@@ -169,8 +170,16 @@ fn archives() -> Vec<String> {
     let files = fs::read_dir(fixtures()).expect("the folder exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 16, "{names:?}");
+    assert!(names.len() >= 21, "{names:?}");
     names
+}
+
+/// Reads a data folder, a backup file, or the last moment of a continuous backup.
+fn read_newest(source: &Path) -> Result<Backup, BackupError> {
+    match ContinuousBackup::open(source)? {
+        Some(continuous) => continuous.read(&MomentArgs::default(), &|_| {}),
+        None => Backup::read(source),
+    }
 }
 
 #[test]
@@ -178,7 +187,7 @@ fn the_data_of_each_release_converts_to_both_formats() {
     for name in archives() {
         let fixture = Fixture::unpack(&name);
         let source = fixture.path(if fixture.path("backup").exists() { "backup" } else { "n1" });
-        let backup = Backup::read(&source).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let backup = read_newest(&source).unwrap_or_else(|error| panic!("{name}: {error}"));
         let expected = fixture.text("expected.jsonl").unwrap();
         assert_eq!(backup.store().keys().count(), expected.lines().count(), "{name}");
         let root_password = backup.needs_root_password().then(|| Secret("new".to_owned()));
