@@ -50,9 +50,17 @@ pub(crate) struct Code {
 }
 
 /// Folders that contain no sources.
-const SKIPPED_FOLDERS: [&str; 3] = ["target", ".git", ".kv"];
+const SKIPPED_FOLDERS: [&str; 2] = [".git", ".kv"];
 const SUFFIXES: [&str; 8] = ["rs", "py", "toml", "md", "lock", "sh", "json", "txt"];
 const SCRIPTS: [&str; 1] = [".ci/run"];
+
+/// Whether a folder contains no sources. Cargo's `target` is beside a manifest; elsewhere, a module can have that name.
+fn is_skipped(folder: &Path) -> bool {
+    if folder.ends_with("target") {
+        return folder.with_file_name("Cargo.toml").exists();
+    }
+    SKIPPED_FOLDERS.iter().any(|name| folder.ends_with(name))
+}
 
 impl Tree {
     /// Reads the workspace whose root manifest is in `root`.
@@ -104,8 +112,7 @@ impl Tree {
             let entry = entry.with_context(|| format!("cannot read {}", folder.display()))?;
             let kind =
                 entry.file_type().with_context(|| format!("cannot read {}", entry.path().display()))?;
-            let skipped = SKIPPED_FOLDERS.iter().any(|name| entry.file_name() == *name);
-            if kind.is_dir() && !skipped {
+            if kind.is_dir() && !is_skipped(&entry.path()) {
                 self.walk(&entry.path())?;
             } else if kind.is_file() {
                 self.read(&entry.path())?;

@@ -357,6 +357,19 @@ fn only_its_own_rule_reports_each_violation_at_the_right_position() {
 }
 
 #[test]
+fn a_folder_named_target_is_skipped_only_beside_a_manifest() {
+    let too_long = format!("//! A file.\n{}", "fn long() {}\n".repeat(600));
+    let mut files = clean();
+    append(&mut files, "target/generated.rs", &too_long);
+    append(&mut files, "raft-log/target/generated.rs", &too_long);
+    tidy(&files).exits_with(0);
+
+    append(&mut files, "raft-log/src/map/target/folder.rs", &too_long);
+    let outcome = tidy(&files).exits_with(1);
+    assert!(outcome.stdout.contains("raft-log/src/map/target/folder.rs:"), "{outcome:#?}");
+}
+
+#[test]
 fn every_rule_has_a_test_violation() {
     let rules = include_str!("../../src/tidy.rs").lines().filter_map(|line| {
         let (_, rest) = line.trim().split_once("Rule { name: \"")?;
