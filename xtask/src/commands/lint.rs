@@ -1,4 +1,4 @@
-//! `lint`: runs rustfmt, clippy, rustdoc, a check of each cargo feature on its own, the API check, and tidy.
+//! `lint`: runs rustfmt, tidy, clippy, a check of each cargo feature on its own, the API check, and rustdoc.
 
 use std::process::ExitCode;
 
@@ -10,6 +10,9 @@ use crate::workspace::{self, Package};
 
 pub(crate) fn run() -> Result<ExitCode> {
     command::run(&mut workspace::cargo(["fmt", "--all", "--check"]))?;
+    if tidy::run(&tidy::Args::default())? != ExitCode::SUCCESS {
+        return Ok(ExitCode::FAILURE);
+    }
     let clippy = ["clippy", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"];
     command::run(&mut workspace::cargo(clippy))?;
     for package in workspace::metadata(workspace::root())?.packages {
@@ -21,7 +24,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     }
     let mut doc = workspace::cargo(["doc", "--workspace", "--no-deps", "--all-features"]);
     command::run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;
-    tidy::run(&tidy::Args::default())
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Checks a crate without its features, and with each feature alone. A project that depends on the crate may
