@@ -15,6 +15,7 @@ mod election;
 #[cfg(feature = "testing")]
 mod fingerprint;
 mod follower;
+mod indexes;
 pub(crate) mod input;
 mod leader;
 pub(crate) mod log;
@@ -43,6 +44,7 @@ use crate::raft::message::Message;
 use crate::snapshot::SnapshotMeta;
 use crate::time::Time;
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteId};
+use indexes::Indexes;
 use role::Role;
 use server::Server;
 
@@ -73,6 +75,7 @@ impl Raft {
         if !self.advance_to(now) {
             return;
         }
+        let before = Indexes::of(&self.server);
         match input {
             Input::Tick => self.on_tick(),
             Input::Message { from, message } => self.on_message(from, message),
@@ -107,6 +110,7 @@ impl Raft {
                 }
             }
         }
+        Indexes::of(&self.server).assert_follow(before);
     }
 
     /// Sets the current time. Returns false if the node has halted.
@@ -178,7 +182,9 @@ impl Raft {
     /// `effects` in order. All entries of a batch go to the disk in one write.
     pub fn drain(&mut self, effects: &mut Vec<Effect>) {
         if !self.server.halted {
+            let before = Indexes::of(&self.server);
             self.settle();
+            Indexes::of(&self.server).assert_follow(before);
         }
         if effects.is_empty() {
             std::mem::swap(effects, &mut self.server.effects);

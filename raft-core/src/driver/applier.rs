@@ -162,11 +162,21 @@ impl<M: StateMachine> Applier<M> {
             let expected: usize = now.iter().map(Block::entry_count).sum();
             check_count(last, expected, self.replies.len())?;
             on_replies(&now, &mut self.replies);
-            self.applied = last;
+            self.advance_to(last);
             self.record(&now);
             self.budget = self.budget.saturating_sub(bytes);
         }
         Ok((self.applied != before).then_some(self.applied.index))
+    }
+
+    /// Asserts invariant `indexes-advance` for the state machine itself.
+    fn advance_to(&mut self, applied: EntryId) {
+        assert!(
+            applied.index >= self.applied.index,
+            "the applied index falls from {} to {applied}",
+            self.applied
+        );
+        self.applied = applied;
     }
 
     /// Records how the applied `blocks` affect the next snapshot.
@@ -327,7 +337,7 @@ impl<M: StateMachine> Applier<M> {
         let StateJobDone { state, at, result } = done;
         let done = result.map_err(|reason| Halt::StateMachineFailed { id: at, reason })?;
         self.state = Some(state);
-        self.applied = at;
+        self.advance_to(at);
         match done {
             Done::Applied(blocks, replies) => {
                 check_count(at, blocks.iter().map(Block::entry_count).sum(), replies.len())?;
