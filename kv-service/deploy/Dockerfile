@@ -1,6 +1,6 @@
 # Builds an image with kvd and kvctl. Run this command in the top folder of the repository:
 #
-#   docker build -t kvd:0.1.3 -f kv-service/deploy/Dockerfile .
+#   docker build -t kvd:0.1.4 -f kv-service/deploy/Dockerfile .
 FROM rust:1.95-slim-trixie AS build
 WORKDIR /source
 COPY . .

@@ -73,7 +73,7 @@ pub mod logging {
 /// A cluster of [`replica`]s stays at version 3 while its application has version 1.
 pub const CLUSTER_VERSION: u32 = 4;
 
-/// The newest cluster version of the previous release. A restored cluster starts with it, and so does a new cluster
+/// The released cluster version before the newest one. A restored cluster starts with it, and so does a new cluster
 /// on trial. The reports of the members then raise the version, unless `--upgrade-trial` holds it.
 #[cfg(feature = "server")]
 const PREVIOUS_CLUSTER_VERSION: u32 = 3;

@@ -19,6 +19,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 
 use self::data::Data;
 use self::nodes::{Flags, Nodes, Program};
@@ -48,6 +49,12 @@ pub(crate) struct UpgradeArgs {
 struct Programs<'a> {
     old: &'a Path,
     new: &'a Path,
+}
+
+/// The values of `--from`.
+pub(crate) fn releases() -> impl Iterator<Item = String> {
+    let values = release::Release::value_variants().iter().filter_map(ValueEnum::to_possible_value);
+    values.map(|value| value.get_name().to_owned())
 }
 
 /// `new` contains the `kvd` and the `kvctl` to which the test upgrades.

@@ -13,9 +13,11 @@ use crate::{command, workspace};
 pub(super) enum Release {
     #[value(name = "0.1.1")]
     V0_1_1,
-    #[default]
     #[value(name = "0.1.2")]
     V0_1_2,
+    #[default]
+    #[value(name = "0.1.3")]
+    V0_1_3,
 }
 
 impl Release {
@@ -28,6 +30,7 @@ impl Release {
         match self {
             Self::V0_1_1 => "1b1be66",
             Self::V0_1_2 => "d58f4f50",
+            Self::V0_1_3 => "f6d7e4df",
         }
     }
 }

@@ -36,7 +36,13 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
         ensure!(found == held, "{} has cluster version {found}, expected {held}", node.client_address);
     }
     let status = nodes.kvctl(new).run(&["status"])?;
-    ensure!(status.contains("kvctl upgrade finish"), "kvctl status shows no trial:\n{status}");
+    // Between programs of one cluster version, a trial has nothing to hold, and the way back stays open.
+    let raises_version = statuses(&nodes, new)?[0].newest_version > held;
+    let shows_trial = status.contains("kvctl upgrade finish");
+    ensure!(
+        shows_trial == raises_version,
+        "kvctl status is wrong about the trial at version {held}:\n{status}"
+    );
 
     replace_nodes(&mut nodes, &writers, released).context("return to the release")?;
     check_cluster(&nodes, programs, &data, &writers.stop()?).context("after the return")?;
@@ -46,9 +52,15 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     nodes.kvctl(new).run(&["upgrade", "finish"])?;
     until("the cluster version is the newest one", || has_newest_version(&nodes, new))?;
     writers.succeed_everywhere()?;
-    check_cluster(&nodes, programs, &data, &writers.stop()?).context("after the trial")?;
+    let written = writers.stop()?;
+    check_cluster(&nodes, programs, &data, &written).context("after the trial")?;
     nodes.stop(0)?;
-    nodes.expect_refusal(0, released)?;
+    if raises_version {
+        nodes.expect_refusal(0, released)?;
+    } else {
+        nodes.start(released)?;
+        check_cluster(&nodes, programs, &data, &written).context("return after the trial")?;
+    }
     drop(nodes);
 
     backups.iter().try_for_each(|backup| {
