@@ -127,7 +127,7 @@ pub(crate) fn choose(wished: &[&'static Fault]) -> Result<Vec<&'static Fault>> {
     for group in GROUPS.iter().filter(|_| wished.is_empty()) {
         match group.missing().as_str() {
             "" => chosen.extend(group.faults),
-            missing => eprintln!("without faults of {}: this machine lacks {missing}", group.title),
+            missing => eprintln!("SKIPPED: this machine lacks {missing} [faults of {}]", group.title),
         }
     }
     Ok(chosen)

@@ -2,9 +2,13 @@
 //!
 //! Outgoing connections use 127.0.0.1, so they cannot take the ports of a node while it is stopped.
 
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::OwnedFd;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::ops::Range;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// The kernel assigns only higher ports, so a test that listens on port 0 of all hosts takes none of these.
+const PORTS: Range<usize> = 18_300..19_000;
 
 /// Reserves a loopback network until this process ends, and returns its first three bytes.
 pub(crate) fn own_network() -> String {
@@ -26,17 +30,10 @@ pub(crate) fn own_host() -> String {
     unused.pop().expect("a network has hosts")
 }
 
-/// Returns free ports on a new host.
+/// Returns ports on a new host. They are free, because only the caller knows the host.
 pub(crate) fn free_addresses(count: usize) -> Vec<String> {
+    static USED: AtomicUsize = AtomicUsize::new(0);
     let host = own_host();
-    let bind = |_| TcpListener::bind((&*host, 0)).or_else(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
-    let ports: Vec<_> = (0..count).map(|at| bind(at).expect("a free port")).collect();
-    ports.into_iter().map(release).collect()
-}
-
-/// Returns the address. A process that another test is starting has a copy of the socket, which must not keep the port.
-fn release(port: TcpListener) -> String {
-    let address = port.local_addr().expect("it is bound").to_string();
-    drop(TcpStream::from(OwnedFd::from(port)).shutdown(Shutdown::Both));
-    address
+    let ports = PORTS.cycle().skip(USED.fetch_add(count, Ordering::Relaxed));
+    ports.take(count).map(|port| format!("{host}:{port}")).collect()
 }

@@ -4,7 +4,6 @@
 the xtask program and the folder of the cluster, which are necessary to kill a node.
 """
 
-import contextlib
 import os
 import socket
 import subprocess
@@ -13,16 +12,16 @@ from etcd_json import Server, until
 
 ADDRESSES = os.environ.get("KV_ENDPOINTS", "").split(",")
 
-# Outgoing connections use higher ports, so they cannot take one of these before its server starts.
-_PORTS = iter(range(int(os.environ.get("FIRST_FREE_PORT", 25000)), 32000))
+_RESERVED = []
 
 
 def free_port():
-    """Returns a port that the operating system does not use."""
-    while True:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", next(_PORTS)))
-            return probe.getsockname()[1]
+    """Returns a port that stays reserved until this process ends, for a server that asks for it by number."""
+    reserved = socket.socket()
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    _RESERVED.append(reserved)
+    return reserved.getsockname()[1]
 
 
 def free_address():

@@ -1,12 +1,13 @@
 //! Folders, processes and ports for the checks that run outside the repository.
 
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::{env, fs, process};
 
 use anyhow::{Context, Result};
+use rustix::net::{self, AddressFamily, SocketType};
 
 /// A folder in the temporary folder. Dropping it removes the folder.
 pub(crate) struct TemporaryFolder(PathBuf);
@@ -43,8 +44,17 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Returns different loopback addresses whose ports are free now.
+/// Returns different loopback addresses, which stay reserved until this process ends.
 pub(crate) fn free_addresses(count: usize) -> Result<Vec<String>> {
-    let ports = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
-    ports.iter().map(|port| Ok(port.local_addr()?.to_string())).collect()
+    (0..count).map(|_| reserve_address().context("cannot reserve a port")).collect()
+}
+
+/// The kernel assigns the port of a bound socket to no other, while a listener that asks for it by number gets it.
+fn reserve_address() -> Result<String> {
+    let socket = net::socket(AddressFamily::INET, SocketType::STREAM, None)?;
+    net::sockopt::set_socket_reuseaddr(&socket, true)?;
+    net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0))?;
+    let address = SocketAddrV4::try_from(net::getsockname(&socket)?)?;
+    std::mem::forget(socket);
+    Ok(address.to_string())
 }

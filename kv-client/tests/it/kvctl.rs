@@ -119,6 +119,15 @@ impl Run {
     }
 }
 
+/// Returns an address that refuses connections. A bound socket keeps its port from others until this process ends.
+fn refusing_address() -> String {
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+    let address = socket.local_addr().expect("it is bound");
+    std::mem::forget(socket);
+    address.to_string()
+}
+
 #[test]
 fn a_value_is_read_back_unchanged_and_the_session_is_closed() {
     let bed = Bed::new();
@@ -212,10 +221,8 @@ fn a_command_that_no_node_serves_prints_the_reason_and_a_hint() {
     said.says("this node knows of no leader").says("hint: enough voters answer, but none leads");
     bed.fake.state().nodes[1].note = Some("its disk is full".to_owned());
     put().says("hint: n1: its disk is full");
-    // No program listens at these ports, because the test closes each port directly after the
-    // system has assigned it.
     for node in 1..3 {
-        let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let gone = refusing_address();
         bed.fake.state().nodes[node].address = gone;
     }
     let majority_lost = "hint: a majority of the 3 voters must run, but there is no answer from n1, n2: ";
@@ -297,9 +304,7 @@ fn status_shows_the_whole_cluster_from_one_endpoint() {
 #[test]
 fn status_shows_why_a_node_does_not_answer_and_fails_if_none_does() {
     let bed = Bed::new();
-    // No program listens at this port, because the test closes the port directly after the system
-    // has assigned it.
-    let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let gone = refusing_address();
     bed.fake.state().nodes[2].address.clone_from(&gone);
     let status = bed.run(&["-o", "json", "-e", &bed.addresses[0], "status"]).exits_with(0).json();
     let down = &status["nodes"][2];

@@ -1,7 +1,7 @@
 //! The options of a replica.
 
-use std::io;
-use std::net::TcpListener;
+use std::io::{self, Read};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -49,13 +49,13 @@ impl Options {
     }
 
     /// Creates the options of `count` replicas on this machine, for a test. Each one gets a folder in `dir`, and a
-    /// loopback port that is free now.
+    /// loopback port. Linux gives that port to no other program within a minute.
     ///
     /// # Errors
     /// The system has no free port.
     pub fn on_loopback(dir: impl AsRef<Path>, count: usize) -> io::Result<Vec<Self>> {
         let ports = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<io::Result<Vec<_>>>()?;
-        let addresses = ports.iter().map(TcpListener::local_addr).collect::<io::Result<Vec<_>>>()?;
+        let addresses = ports.into_iter().map(reserve).collect::<io::Result<Vec<_>>>()?;
         let replicas = || addresses.iter().map(ToString::to_string);
         let options = (1_u32..).zip(&addresses);
         Ok(options
@@ -64,6 +64,19 @@ impl Options {
             })
             .collect())
     }
+}
+
+/// Closes the listener, and leaves a connection of its port in the state TIME_WAIT. The kernel then assigns the port to
+/// no other socket, while a listener that asks for it by number gets it.
+fn reserve(listener: TcpListener) -> io::Result<SocketAddr> {
+    let address = listener.local_addr()?;
+    let mut caller = TcpStream::connect(address)?;
+    // TIME_WAIT is the state of the end that closes first.
+    listener.accept()?.0.shutdown(Shutdown::Both)?;
+    // A process that another thread is starting has a copy of the listener, which must not keep the port.
+    _ = rustix::net::shutdown(&listener, rustix::net::Shutdown::Both);
+    caller.read_to_end(&mut Vec::new())?;
+    Ok(address)
 }
 
 /// Further [`Options`]. Start with the default, and set the fields that you need.

@@ -2,7 +2,6 @@
 //! change the data folder.
 
 use std::fs;
-use std::io::Write;
 use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -114,10 +113,7 @@ async fn a_folder_on_a_read_only_mount_prevents_the_start() {
     let mut probe = Command::new("unshare");
     probe.args(["--mount", "sh", "-c", script, "sh"]).arg(dir).arg("true");
     if !probe.status().is_ok_and(|status| status.success()) {
-        // Writes to stderr directly, because the test harness hides the output of tests that pass.
-        let skipped = b"SKIPPED a read-only folder: this user may not make a read-only mount\n";
-        std::io::stderr().write_all(skipped).unwrap();
-        return;
+        return eprintln!("SKIPPED: a read-only mount needs root");
     }
     let (code, said) = run(in_namespace(&cluster.nodes[0]));
     assert_eq!(code, Some(1), "{said}");

@@ -1,6 +1,5 @@
 //! Keeps the page `/ui` open in a headless browser.
 
-use std::env;
 use std::process::Stdio;
 
 use serde_json::{Value, json};
@@ -23,10 +22,8 @@ pub(crate) struct Browser {
 impl Browser {
     /// Opens the page of a node. Returns `None` if no browser is installed.
     pub(crate) async fn open(cluster: &Cluster, at: usize) -> Option<Self> {
-        let folders: Vec<_> = env::split_paths(&env::var_os("PATH")?).collect();
-        let mut paths = BROWSERS.iter().flat_map(|name| folders.iter().map(move |folder| folder.join(name)));
-        let Some(program) = paths.find(|path| path.is_file()) else {
-            eprintln!("SKIPPED: the page is not tested, because there is no Chromium in PATH");
+        let Some(program) = BROWSERS.into_iter().find_map(crate::programs::find) else {
+            eprintln!("SKIPPED: missing program: chromium");
             return None;
         };
         let mut command = Command::new("sh");

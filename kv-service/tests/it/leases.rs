@@ -19,7 +19,7 @@ const STEADY: Duration = Duration::from_secs(3);
 const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test]
-async fn the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() {
+async fn timed_the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() {
     let cluster = Cluster::start(3);
     let client = cluster.client_through(&[cluster.follower().await]);
     let lease = client.lease(STEADY).await.unwrap();
@@ -55,7 +55,7 @@ async fn the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() 
 
 /// The environment variable `KV_PAUSE_SECONDS` sets how long the test suspends all nodes.
 #[tokio::test]
-async fn no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_suspended() {
+async fn timed_no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_suspended() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client();
     let lease = client.grant_lease(0, 3 * TTL).await.unwrap().value;
@@ -78,7 +78,7 @@ async fn no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_suspended(
 }
 
 #[tokio::test]
-async fn a_lease_without_an_owner_ends_although_leaders_change() {
+async fn timed_a_lease_without_an_owner_ends_although_leaders_change() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client();
     client.grant_lease(0, 2 * TTL).await.unwrap();
@@ -95,7 +95,7 @@ async fn a_lease_without_an_owner_ends_although_leaders_change() {
 }
 
 #[tokio::test]
-async fn a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refused() {
+async fn timed_a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refused() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
     let mut holder = kvctl();
@@ -130,7 +130,7 @@ async fn a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refused() {
 
 /// The unrelated keys under the lock's prefix fill more than one page of a range read (10,000 keys).
 #[tokio::test]
-async fn other_keys_below_the_name_of_a_lock_do_not_affect_it() {
+async fn timed_other_keys_below_the_name_of_a_lock_do_not_affect_it() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     client.put("jobs/0000000000000042", "older than the lock").await.unwrap();
@@ -147,7 +147,7 @@ async fn other_keys_below_the_name_of_a_lock_do_not_affect_it() {
 }
 
 #[tokio::test]
-async fn candidates_win_an_election_one_after_the_other() {
+async fn timed_candidates_win_an_election_one_after_the_other() {
     let cluster = Cluster::start(1);
     let first = cluster.client().campaign("boss", "a", LONG).await.unwrap();
     let campaigns = ["b", "c"].map(|value| {
@@ -177,7 +177,7 @@ async fn two_candidates(client: &kv_client::Client) -> Vec<kv_client::Record> {
 }
 
 #[tokio::test]
-async fn a_plain_put_releases_a_lock_and_a_proclamation_keeps_it() {
+async fn timed_a_plain_put_releases_a_lock_and_a_proclamation_keeps_it() {
     let cluster = Cluster::start(1);
     let (client, other) = (cluster.client(), cluster.client());
     let first = client.lock("job", LONG).await.unwrap();

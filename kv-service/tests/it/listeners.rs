@@ -1,7 +1,6 @@
 //! Tests ports with several URLs, the port for metrics, the rules for browsers, and tokens that expire.
 
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -77,8 +76,16 @@ pub(crate) async fn put(grpc: &Grpc) -> u16 {
 async fn each_url_of_a_port_has_its_own_scheme() {
     let (mut cluster, authority) = (Cluster::plan(1, &[]), Authority::new());
     let (tcp, dir) = (cluster.nodes[0].client.clone(), cluster.scratch().display().to_string());
-    let socket = TcpListener::bind("[::1]:0").or_else(|_no_ipv6| TcpListener::bind("127.0.0.1:0"));
-    let second = socket.unwrap().local_addr().unwrap().to_string();
+    // A bound socket reserves the port for a listener that asks for it by number.
+    let reserved = tokio::net::TcpSocket::new_v6().and_then(|socket| {
+        socket.set_reuseaddr(true)?;
+        socket.bind("[::1]:0".parse().unwrap())?;
+        Ok(socket)
+    });
+    let second = match &reserved {
+        Ok(socket) => socket.local_addr().unwrap().to_string(),
+        Err(_no_ipv6) => free_addresses(1).remove(0),
+    };
     let urls = format!("http://{tcp},https://{second},unix://{dir}/plain,unixs://{dir}/tls");
     let flags = format!("--listen-client {urls} {}", authority.node(&cluster).flags("client"));
     start(&mut cluster, &flags).await;
@@ -184,7 +191,7 @@ async fn only_the_allowed_hosts_and_origins_are_served() {
 }
 
 #[tokio::test]
-async fn a_token_expires_only_when_it_is_not_in_use() {
+async fn timed_a_token_expires_only_when_it_is_not_in_use() {
     // The node rounds the time to live up by at most a second.
     const EXPIRY: Duration = Duration::from_millis(3100);
     let cluster = Cluster::start_with(1, &["--token-ttl", "2s"]);

@@ -37,6 +37,7 @@ mod metrics;
 mod operator;
 mod page;
 mod pki;
+mod programs;
 mod raw;
 mod reads;
 mod real_input;

@@ -137,7 +137,10 @@ pub(crate) fn connector(options: TlsOptions) -> TlsConnector<TcpConnector> {
 
 /// Runs the program `openssl` in a folder, for the kinds of certificates that rcgen does not create.
 pub(crate) fn openssl(dir: &Path, line: &str) {
-    let output = Command::new("openssl").args(line.split_whitespace()).current_dir(dir).output();
+    let output = Command::new(crate::programs::require("openssl"))
+        .args(line.split_whitespace())
+        .current_dir(dir)
+        .output();
     let output = output.expect("openssl is installed");
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
 }

@@ -22,7 +22,11 @@ pub(crate) async fn disk(node: &Node, delay: Duration) -> Option<Child> {
     };
     let thread = threads.flatten().find(is_log).expect("the log has a thread").file_name();
     let inject = format!("--inject=fdatasync:delay_enter={}", delay.as_micros());
-    let mut strace = Command::new("strace");
+    let Some(strace) = crate::programs::find("strace") else {
+        eprintln!("SKIPPED: missing program: strace");
+        return None;
+    };
+    let mut strace = Command::new(strace);
     strace.args(["-o", "/dev/null", "--trace=fdatasync", &inject, "-p"]).arg(thread);
     let mut said = String::new();
     if let Ok(mut strace) = strace.stderr(Stdio::piped()).kill_on_drop(true).spawn()
@@ -31,7 +35,7 @@ pub(crate) async fn disk(node: &Node, delay: Duration) -> Option<Child> {
     {
         return Some(strace);
     }
-    eprintln!("SKIPPED: a slow disk needs strace, and the permission to use it. {said}");
+    eprintln!("SKIPPED: a slow disk needs the permission to use strace. {said}");
     None
 }
 

@@ -53,7 +53,7 @@ async fn hands_over(cluster: &Cluster, client: &Client, slow: usize) {
 }
 
 #[tokio::test]
-async fn a_slow_leader_hands_over_only_if_the_other_disks_are_fast() {
+async fn timed_a_slow_leader_hands_over_only_if_the_other_disks_are_fast() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
     cluster.leader().await;

@@ -31,7 +31,8 @@ async fn writes_resume_after_the_leader_was_killed_and_it_catches_up_after_its_r
 }
 
 #[tokio::test]
-async fn with_two_of_three_down_calls_fail_within_their_deadline_and_report_whether_they_may_be_applied() {
+async fn timed_with_two_of_three_down_calls_fail_within_their_deadline_and_report_whether_they_may_be_applied()
+ {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     let client = cluster.client();
@@ -105,7 +106,7 @@ async fn a_follower_that_lacks_removed_entries_gets_a_snapshot() {
 }
 
 #[tokio::test]
-async fn a_stopping_node_answers_running_requests_and_exits_with_0() {
+async fn timed_a_stopping_node_answers_running_requests_and_exits_with_0() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
     let client = cluster.client().with_deadline(Duration::from_secs(3));

@@ -210,7 +210,7 @@ async fn a_node_of_an_older_release_gets_a_clear_message() {
 }
 
 #[tokio::test]
-async fn slow_requests_get_a_limited_number_of_lines_without_values() {
+async fn timed_slow_requests_get_a_limited_number_of_lines_without_values() {
     let cluster = Cluster::start_with(2, &["--slow-request", "300ms", "--election-timeout", "2s"]);
     let at = cluster.leader().await;
     let (leader, follower) = (&cluster.nodes[at], &cluster.nodes[1 - at]);

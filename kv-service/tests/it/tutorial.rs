@@ -22,6 +22,7 @@ fn blocks(language: &str) -> Vec<&'static str> {
 /// package's files are extracted to `root`. The test does not change the packages of the machine.
 fn install(root: &Path) -> Vec<PathBuf> {
     let Some(package) = env::var_os("KVD_PACKAGE") else {
+        eprintln!("SKIPPED: the Debian package is built only on Debian, for the tests of all crates");
         let programs = [kvd(), kvctl()].map(|command| PathBuf::from(command.get_program()));
         return programs.iter().filter_map(|program| Some(program.parent()?.to_owned())).collect();
     };
@@ -40,6 +41,7 @@ fn path(own: Vec<PathBuf>) -> OsString {
 
 #[tokio::test]
 async fn the_commands_of_the_tutorial_work() {
+    crate::programs::require("curl");
     let folder = tempfile::tempdir().unwrap();
     let path = path(install(&folder.path().join("package")));
     // The tutorial uses fixed ports, so the test moves them to a loopback address that no other test uses.

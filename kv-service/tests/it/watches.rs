@@ -28,7 +28,7 @@ fn keys(update: &Update) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_watch_returns_past_and_new_changes_of_its_keys_only() {
+async fn timed_a_watch_returns_past_and_new_changes_of_its_keys_only() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
     let first = client.put("a/1", "old").await.unwrap().revision;
@@ -66,7 +66,7 @@ async fn a_watch_returns_past_and_new_changes_of_its_keys_only() {
 }
 
 #[tokio::test]
-async fn a_revision_that_is_longer_than_an_answer_arrives_whole() {
+async fn timed_a_revision_that_is_longer_than_an_answer_arrives_whole() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let value = vec![b'x'; 1000];
@@ -84,7 +84,7 @@ async fn a_revision_that_is_longer_than_an_answer_arrives_whole() {
 }
 
 #[tokio::test]
-async fn a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
+async fn timed_a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     for _ in 0..5 {
@@ -101,7 +101,7 @@ async fn a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
 }
 
 #[tokio::test]
-async fn a_started_watch_returns_later_changes_and_reports_its_progress() {
+async fn timed_a_started_watch_returns_later_changes_and_reports_its_progress() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     client.put("k", "before").await.unwrap();
@@ -117,7 +117,7 @@ async fn a_started_watch_returns_later_changes_and_reports_its_progress() {
 }
 
 #[tokio::test]
-async fn a_watch_leaves_a_node_whose_disk_hangs() {
+async fn timed_a_watch_leaves_a_node_whose_disk_hangs() {
     let cluster = Cluster::start(3);
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.settle().await;
@@ -128,7 +128,7 @@ async fn a_watch_leaves_a_node_whose_disk_hangs() {
 }
 
 #[tokio::test]
-async fn the_command_of_a_watch_gets_values_of_any_length() {
+async fn timed_the_command_of_a_watch_gets_values_of_any_length() {
     let cluster = Cluster::start(1);
     for length in [1_000_000, 2] {
         cluster.client().put("k", "x".repeat(length)).await.unwrap();
@@ -188,7 +188,7 @@ async fn watches_on_all_nodes_miss_nothing_while_leaders_are_killed() {
 }
 
 #[tokio::test]
-async fn watches_use_the_other_members_when_the_only_endpoint_has_died() {
+async fn timed_watches_use_the_other_members_when_the_only_endpoint_has_died() {
     let mut cluster = Cluster::start(3);
     let follower = cluster.follower().await;
     let client = cluster.nodes[follower].own_client();
@@ -200,7 +200,7 @@ async fn watches_use_the_other_members_when_the_only_endpoint_has_died() {
 }
 
 #[tokio::test]
-async fn the_requests_of_dropped_watches_do_not_delay_other_watches() {
+async fn timed_the_requests_of_dropped_watches_do_not_delay_other_watches() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let mut live = client.watch("k").start().await.unwrap();

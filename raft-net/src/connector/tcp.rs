@@ -174,8 +174,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_copy_of_the_socket_does_not_keep_the_port_of_a_dropped_listener() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("an address").to_string();
+        // A bound socket reserves the port for a listener that asks for it by number.
+        let reserved = TcpSocket::new_v4().expect("a socket");
+        reserved.set_reuseaddr(true).expect("a known option");
+        reserved.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let address = reserved.local_addr().expect("an address").to_string();
+        let listener = TcpListener::bind(&address).await.expect("the reserved port");
         let _as_in_a_child = listener.listener.as_fd().try_clone_to_owned().expect("a free descriptor");
         drop(listener);
         TcpListener::bind(&address).await.expect("the port is free");

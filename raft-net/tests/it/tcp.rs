@@ -28,8 +28,12 @@ fn start(local: Local, listener: TcpListener, options: Options) -> Node {
 async fn three_nodes_exchange_messages_and_reconnect_to_a_restarted_one() {
     let mut listeners = Vec::new();
     let mut locals = Vec::new();
-    for bits in 1..=3 {
-        let (listener, peer_address) = listen("127.0.0.1:0").await;
+    // A bound socket reserves the port while its node is stopped.
+    let reserved = [(); 3].map(|()| tokio::net::TcpSocket::new_v4().unwrap());
+    for (bits, socket) in (1..=3).zip(&reserved) {
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let (listener, peer_address) = listen(&socket.local_addr().unwrap().to_string()).await;
         listeners.push(listener);
         locals.push(Local { peer_address, ..local(bits) });
     }

@@ -90,6 +90,8 @@ fn a_port_in_use_is_reported_with_the_process_that_uses_it() {
     let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = socket.local_addr().unwrap().port();
     let mut node = Cluster::plan(Path::new("/c"), 1, port, Path::new("/bin")).nodes.remove(0);
+    // Another test can own the peer port of the plan.
+    node.peer_address.clone_from(&node.client_address);
     let own = std::process::id();
     let taken = node.taken_ports();
     assert!(taken[0].starts_with(&format!("port {port} is used by pid {own} (")), "{taken:?}");

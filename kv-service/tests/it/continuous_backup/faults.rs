@@ -116,7 +116,7 @@ async fn survive(cluster: &mut Cluster, target: &str, set_away: impl Fn(bool)) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_revision_survives_in_a_folder() {
+async fn timed_each_revision_survives_in_a_folder() {
     let (mut cluster, target) = with_folder(3, &[]);
     let away = target.with_file_name("away");
     let set_away =
@@ -125,11 +125,9 @@ async fn each_revision_survives_in_a_folder() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_revision_survives_in_a_bucket() {
+async fn timed_each_revision_survives_in_a_bucket() {
     let Some(server) = S3Server::start().await else {
-        return eprintln!(
-            "SKIPPED: buckets are not tested, because SeaweedFS is missing: run cargo xtask test --clients"
-        );
+        return eprintln!("SKIPPED: missing program: SeaweedFS, which cargo xtask test --clients installs");
     };
     let (mut cluster, target) = (Cluster::plan(3, &[]), "s3://bucket/some/prefix");
     for node in &mut cluster.nodes {

@@ -36,7 +36,7 @@ pub(super) async fn renew(stream: &mut Renewing, id: i64) -> i64 {
 }
 
 #[tokio::test]
-async fn a_lease_lives_as_long_as_it_is_renewed() {
+async fn timed_a_lease_lives_as_long_as_it_is_renewed() {
     let (_cluster, grpc) = start().await;
     let grant = async |id, ttl| {
         grpc.call::<_, LeaseGrantResponse>("etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest { id, ttl })

@@ -76,7 +76,7 @@ async fn many_unread_reads_need_little_memory() {
 }
 
 #[tokio::test]
-async fn incomplete_requests_delay_no_other_client() {
+async fn timed_incomplete_requests_delay_no_other_client() {
     let (cluster, grpc) = start().await;
     let rude = Grpc::connect(&cluster.nodes[cluster.follower().await].client).await;
     let mut open = Vec::new();
@@ -164,7 +164,7 @@ async fn a_long_range_is_complete_even_if_its_revision_is_removed_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_serializable_read_of_a_future_revision_fails_at_once() {
+async fn timed_a_serializable_read_of_a_future_revision_fails_at_once() {
     let (_cluster, grpc) = start().await;
     let began = Instant::now();
     let request = RangeRequest { revision: 99_999, serializable: true, ..get("key") };

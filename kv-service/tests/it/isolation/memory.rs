@@ -138,7 +138,7 @@ async fn many_watches_of_a_large_transaction_stay_within_the_budget() {
 }
 
 #[tokio::test]
-async fn honest_readers_that_need_more_than_the_budget_all_succeed() {
+async fn timed_honest_readers_that_need_more_than_the_budget_all_succeed() {
     const READERS: usize = 200;
     let (cluster, _) = start(&SMALL_BUDGET).await;
     let node = &cluster.nodes[0];

@@ -150,7 +150,7 @@ async fn a_shared_connection_stays_open_if_its_stalled_answers_are_nearly_sent()
 }
 
 #[tokio::test]
-async fn slow_json_watches_of_one_large_change_wait_in_the_history() {
+async fn timed_slow_json_watches_of_one_large_change_wait_in_the_history() {
     const KEYS: usize = 5000;
     let (cluster, writer) = start(&SMALL_BUDGET).await;
     let node = &cluster.nodes[0];

@@ -45,7 +45,7 @@ async fn a_writing_transaction_that_visits_too_many_keys_is_refused_and_changes_
 }
 
 #[tokio::test]
-async fn a_forwarded_read_of_a_lease_overtakes_those_of_another_connection() {
+async fn timed_a_forwarded_read_of_a_lease_overtakes_those_of_another_connection() {
     let cluster = Cluster::start(3);
     let [leader, follower] = [cluster.leader().await, cluster.follower().await].map(|at| &cluster.nodes[at]);
     let noise = Noise::new(&follower.client, PATIENCE);
@@ -73,7 +73,7 @@ fn user_time(folder: &str) -> u64 {
 
 #[tokio::test]
 async fn the_consensus_thread_lists_no_roles() {
-    let (cluster, _) = start(&[]).await;
+    let (cluster, _) = start(&["--request-timeout=60s"]).await;
     let (grpc, client, pid) = (connect(&cluster.nodes[0]).await, cluster.client(), cluster.nodes[0].pid());
     let roles: Vec<_> = (0..3000).map(|number| AuthRoleAddRequest { name: number.to_string() }).collect();
     join_all(roles.iter().map(|role| call::<()>(&grpc, "etcdserverpb.Auth/RoleAdd", role))).await;
