@@ -55,6 +55,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     cluster.bin_dir = programs(args, &cluster)?;
+    build::complete(&cluster.bin_dir)?;
     if changes_build {
         cluster_down::stop(&mut cluster, &lock)?;
     }
@@ -137,7 +138,7 @@ fn programs(args: &Args, cluster: &Cluster) -> Result<PathBuf> {
         // A restarted node gets the same build as the nodes that still run.
         _ if cluster.any_running() && cluster.bin_dir.ends_with("release") => "release",
         _ if cluster.any_running() && cluster.bin_dir.ends_with("debug") => "debug",
-        _ => QUICK,
+        _ => return build::quick_programs(),
     })
 }
 
