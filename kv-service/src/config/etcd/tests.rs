@@ -241,6 +241,23 @@ fn a_file_replaces_all_flags_and_variables() {
 }
 
 #[test]
+fn a_file_cannot_exhaust_the_stack_or_the_memory() {
+    let aliases = |copies| {
+        let line = |n| format!("a{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(copies));
+        (1..40).map(line).fold("a0: &a0 x\n".to_owned(), |text, line| text + &line)
+    };
+    for (text, reason) in [
+        ("- ".repeat(100_000), "line 1 has 33 levels"),
+        (aliases(1), "line 33 has 33 levels"),
+        (aliases(9), "use fewer aliases"),
+        (format!("a: &a {}\nb: [{}]", "x".repeat(2000), "*a,".repeat(2000)), "use fewer aliases"),
+    ] {
+        let error = yaml::parse("file", &text).unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
 fn the_table_names_existing_settings_and_ignores_no_restriction() {
     let definitions = Settings::definitions();
     let settings: BTreeSet<_> = definitions.get_arguments().filter_map(clap::Arg::get_long).collect();

@@ -1,10 +1,12 @@
 //! Reads etcd's settings file. Its keys are the names of the flags, except in a few sections.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use kv_client::input::text::decode;
-use yaml_rust2::{Yaml, YamlLoader};
+use yaml_rust2::parser::Parser;
+use yaml_rust2::{Event, Yaml, YamlLoader};
 
 use super::given::Given;
 use super::syntax::Kind;
@@ -14,20 +16,74 @@ const CLIENTS: &str = "client-transport-security";
 const PEERS: &str = "peer-transport-security";
 const SECTIONS: [&str; 4] = [CLIENTS, PEERS, "socket-options", "discovery-config"];
 
+/// A real file has about four levels.
+const MOST_LEVELS: usize = 32;
+
+/// The memory of the values that all aliases together copy.
+const MOST_COPIED_BYTES: usize = 1 << 20;
+
 pub(super) fn read(path: &Path) -> Result<Given, String> {
     let file = path.display().to_string();
     let text = fs::read(path).and_then(|bytes| Ok(decode(&bytes)?));
     let text =
         text.map_err(|error| format!("{file}: cannot read the settings: {error}; correct --config-file"))?;
+    parse(&file, &text)
+}
+
+pub(super) fn parse(file: &str, text: &str) -> Result<Given, String> {
+    check_size(text).map_err(|error| format!("{file}: {error}"))?;
     let documents =
-        YamlLoader::load_from_str(&text).map_err(|error| format!("{file}: {error} (expected YAML)"))?;
+        YamlLoader::load_from_str(text).map_err(|error| format!("{file}: {error} (expected YAML)"))?;
     let mut given = Given::default();
     given.is_file = true;
     // The sections come last. etcd reads TLS settings only there, so no key of the top level may undo them.
-    for (section, keys) in add(&mut given, &file, "", documents.first().unwrap_or(&Yaml::Null))? {
-        add(&mut given, &file, &section, keys)?;
+    for (section, keys) in add(&mut given, file, "", documents.first().unwrap_or(&Yaml::Null))? {
+        add(&mut given, file, &section, keys)?;
     }
     Ok(given)
+}
+
+/// Refuses a text that would exhaust the stack or the memory. The loader recurses at each level, and copies the value
+/// of each alias.
+fn check_size(text: &str) -> Result<(), String> {
+    let (mut parser, mut anchors, mut copied) = (Parser::new_from_str(text), BTreeMap::new(), 0);
+    // The anchor, the bytes and the levels of each list or section that has not ended. 0 means no anchor.
+    let mut open = Vec::new();
+    loop {
+        let (event, mark) = parser.next_token().map_err(|error| format!("{error} (expected YAML)"))?;
+        let (anchor, bytes, levels) = match event {
+            Event::StreamEnd => return Ok(()),
+            Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
+                open.push((anchor, 0, 0));
+                (0, 0, 0)
+            }
+            Event::SequenceEnd | Event::MappingEnd => open.pop().unwrap_or_default(),
+            Event::Scalar(text, _, anchor, _) => (anchor, text.len(), 0),
+            Event::Alias(anchor) => {
+                let (bytes, levels) = anchors.get(&anchor).copied().unwrap_or_default();
+                copied += bytes;
+                (0, bytes, levels)
+            }
+            _ => continue,
+        };
+        let (line, depth) = (mark.line(), open.len() + levels);
+        if depth > MOST_LEVELS {
+            return Err(format!(
+                "line {line} has {depth} levels (expected at most {MOST_LEVELS}): nest fewer values"
+            ));
+        }
+        if copied > MOST_COPIED_BYTES {
+            return Err(format!(
+                "the aliases through line {line} copy {copied} bytes (expected at most {MOST_COPIED_BYTES}): use \
+                 fewer aliases"
+            ));
+        }
+        anchors.insert(anchor, (bytes, levels));
+        if let Some((_, all_bytes, most_levels)) = open.last_mut() {
+            *all_bytes += size_of::<Yaml>() + bytes;
+            *most_levels = (levels + 1).max(*most_levels);
+        }
+    }
 }
 
 /// Adds the keys of a section, and returns the sections in it. The top level has the empty name.
