@@ -14,7 +14,7 @@ use super::full::{self, Checks, Need};
 use super::replay::Replayed;
 use super::shipping::Position;
 use super::*;
-use crate::store::journal::{Journal, Moment, now_ms};
+use crate::store::journal::{Journal, Moment, decode, now_ms};
 use crate::store::tests::next_block;
 use crate::store::{Activity, Checkpoint, Store};
 
@@ -405,4 +405,14 @@ fn a_target_that_hangs_keeps_no_copy_of_the_store() {
     let late = Late(&*place.target, Mutex::new(&mut node), &activity);
     let full = full::store(&late, &chain, copy, place.folder.path()).expect("the target works");
     assert!(full.bytes > 3_500_000 && Checks::default().is_intact(&*place.target, &full).expect("it exists"));
+}
+
+#[test]
+fn a_record_that_skips_to_the_end_of_the_revisions_is_damaged() {
+    let mut node = Node::from(&Store::new());
+    node.apply(&[Command::SkipRevisions { to: 1 << 62 }]);
+    let mut records = node.journal.segment(1).unwrap().unwrap().records.to_vec();
+    assert!(decode(records.clone().into()).is_ok());
+    *records.last_chunk_mut().unwrap() = u64::MAX.to_le_bytes();
+    assert!(decode(records.into()).unwrap_err().to_string().contains("skips to revision"));
 }

@@ -43,7 +43,7 @@ use raft_core::types::{EntryId, LogIndex};
 use super::hash::HashSum;
 use super::keys::Keys;
 use super::sessions::Admission;
-use super::snapshot::{Record, Records, RestoreError, numbers, pair};
+use super::snapshot::{Record, Records, RestoreError, are_reachable, numbers, pair};
 use super::state::State;
 use super::transaction::{LongResults, Rules};
 use super::{Applied, record};
@@ -209,7 +209,8 @@ pub(crate) fn is_snapshot(reader: &mut dyn std::io::Read) -> bool {
 
 /// Reads the snapshot that consists of the header `first` and of `records`.
 pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, RestoreError> {
-    let [applied, revision, cluster_time] = numbers(&first.body).ok_or_else(|| first.unfit("the header"))?;
+    let header = numbers(&first.body).filter(|all: &[u64; 3]| are_reachable(&all[..2]));
+    let [applied, revision, cluster_time] = header.ok_or_else(|| first.unfit("the header"))?;
     let keys = Keys::starting_at(revision);
     let mut state = State { applied: LogIndex(applied), cluster_time, keys, ..State::default() };
     let mut sum = HashSum::of(&first.to_bytes());

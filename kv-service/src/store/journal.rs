@@ -198,9 +198,20 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Record>, Box<dyn Error + Se
         let mut take = |length: usize| bytes.split_to(length.min(bytes.len()));
         let (table, payload) = (take(header.table_bytes()), take(header.payload_bytes as usize));
         let block = Block::from_parts(header, table, payload)?;
+        block.entries().try_for_each(|entry| check_skip(&entry))?;
         records.push(Record { time_ms: time & !LATE, is_late: time & LATE != 0, block });
     }
     Ok(records)
+}
+
+/// Refuses a skip after which the revision could overflow. The store does not check it, because no leader proposes it.
+fn check_skip(entry: &EntryRef<'_>) -> Result<(), String> {
+    match (entry.kind, other_command(entry.payload)) {
+        (EntryKind::Normal, Some(Command::SkipRevisions { to })) if i64::try_from(to).is_err() => {
+            Err(format!("entry {} skips to revision {to} (expected at most {})", entry.id.index, i64::MAX))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn secret_of(entry: &EntryRef<'_>) -> Option<[u8; 32]> {

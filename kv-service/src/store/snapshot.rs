@@ -191,10 +191,18 @@ pub(super) fn read(first: &Record, records: Records<'_>) -> Result<State, Restor
     Restored::new(first)?.finish(records)
 }
 
+/// Whether a cluster can reach these revisions or indexes. The store adds to them without a check for overflow.
+///
+/// An import and a skip each contribute at most 2^62, and no cluster applies 2^61 entries.
+pub(super) fn are_reachable(counters: &[u64]) -> bool {
+    counters.iter().all(|counter| *counter < (1 << 63) + (1 << 61))
+}
+
 /// Decodes the header. Returns a state without keys, and the revision that the complete state has.
 fn header(record: &Record) -> Option<(State, u64)> {
     let (common, more) = record.body.split_at_checked(32).filter(|_| record.kind == record::HEADER)?;
-    let [applied, revision, oldest, cluster_time] = numbers(common)?;
+    let [applied, revision, oldest, cluster_time] =
+        numbers(common).filter(|all: &[u64; 4]| are_reachable(&all[..3]))?;
     let mut state = State { applied: LogIndex(applied), cluster_time, ..State::default() };
     if record.version == record::VERSION {
         state.keys = Keys::starting_at(oldest);
@@ -202,7 +210,7 @@ fn header(record: &Record) -> Option<(State, u64)> {
     }
     let (more, alarms) = more.split_at_checked(24)?;
     state.alarms = Alarms::decode(alarms)?;
-    let [start, forgotten, cluster_version] = numbers(more)?;
+    let [start, forgotten, cluster_version] = numbers(more).filter(|all: &[u64; 3]| are_reachable(all))?;
     state.keys = Keys::starting_at(start);
     state.keys.horizon = Horizon { oldest, forgotten };
     state.cluster_version = cluster_version.try_into().ok()?;
@@ -278,7 +286,7 @@ impl Restored {
             record::ACCESS => {
                 let is_second = record.number == 1;
                 self.state.set_access(postcard::from_bytes(&record.body).ok()?);
-                return is_second.then_some(());
+                return (is_second && are_reachable(&[self.state.access.revision()])).then_some(());
             }
             record::KEY => 0,
             record::REPLACED | record::PUT | record::DELETE => 1,

@@ -119,6 +119,22 @@ fn a_snapshot_with_any_byte_changed_is_refused() {
 }
 
 #[test]
+fn a_header_with_a_counter_that_could_overflow_is_refused() {
+    let format_0 = [&[1, 1, 24, 0, 0, 0][..], &[0; 24]].concat();
+    for (bytes, counters) in [
+        (format_0, vec![0, 1]),
+        (snapshot(&sample()), vec![0, 1, 2]),
+        (snapshot(&store_of_version_2()), vec![0, 1, 2, 4, 5]),
+    ] {
+        for counter in counters {
+            let mut changed = bytes.clone();
+            changed[6 + 8 * counter..][..8].fill(u8::MAX);
+            assert!(matches!(refused(&changed), RestoreError::Unfit { number: 0, .. }), "{counter}");
+        }
+    }
+}
+
+#[test]
 fn a_snapshot_with_missing_or_additional_bytes_is_refused() {
     let mut bytes = snapshot(&sample());
     for length in 0..bytes.len() {
