@@ -29,7 +29,7 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 #[derive(PartialEq, Eq)]
 pub(super) struct File {
     pub(super) path: PathBuf,
-    contents: Result<Vec<u8>, String>,
+    pub(super) contents: Result<Vec<u8>, String>,
 }
 
 impl File {
@@ -138,6 +138,8 @@ pub(super) fn revoked(file: &File) -> Result<BTreeSet<Vec<u8>>, TlsError> {
     let expected = "revocation list";
     let lists: Vec<CertificateRevocationListDer<'_>> = match file.contents.as_deref() {
         Ok(der @ [0x30, 0x81..=0x84, ..]) => vec![der.into()],
+        // A list of less than 130 bytes can start like a text.
+        Ok(der) if revoked_serials(der).is_some() => vec![der.into()],
         _ => file.sections(expected)?,
     };
     let mut revoked = BTreeSet::new();
@@ -146,4 +148,16 @@ pub(super) fn revoked(file: &File) -> Result<BTreeSet<Vec<u8>>, TlsError> {
         revoked.extend(revoked_serials(list).ok_or_else(damaged)?.into_iter().map(<[u8]>::to_vec));
     }
     Ok(revoked)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_revocation_list_in_der_is_read() {
+        let list = b"\x30\x0f\x30\x0d\x30\0\x30\0\x17\0\x30\x05\x30\x03\x02\x01\x07";
+        let file = File { path: "list".into(), contents: Ok(list.to_vec()) };
+        assert_eq!(revoked(&file).unwrap(), BTreeSet::from([vec![7]]));
+    }
 }
