@@ -24,6 +24,9 @@ mod archive;
 pub mod config;
 #[cfg(feature = "server")]
 pub mod daemon;
+#[cfg(any(test, fuzzing))]
+#[cfg(feature = "server")]
+pub mod fuzz;
 #[cfg(feature = "server")]
 mod limits;
 #[cfg(feature = "server")]

@@ -16,6 +16,8 @@ mod authorities;
 mod caller_address;
 mod files;
 mod flaw;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod hosts;
 mod loaded;
 mod options;

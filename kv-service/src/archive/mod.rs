@@ -17,6 +17,8 @@ mod archiver;
 mod catalog;
 mod entries;
 mod full;
+#[cfg(any(test, fuzzing))]
+mod fuzz;
 mod health;
 mod replay;
 mod retention;

@@ -37,6 +37,8 @@ mod cost;
 mod entry;
 mod extra;
 pub(crate) mod format_0;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod hash;
 pub(crate) mod journal;
 mod keys;

@@ -99,7 +99,7 @@ impl Members {
     }
 }
 
-fn entries(given: &Given) -> Result<Vec<(String, Url)>, String> {
+pub(super) fn entries(given: &Given) -> Result<Vec<(String, Url)>, String> {
     let mut entries = Vec::<(String, Url)>::new();
     for entry in given.list(MEMBERS) {
         let (name, url) = entry.split_once('=').ok_or_else(|| given.invalid(MEMBERS, "NAME=URL,…"))?;

@@ -4,6 +4,8 @@
 
 mod cluster;
 pub(super) mod folder;
+#[cfg(any(test, fuzzing))]
+mod fuzz;
 mod given;
 pub(super) mod recover;
 pub(super) mod restore;

@@ -5,6 +5,8 @@
 
 mod discarded;
 mod frames;
+#[cfg(any(test, fuzzing))]
+mod fuzz;
 mod hpack;
 mod huffman;
 mod session;

@@ -4,6 +4,8 @@
 
 mod access;
 mod bbolt;
+#[cfg(any(test, fuzzing))]
+mod fuzz;
 #[cfg(test)]
 mod tests;
 

@@ -3,6 +3,9 @@
 //! The tables hold parsed headers, so a repeated header costs no parsing and no copy. The encoder uses no table of
 //! its own, because responses have few and short headers.
 
+#[cfg(any(test, fuzzing))]
+mod fuzz;
+
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::LazyLock;

@@ -1,0 +1,112 @@
+//! Fuzzes the restore of an object with entries. The object gets the name, state hash and checksum that fit its records.
+//!
+//! ```text
+//! input  form u8 | goal u8 | records, or the payloads of entries if the form is even
+//! ```
+
+use std::io::{self, Read};
+
+use raft_core::block::Block;
+use raft_core::state_machine::StateMachine;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::target::Contents;
+use super::*;
+use crate::fuzz::{self, SEPARATOR, parts};
+use crate::store::backup;
+use crate::store::fuzz::{block, check_snapshot, empty_store, logs};
+use crate::store::journal::{self, Moment};
+
+impl fuzz::Target {
+    /// The entries of the continuous backup.
+    pub const ENTRIES: Self = Self { check, seeds };
+}
+
+fn check(input: &[u8]) -> bool {
+    let &[form, goal, ref rest @ ..] = input else { return false };
+    let records = if form % 2 == 0 { records(&parts(rest)) } else { rest.to_vec() };
+    let (mut store, mut full) = (empty_store(u32::from(form / 2 % 4) + 1), Vec::new());
+    backup::Contents::of(store.freeze())
+        .and_then(|all| backup::write(&all, &mut full))
+        .expect("memory takes all bytes");
+    let start = Moment { time_ms: 0, ..Moment::now(&store) };
+    let is_valid = journal::decode(records.clone().into()).is_ok_and(|decoded| {
+        let again =
+            decoded.iter().map(|one| record(one.time_ms | (u64::from(one.is_late) << 63), &one.block));
+        assert_eq!(again.collect::<Vec<_>>().concat(), records, "a record has only one encoding");
+        !decoded.is_empty()
+            && decoded.into_iter().all(|one| store.apply(&[one.block], &mut Vec::new()).is_ok())
+    });
+    let end = Moment { index: store.stats().applied_index.0 + u64::from(!is_valid), ..start };
+    let mut object = [b"kvd log\x01", &records[..], &store.checkpoint().hash.to_le_bytes()].concat();
+    object.extend(xxh3_128(&object).to_le_bytes());
+    let target =
+        Memory([(Object::new("c", 0, start, 0).key, full), (Object::new("c", 1, end, 0).key, object)]);
+    let reader =
+        Reader { location: &Location::Folder("memory".into()), target: &target, progress: &|_, _| {} };
+    let (chains, number) = (chains(&target, "").expect("the list is in memory"), u64::from(goal / 4));
+    let goals = [Goal::Index(end.index), Goal::Index(number), Goal::Revision(number), Goal::Time(number)];
+    let goal = goals[usize::from(goal % 4)];
+    match reader.restore(&chains, goal) {
+        Ok(replayed) => {
+            assert!(is_valid || replayed.moment == start, "no part of a damaged object counts");
+            assert!(goal.locate(replayed.moment).is_le());
+            assert_eq!(
+                replayed.moment,
+                Moment { time_ms: replayed.moment.time_ms, ..Moment::now(&replayed.store) }
+            );
+            assert!(goal != goals[0] || replayed.store.checkpoint() == store.checkpoint());
+            check_snapshot(&replayed.store);
+        }
+        Err(stopped) => {
+            assert!(!is_valid || (goal != goals[0] && stopped.problems.is_empty()), "{stopped:?}")
+        }
+    }
+    is_valid
+}
+
+fn records(payloads: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    payloads
+        .chunks(3)
+        .zip(0..)
+        .map(|(some, n)| record(n, &block(3 * n + 1, some)))
+        .collect::<Vec<_>>()
+        .concat()
+}
+
+fn record(time: u64, block: &Block) -> Vec<u8> {
+    let mut head = time.to_le_bytes().to_vec();
+    block.header().encode(&mut head);
+    [&head[..], block.table(), block.payload()].concat()
+}
+
+struct Memory([(String, Vec<u8>); 2]);
+
+impl Target for Memory {
+    fn list(&self, _folder: &str) -> io::Result<Vec<(String, u64)>> {
+        Ok(self.0.iter().map(|(key, bytes)| (key.clone(), bytes.len() as u64)).collect())
+    }
+
+    fn exists(&self, key: &str) -> io::Result<bool> {
+        Ok(self.open(key).is_ok())
+    }
+
+    fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>> {
+        Ok(Box::new(&self.0.iter().find(|(own, _)| own == key).ok_or(io::ErrorKind::NotFound)?.1[..]))
+    }
+
+    fn create(&self, _key: &str, _bytes: u64, _contents: Contents<'_>) -> io::Result<()> {
+        unreachable!("a restore only reads")
+    }
+
+    fn remove(&self, _keys: &[&str]) -> io::Result<()> {
+        unreachable!("a restore only reads")
+    }
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let forms = |log: &Vec<Vec<u8>>| {
+        [[vec![6, 0], log.join(SEPARATOR)].concat(), [vec![7, 0], records(log)].concat()]
+    };
+    logs(b"1").iter().flat_map(forms).collect()
+}

@@ -1,0 +1,58 @@
+//! Fuzzes etcd's settings file, and its translation.
+
+use std::net::SocketAddr;
+
+use super::cluster::{self, DEFAULT_PEER, OWN_URLS};
+use super::syntax::Kind;
+use super::table::Treatment;
+use super::{Given, Translation, table, yaml};
+use crate::fuzz::Target;
+
+impl Target {
+    /// The settings file of etcd.
+    pub const YAML: Self = Self { check, seeds };
+}
+
+fn check(input: &[u8]) -> bool {
+    let Ok(text) = kv_client::input::text::decode(input) else { return false };
+    let parsed =
+        yaml::parse("FILE", &text).inspect_err(|error| assert!(error.starts_with("FILE: "), "{error}"));
+    let Ok(mut given) = parsed else { return false };
+    let set = || table::flags().filter(|flag| given.contains(flag.name));
+    let word = |name| format!("--{name}={}", given.text(name).unwrap_or_default()).into();
+    let words: Vec<_> = set().map(|flag| word(flag.name)).collect();
+    let flags = Given::from_arguments(&words).expect("a value of the file is valid on the command line");
+    set().for_each(|flag| assert_eq!(flags.text(flag.name), given.text(flag.name)));
+    // The translation reads the data folder, so the input must not choose it.
+    let dir = table::find("data-dir").expect("etcd has this flag");
+    given.set(dir, "/dev/null", String::new()).expect("each text is valid");
+    if !may_resolve_names(&given) {
+        _ = Translation::of(given);
+    }
+    true
+}
+
+/// The translation compares the node's URLs with its entries in the list of members by their IP addresses.
+fn may_resolve_names(given: &Given) -> bool {
+    let listed = cluster::entries(given).unwrap_or_default();
+    let own = cluster::urls(given, OWN_URLS, Some(DEFAULT_PEER)).unwrap_or_default();
+    let mut urls = listed.iter().map(|(_, url)| url).chain(&own);
+    !listed.is_empty() && urls.any(|url| url.address().as_str().parse::<SocketAddr>().is_err())
+}
+
+const FILES: [&str; 3] = [
+    "name: a\ninitial-advertise-peer-urls: http://0.0.0.0:1\ninitial-cluster: a=http://127.0.0.1:1,b=https://[::1]:2\n\
+     listen-client-urls: [unix:a, 'https://:3']\ninitial-cluster-state: existing\n",
+    "a: &a {cert-file: c, trusted-ca-file: \"ca\"}\nb: &b [*a, *a]\nclient-transport-security:\n  <<: *b\n  \
+     client-cert-auth: yes\npeer-transport-security:\n  allowed-cn:\n    - a # b\nsocket-options: {reuse-port: on}\n",
+    "auth-token: jwt,priv-key=k,ttl=1h2.5m\nauto-compaction-mode: revision\nauto-compaction-retention: !!str 5s\n\
+     quota-backend-bytes: 8.5e+09\nfeature-gates: >\n  AllBeta=true\n",
+];
+
+fn seeds() -> Vec<Vec<u8>> {
+    let lines = table::flags().filter(|flag| !matches!(flag.treatment, Treatment::Ignored(_))).map(|flag| {
+        let value = if let Kind::Choice(choices) = flag.kind { choices[0] } else { "1" };
+        format!("{}: {value}\n", flag.name)
+    });
+    lines.chain(FILES.map(String::from)).map(String::into_bytes).collect()
+}

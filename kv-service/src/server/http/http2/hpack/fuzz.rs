@@ -1,0 +1,88 @@
+//! Fuzzes HPACK. Each part of the input is a block of headers, a text in the Huffman code, and the order for an encoder.
+
+use super::*;
+use crate::fuzz::{SEPARATOR, Target, parts};
+
+impl Target {
+    /// The headers of HTTP/2.
+    pub const HPACK: Self = Self { check, seeds };
+}
+
+fn check(input: &[u8]) -> bool {
+    let (parts, mut decoder) = (parts(input), Decoder::new());
+    for &part in &parts {
+        assert_eq!(huffman::decode(&coded(part)).as_deref(), Some(part));
+        assert!(huffman::decode(part).is_none_or(|text| coded(&text) == part), "a text has only one code");
+    }
+    follow_encoder(&parts);
+    parts.iter().all(|block| {
+        let Some(head) = decoder.decode(block) else { return false };
+        assert_eq!(decoder.bytes, decoder.table.iter().map(|entry| entry.bytes).sum::<usize>());
+        assert!(decoder.bytes <= TABLE_BYTES);
+        let sizes = head.headers.iter().map(|(name, value)| ENTRY_BYTES + name.as_str().len() + value.len());
+        assert!(sizes.sum::<usize>() <= MAX_HTTP_HEADER_BYTES);
+        let mut encoded = BytesMut::new();
+        encode(None, &head.headers, &mut encoded);
+        assert_eq!(Decoder::new().decode(&encoded).expect("the encoder is correct").headers, head.headers);
+        _ = head.into_request();
+        true
+    })
+}
+
+/// Checks that the decoder keeps the same dynamic table as an encoder.
+fn follow_encoder(orders: &[&[u8]]) {
+    let (mut decoder, mut table, mut most) = (Decoder::new(), VecDeque::<&[u8]>::new(), TABLE_BYTES);
+    for order in orders {
+        let [kind, number, value @ ..] = *order else { continue };
+        let (number, mut block) = (usize::from(*number), BytesMut::new());
+        let expected = match kind % 3 {
+            0 => {
+                most = 16 * number;
+                put_number(most, 5, &mut block);
+                block[0] |= 0x20;
+                Some(None)
+            }
+            1 => {
+                put_number(62 + number, 7, &mut block);
+                block[0] |= 0x80;
+                table.get(number).map(|value| HeaderValue::from_bytes(value).ok())
+            }
+            _ => {
+                // The name is `age`, from the static table or from the newest entry.
+                block.put_u8(if table.is_empty() { 0x55 } else { 0x7e });
+                put_text(value, &mut block);
+                table.push_front(value);
+                Some(HeaderValue::from_bytes(value).ok())
+            }
+        };
+        while table.iter().map(|value| 35 + value.len()).sum::<usize>() > most {
+            table.pop_back();
+        }
+        assert_eq!(decoder.decode(&block).map(|mut head| head.headers.remove("age")), expected);
+    }
+}
+
+/// Encodes a text in the Huffman code.
+fn coded(text: &[u8]) -> Vec<u8> {
+    static CODES: LazyLock<Vec<u64>> = LazyLock::new(|| {
+        let all = || huffman::LENGTHS.into_iter().zip(0_u16..);
+        all()
+            .map(|own| all().filter(|other| *other < own).map(|other| 1_u64 << (own.0 - other.0)).sum())
+            .collect()
+    });
+    let (mut out, mut bits, mut count) = (Vec::new(), 0, 0);
+    for byte in text.iter().copied().map(usize::from) {
+        (bits, count) = ((bits << huffman::LENGTHS[byte]) | CODES[byte], count + huffman::LENGTHS[byte]);
+        while count >= 8 {
+            count -= 8;
+            out.push((bits >> count) as u8);
+        }
+    }
+    out.extend((count > 0).then(|| (bits << (8 - count)) as u8 | (u8::MAX >> count)));
+    out
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let first = b"\x83\x86\x44\x04/a?b\x41\x01h\x40\x02te\x08trailers\x40\x05token\x81\x1f\x1f\x10\x01c";
+    vec![[&first[..], b"\x3f\x61\x02\x04HEAD\x87\x84\xbe\0\x0aconnection\0"].join(SEPARATOR), vec![0x93; 500]]
+}

@@ -1,0 +1,82 @@
+//! Fuzzes the import of a database of bbolt. Each part of the input is a page without its last zeros.
+//!
+//! The file gets correct checksums and a correct hash. A store that results must survive a snapshot and a backup.
+
+use std::{env, fs};
+
+use raft_core::state_machine::StateMachine;
+use ring::digest::digest;
+
+use super::*;
+use crate::fuzz::{SEPARATOR, Target, parts};
+use crate::store::backup::bbolt::checksum;
+use crate::store::backup::{self, Contents};
+use crate::store::fuzz::{block, check_snapshot, empty_store, logs};
+
+const PAGE_BYTES: usize = 4096;
+
+impl Target {
+    /// The snapshots of etcd, and the backups in their format.
+    pub const BBOLT: Self = Self { check, seeds };
+}
+
+fn check(input: &[u8]) -> bool {
+    let pages = parts(input);
+    let mut bytes = vec![0; pages.len().min(32) * PAGE_BYTES];
+    for (page, part) in bytes.chunks_mut(PAGE_BYTES).zip(pages) {
+        let length = part.len().min(PAGE_BYTES);
+        page[..length].copy_from_slice(&part[..length]);
+    }
+    for meta in bytes.chunks_mut(PAGE_BYTES).take(2) {
+        let sum = checksum(&meta[16..72]);
+        meta[72..80].copy_from_slice(&sum.to_le_bytes());
+    }
+    bytes.extend_from_slice(digest(&SHA256, &bytes).as_ref());
+    let Ok(store) = load(&bytes) else { return false };
+    check_snapshot(&store);
+    assert_eq!(load(&saved(&store)).expect("kvd reads its own backup").checkpoint(), store.checkpoint());
+    true
+}
+
+fn load(bytes: &[u8]) -> Result<Store, ReadError> {
+    thread_local!(static FILE: File = unnamed_file().expect("the temporary folder is writable"));
+    FILE.with(|file| {
+        let length = bytes.len() as u64;
+        file.write_all_at(bytes, 0).and_then(|()| file.set_len(length)).expect("the disk has space");
+        if is_backup(file, length) { read_backup(file, length) } else { Ok(read(file, length, false)?.0) }
+    })
+}
+
+/// Only the tests can use the crate `tempfile`.
+fn unnamed_file() -> io::Result<File> {
+    let path = env::temp_dir().join(format!("kvd-fuzz-{:x}", rand::random::<u64>()));
+    let file = File::create_new(&path)?;
+    fs::remove_file(path).map(|()| file)
+}
+
+fn saved(store: &Store) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Contents::for_etcd(store, None)
+        .and_then(|all| backup::write(&all, &mut bytes))
+        .expect("memory takes all bytes");
+    bytes
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let input = |file: &[u8]| {
+        let used = |page: &[u8]| page.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        file.chunks_exact(PAGE_BYTES).map(|page| &page[..used(page)]).collect::<Vec<_>>().join(SEPARATOR)
+    };
+    // Each long value fills a leaf, so the tree has a branch.
+    let ([with_branch, ..], mut seeds) = (logs(&[0; 4010]), Vec::new());
+    for log in logs(b"1").into_iter().chain([with_branch]) {
+        let mut store = empty_store(crate::CLUSTER_VERSION);
+        store.apply(&[block(1, &log)], &mut Vec::new()).expect("the samples are valid");
+        let mut file = saved(&store);
+        seeds.push(input(&file));
+        // With a later transaction, the file counts as a snapshot of etcd.
+        file[64] = 2;
+        seeds.push(input(&file));
+    }
+    seeds
+}

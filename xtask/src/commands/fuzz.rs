@@ -1,0 +1,113 @@
+//! `fuzz`: runs the parsers under libFuzzer, which mutates the inputs that reach new code.
+//!
+//! cargo-fuzz only builds the programs of `xtask/fuzz`, because `cargo fuzz run` creates folders beside the sources.
+
+use std::fs;
+use std::hash::{BuildHasher, RandomState};
+use std::num::NonZeroU32;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{command, workspace};
+
+/// The programs of `xtask/fuzz`.
+pub(crate) const TARGETS: [&str; 6] = ["http2", "hpack", "certificates", "entries", "bbolt", "yaml"];
+
+const CARGO_FUZZ_VERSION: &str = "0.13.2";
+
+/// An input that needs more seconds or more memory is a finding.
+const LIMITS: [&str; 3] = ["-max_len=8192", "-timeout=20", "-rss_limit_mb=2048"];
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The targets to run [default: all]
+    #[arg(value_name = "TARGET", value_parser = TARGETS)]
+    targets: Vec<String>,
+    /// The time for each target
+    #[arg(long, value_name = "N", default_value = "180")]
+    seconds: NonZeroU32,
+    /// The seed of the mutations [default: random]
+    #[arg(long, value_name = "N")]
+    seed: Option<NonZeroU32>,
+    /// Print the names of the targets
+    #[arg(long)]
+    list: bool,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    if args.list {
+        println!("{}", TARGETS.join("\n"));
+        return Ok(ExitCode::SUCCESS);
+    }
+    // libFuzzer replaces the seed 0 by a random one.
+    let seed = args.seed.map_or_else(|| (RandomState::new().hash_one(0) as u32).max(1), NonZeroU32::get);
+    println!("seed {seed}");
+    let folder = workspace::target()?.join("fuzz");
+    let (programs, mut code) = (build(&folder)?, ExitCode::SUCCESS);
+    for target in TARGETS {
+        let is_selected = args.targets.is_empty() || args.targets.iter().any(|name| name == target);
+        if is_selected && !fuzz(&programs.join(target), &folder.join(target), args.seconds, seed)? {
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
+}
+
+/// Returns the folder of the programs.
+fn build(folder: &Path) -> Result<PathBuf> {
+    let tool = folder.join(format!("cargo-fuzz-{CARGO_FUZZ_VERSION}"));
+    let (cargo_fuzz, built) = (tool.join("bin/cargo-fuzz"), folder.join("build"));
+    if !cargo_fuzz.exists() {
+        let install = ["install", "cargo-fuzz", "--locked", "--debug", "--version", CARGO_FUZZ_VERSION];
+        command::run(workspace::cargo(install).arg("--root").arg(&tool))?;
+    }
+    let host = Command::new("rustc").arg("--print=host-tuple").output().context("cannot start rustc")?;
+    ensure!(host.status.success(), "rustc --print=host-tuple: {}", String::from_utf8_lossy(&host.stderr));
+    let host = str::from_utf8(&host.stdout)?.trim();
+    // cargo-fuzz has no `--locked`, and would rewrite an outdated lock file.
+    let mut fetch =
+        workspace::cargo(["fetch", "--locked", "--manifest-path=xtask/fuzz/Cargo.toml", "--target", host]);
+    command::run(&mut fetch)?;
+    let mut build = Command::new(cargo_fuzz);
+    for (name, _) in fetch.get_envs() {
+        build.env_remove(name);
+    }
+    // The sanitizers need a nightly compiler.
+    build.args(["build", "--dev", "--sanitizer=none", "--fuzz-dir=xtask/fuzz", "--target", host]);
+    command::run(build.arg("--target-dir").arg(&built).current_dir(workspace::root()))?;
+    Ok(built.join(host).join("debug"))
+}
+
+/// Runs one target, and prints its result. Returns `false` after a finding.
+fn fuzz(program: &Path, folder: &Path, seconds: NonZeroU32, seed: u32) -> Result<bool> {
+    let (corpus, log) = (folder.join("corpus"), folder.join("log"));
+    fs::create_dir_all(&corpus).with_context(|| format!("cannot create {}", corpus.display()))?;
+    let mut fuzzer = Command::new(program);
+    fuzzer.env("FUZZ_CORPUS", &corpus).arg(&corpus).args(LIMITS);
+    // By default, the inputs grow too slowly for a run of a few minutes.
+    fuzzer.arg("-len_control=10").args([format!("-max_total_time={seconds}"), format!("-seed={seed}")]);
+    fuzzer.arg(format!("-artifact_prefix={}/", folder.display()));
+    fuzzer.stderr(fs::File::create(&log).with_context(|| format!("cannot create {}", log.display()))?);
+    command::echo(&fuzzer);
+    let status = fuzzer.status().with_context(|| format!("cannot start {}", program.display()))?;
+    let text = fs::read(&log).with_context(|| format!("cannot read {}", log.display()))?;
+    let text = String::from_utf8_lossy(&text);
+    if status.success() {
+        println!("no finding: {}", text.lines().rfind(|line| line.contains("\tDONE")).unwrap_or_default());
+        return Ok(true);
+    }
+    // Each line of progress starts with `#`.
+    eprintln!("{}", text.rfind("\n#").map_or(&*text, |at| &text[at..]));
+    // After a stack overflow, libFuzzer cannot save the input.
+    let repeat = match text.lines().find_map(|line| line.split_once("Test unit written to ")) {
+        Some((_, input)) => command::typed(Command::new(program).args(LIMITS).arg(input)),
+        None => command::typed(&fuzzer),
+    };
+    eprintln!(
+        "error: the target has failed ({status}); see {}. To repeat it, run:\n{repeat}",
+        command::shown(&log)
+    );
+    Ok(false)
+}
