@@ -24,14 +24,23 @@ impl Indexes {
     }
 
     pub(super) fn assert_follow(self, before: Self) {
-        assert!(self.commit >= before.commit, "the commit index falls: {before:?}, then {self:?}");
-        assert!(self.commit <= self.last, "the commit index passes the log: {before:?}, then {self:?}");
-        assert!(self.applied >= before.applied, "the applied index falls: {before:?}, then {self:?}");
+        assert_eq!(self.violation(before), None, "{before:?}, then {self:?}");
+    }
+
+    fn violation(self, before: Self) -> Option<&'static str> {
         // A state on disk can start after a log that has lost entries. It then stays until the log has them again.
-        assert!(
-            self.applied <= self.last || (self.applied == before.applied && before.applied > before.commit),
-            "the applied index passes the log: {before:?}, then {self:?}"
-        );
+        let waits_for_log = self.applied == before.applied && before.applied > before.commit;
+        if self.commit < before.commit {
+            Some("the commit index falls")
+        } else if self.commit > self.last {
+            Some("the commit index passes the log")
+        } else if self.applied < before.applied {
+            Some("the applied index falls")
+        } else if self.applied > self.last && !waits_for_log {
+            Some("the applied index passes the log")
+        } else {
+            None
+        }
     }
 }
 
@@ -44,27 +53,22 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "the commit index falls")]
-    fn the_commit_index_must_not_fall() {
-        indexes(3, 4, 9).assert_follow(indexes(3, 5, 9));
+    fn no_index_may_fall_or_pass_the_log() {
+        for (after, expected) in [
+            (indexes(5, 5, 5), None),
+            (indexes(3, 4, 9), Some("the commit index falls")),
+            (indexes(3, 5, 4), Some("the commit index passes the log")),
+            (indexes(2, 5, 9), Some("the applied index falls")),
+            (indexes(10, 9, 9), Some("the applied index passes the log")),
+        ] {
+            assert_eq!(after.violation(indexes(3, 5, 9)), expected);
+        }
     }
 
     #[test]
-    #[should_panic(expected = "the commit index passes the log")]
-    fn the_log_must_keep_the_committed_entries() {
-        indexes(3, 5, 4).assert_follow(indexes(3, 5, 9));
-    }
-
-    #[test]
-    #[should_panic(expected = "the applied index falls")]
-    fn the_applied_index_must_not_fall() {
-        indexes(2, 5, 9).assert_follow(indexes(3, 5, 9));
-    }
-
-    #[test]
-    #[should_panic(expected = "then Indexes { commit: LogIndex(7)")]
     fn a_state_that_starts_after_the_log_must_wait_for_the_log() {
-        indexes(12, 6, 10).assert_follow(indexes(12, 5, 9));
-        indexes(13, 7, 10).assert_follow(indexes(12, 6, 10));
+        let before = indexes(12, 5, 9);
+        assert_eq!(indexes(12, 6, 10).violation(before), None);
+        assert_eq!(indexes(13, 6, 10).violation(before), Some("the applied index passes the log"));
     }
 }
