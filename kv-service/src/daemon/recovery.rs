@@ -65,6 +65,9 @@ pub enum RecoverError {
         /// The error of the log.
         reason: StoreError,
     },
+    /// The revision cannot advance this far. Nothing was changed.
+    #[error("the revision would advance by {0} (expected at most {most}); choose a smaller bump", most = i64::MAX)]
+    Bump(u64),
 }
 
 /// The open folder of a node that can be recovered.

@@ -97,8 +97,11 @@ impl Survivor {
     ///
     /// # Errors
     /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then
-    /// run the command again.
+    /// run the command again. [`RecoverError::Bump`] if the revision would overflow.
     pub fn go_on(self) -> Result<Report, RecoverError> {
+        if let Some(bump) = self.bump.filter(|bump| i64::try_from(*bump).is_err()) {
+            return Err(RecoverError::Bump(bump));
+        }
         self.examined.apply(&self.folder, self.bump)
     }
 }

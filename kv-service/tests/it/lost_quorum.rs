@@ -197,3 +197,16 @@ async fn a_recovery_needs_the_answer_yes() {
     cluster.nodes[node].start();
     cluster.nodes[node].own_client().put(b"key", b"alone").await.unwrap();
 }
+
+#[tokio::test]
+async fn a_bump_that_would_overflow_the_revision_changes_nothing() {
+    let mut cluster = Cluster::start(2);
+    let revision = cluster.client().put(b"key", b"value").await.unwrap().revision;
+    cluster.settle().await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let mut survivor = kv_service::recover::Survivor::examine(&cluster.nodes[0].dir).unwrap();
+    survivor.bump_revision(std::num::NonZero::<u64>::MAX);
+    assert!(survivor.go_on().unwrap_err().to_string().contains("would advance by"));
+    cluster.nodes.iter_mut().for_each(Node::start);
+    assert_eq!(cluster.client().put(b"key", b"later").await.unwrap().revision, revision + 1);
+}
