@@ -14,7 +14,7 @@ provide() {
     (set -e; "$2" "$1") > "$1.log" 2>&1
     if [ $? != 0 ]; then
         rm -r "$1"
-        echo "SKIPPED: $1 cannot be installed: $(tail -n 1 "$1.log")" >&2
+        echo "warning: $1 cannot be installed: $(tail -n 1 "$1.log")" >&2
     fi
 }
 
@@ -72,12 +72,12 @@ grpc() {
 }
 
 kubernetes() {
-    micromamba create --yes --quiet --prefix "$PWD/$1" --channel conda-forge kubernetes-server kubernetes-client
+    micromamba create --yes --quiet --prefix "$PWD/$1" --channel conda-forge kubernetes-server=1.34.3 kubernetes-client=1.34.3
 }
 
 # The tests of the continuous backup use this server for S3.
 seaweedfs() {
-    micromamba create --yes --quiet --prefix "$PWD/$1" --channel conda-forge seaweedfs
+    micromamba create --yes --quiet --prefix "$PWD/$1" --channel conda-forge seaweedfs=4.18
 }
 
 # The build of the Rust library needs the program protoc and its standard definitions.
@@ -146,5 +146,10 @@ if [ -e rust ]; then
     cargo build --quiet --locked --manifest-path "$here/rust/Cargo.toml" --target-dir rust-target &&
         install -D rust-target/debug/rust-etcd-client rust/bin/rust-etcd-client || exit
 fi
+# Debian keeps no old versions, so these programs have no fixed one.
+for package in {etcd-*,proxies}/{etcd,haproxy,nghttp2-proxy}*.deb; do
+    [ ! -e "$package" ] || echo "version of ${package%/*}: $(dpkg-deb --show "$package")"
+done
+[ ! -e postgresql ] || echo "version of $(postgresql/bin/postgres --version)"
 # Unwritten files of the installation would delay the syncs of the nodes.
 sync

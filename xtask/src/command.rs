@@ -1,6 +1,7 @@
 //! Runs external commands, and prints them first so that a developer can repeat them by hand.
 
 use std::ffi::OsStr;
+use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Output};
 
@@ -37,6 +38,23 @@ pub(crate) fn captured(command: &mut Command) -> Result<String> {
         bail!("`{line}` failed: {status}\n{text}");
     }
     Ok(format!("$ {line}\n{text}"))
+}
+
+/// Prints and runs a command, and passes each line of its output to `on_line`. Returns whether its exit status is 0.
+///
+/// # Errors
+/// The command cannot be started.
+pub(crate) fn lines(mut command: Command, mut on_line: impl FnMut(&str)) -> Result<bool> {
+    echo(&command);
+    let (output, writer) = io::pipe()?;
+    let child = command.stdout(writer.try_clone()?).stderr(writer).spawn();
+    let mut child = child.with_context(|| format!("cannot start `{}`", typed(&command)))?;
+    // The command keeps the pipe open.
+    drop(command);
+    for line in BufReader::new(output).split(b'\n') {
+        on_line(&String::from_utf8_lossy(&line?));
+    }
+    Ok(child.wait()?.success())
 }
 
 /// Prints and runs a command, and returns its exit status.

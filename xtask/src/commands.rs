@@ -3,6 +3,7 @@
 pub(crate) mod api;
 pub(crate) mod bench;
 pub(crate) mod bugs;
+pub(crate) mod campaign;
 pub(crate) mod chaos;
 pub(crate) mod clients;
 pub(crate) mod cluster_down;
@@ -12,6 +13,7 @@ pub(crate) mod conformance;
 pub(crate) mod cont;
 pub(crate) mod crate_files;
 pub(crate) mod env;
+pub(crate) mod fuzz;
 pub(crate) mod kill;
 pub(crate) mod library;
 pub(crate) mod lint;

@@ -19,6 +19,7 @@ mod ports;
 mod process;
 mod scratch;
 mod seeded_bugs;
+mod skips;
 mod tidy;
 mod workspace;
 
@@ -27,8 +28,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    api, bench, bugs, chaos, cluster_down, cluster_status, cluster_up, cont, env, kill, lint, outages,
-    package, restart, sim, stop, test,
+    api, bench, bugs, campaign, chaos, cluster_down, cluster_status, cluster_up, cont, env, fuzz, kill, lint,
+    outages, package, restart, sim, stop, test,
 };
 
 /// Build, test, measure and run this workspace.
@@ -59,8 +60,8 @@ enum Command {
     Cont(cont::Args),
     /// Run all tests of the workspace, and a part of the simulation.
     Test(test::Args),
-    /// Run rustfmt, clippy, rustdoc, the feature checks, the API check and tidy.
-    Lint,
+    /// Run rustfmt, clippy, rustdoc, the API check and tidy.
+    Lint(lint::Args),
     /// Check that the public API still contains the API of the last release.
     Api(api::Args),
     /// Check the repository's rules that no other tool checks.
@@ -73,6 +74,10 @@ enum Command {
     Chaos(chaos::Args),
     /// Plant each seeded bug in a copy of its crate, and report which check notices it.
     Bugs(bugs::Args),
+    /// Run the long checks, and search for faults with fresh seeds.
+    Campaign(campaign::Args),
+    /// Fuzz the parsers, guided by coverage.
+    Fuzz(fuzz::Args),
     /// Measure puts and linearizable gets on the running local cluster, or compare kvd with etcd.
     Bench(bench::Args),
     /// Measure how long writes stop when the leader of the local cluster fails.
@@ -92,12 +97,14 @@ fn main() -> ExitCode {
         Command::Stop(args) => stop::run(&args),
         Command::Cont(args) => cont::run(&args),
         Command::Test(args) => test::run(&args),
-        Command::Lint => lint::run(),
+        Command::Lint(args) => lint::run(&args),
         Command::Api(args) => api::run(&args),
         Command::Tidy(args) => commands::tidy::run(&args),
         Command::Sim(args) => sim::simulate(&args),
         Command::Explore(args) => sim::explore(&args),
         Command::Chaos(args) => chaos::run(&args),
+        Command::Campaign(args) => campaign::run(&args),
+        Command::Fuzz(args) => fuzz::run(&args),
         Command::Bugs(args) => bugs::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Outages(args) => outages::run(&args),

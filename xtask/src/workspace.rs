@@ -1,6 +1,7 @@
 //! Reads folders, packages, dependencies and features of a workspace from `cargo metadata`.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -21,10 +22,16 @@ pub(crate) fn target() -> Result<PathBuf> {
     Ok(metadata(root())?.target_directory)
 }
 
-/// Creates a cargo command in the workspace root. Removes the environment variables set by the `cargo run`
-/// that started xtask. Otherwise cargo would rerun the build scripts that read these variables.
+/// Creates a cargo command in the workspace root.
 pub(crate) fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Command {
-    let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let mut cargo = command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.args(arguments);
+    cargo
+}
+
+/// Creates a command in the workspace root. Removes the environment variables set by the `cargo run`
+/// that started xtask. Otherwise cargo would rerun the build scripts that read these variables.
+pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
@@ -37,7 +44,7 @@ pub(crate) fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Command
     {
         command.env("CARGO_TARGET_DIR", target);
     }
-    command.current_dir(root()).args(arguments);
+    command.current_dir(root());
     command
 }
 

@@ -38,13 +38,6 @@ pub(crate) struct Args {
     service: bool,
 }
 
-impl Args {
-    /// The arguments with which `cargo xtask test` checks all seeded bugs.
-    pub(crate) const fn all() -> Self {
-        Self { only: Vec::new(), seeds: SEEDS, table: None, quick: true, service: false }
-    }
-}
-
 const INTRODUCTION: &str = "\
 # Seeded bugs, and the checks that detect them
 

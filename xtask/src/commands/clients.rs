@@ -7,7 +7,6 @@
 use std::env;
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -15,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::cluster::Cluster;
+use crate::skips::{self, Skips};
 use crate::{command, parallel, workspace};
 
 /// The time limit of all clients together. The time for comparing kvd with etcd (`--seconds`) is extra.
@@ -23,12 +23,9 @@ const LIMIT: Duration = Duration::from_mins(7);
 const WORKERS: usize = 3;
 /// The client port of the first node of the first worker.
 const BASE_PORT: usize = 24101;
-/// The ports of the servers that the scripts start. Each worker has a part of them. Outgoing connections use
-/// higher ports, so they cannot take one of these before its server starts.
-const SCRIPT_PORTS: Range<usize> = 25000..32000;
 /// Number of lines to show from the output of a failed client.
 const SHOWN_LINES: usize = 30;
-/// The exit code of a script for which this machine lacks namespaces.
+/// The exit code of a script that cannot run on this machine. Its last line has the reason.
 const EXIT_SKIPPED: i32 = 77;
 
 #[derive(Debug, Default, clap::Args)]
@@ -121,7 +118,7 @@ impl ClientArgs {
 enum Outcome {
     Passed,
     Failed,
-    Skipped,
+    Skipped(String),
 }
 
 /// The programs, the cluster and the ports of one running client.
@@ -138,7 +135,7 @@ struct Worker<'a> {
 /// `kvctl`.
 ///
 /// A client that cannot be installed is not an error, because the machine may have no access to the package
-/// registries. The last line of the output then names the skipped client.
+/// registries. The last lines of the output then name the skipped client.
 pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     let selected = args.selected()?;
     let dir = workspace::target()?.join("clients");
@@ -154,17 +151,17 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
         let cluster = dir.join("clusters").join(client.name);
         Worker { number, dir: &dir, bin_dir, cluster }.test(client, &args.options(client), end)
     });
-    let (mut failed, mut skipped) = (Vec::new(), Vec::new());
+    let mut failed = Vec::new();
+    let mut skips = Skips::default();
     for (client, outcome) in selected.iter().zip(outcomes) {
         match outcome? {
             Outcome::Passed => {}
             Outcome::Failed => failed.push(client.name),
-            Outcome::Skipped => skipped.push(client.name),
+            Outcome::Skipped(reason) => skips.add(client.name, &reason),
         }
     }
-    if !skipped.is_empty() {
-        println!("SKIPPED, because they are not installed or need namespaces: {}", skipped.join(", "));
-    }
+    let passed = selected.len() - failed.len() - skips.count();
+    println!("{skips}{passed} clients passed, {} failed, {} skipped", failed.len(), skips.count());
     if !failed.is_empty() {
         bail!("these clients do not work with kvd: {}", failed.join(", "));
     }
@@ -172,15 +169,10 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
 }
 
 impl Worker<'_> {
-    /// Whether `install.sh` has installed everything that the client needs.
-    fn has_installed(&self, client: &Client) -> bool {
-        client.needs.iter().all(|folder| self.dir.join(folder).exists())
-    }
-
     /// Starts the cluster, runs the client, and stops the cluster.
     fn test(&self, client: &Client, options: &[String], end: Instant) -> Result<Outcome> {
-        if !self.has_installed(client) {
-            return Ok(Outcome::Skipped);
+        if let Some(folder) = client.needs.iter().find(|folder| !self.dir.join(folder).exists()) {
+            return Ok(Outcome::Skipped(format!("missing program: {folder}")));
         }
         let (port, bin_dir) = ((BASE_PORT + 10 * self.number).to_string(), self.bin_dir.to_string_lossy());
         xtask(self.bin_dir, &self.cluster, &["cluster-up", "--base-port", &port, "--bin-dir", &bin_dir])?;
@@ -208,14 +200,15 @@ impl Worker<'_> {
         }
         command.args(options).envs(self.variables(client)?).stdout(output).stderr(errors);
         let status = command.status().context("cannot start timeout")?;
+        let text = fs::read(&log).with_context(|| format!("cannot read {}", log.display()))?;
+        let text = String::from_utf8_lossy(&text);
         if status.code() == Some(EXIT_SKIPPED) {
-            return Ok(Outcome::Skipped);
+            let last = text.lines().last().unwrap_or_default();
+            return Ok(Outcome::Skipped(skips::reason(last).unwrap_or(last).to_owned()));
         }
         let result = if status.success() { "passed" } else { "FAILED" };
         println!("{name}: {result} in {:.0} s", begin.elapsed().as_secs_f64());
         if !status.success() {
-            let text = fs::read(&log).with_context(|| format!("cannot read {}", log.display()))?;
-            let text = String::from_utf8_lossy(&text);
             let lines: Vec<_> = text.lines().collect();
             let shown = &lines[lines.len().saturating_sub(SHOWN_LINES)..];
             println!("{status}; the last lines of {}:\n{}", command::shown(&log), shown.join("\n"));
@@ -224,7 +217,7 @@ impl Worker<'_> {
     }
 
     /// The environment variables that tell a client where to find its programs and the cluster.
-    fn variables(&self, client: &Client) -> Result<[(&'static str, OsString); 7]> {
+    fn variables(&self, client: &Client) -> Result<[(&'static str, OsString); 6]> {
         let own = client.needs.iter().map(|folder| self.dir.join(folder).join("bin"));
         let own = own.chain([self.bin_dir.to_owned()]);
         let others = env::var_os("PATH").unwrap_or_default();
@@ -232,11 +225,9 @@ impl Worker<'_> {
         // The generated code in the library etcd3 works only with the slow pure-Python Protobuf runtime.
         let protobuf = if client.needs.contains(&"python") { "python" } else { "upb" };
         let endpoints = Cluster::load(&self.cluster)?.context("the cluster has no state file")?.endpoints();
-        let first_port = SCRIPT_PORTS.start + self.number * (SCRIPT_PORTS.len() / WORKERS);
         Ok([
             ("PATH", path),
             ("KV_ENDPOINTS", endpoints.into()),
-            ("FIRST_FREE_PORT", first_port.to_string().into()),
             ("KV_CLUSTER", self.cluster.clone().into()),
             ("XTASK", self.bin_dir.join("xtask").into()),
             ("PYTHONDONTWRITEBYTECODE", "1".into()),

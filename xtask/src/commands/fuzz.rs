@@ -70,13 +70,10 @@ fn build(folder: &Path) -> Result<PathBuf> {
     let mut fetch =
         workspace::cargo(["fetch", "--locked", "--manifest-path=xtask/fuzz/Cargo.toml", "--target", host]);
     command::run(&mut fetch)?;
-    let mut build = Command::new(cargo_fuzz);
-    for (name, _) in fetch.get_envs() {
-        build.env_remove(name);
-    }
+    let mut build = workspace::command(cargo_fuzz);
     // The sanitizers need a nightly compiler.
     build.args(["build", "--dev", "--sanitizer=none", "--fuzz-dir=xtask/fuzz", "--target", host]);
-    command::run(build.arg("--target-dir").arg(&built).current_dir(workspace::root()))?;
+    command::run(build.arg("--target-dir").arg(&built))?;
     Ok(built.join(host).join("debug"))
 }
 

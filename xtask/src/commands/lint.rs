@@ -1,4 +1,4 @@
-//! `lint`: runs rustfmt, tidy, clippy, a check of each cargo feature on its own, the API check, and rustdoc.
+//! `lint`: runs rustfmt, tidy, clippy, the API check and rustdoc, or checks each cargo feature on its own.
 
 use std::process::ExitCode;
 
@@ -8,16 +8,24 @@ use super::{api, tidy};
 use crate::command;
 use crate::workspace::{self, Package};
 
-pub(crate) fn run() -> Result<ExitCode> {
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Check each crate without its features, and with each feature alone, instead
+    #[arg(long)]
+    feature_sets: bool,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    if args.feature_sets {
+        workspace::metadata(workspace::root())?.packages.iter().try_for_each(check_features)?;
+        return Ok(ExitCode::SUCCESS);
+    }
     command::run(&mut workspace::cargo(["fmt", "--all", "--check"]))?;
     if tidy::run(&tidy::Args::default())? != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
     }
     let clippy = ["clippy", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"];
     command::run(&mut workspace::cargo(clippy))?;
-    for package in workspace::metadata(workspace::root())?.packages {
-        check_features(&package)?;
-    }
     // The API check comes first, because cargo removes the HTML pages whenever it runs rustdoc.
     if api::run(&api::Args::default())? != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);

@@ -1,23 +1,26 @@
-//! `test`: runs all tests of the workspace, a part of the simulation and all seeded bugs, and prints the
-//! total number of tests.
+//! `test`: runs all tests of the workspace and a part of the simulation. Cargo builds and selects the tests, and runs
+//! the doctests. `runner` runs the others, and `output` has the last lines.
 
 mod output;
+mod runner;
 
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Instant;
-use std::{env, thread};
+use std::{env, fs, thread};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
-use crate::commands::{bugs, clients, conformance, crate_files, library, package, sim, upgrade};
+use self::output::Summary;
+use self::runner::{Outcome, Runner, Test};
+use crate::commands::{clients, conformance, crate_files, library, package, sim, upgrade};
+use crate::scratch::TemporaryFolder;
 use crate::{build, command, help, parallel, workspace};
 
 /// Most tests wait for disks, sockets and timeouts, so this many more tests run than there are cores. All tests share
 /// one disk, so the number does not grow with the cores.
 const WAITING_TESTS: usize = 4;
-/// The lowest priority of a thread, which the processes that it starts inherit.
-const LOWEST_PRIORITY: i32 = 19;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("programs").args(["upgrade", "conformance", "clients"]))]
@@ -59,6 +62,23 @@ impl Args {
         core && self.arguments.is_empty()
     }
 
+    fn has(&self, option: &str) -> bool {
+        self.arguments.iter().any(|word| word == option)
+    }
+
+    /// The number of tests that run at once.
+    fn workers(&self) -> Result<usize> {
+        let words = self.arguments.iter().flat_map(|word| word.split('='));
+        let option = words.skip_while(|word| *word != "--test-threads").nth(1).map(str::to_owned);
+        let Some(text) = option.or_else(|| env::var("RUST_TEST_THREADS").ok()) else {
+            return Ok(parallel::cores() + WAITING_TESTS);
+        };
+        let count = text.parse().map(NonZeroUsize::get);
+        count.with_context(|| {
+            format!("--test-threads or RUST_TEST_THREADS is {text:?}, expected a number above 0")
+        })
+    }
+
     /// Whether the selected tests can start programs and examples. Unit tests and doctests start none.
     fn needs_programs(&self) -> bool {
         let has = |prefix: &str| {
@@ -87,69 +107,94 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if args.clients.is_set() {
         return clients::run(&args.clients, &args.programs()?);
     }
-    let mut test = cargo_test(&args.packages)?;
-    test.args(&args.arguments);
-    let (begin, bin_dir) = (Instant::now(), workspace::target()?.join("debug"));
-    if args.needs_programs() {
-        command::run(build::as_tested("test").arg("--no-run"))?;
-        test.env("KVD", bin_dir.join("kvd")).env("KVCTL", bin_dir.join("kvctl"));
-        if args.packages.is_empty() && package::is_possible() {
-            test.env("KVD_PACKAGE", package::build(&bin_dir, "none")?);
-        }
-    }
-    let built = Instant::now();
-    let (tests, simulation) = thread::scope(|scope| {
-        let simulation = args.covers_simulation().then(|| scope.spawn(|| simulate(&bin_dir)));
-        (output::counted(test), simulation.map(|thread| thread.join().expect("the thread does not panic")))
-    });
-    let (count, success) = tests?;
-    let simulation = simulation.transpose();
-    if let Err(error) = &simulation {
-        println!("the simulation failed: {error:#}");
-    }
-    eprintln!(
-        "built in {:.0} s, tested in {:.0} s",
-        (built - begin).as_secs_f64(),
-        built.elapsed().as_secs_f64()
-    );
-    println!("{count}");
-    Ok(if success && simulation.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    test_workspace(args)
 }
 
-/// Creates the command that tests these crates, or all if there are none. Cargo's own `-p` would change the
-/// features of the build, so a script skips the tests of the other crates.
-fn cargo_test(packages: &[String]) -> Result<Command> {
-    let mut test = build::as_tested("test");
-    test.arg("--no-fail-fast");
-    if env::var_os("RUST_TEST_THREADS").is_none() {
-        test.env("RUST_TEST_THREADS", (parallel::cores() + WAITING_TESTS).to_string());
+fn test_workspace(args: &Args) -> Result<ExitCode> {
+    let mut cargo = cargo_test(&args.packages)?;
+    let workers = args.workers()?;
+    let begin = Instant::now();
+    let bin_dir = workspace::target()?.join("debug");
+    let variables = build_programs(args, &bin_dir)?;
+    let built = Instant::now();
+
+    let scratch = TemporaryFolder::new("test", "")?;
+    let programs = scratch.join("programs");
+    fs::write(&programs, "").with_context(|| format!("cannot write {}", programs.display()))?;
+    cargo.args(&args.arguments).env("TEST_PROGRAMS", &programs);
+    let mut summary = Summary::default();
+    summary.run_cargo(cargo)?;
+    let mut tests = runner::list(&fs::read_to_string(&programs)?)?;
+    if args.has("--list") {
+        tests.drain(..).for_each(|test| println!("{}: test", test.name));
     }
-    if !packages.is_empty() {
-        let known: Vec<_> = workspace::metadata(workspace::root())?
-            .packages
-            .into_iter()
-            .map(|package| package.name)
-            .collect();
-        for package in packages {
-            ensure!(known.contains(package), "no crate {package}: choose from {}", known.join(", "));
+
+    let (timed, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::is_timed);
+    // The simulations use all cores, and real nodes beside them would miss their own time limits.
+    let (with_nodes, others): (Vec<_>, Vec<_>) = others.into_iter().partition(Test::starts_nodes);
+    let shows_output = ["--nocapture", "--no-capture", "--show-output"].iter().any(|option| args.has(option));
+    let runner = Runner { variables: &variables, scratch: &scratch, shows_output };
+    let mut outcomes = thread::scope(|scope| {
+        let simulation = args.covers_simulation().then(|| scope.spawn(|| simulate(&bin_dir)));
+        let outcomes = runner.run(&others, workers);
+        if let Some(simulation) = simulation {
+            summary.add("the simulator of raft-core", simulation.join().expect("the thread does not panic"));
         }
-        let script = workspace::root().join("xtask/selected-crates.sh");
-        test.arg("--config")
-            .arg(format!("target.\"cfg(all())\".runner=[{}]", serde_json::to_string(&script)?));
-        test.env("RUSTDOC", script).env("SELECTED_CRATES", packages.join(" "));
+        outcomes
+    })?;
+    outcomes.extend(runner.run(&with_nodes, workers)?);
+    outcomes.extend(runner.run(&timed, 1)?);
+    for (test, outcome) in others.iter().chain(&with_nodes).chain(&timed).zip(outcomes) {
+        summary.add(&test.title(), outcome);
     }
+    eprintln!("built in {} s, tested in {} s", (built - begin).as_secs(), built.elapsed().as_secs());
+    println!("{summary}");
+    Ok(if summary.is_success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Builds what the selected tests start. Returns the environment variables that tell the tests where it is.
+fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, PathBuf)>> {
+    if !args.needs_programs() {
+        return Ok(Vec::new());
+    }
+    command::run(build::as_tested("test").arg("--no-run"))?;
+    let mut variables = vec![("KVD", bin_dir.join("kvd")), ("KVCTL", bin_dir.join("kvctl"))];
+    if args.packages.is_empty() && package::is_possible() {
+        variables.push(("KVD_PACKAGE", package::build(bin_dir, "none")?));
+    }
+    // Unwritten files of the build would delay the syncs of the nodes.
+    rustix::fs::sync();
+    Ok(variables)
+}
+
+/// Creates the command that selects the tests of these crates, or of all if there are none. Cargo's own `-p` would
+/// change the features of the build, so a script ignores the other crates.
+fn cargo_test(packages: &[String]) -> Result<Command> {
+    let known: Vec<_> =
+        workspace::metadata(workspace::root())?.packages.into_iter().map(|package| package.name).collect();
+    for package in packages {
+        ensure!(known.contains(package), "no crate {package}: choose from {}", known.join(", "));
+    }
+    let selected = if packages.is_empty() { &known } else { packages };
+    let script = workspace::root().join("xtask/test-programs.sh");
+    let mut test = build::as_tested("test");
+    test.args(["--no-fail-fast", "--config"]);
+    test.arg(format!("target.\"cfg(all())\".runner=[{}]", serde_json::to_string(&script)?));
+    test.env("RUSTDOC", script).env("SELECTED_CRATES", selected.join(" "));
     Ok(test)
 }
 
-/// Runs the simulator and the seeded bugs, in the time in which the other tests wait.
-fn simulate(bin_dir: &Path) -> Result<()> {
-    rustix::process::setpriority_process(None, LOWEST_PRIORITY)?;
-    print!("{}", sim::simulate_tested(bin_dir)?);
-    ensure!(
-        bugs::run(&bugs::Args::all())? == ExitCode::SUCCESS,
-        "it misses a seeded bug: run cargo xtask bugs --quick"
-    );
-    Ok(())
+fn simulate(bin_dir: &Path) -> Outcome {
+    match sim::simulate_tested(bin_dir) {
+        Ok(output) => {
+            print!("{output}");
+            Outcome::Passed
+        }
+        Err(error) => {
+            println!("the simulation failed: {error:#}");
+            Outcome::Failed
+        }
+    }
 }
 
 #[cfg(test)]
@@ -178,18 +223,21 @@ mod tests {
     fn selected_crates_use_the_build_of_the_whole_workspace() {
         let line = |packages: &[String]| cargo_test(packages).map(|test| command::typed(&test));
         let (all, one) = (line(&[]).unwrap(), line(&["raft-core".to_owned()]).unwrap());
-        assert!(one.contains("SELECTED_CRATES=raft-core") && !all.contains("SELECTED_CRATES"), "{one}");
+        assert!(one.contains("SELECTED_CRATES=raft-core ") && all.contains("kv-service"), "{one}");
         let (_, build) = all.split_once(" cargo ").unwrap();
         assert!(one.contains(build) && !one.contains(" -p "), "{one}");
         assert!(line(&["raft".to_owned()]).unwrap_err().to_string().contains("choose from raft-core"));
     }
 
     #[test]
-    fn only_the_programs_of_selected_crates_run() {
-        for (package, code) in [("raft-log", 7), ("xtask", 7), ("raft", 0), ("raft-core", 0)] {
-            let mut script = Command::new(workspace::root().join("xtask/selected-crates.sh"));
+    fn only_the_programs_of_selected_crates_are_recorded() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for package in ["raft-log", "xtask", "raft", "raft-core"] {
+            let mut script = Command::new(workspace::root().join("xtask/test-programs.sh"));
             script.env("SELECTED_CRATES", "raft-log xtask").env("CARGO_PKG_NAME", package);
-            assert_eq!(script.args(["sh", "-c", "exit 7"]).status().unwrap().code(), Some(code), "{package}");
+            script.env("TEST_PROGRAMS", file.path()).current_dir("/");
+            assert!(script.args([package, "a b"]).status().unwrap().success());
         }
+        assert_eq!(fs::read_to_string(&file).unwrap(), "/\0raft-log\0a b\0\n/\0xtask\0a b\0\n");
     }
 }

@@ -1,41 +1,76 @@
-//! Prints the output of `cargo test`, and adds up its results.
+//! Adds up the results of the tests, for the last lines of the output.
 
-use std::io::{BufRead, BufReader};
+use std::fmt;
 use std::process::Command;
-use std::{fmt, io};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
+use super::runner::Outcome;
 use crate::command;
+use crate::skips::Skips;
 
-/// Sum of the results of all test binaries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Count {
-    passed: u64,
-    failed: u64,
-    ignored: u64,
+#[derive(Debug, Default)]
+pub(super) struct Summary {
+    count: Count,
+    skips: Skips,
+    failures: Vec<String>,
 }
 
-/// Runs `cargo test`. Returns the sum of its results, and whether its exit status is 0.
-pub(super) fn counted(mut test: Command) -> Result<(Count, bool)> {
-    command::echo(&test);
-    let (output, writer) = io::pipe()?;
-    let mut child = test.stdout(writer.try_clone()?).stderr(writer).spawn().context("cannot start cargo")?;
-    // The command keeps the pipe open.
-    drop(test);
-    let (mut count, mut heading) = (Count::default(), String::new());
-    for line in BufReader::new(output).split(b'\n') {
-        let line = line.context("output of cargo test")?;
-        let line = String::from_utf8_lossy(&line);
-        // Cargo also announces the programs of skipped crates, so a heading waits for the output of its program.
-        if line.starts_with("     Running ") || line.starts_with("   Doc-tests ") {
-            heading = format!("{line}\n");
-        } else {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Count {
+    passed: u64,
+    failed: u64,
+    skipped: u64,
+}
+
+impl Summary {
+    /// Runs `cargo test`, and adds the results of its doctests.
+    pub(super) fn run_cargo(&mut self, test: Command) -> Result<()> {
+        let mut heading = String::new();
+        let has_succeeded = command::lines(test, |line| {
+            // Cargo also announces programs that do not run, so a heading waits for the output of its program.
+            if line.starts_with("     Running ") || line.starts_with("   Doc-tests ") {
+                heading = format!("{line}\n");
+                return;
+            }
             println!("{}{line}", std::mem::take(&mut heading));
-            count.add(&line);
+            self.count.add(line);
+            if let Some(doctest) = line.strip_suffix(" ... ignored") {
+                self.skips.add(doctest, "the example is marked as ignored");
+            }
+        })?;
+        if !has_succeeded {
+            self.count.failed = self.count.failed.max(1);
+            self.failures.push("cargo test, which builds the tests and runs the doctests".to_owned());
+        }
+        Ok(())
+    }
+
+    pub(super) fn add(&mut self, title: &str, outcome: Outcome) {
+        match outcome {
+            Outcome::Passed => self.count.passed += 1,
+            Outcome::Failed => {
+                self.count.failed += 1;
+                self.failures.push(title.to_owned());
+            }
+            Outcome::Skipped(reasons) => {
+                self.count.skipped += 1;
+                reasons.iter().for_each(|reason| self.skips.add(title, reason));
+            }
         }
     }
-    Ok((count, child.wait()?.success()))
+
+    pub(super) const fn is_success(&self) -> bool {
+        self.failures.is_empty()
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.skips)?;
+        self.failures.iter().try_for_each(|title| writeln!(f, "FAILED: {title}"))?;
+        write!(f, "{}", self.count)
+    }
 }
 
 impl Count {
@@ -48,7 +83,7 @@ impl Count {
             match part.split_once(' ').map(|(number, what)| (number.parse::<u64>(), what)) {
                 Some((Ok(number), "passed")) => self.passed += number,
                 Some((Ok(number), "failed")) => self.failed += number,
-                Some((Ok(number), "ignored")) => self.ignored += number,
+                Some((Ok(number), "ignored")) => self.skipped += number,
                 _ => {}
             }
         }
@@ -58,13 +93,24 @@ impl Count {
 impl fmt::Display for Count {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} passed, {} failed", self.passed, self.failed)?;
-        if self.ignored > 0 { write!(f, ", {} skipped", self.ignored) } else { Ok(()) }
+        if self.skipped > 0 { write!(f, ", {} skipped", self.skipped) } else { Ok(()) }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_lines_name_each_skip_and_each_failure() {
+        let mut summary = Summary::default();
+        summary.add("a", Outcome::Passed);
+        summary.add("b", Outcome::Skipped(vec!["needs root".to_owned(); 2]));
+        assert!(summary.is_success());
+        summary.add("c", Outcome::Failed);
+        assert!(!summary.is_success());
+        assert_eq!(summary.to_string(), "SKIPPED: needs root [b]\nFAILED: c\n1 passed, 1 failed, 1 skipped");
+    }
 
     #[test]
     fn the_results_of_all_test_binaries_are_added_up() {
@@ -77,7 +123,7 @@ mod tests {
         ] {
             count.add(line);
         }
-        assert_eq!(count, Count { passed: 7, failed: 3, ignored: 1 });
+        assert_eq!(count, Count { passed: 7, failed: 3, skipped: 1 });
         assert_eq!(count.to_string(), "7 passed, 3 failed, 1 skipped");
         assert_eq!(Count::default().to_string(), "0 passed, 0 failed");
     }

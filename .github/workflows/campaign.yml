@@ -1,0 +1,43 @@
+name: Campaign
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  campaign:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    # ci.yml has the reasons for this container.
+    container:
+      image: rust:1.95-bookworm
+      options: --init --privileged --volume /dev:/dev
+    env:
+      CARGO_INCREMENTAL: 0
+      CARGO_PROFILE_DEV_DEBUG: false
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The upgrade tests build the releases from the history.
+          fetch-depth: 0
+      - run: apt-get update && apt-get install -y --no-install-recommends python3-venv
+      - uses: mamba-org/setup-micromamba@v2
+      - run: git config --global --add safe.directory '*'
+      - run: .ci/install
+      # With bash named, a pipe fails if one of its commands fails.
+      - shell: bash
+        run: cargo xtask campaign --minutes 120 | tee target/campaign.log
+      - run: .ci/skips target/campaign.log
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: findings
+          path: |
+            target/campaign.log
+            target/fuzz/*/crash-*
+            target/fuzz/*/oom-*
+            target/fuzz/*/timeout-*

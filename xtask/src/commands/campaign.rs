@@ -1,0 +1,183 @@
+//! `campaign`: runs the checks that are too long for each change, and then searches for faults with fresh seeds.
+//!
+//! Each step is another command, which a developer can repeat as printed. A failed step does not stop the others.
+
+use std::hash::{BuildHasher, RandomState};
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use clap::ValueEnum;
+
+use super::fuzz;
+use crate::skips::{self, Skips};
+use crate::{command, workspace};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Time of all searches together. The builds and the other steps are extra
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
+    minutes: u32,
+    /// First seed of the searches [default: a random number]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    seed: Option<u32>,
+    /// Run only these steps
+    #[arg(long, value_name = "STEP,..", value_delimiter = ',')]
+    only: Vec<Step>,
+}
+
+/// The searches come last, from `Consensus` on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+enum Step {
+    /// Known vulnerabilities of the dependencies
+    Advisories,
+    /// Each crate without features, and with each feature alone
+    Features,
+    /// The seeded bugs
+    Bugs,
+    /// The program of docs/library.md
+    Library,
+    /// The programs as installed from the .crate files
+    Packages,
+    /// The upgrade from each release
+    Upgrades,
+    /// The storage tests of Kubernetes
+    Conformance,
+    /// Search: the simulator of raft-core
+    Consensus,
+    /// Search: the simulations of the store and of whole nodes
+    Nodes,
+    /// Search: random input for running programs
+    Input,
+    /// Search: the comparisons with etcd
+    Comparison,
+    /// Search: real processes under faults
+    Chaos,
+    /// Search: the parsers, guided by coverage
+    Fuzz,
+}
+
+impl Step {
+    fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    /// Whether the commands take a number of seeds instead of a time, so that they need several rounds.
+    const fn has_rounds(self) -> bool {
+        matches!(self, Self::Consensus | Self::Nodes)
+    }
+
+    /// The shell commands of a round.
+    fn commands(self, seed: u64, round: u64, seconds: u64) -> Vec<String> {
+        let seeds = |count: u64| format!("{}..{}", seed + round * count, seed + (round + 1) * count);
+        let xtask = |arguments: &str| format!("cargo xtask {arguments}");
+        let service = xtask("test -p kv-service --");
+        match self {
+            Self::Advisories => vec![".ci/deny advisories".to_owned()],
+            Self::Features => vec![xtask("lint --feature-sets")],
+            Self::Bugs => vec![xtask("bugs --quick"), xtask("bugs --service")],
+            Self::Library => vec![xtask("test --library")],
+            Self::Packages => vec![xtask("test --packages")],
+            Self::Upgrades => super::upgrade::releases()
+                .map(|from| xtask(&format!("test --upgrade --from {from}")))
+                .collect(),
+            Self::Conformance => vec![xtask("test --conformance")],
+            Self::Consensus => vec![
+                xtask(&format!("sim --seeds {}", seeds(300))),
+                xtask(&format!("sim --real-log --seeds {}", seeds(70))),
+            ],
+            Self::Nodes => vec![
+                format!("KV_SEEDS={} {service} --lib simulation::store", seeds(100)),
+                format!("KV_SEEDS={} {service} --lib whole_nodes_keep", seeds(200)),
+            ],
+            Self::Input => {
+                vec![format!("KV_FUZZ_SEED={seed} KV_FUZZ_SECONDS={seconds} {service} --test it fuzz::")]
+            }
+            Self::Comparison => vec![xtask(&format!(
+                "test --clients=comparison,comparison-grpc,administration,way-back --seed {seed} --seconds {seconds}"
+            ))],
+            Self::Chaos => vec![xtask(&format!("chaos --tested --seed {seed} --seconds {seconds}"))],
+            Self::Fuzz => {
+                let each = seconds.div_ceil(fuzz::TARGETS.len() as u64);
+                vec![xtask(&format!("fuzz --seed {seed} --seconds {each}"))]
+            }
+        }
+    }
+
+    /// Returns the commands that have failed.
+    fn run(self, seed: u64, time: Duration, skips: &mut Skips) -> Result<Vec<String>> {
+        let end = Instant::now() + time;
+        let mut failed = Vec::new();
+        for round in 0.. {
+            for line in self.commands(seed, round, time.as_secs()) {
+                let mut shell = workspace::command("sh");
+                shell.args(["-c", &line]);
+                if !self.follow(shell, skips)? {
+                    failed.push(line);
+                }
+            }
+            if !self.has_rounds() || !failed.is_empty() || Instant::now() >= end {
+                break;
+            }
+        }
+        Ok(failed)
+    }
+
+    /// Prints the output of the command, and keeps its skips for the last lines. Returns whether it has succeeded.
+    fn follow(self, shell: Command, skips: &mut Skips) -> Result<bool> {
+        command::lines(shell, |line| match skips::reason(line) {
+            Some(reason) => skips.add(&self.name(), reason),
+            None => println!("{line}"),
+        })
+    }
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let steps = if args.only.is_empty() { Step::value_variants() } else { &args.only };
+    let seed = args.seed.map_or_else(|| RandomState::new().hash_one(()) >> 33, u64::from);
+    let searches = steps.iter().filter(|step| **step >= Step::Consensus).count().max(1);
+    let time = Duration::from_mins(args.minutes.into()) / u32::try_from(searches)?;
+    println!("seed {seed}");
+    let mut skips = Skips::default();
+    let mut report = Vec::new();
+    let mut failures = 0;
+    for step in steps {
+        let begin = Instant::now();
+        let failed = step.run(seed, time, &mut skips)?;
+        let result = if failed.is_empty() { "passed" } else { "FAILED" };
+        report.push(format!("{}: {result} in {} s", step.name(), begin.elapsed().as_secs()));
+        report.extend(failed.iter().map(|line| format!("  repeat with: {line}")));
+        failures += usize::from(!failed.is_empty());
+    }
+    print!("\n{}\n{skips}", report.join("\n"));
+    println!(
+        "seed {seed}: {} steps passed, {failures} failed, {} checks skipped",
+        steps.len() - failures,
+        skips.count()
+    );
+    Ok(if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[test]
+    fn xtask_accepts_the_commands_of_each_step() {
+        for line in Step::value_variants().iter().flat_map(|step| step.commands(7, 0, 10)) {
+            if let Some((_, words)) = line.split_once("cargo ") {
+                assert!(crate::Cli::try_parse_from(words.split(' ')).is_ok(), "{line}");
+            }
+        }
+    }
+
+    #[test]
+    fn each_search_uses_the_seed_and_each_round_has_other_seeds() {
+        for step in Step::value_variants().iter().filter(|step| **step >= Step::Consensus) {
+            assert!(step.commands(4711, 0, 10).iter().all(|line| line.contains("4711")), "{step:?}");
+        }
+        assert_eq!(Step::Consensus.commands(1000, 2, 10)[0], "cargo xtask sim --seeds 1600..1900");
+    }
+}

@@ -1,0 +1,175 @@
+//! Runs each test in its own process.
+//!
+//! A child process has copies of its parent's sockets and file locks until it has started its program. Tests that
+//! share a process can therefore keep each other's ports and folders busy.
+//!
+//! A test whose name starts with `timed_` asserts a real time or a number of elections. Nothing runs beside it.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+
+use crate::{command, parallel, skips};
+
+/// The interval of the notices about a test that still runs.
+const SLOW: Duration = Duration::from_mins(2);
+
+/// One test of a test program.
+#[derive(Debug)]
+pub(super) struct Test {
+    /// The folder of the crate.
+    dir: PathBuf,
+    program: PathBuf,
+    pub(super) name: String,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Passed,
+    Failed,
+    /// The test, or a part of it, has not run for these reasons.
+    Skipped(Vec<String>),
+}
+
+pub(super) struct Runner<'a> {
+    pub(super) variables: &'a [(&'static str, PathBuf)],
+    /// The folder for the output of running tests.
+    pub(super) scratch: &'a Path,
+    /// Whether to print the output of tests that pass.
+    pub(super) shows_output: bool,
+}
+
+/// Lists the selected tests of the programs that `test-programs.sh` has recorded.
+pub(super) fn list(recorded: &str) -> Result<Vec<Test>> {
+    let mut tests = Vec::new();
+    for line in recorded.split_terminator("\0\n") {
+        let mut words = line.split('\0');
+        let dir = words.next().context("the list of test programs lacks a folder")?;
+        let program = words.next().context("the list of test programs lacks a program")?;
+        let arguments = words.filter(|word| *word != "--list");
+        let listed = command::captured(Command::new(program).current_dir(dir).arg("--list").args(arguments))?;
+        for name in listed.lines().filter_map(|line| line.strip_suffix(": test")) {
+            tests.push(Test { dir: dir.into(), program: program.into(), name: name.to_owned() });
+        }
+    }
+    Ok(tests)
+}
+
+impl Test {
+    pub(super) fn is_timed(&self) -> bool {
+        self.name.split("::").any(|part| part.starts_with("timed_"))
+    }
+
+    /// Whether this is an integration test of kv-service.
+    pub(super) fn starts_nodes(&self) -> bool {
+        let program = self.program.file_name().unwrap_or_default().to_string_lossy();
+        self.dir.ends_with("kv-service") && program.starts_with("it-")
+    }
+
+    /// The crate and the name.
+    pub(super) fn title(&self) -> String {
+        format!("{} {}", self.dir.file_name().unwrap_or_default().display(), self.name)
+    }
+}
+
+impl Runner<'_> {
+    /// Runs `workers` tests at once, and prints a line for each. The outcomes have the order of the tests.
+    pub(super) fn run(&self, tests: &[Test], workers: usize) -> Result<Vec<Outcome>> {
+        parallel::map(tests, workers, |worker, test| self.run_one(worker, test)).into_iter().collect()
+    }
+
+    fn run_one(&self, worker: usize, test: &Test) -> Result<Outcome> {
+        let title = test.title();
+        // A pipe would stay open as long as any process that the test has left behind.
+        let path = self.scratch.join(format!("{worker}.log"));
+        let log = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
+        let mut process = Command::new(&test.program);
+        process.args(["--exact", &test.name, "--nocapture", "--quiet"]).current_dir(&test.dir);
+        process
+            .envs(self.variables.iter().cloned())
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        let begin = Instant::now();
+        let status = with_notices(&title, || process.status());
+        let status = status.with_context(|| format!("cannot start {}", test.program.display()))?;
+        let output = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
+        fs::remove_file(&path)?;
+
+        let outcome = Outcome::of(status.success(), &output);
+        let result = match outcome {
+            Outcome::Passed => "ok".to_owned(),
+            Outcome::Failed => format!("FAILED ({status})"),
+            Outcome::Skipped(_) => "skipped".to_owned(),
+        };
+        let shown = if self.shows_output || outcome == Outcome::Failed { &output } else { "" };
+        print!("test {title} ... {result} in {:.1} s\n{shown}", begin.elapsed().as_secs_f64());
+        Ok(outcome)
+    }
+}
+
+/// Calls `job`, and names the test whenever it has run for another [`SLOW`].
+fn with_notices<T>(title: &str, job: impl FnOnce() -> T) -> T {
+    thread::scope(|scope| {
+        let (_running, ended) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while ended.recv_timeout(SLOW) == Err(RecvTimeoutError::Timeout) {
+                println!("test {title} still runs");
+            }
+        });
+        job()
+    })
+}
+
+impl Outcome {
+    fn of(has_succeeded: bool, output: &str) -> Self {
+        // A process can also exit with 0 before its test has ended.
+        let has_passed = has_succeeded && output.contains("test result: ok. 1 passed");
+        let first_panic = output.lines().skip_while(|line| !line.contains(" panicked at ")).nth(1);
+        if !has_passed && first_panic.and_then(skips::reason).is_none() {
+            return Self::Failed;
+        }
+        let reasons: Vec<_> = output.lines().filter_map(skips::reason).map(str::to_owned).collect();
+        if reasons.is_empty() { Self::Passed } else { Self::Skipped(reasons) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PASSED: &str = "test result: ok. 1 passed; 0 failed\n";
+    const PANIC: &str = "thread 'a' (7) panicked at a.rs:1:1:\n";
+    const SKIP: &str = "SKIPPED: needs root\n";
+
+    #[test]
+    fn a_skip_is_no_pass_and_hides_no_failure() {
+        let skipped = Outcome::Skipped(vec!["needs root".to_owned()]);
+        assert_eq!(Outcome::of(true, PASSED), Outcome::Passed);
+        assert_eq!(Outcome::of(true, &[SKIP, PASSED].concat()), skipped);
+        assert_eq!(Outcome::of(false, &[PANIC, SKIP].concat()), skipped);
+        assert_eq!(Outcome::of(false, &[SKIP, PANIC, "wrong\n"].concat()), Outcome::Failed);
+        assert_eq!(Outcome::of(false, &[PANIC, "wrong\n", PANIC, SKIP].concat()), Outcome::Failed);
+    }
+
+    #[test]
+    fn a_test_passes_only_if_it_runs_to_its_end() {
+        assert_eq!(Outcome::of(true, "running 1 test\n"), Outcome::Failed);
+        assert_eq!(Outcome::of(true, "test result: ok. 0 passed; 0 failed; 1 ignored\n"), Outcome::Failed);
+        assert_eq!(Outcome::of(false, PASSED), Outcome::Failed);
+    }
+
+    #[test]
+    fn the_selected_tests_of_a_program_are_listed_and_run() {
+        let program = std::env::current_exe().unwrap();
+        let tests = list(&format!("/\0{}\0a_skip_is_no_pass\0\n", program.display())).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let runner = Runner { variables: &[], scratch: scratch.path(), shows_output: false };
+        assert_eq!(runner.run(&tests, 2).unwrap(), [Outcome::Passed]);
+    }
+}
