@@ -4,7 +4,7 @@
 //! Each build here therefore selects the whole workspace, and names its targets.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -38,24 +38,34 @@ pub(crate) fn programs(profile: &str) -> Result<PathBuf> {
 pub(crate) fn quick_programs() -> Result<PathBuf> {
     let mut build = workspace::cargo(["build", "--profile", "quick", "--no-default-features"]);
     command::run(build.args(["--features", "kv-service/server,kv-client/cli"]).args(PROGRAMS))?;
-    link_quick_programs(&workspace::target()?)
+    let target = workspace::target()?;
+    install_quick_programs(&target, build.get_program().as_ref())
+        .with_context(|| format!("cannot fill {}", target.join(QUICK_FOLDER).display()))
 }
 
-fn link_quick_programs(target: &Path) -> Result<PathBuf> {
+fn install_quick_programs(target: &Path, cargo: &Path) -> Result<PathBuf> {
     let folder = target.join(QUICK_FOLDER);
-    fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    for (name, original) in [
-        ("source", workspace::root().to_owned()),
-        ("kvd", workspace::root().join("xtask/quick-kvd.sh")),
-        ("kvctl", target.join("quick/kvctl")),
-        ("xtask", target.join("quick/xtask")),
-    ] {
-        let link = folder.join(name);
-        if !fs::read_link(&link).is_ok_and(|found| found == original) {
-            _ = fs::remove_file(&link);
-            symlink(original, &link).with_context(|| format!("cannot create {}", link.display()))?;
-        }
+    fs::create_dir_all(folder.join("small"))?;
+    let mut script = "#!/usr/bin/env bash\n".to_owned();
+    for (name, path) in
+        [("source", workspace::root()), ("target", target), ("folder", &folder), ("cargo", cargo)]
+    {
+        script += &format!("{name}={}\n", command::quoted(&path.to_string_lossy()));
     }
+    // Other clusters use the folder meanwhile, so a rename replaces each file.
+    let new = folder.join(format!("new-{}", std::process::id()));
+    fs::write(&new, script + include_str!("../quick-kvd.sh"))?;
+    fs::set_permissions(&new, fs::Permissions::from_mode(0o755))?;
+    fs::rename(&new, folder.join("kvd"))?;
+    for name in ["kvctl", "xtask"] {
+        symlink(target.join("quick").join(name), &new)?;
+        fs::rename(&new, folder.join(name))?;
+    }
+    // The script compares the times of the two builds.
+    let built = target.join("quick/kvd");
+    fs::copy(&built, &new)?;
+    fs::File::open(&new)?.set_modified(fs::metadata(&built)?.modified()?)?;
+    fs::rename(&new, folder.join("small/kvd"))?;
     Ok(folder)
 }
 
@@ -99,29 +109,31 @@ pub(crate) fn tested_example(name: &str) -> Result<Command> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     #[test]
-    fn the_quick_kvd_is_built_again_only_if_it_may_need_a_bucket() {
-        let target = tempfile::tempdir().unwrap();
-        let fakes = target.path().join("quick");
-        fs::create_dir(&fakes).unwrap();
-        for (name, line) in [("cargo", "echo built"), ("kvd", "echo \"$@\"")] {
-            fs::write(fakes.join(name), format!("#!/bin/sh\n{line}\n")).unwrap();
-            fs::set_permissions(fakes.join(name), fs::Permissions::from_mode(0o755)).unwrap();
-        }
-        for (argument, variable, expected) in [
-            ("run", ("OTHER", "s3://a"), "run\n"),
-            ("run", ("KV_BACKUP_TO", "s3://a"), "built\nrun\n"),
-            ("run", ("KV_CONFIG", "file"), "built\nrun\n"),
-            ("s3://a", ("OTHER", ""), "built\ns3://a\n"),
-            ("--config=a", ("OTHER", ""), "built\n--config=a\n"),
+    fn the_quick_kvd_keeps_the_name_of_its_link_and_is_built_once_more_if_it_may_need_a_bucket() {
+        for (argument, variable, is_built) in [
+            ("app-config", ("OTHER", "s3://a"), false),
+            ("run", ("KV_BACKUP_TO", "s3://a"), true),
+            ("run", ("KV_CONFIG", "file"), true),
+            ("s3://a", ("OTHER", ""), true),
+            ("--config=a", ("OTHER", ""), true),
         ] {
-            let mut kvd = Command::new(link_quick_programs(target.path()).unwrap().join("kvd"));
-            kvd.env_clear().env("PATH", format!("{}:/usr/bin:/bin", fakes.display())).envs([variable]);
-            assert_eq!(String::from_utf8(kvd.arg(argument).output().unwrap().stdout).unwrap(), expected);
+            let target = tempfile::Builder::new().prefix("a b").tempdir().unwrap();
+            fs::create_dir(target.path().join("quick")).unwrap();
+            // The shell stands for kvd, and prints its name. echo stands for cargo.
+            symlink("/bin/bash", target.path().join("quick/kvd")).unwrap();
+            let folder = install_quick_programs(target.path(), Path::new("echo")).unwrap();
+            let link = target.path().join("etcd");
+            symlink(folder.join("kvd"), &link).unwrap();
+            for builds in [is_built, false] {
+                let mut kvd = Command::new(&link);
+                kvd.env_clear().envs([variable]).args(["-c", &format!("echo \"$0\" # {argument}")]);
+                let said = command::captured(&mut kvd).unwrap();
+                assert_eq!(said.contains("build --profile quick"), builds, "{said}");
+                assert!(said.ends_with("/etcd\n"), "{said}");
+            }
         }
     }
 
