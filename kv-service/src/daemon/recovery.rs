@@ -66,7 +66,7 @@ pub enum RecoverError {
         reason: StoreError,
     },
     /// The revision cannot advance this far. Nothing was changed.
-    #[error("the revision would advance by {0} (expected at most {most}); choose a smaller bump", most = i64::MAX)]
+    #[error("the revision would advance by {0} (expected at most 2^62); choose a smaller bump")]
     Bump(u64),
 }
 

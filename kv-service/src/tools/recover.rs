@@ -99,7 +99,7 @@ impl Survivor {
     /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then
     /// run the command again. [`RecoverError::Bump`] if the revision would overflow.
     pub fn go_on(self) -> Result<Report, RecoverError> {
-        if let Some(bump) = self.bump.filter(|bump| i64::try_from(*bump).is_err()) {
+        if let Some(bump) = self.bump.filter(|bump| *bump > 1 << 62) {
             return Err(RecoverError::Bump(bump));
         }
         self.examined.apply(&self.folder, self.bump)
