@@ -127,6 +127,9 @@ pub(crate) fn choose(wished: &[&'static Fault]) -> Result<Vec<&'static Fault>> {
     for group in GROUPS.iter().filter(|_| wished.is_empty()) {
         match group.missing().as_str() {
             "" => chosen.extend(group.faults),
+            missing if may_isolate() => {
+                eprintln!("SKIPPED: missing program: {missing} [faults of {}]", group.title)
+            }
             missing => eprintln!("SKIPPED: this machine lacks {missing} [faults of {}]", group.title),
         }
     }

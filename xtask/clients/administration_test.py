@@ -387,9 +387,8 @@ def main() -> None:
     seed = parser.parse_args().seed
     version = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
     if "Version: 3.5." not in version:
-        print(
-            f"SKIPPED: the accepted differences are those to etcd 3.5, but this is {version.splitlines()[0]}"
-        )
+        # The accepted differences are those to etcd 3.5.
+        print(f"SKIPPED: missing program: etcd 3.5 (found {version.splitlines()[0]})")
         sys.exit(EXIT_SKIPPED)
     print(f"seed {seed}", flush=True)
     for _ in range(ATTEMPTS):

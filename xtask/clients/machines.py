@@ -91,7 +91,7 @@ def network() -> Iterator[Path]:
         os.environ["PATH"] += ":/usr/sbin:/sbin"
         probe = [*ISOLATED, "sh", "-c", f"{SWITCH} && ip link add type veth"]
         if subprocess.run(probe, check=False).returncode != 0:
-            print("this test needs user namespaces, and the program ip")
+            print("this test needs user namespaces" if shutil.which("ip") else "missing program: ip")
             sys.exit(SKIPPED)
         with tempfile.TemporaryDirectory() as name:
             status = subprocess.run([*ISOLATED, sys.executable, sys.argv[0], name], check=False).returncode

@@ -157,7 +157,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_certificates_are_used_without_a_restart() {
+async fn timed_new_certificates_are_used_without_a_restart() {
     let scratch = tempfile::tempdir().unwrap();
     let old = Certificates::new(scratch.path().join("old"));
     let new = Certificates::new(scratch.path().join("new"));

@@ -188,7 +188,7 @@ async fn without_a_majority_a_command_ends_at_its_time_limit() {
 }
 
 #[tokio::test]
-async fn a_leader_without_followers_keeps_its_time_limit_and_does_not_lead_after_its_stop() {
+async fn timed_a_leader_without_followers_keeps_its_time_limit_and_does_not_lead_after_its_stop() {
     let site = Site::new(3);
     let slow = |options: &mut Options, extra: &mut ExtraOptions| {
         (options.raft.election_timeout, extra.timeout) = (Duration::from_secs(3), Duration::from_millis(100));

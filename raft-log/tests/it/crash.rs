@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::LazyLock;
 
 use raft_core::fs::Fs;
 use raft_core::testing::SimFs;
@@ -151,7 +150,7 @@ type Reached = BTreeMap<SyncSite, Vec<&'static [Step]>>;
 
 /// The result of `crash_everywhere` for all scripts, with every sync enabled. On success, lists the call
 /// sites of all syncs, each with the scripts that reach it.
-static UNCHANGED_CODE: LazyLock<Result<Reached, Violation>> = LazyLock::new(|| {
+fn crash_with_every_sync() -> Result<Reached, Violation> {
     let mut sites = Reached::new();
     for (name, script) in SCRIPTS {
         for site in crash_everywhere(script, None).map_err(|found| format!("{name}: {found}"))? {
@@ -159,7 +158,7 @@ static UNCHANGED_CODE: LazyLock<Result<Reached, Violation>> = LazyLock::new(|| {
         }
     }
     Ok(sites)
-});
+}
 
 /// Checks recovery after a crash, and all properties that a recovered log must have.
 fn check(world: &World, left: Aftermath) -> Checked {
@@ -235,13 +234,9 @@ fn check_damage_to_the_last_entry(world: &World, left: &SimFs) -> Checked {
 }
 
 #[test]
-fn a_crash_loses_nothing_durable_and_leaves_a_prefix_of_the_writes() {
-    UNCHANGED_CODE.as_ref().unwrap_or_else(|found| panic!("{found}"));
-}
-
-#[test]
-fn every_sync_is_necessary() {
-    let sites = UNCHANGED_CODE.iter().flatten().filter(|(site, _)| site.file().contains("raft-log/src"));
+fn a_crash_loses_nothing_durable_and_leaves_a_prefix_of_the_writes_only_with_every_sync() {
+    let reached = crash_with_every_sync().unwrap_or_else(|found| panic!("{found}"));
+    let sites = reached.iter().filter(|(site, _)| site.file().contains("raft-log/src"));
     let mut needed = 0;
     for (site, scripts) in sites {
         let found = scripts.iter().find_map(|script| crash_everywhere(script, Some(site)).err());

@@ -125,10 +125,16 @@ impl Step {
 
     /// Prints the output of the command, and keeps its skips for the last lines. Returns whether it has succeeded.
     fn follow(self, shell: Command, skips: &mut Skips) -> Result<bool> {
-        command::lines(shell, |line| match skips::reason(line) {
-            Some(reason) => skips.add(&self.name(), reason),
-            None => println!("{line}"),
-        })
+        let mut lacks_tests = false;
+        let has_succeeded = command::lines(shell, |line| {
+            // A filter selects nothing after its test is renamed.
+            lacks_tests |= line.starts_with("0 passed");
+            match skips::reason(line) {
+                Some(reason) => skips.add(&self.name(), reason),
+                None => println!("{line}"),
+            }
+        })?;
+        Ok(has_succeeded && !lacks_tests)
     }
 }
 

@@ -9,6 +9,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::skips::Skips;
 use crate::{command, parallel, workspace};
 
 /// The packages below `pkg/storage`, each with the end of the names of its files whose tests run. The other tests of
@@ -29,6 +30,7 @@ pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
     let sources = Sources::install(&dir)?;
     println!("golang-k8s-apiserver-dev {}", read(&sources.0.join("version"))?.trim());
     let mut failed = Vec::new();
+    let mut skips = Skips::default();
     for (package, files) in SUITES {
         let (program, folder) =
             (dir.join(format!("{package}.test")), sources.package("storage").join(package));
@@ -43,9 +45,16 @@ pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
         let count = |wanted| outcomes.iter().filter(|outcome| **outcome == wanted).count();
         let (passed, skipped) = (count(Outcome::Passed), count(Outcome::Skipped));
         println!("{package}: {passed} of {} tests passed, and {skipped} skipped themselves", names.len());
+        for (name, _) in names.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Outcome::Skipped) {
+            skips.add(
+                &format!("{package}-{name}"),
+                "the test of Kubernetes skips itself, and its log says why",
+            );
+        }
         let failures = names.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Outcome::Failed);
         failed.extend(failures.map(|(name, _)| format!("{package}-{name}")));
     }
+    print!("{skips}");
     ensure!(
         failed.is_empty(),
         "these tests failed (logs in {}): {}",

@@ -112,7 +112,7 @@ fn a_cut_snapshot_and_a_folder_of_etcd_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_keeps_short_leases_and_repeats_deletions_beyond_the_size_of_a_request() {
+async fn timed_an_import_keeps_short_leases_and_repeats_deletions_beyond_the_size_of_a_request() {
     let old = Cluster::start(1);
     let source = old.client();
     let short = source.lease(Duration::from_secs(3)).await.unwrap();

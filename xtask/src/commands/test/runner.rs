@@ -52,8 +52,9 @@ pub(super) fn list(recorded: &str) -> Result<Vec<Test>> {
         let dir = words.next().context("the list of test programs lacks a folder")?;
         let program = words.next().context("the list of test programs lacks a program")?;
         let arguments = words.filter(|word| *word != "--list");
-        let listed = command::captured(Command::new(program).current_dir(dir).arg("--list").args(arguments))?;
-        for name in listed.lines().filter_map(|line| line.strip_suffix(": test")) {
+        let mut listing = Command::new(program);
+        listing.current_dir(dir).arg("--list").args(arguments).stderr(Stdio::inherit());
+        for name in command::captured(&mut listing)?.lines().filter_map(|line| line.strip_suffix(": test")) {
             tests.push(Test { dir: dir.into(), program: program.into(), name: name.to_owned() });
         }
     }
@@ -89,7 +90,9 @@ impl Runner<'_> {
         let path = self.scratch.join(format!("{worker}.log"));
         let log = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
         let mut process = Command::new(&test.program);
-        process.args(["--exact", &test.name, "--nocapture", "--quiet"]).current_dir(&test.dir);
+        process
+            .args(["--exact", &test.name, "--include-ignored", "--nocapture", "--quiet"])
+            .current_dir(&test.dir);
         process
             .envs(self.variables.iter().cloned())
             .stdin(Stdio::null())
@@ -130,8 +133,11 @@ impl Outcome {
     fn of(has_succeeded: bool, output: &str) -> Self {
         // A process can also exit with 0 before its test has ended.
         let has_passed = has_succeeded && output.contains("test result: ok. 1 passed");
-        let first_panic = output.lines().skip_while(|line| !line.contains(" panicked at ")).nth(1);
-        if !has_passed && first_panic.and_then(skips::reason).is_none() {
+        let panics: Vec<_> = output.split(" panicked at ").skip(1).collect();
+        let is_skip = |panic: &&str| panic.lines().nth(1).and_then(skips::reason).is_some();
+        let has_ended_at_skip =
+            !panics.is_empty() && panics.iter().all(is_skip) && output.contains("test result: ");
+        if !has_passed && !has_ended_at_skip {
             return Self::Failed;
         }
         let reasons: Vec<_> = output.lines().filter_map(skips::reason).map(str::to_owned).collect();
@@ -152,9 +158,11 @@ mod tests {
         let skipped = Outcome::Skipped(vec!["needs root".to_owned()]);
         assert_eq!(Outcome::of(true, PASSED), Outcome::Passed);
         assert_eq!(Outcome::of(true, &[SKIP, PASSED].concat()), skipped);
-        assert_eq!(Outcome::of(false, &[PANIC, SKIP].concat()), skipped);
-        assert_eq!(Outcome::of(false, &[SKIP, PANIC, "wrong\n"].concat()), Outcome::Failed);
-        assert_eq!(Outcome::of(false, &[PANIC, "wrong\n", PANIC, SKIP].concat()), Outcome::Failed);
+        let failed = |lines: &[&str]| Outcome::of(false, &(lines.concat() + "test result: FAILED"));
+        assert_eq!(failed(&[PANIC, SKIP]), skipped);
+        assert_eq!(failed(&[SKIP, PANIC, "wrong\n"]), Outcome::Failed);
+        assert_eq!(failed(&[PANIC, SKIP, PANIC, "wrong\n"]), Outcome::Failed);
+        assert_eq!(Outcome::of(false, &[PANIC, SKIP].concat()), Outcome::Failed);
     }
 
     #[test]
