@@ -1,12 +1,12 @@
 //! The kinds of faults, with the external programs and privileges that each kind needs.
 
-use std::env;
 use std::fmt::Write as _;
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
 
 use crate::nemesis::{Fault, Nemesis, Target};
+use crate::testkit::programs;
 
 /// A group of faults that are injected with the same external programs.
 struct Group {
@@ -85,7 +85,7 @@ impl Group {
     /// Lists the programs and privileges that these faults need but this machine lacks. Empty if nothing is
     /// missing.
     fn missing(&self) -> String {
-        let absent = self.tools.iter().filter(|(program, _)| !is_installed(program));
+        let absent = self.tools.iter().filter(|(program, _)| programs::find(program).is_none());
         let root =
             (!self.tools.is_empty() && !may_isolate()).then_some("root, with the right to create namespaces");
         root.into_iter().chain(absent.map(|(_, package)| *package)).collect::<Vec<_>>().join(", ")
@@ -145,11 +145,6 @@ pub(crate) fn help() -> String {
         faults.iter().for_each(|Fault { name, help, .. }| _ = writeln!(text, "  {name:15} {help}"));
     }
     text
-}
-
-fn is_installed(program: &str) -> bool {
-    let path = env::var_os("PATH").unwrap_or_default();
-    env::split_paths(&path).any(|folder| folder.join(program).is_file())
 }
 
 fn may_isolate() -> bool {

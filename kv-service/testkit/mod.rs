@@ -12,6 +12,7 @@ pub(crate) mod frames;
 pub(crate) mod http2;
 pub(crate) mod node;
 pub(crate) mod noise;
+pub(crate) mod programs;
 pub(crate) mod requests;
 mod socket;
 pub(crate) mod waiting;

@@ -22,7 +22,7 @@ pub(crate) struct Browser {
 impl Browser {
     /// Opens the page of a node. Returns `None` if no browser is installed.
     pub(crate) async fn open(cluster: &Cluster, at: usize) -> Option<Self> {
-        let Some(program) = BROWSERS.into_iter().find_map(crate::programs::find) else {
+        let Some(program) = BROWSERS.into_iter().find_map(crate::testkit::programs::find) else {
             eprintln!("SKIPPED: missing program: chromium");
             return None;
         };

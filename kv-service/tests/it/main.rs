@@ -37,7 +37,6 @@ mod metrics;
 mod operator;
 mod page;
 mod pki;
-mod programs;
 mod raw;
 mod reads;
 mod real_input;

@@ -137,7 +137,7 @@ pub(crate) fn connector(options: TlsOptions) -> TlsConnector<TcpConnector> {
 
 /// Runs the program `openssl` in a folder, for the kinds of certificates that rcgen does not create.
 pub(crate) fn openssl(dir: &Path, line: &str) {
-    let output = Command::new(crate::programs::require("openssl"))
+    let output = Command::new(crate::testkit::programs::require("openssl"))
         .args(line.split_whitespace())
         .current_dir(dir)
         .output();

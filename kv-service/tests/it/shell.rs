@@ -26,7 +26,7 @@ impl Terminal {
         // Without `exec`, `sh` would keep running as the parent of `kvctl`. It would also receive Ctrl-C, and
         // exit with code 130.
         let command = format!("exec {} -e {} shell", kvctl.get_program().display(), cluster.nodes[0].client);
-        let mut script = Command::new(crate::programs::require("script"));
+        let mut script = Command::new(crate::testkit::programs::require("script"));
         script.args(["--quiet", "--return", "--command", &command, "/dev/null"]);
         script.env("SHELL", "/bin/sh").env("TERM", "xterm");
         script.env("XDG_STATE_HOME", state).env_remove("KV_ENDPOINTS");

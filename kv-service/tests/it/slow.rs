@@ -22,7 +22,7 @@ pub(crate) async fn disk(node: &Node, delay: Duration) -> Option<Child> {
     };
     let thread = threads.flatten().find(is_log).expect("the log has a thread").file_name();
     let inject = format!("--inject=fdatasync:delay_enter={}", delay.as_micros());
-    let Some(strace) = crate::programs::find("strace") else {
+    let Some(strace) = crate::testkit::programs::find("strace") else {
         eprintln!("SKIPPED: missing program: strace");
         return None;
     };

@@ -41,7 +41,7 @@ fn path(own: Vec<PathBuf>) -> OsString {
 
 #[tokio::test]
 async fn the_commands_of_the_tutorial_work() {
-    crate::programs::require("curl");
+    crate::testkit::programs::require("curl");
     let folder = tempfile::tempdir().unwrap();
     let path = path(install(&folder.path().join("package")));
     // The tutorial uses fixed ports, so the test moves them to a loopback address that no other test uses.

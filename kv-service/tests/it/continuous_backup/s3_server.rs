@@ -35,8 +35,9 @@ impl S3Server {
     /// Returns `None` if the program is missing. The server has the bucket `bucket`.
     pub(super) async fn start() -> Option<Self> {
         let installed = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("clients/seaweedfs/bin/weed");
-        let program =
-            Some(installed).filter(|path| path.is_file()).or_else(|| crate::programs::find("weed"))?;
+        let program = Some(installed)
+            .filter(|path| path.is_file())
+            .or_else(|| crate::testkit::programs::find("weed"))?;
         let (folder, addresses) =
             (tempfile::tempdir().expect("a folder"), free_addresses(2 * SERVICES.len()));
         let (host, _) = split(&addresses[0]);
