@@ -2,7 +2,6 @@
 //!
 //! Each step is another command, which a developer can repeat as printed. A failed step does not stop the others.
 
-use std::hash::{BuildHasher, RandomState};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
@@ -140,7 +139,7 @@ impl Step {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let steps = if args.only.is_empty() { Step::value_variants() } else { &args.only };
-    let seed = args.seed.map_or_else(|| RandomState::new().hash_one(()) >> 33, u64::from);
+    let seed = u64::from(args.seed.unwrap_or_else(fuzz::fresh_seed));
     let searches = steps.iter().filter(|step| **step >= Step::Consensus).count().max(1);
     let time = Duration::from_mins(args.minutes.into()) / u32::try_from(searches)?;
     println!("seed {seed}");

@@ -41,8 +41,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         println!("{}", TARGETS.join("\n"));
         return Ok(ExitCode::SUCCESS);
     }
-    // libFuzzer replaces the seed 0 by a random one.
-    let seed = args.seed.map_or_else(|| (RandomState::new().hash_one(0) as u32).max(1), NonZeroU32::get);
+    let seed = args.seed.map_or_else(fresh_seed, NonZeroU32::get);
     println!("seed {seed}");
     let folder = workspace::target()?.join("fuzz");
     let (programs, mut code) = (build(&folder)?, ExitCode::SUCCESS);
@@ -53,6 +52,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         }
     }
     Ok(code)
+}
+
+/// Never returns 0, which libFuzzer replaces by a random seed.
+pub(crate) fn fresh_seed() -> u32 {
+    (RandomState::new().hash_one(0) as u32).max(1)
 }
 
 /// Returns the folder of the programs.
