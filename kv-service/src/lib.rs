@@ -19,7 +19,7 @@
 #![doc = include_str!("../README.md")]
 
 #[cfg(feature = "server")]
-mod archive;
+pub mod backup;
 #[cfg(feature = "server")]
 pub mod config;
 #[cfg(feature = "server")]
@@ -49,7 +49,7 @@ mod tools;
 #[cfg(feature = "server")]
 pub use tasks::{clock, retention};
 #[cfg(feature = "server")]
-pub use tools::{backup, inspect, recover};
+pub use tools::{inspect, recover};
 
 #[cfg(feature = "server")]
 pub mod embedded {

@@ -32,6 +32,9 @@ use raft_net::frame::{FrameLimits, HEADER_BYTES};
 
 // --- The memory budget ---
 
+/// The default of `--request-memory`.
+pub(crate) const DEFAULT_REQUEST_MEMORY_BYTES: u64 = 256 << 20;
+
 /// The part of the budget that long requests cannot use. The budget is `--request-memory` plus this.
 pub(crate) const BUDGET_RESERVE_BYTES: usize = 64 << 20;
 

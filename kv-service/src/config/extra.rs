@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::{Address, ByteSize, ListenSettings, Url};
-use crate::archive::{self, Location};
+use crate::backup::continuous::{self, Location};
 use crate::membership::Profile;
 use crate::replica::remedies::Mode;
 use crate::service::RequestLimits;
@@ -118,8 +118,8 @@ impl ExtraSettings {
         }
     }
 
-    pub(crate) fn archive(&self, data_folder: &Path) -> Option<archive::Settings> {
-        Some(archive::Settings {
+    pub(crate) fn archive(&self, data_folder: &Path) -> Option<continuous::Settings> {
+        Some(continuous::Settings {
             target: self.backup_to.clone()?,
             retention: self.backup_retention.unwrap_or(DEFAULT_BACKUP_RETENTION),
             data_folder: data_folder.to_owned(),

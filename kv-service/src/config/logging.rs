@@ -97,8 +97,8 @@ const fn etcd_level(level: Level) -> &'static str {
 }
 
 /// The targets of released programs, after `kv_service::`, with the modules that write their messages.
-const MOVED_TARGETS: [(&str, &str); 18] = [
-    ("backup", "tools::backup"),
+const MOVED_TARGETS: [(&str, &str); 20] = [
+    ("archive", "backup::continuous"),
     ("bootstrap", "replica::bootstrap"),
     ("clock", "tasks::clock"),
     ("data_folder", "replica::data_folder"),
@@ -115,6 +115,8 @@ const MOVED_TARGETS: [(&str, &str); 18] = [
     ("service::comparison", "service::divergence"),
     ("service::watches", "tasks::notifier"),
     ("standing", "service::removal"),
+    ("tasks::sending", "backup::sending"),
+    ("tools::backup", "backup"),
     ("upgrade", "service::upgrade"),
 ];
 

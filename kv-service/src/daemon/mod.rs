@@ -38,7 +38,7 @@ pub use crate::replica::data_folder::FolderError;
 pub use certificates::CertificateFindings;
 pub use error::RunError;
 
-use crate::archive::Archiver;
+use crate::backup::continuous::Archiver;
 use crate::config::{Config, ExtraSettings, port_zero};
 use crate::limits::{FAILED_STEP_BACKOFF, QUIET_START_TIME};
 use crate::replica::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};

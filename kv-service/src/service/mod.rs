@@ -86,7 +86,7 @@ pub(crate) use status::member_status;
 use top::{LastScan, Load, SlowLog, Stage};
 pub(crate) use top::{Meter, Trace, Watching};
 
-use crate::archive;
+use crate::backup::continuous;
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::membership::Profile;
 use crate::membership::url::Advertised;
@@ -159,7 +159,7 @@ pub(crate) struct Parts {
     /// The certificates of the node.
     pub(crate) tls: Vec<Arc<Tls>>,
     /// The state of the continuous backup, if the node has a target.
-    pub(crate) backup: Option<archive::Health>,
+    pub(crate) backup: Option<continuous::Health>,
 }
 
 /// The state that the service shares with the other tasks of the node.

@@ -29,12 +29,12 @@ mod access;
 mod activity;
 mod alarms;
 mod backlog;
-pub(crate) mod backup;
 pub(crate) mod bcrypt;
 mod builder;
 mod copies;
 mod cost;
 mod entry;
+pub(crate) mod export;
 mod extra;
 pub(crate) mod format_0;
 #[cfg(any(test, fuzzing))]
@@ -42,6 +42,7 @@ pub(crate) mod fuzz;
 mod hash;
 pub(crate) mod journal;
 mod keys;
+mod new_cluster;
 mod query;
 mod record;
 mod sessions;
@@ -57,7 +58,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, Outcome, Transaction};
@@ -98,6 +98,9 @@ pub const CHECKPOINTS_KEPT: usize = 64;
 
 /// A new cluster advances the revision and the log index of its data by at least this number.
 pub(crate) const LEAST_SKIPPED: u64 = 1_000_000_000;
+
+/// The highest revision or log index that a restore or a recovery accepts. Clients store these numbers as `i64`.
+pub(crate) const MOST_COUNTED: u64 = 1 << 62;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -369,34 +372,6 @@ impl Store {
         let (outcome, results) =
             transaction::run(&mut self.state.keys.clone(), transaction, &rules, &self.state.activity);
         Applied { outcome, results: results.into(), revision: self.state.keys.revision() }
-    }
-
-    /// Replaces the key that signs tokens. The caller uses this method on a copy of a store, so
-    /// that the copy and the original do not accept each other's tokens.
-    pub(crate) fn replace_secret(&mut self) {
-        if self.state.access.revision() > 0 {
-            let mut access = Access::clone(&self.state.access);
-            access.replace_secret(rand::random());
-            self.state.set_access(access);
-        }
-    }
-
-    /// Prepares the store for a new cluster with this cluster version. The lost cluster may have used revisions
-    /// and log indexes after those in the store, so both advance. Otherwise a watch would miss changes, and
-    /// fencing tokens, lease ids and session ids would repeat. The whole history is removed, and the users must
-    /// log in again. `bump` is the operator's own distance for the revision.
-    pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
-        // With a fixed distance, two clusters from the same data would use the same numbers. So the new
-        // revision is also at least the Unix time in microseconds. No cluster creates revisions that fast, so
-        // a later cluster starts after all revisions of an earlier one.
-        let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
-        let count = bump.unwrap_or_else(|| LEAST_SKIPPED.max(now.saturating_sub(self.state.keys.revision())));
-        self.replace_secret();
-        self.state.alarms = alarms::Alarms::default();
-        self.state.cluster_version = cluster_version;
-        self.state.applied = LogIndex(self.state.applied.0 + count.max(LEAST_SKIPPED));
-        self.state.skip_to(self.state.keys.revision() + count);
-        self.checkpoints = Arc::default();
     }
 
     fn apply_entry(&mut self, id: EntryId, content: &Content<'_>) -> Result<Applied, StoreError> {

@@ -7,5 +7,4 @@ pub(crate) mod lease_expiry;
 pub(crate) mod memory;
 pub(crate) mod notifier;
 pub mod retention;
-pub(crate) mod sending;
 pub(crate) mod workers;

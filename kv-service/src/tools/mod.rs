@@ -1,5 +1,4 @@
 //! The subcommands of `kvd` that work on files instead of running a node.
 
-pub mod backup;
 pub mod inspect;
 pub mod recover;

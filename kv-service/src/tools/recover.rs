@@ -30,6 +30,7 @@ use crate::daemon::recovery::Examined;
 pub use crate::daemon::recovery::{Alive, RecoverError};
 use crate::replica::data_folder::{DataFolder, mint_cluster_id};
 use crate::replica::network::Network;
+use crate::store::MOST_COUNTED;
 
 /// A node that can continue as the only member of a new cluster, with its locked data folder.
 pub struct Survivor {
@@ -99,7 +100,7 @@ impl Survivor {
     /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then
     /// run the command again. [`RecoverError::Bump`] if the revision would overflow.
     pub fn go_on(self) -> Result<Report, RecoverError> {
-        if let Some(bump) = self.bump.filter(|bump| *bump > 1 << 62) {
+        if let Some(bump) = self.bump.filter(|bump| *bump > MOST_COUNTED) {
             return Err(RecoverError::Bump(bump));
         }
         self.examined.apply(&self.folder, self.bump)

@@ -26,11 +26,11 @@ use kv_client::protocol::{Body, Credentials, decode_head};
 use super::kv;
 use tokio::time::{Instant, sleep};
 
+use crate::backup::etcd::access::etcd_permission;
 use crate::limits::FAILED_STEP_BACKOFF;
 use crate::server::rpc::call::{Call, unexpected};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::store::backup::etcd::access::etcd_permission;
 use crate::store::{Access, Rights};
 
 pub(crate) async fn authenticate(

@@ -1,4 +1,4 @@
-//! Sends a [backup](crate::store::backup) of the store, to clients of etcd and to `kvctl snapshot save`.
+//! Sends a [backup](crate::backup::format) of the store, to clients of etcd and to `kvctl snapshot save`.
 //!
 //! Only the call `Snapshot` can send etcd's format. `GET /snapshot`, which `kvctl` uses, always sends ours.
 
@@ -14,13 +14,13 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::ETCD_VERSION;
+use crate::backup::format::{Contents, HASH_BYTES};
+use crate::backup::sending::Sending;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::{Answers, Outgoing, in_task, text};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::store::backup::{Contents, HASH_BYTES};
-use crate::tasks::sending::Sending;
 
 /// A backup that another thread writes in parts.
 struct Download {
@@ -41,7 +41,7 @@ impl Download {
         let has_etcd_format = prefers_etcd_format && store.allows_etcd_format();
         // The closure owns the permit, because its thread keeps running even if the client cancels the call.
         let measure = move || match has_etcd_format {
-            true => Ok((Contents::for_etcd(&store, None)?, permit)),
+            true => Ok((crate::backup::etcd::contents(&store, None)?, permit)),
             false => Ok((Contents::of(store.freeze())?, permit)),
         };
         let (contents, permit) = joined(spawn_blocking(measure).await).map_err(|error| failed(&error))?;

@@ -16,7 +16,7 @@ use rustix::process::{Resource, getrlimit};
 use super::process::Usage;
 use super::writer::{Writer, to_prometheus_text};
 use super::{GrpcCalls, Kind, Node, REASONS, Requests};
-use crate::archive::Report;
+use crate::backup::continuous::Report;
 use crate::service::Budget;
 use crate::store::Activity;
 

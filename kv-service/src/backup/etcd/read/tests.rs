@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use ring::digest::digest;
 
 use super::*;
-use crate::store::backup::bbolt::checksum;
+use crate::backup::etcd::bbolt::checksum;
 use crate::store::bcrypt;
 
 const PAGE_BYTES: usize = 4096;

@@ -15,9 +15,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
+use crate::backup::format::{self, Contents};
 use crate::limits::{COPY_CHECK_INTERVAL, MIN_BACKUP_PART_BYTES};
 use crate::store::Held;
-use crate::store::backup::{self, Contents};
 
 /// A spool leaves this many times the length of the backup free on the disk, for the next snapshot and the log.
 const SPARE_LENGTHS: u64 = 3;
@@ -64,7 +64,7 @@ impl<'a> Sending<'a> {
             spool: None,
             has_failed_spool: false,
         };
-        backup::write(&contents, &mut sending)?;
+        format::write(&contents, &mut sending)?;
         let Self { sender, copy, spool, .. } = sending;
         drop((contents, copy));
         spool.map_or(Ok(()), |spool| spool.drain(&sender))

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kv_client::escape::printable;
 
-use super::{Backup, BackupError};
-use crate::archive::{self, Chain, Goal, Location, Object, Reader, Stopped, Survey, Target, Time};
-use crate::config::MomentArgs;
-use crate::store::LEAST_SKIPPED;
+use super::catalog::{self, Chain, Object, Time};
+use super::replay::{Goal, Reader, Stopped, Survey};
+use super::target::{Location, Target};
+use crate::backup::moment::MomentArgs;
+use crate::backup::unused::Unused;
+use crate::backup::{Backup, BackupError};
 use crate::store::journal::{Moment, now_ms};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,29 +25,6 @@ pub struct ContinuousBackup {
     target: Box<dyn Target>,
     /// The chains of each cluster, by its folder.
     clusters: BTreeMap<String, Vec<Chain>>,
-}
-
-/// Two revisions after all that the clusters of a target have used.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Unused {
-    /// The highest revision in the target.
-    pub(super) after: u64,
-    /// A revision that a later restore cannot choose again.
-    pub(super) unique: u64,
-}
-
-impl Unused {
-    /// No cluster creates more than one revision in a microsecond. So the time in microseconds, plus the largest lead
-    /// of a revision over its time, also exceeds the lost revisions, and those of earlier restores.
-    fn of<'a>(chains: impl Iterator<Item = &'a Chain>, now_ms: u64) -> Self {
-        let (mut after, mut lead) = (0, 0);
-        for Moment { revision, time_ms, .. } in chains.flat_map(Chain::objects).map(|object| object.end) {
-            (after, lead) = (after.max(revision), lead.max(revision.saturating_sub(time_ms * 1000)));
-        }
-        // The clock of this machine can be behind.
-        let unique = Some(now_ms * 1000 + lead).filter(|unique| *unique > after);
-        Self { after, unique: unique.unwrap_or(after + LEAST_SKIPPED) }
-    }
 }
 
 fn shown(moment: Moment) -> String {
@@ -71,7 +50,7 @@ impl ContinuousBackup {
         let location = Location::parse(path).map_err(|reason| unusable(&reason))?;
         let failed = |source| BackupError::Read { path: path.to_owned(), source };
         let (target, mut clusters) = (location.open(None).map_err(failed)?, BTreeMap::<_, Vec<_>>::new());
-        for chain in archive::chains(&*target, "").map_err(failed)? {
+        for chain in catalog::chains(&*target, "").map_err(failed)? {
             clusters.entry(chain.cluster().to_owned()).or_default().push(chain);
         }
         if clusters.is_empty() {
@@ -149,8 +128,15 @@ impl ContinuousBackup {
             )
         });
         let mut backup = Backup::new(&self.path, replayed.store, unneeded.chain(undated).collect());
-        backup.unused =
-            Some(Unused::of(self.clusters.values().flatten().chain(&self.neighbours()), now_ms()));
+        backup.unused = Some(Unused::of(
+            self.clusters
+                .values()
+                .flatten()
+                .chain(&self.neighbours())
+                .flat_map(Chain::objects)
+                .map(|object| object.end),
+            now_ms(),
+        ));
         Ok(backup)
     }
 
@@ -163,7 +149,7 @@ impl ContinuousBackup {
             let above =
                 Location::parse(path.parent().filter(|_| is_cluster && self.clusters.contains_key(""))?)
                     .ok()?;
-            archive::chains(&*above.open(None).ok()?, "").ok()
+            catalog::chains(&*above.open(None).ok()?, "").ok()
         };
         list().unwrap_or_default()
     }
@@ -252,10 +238,19 @@ mod tests {
     #[test]
     fn each_restore_gets_a_new_revision_even_if_the_target_is_ahead_of_the_clock() {
         let (_folder, opened) = target(&[("a1/x", 5, 7, 1), ("b2/x", 9, 50_000_000, 10)]);
-        let unique = |now_ms| Unused::of(opened.clusters.values().flatten(), now_ms).unique;
+        let unique = |now_ms| {
+            Unused::of(
+                opened.clusters.values().flatten().flat_map(Chain::objects).map(|object| object.end),
+                now_ms,
+            )
+            .unique
+        };
         assert_eq!([5_000, 11_000, 12_000].map(unique), [1_050_000_000, 51_000_000, 52_000_000]);
         let one = ContinuousBackup::open(&opened.path.join("a1")).unwrap().unwrap();
-        assert_eq!(Unused::of(one.neighbours().iter(), 0).after, 50_000_000);
+        assert_eq!(
+            Unused::of(one.neighbours().iter().flat_map(Chain::objects).map(|object| object.end), 0).after,
+            50_000_000
+        );
     }
 
     #[test]

@@ -6,30 +6,20 @@
 //! The state has the format of a snapshot. Its second byte states the format of the backup. The padding and the
 //! hash are the same as in etcd's backups, so `etcdctl snapshot save` accepts the file.
 //!
-//! In etcd's format, the state is a database, which the module [`etcd`] describes.
-
-pub(crate) mod bbolt;
-pub(crate) mod etcd;
+//! In etcd's format, the state is a database, which the module [`etcd`](super::etcd) describes.
 
 use std::io::{self, Read, Write};
-use std::time::Duration;
 
-use kv_client::command::PasswordHash;
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::StateMachine;
 use sha2::{Digest, Sha256};
 
-use super::alarms::Alarms;
-use super::{Access, LEAST_SKIPPED, Lease, RestoreError, SNAPSHOT_FORMAT, Store};
+use crate::store::{RestoreError, SNAPSHOT_FORMAT, Store};
 
 /// The state is padded with zeros to a multiple of this length.
 pub(crate) const BLOCK_BYTES: u64 = 512;
 
 pub(crate) const HASH_BYTES: u64 = 32;
-
-/// The lowest cluster version at which a node sends etcd's format. Programs of earlier versions would take such a
-/// file for a snapshot of etcd, and would restore it without the sessions and the jump of the revision.
-const SENDS_ETCD_FORMAT: u32 = 4;
 
 /// The state of a store, and the length of its backup.
 pub(crate) struct Contents {
@@ -48,10 +38,9 @@ impl Contents {
         Ok(Self { state, state_bytes: length.0 })
     }
 
-    /// Like [`of`](Self::of), in etcd's format. `root` replaces the password with which `root` logs in to etcd.
-    pub(crate) fn for_etcd(store: &Store, root: Option<PasswordHash>) -> io::Result<Self> {
-        let database = etcd::Database::of(store, root)?;
-        Ok(Self { state_bytes: database.length(), state: Box::new(database) })
+    /// Like [`of`](Self::of), for a state whose encoded length is known.
+    pub(super) fn with_length(state: Box<dyn SnapshotView>, state_bytes: u64) -> Self {
+        Self { state, state_bytes }
     }
 
     /// The length of the file in bytes.
@@ -132,43 +121,6 @@ pub(crate) fn read(file: impl Read, length: u64) -> Result<Store, ReadError> {
         Err(error) => ReadError::Damaged(error.to_string()),
     })?;
     Ok(store)
-}
-
-impl Store {
-    /// Whether all members of the cluster read a backup in etcd's format without a loss.
-    pub(crate) const fn allows_etcd_format(&self) -> bool {
-        self.state.cluster_version >= SENDS_ETCD_FORMAT
-    }
-
-    /// Prepares the store for a new cluster that continues its revisions. The result is the same on each member.
-    /// If `skipped` is not 0, the revision advances by that number, and the history is removed.
-    pub(crate) fn continue_in_new_cluster(&mut self, cluster_version: u32, skipped: u64) {
-        if self.state.access.revision() > 0 {
-            let mut access = Access::clone(&self.state.access);
-            access.remove_secret();
-            self.state.set_access(access);
-        }
-        self.state.alarms = Alarms::default();
-        self.state.cluster_version = cluster_version;
-        // The ids of leases and sessions are log indexes, and must not repeat.
-        self.state.applied.0 += LEAST_SKIPPED;
-        if skipped > 0 {
-            self.state.skip_to(self.state.keys.revision() + skipped);
-        }
-    }
-
-    /// Lets each lease last for at least `time`, or until its next renewal.
-    pub(crate) fn hold_leases(&mut self, time: Duration) {
-        let micros = time.as_micros().min(1 << 62) as u64;
-        let end = self.state.cluster_time + micros;
-        for Lease { id, ttl_ms, granted, deadline } in self.state.keys.leases.clone().iter() {
-            let left =
-                if deadline == 0 { ttl_ms * 1000 } else { deadline.saturating_sub(self.state.cluster_time) };
-            if left < micros {
-                self.state.keys.leases.set_deadline(id, granted, end);
-            }
-        }
-    }
 }
 
 /// A writer that counts the bytes and discards them.

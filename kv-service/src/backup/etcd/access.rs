@@ -18,7 +18,7 @@ use kv_client::command::{PasswordHash, Permission, ROOT};
 use kv_client::etcd::authpb::{self, permission::Type};
 use prost::Message;
 
-use crate::store::backup::bbolt::Writer;
+use crate::backup::etcd::bbolt::Writer;
 use crate::store::{Access, bcrypt};
 
 const PBKDF2: &str = "$pbkdf2-sha256$";

@@ -8,9 +8,9 @@ use raft_core::state_machine::StateMachine;
 use ring::digest::digest;
 
 use super::*;
+use crate::backup::etcd::bbolt::checksum;
+use crate::backup::format;
 use crate::fuzz::{SEPARATOR, Target, parts};
-use crate::store::backup::bbolt::checksum;
-use crate::store::backup::{self, Contents};
 use crate::store::fuzz::{block, check_snapshot, empty_store, logs};
 
 const PAGE_BYTES: usize = 4096;
@@ -56,8 +56,8 @@ fn unnamed_file() -> io::Result<File> {
 
 fn saved(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
-    Contents::for_etcd(store, None)
-        .and_then(|all| backup::write(&all, &mut bytes))
+    crate::backup::etcd::contents(store, None)
+        .and_then(|all| format::write(&all, &mut bytes))
         .expect("memory takes all bytes");
     bytes
 }

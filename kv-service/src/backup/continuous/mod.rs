@@ -23,12 +23,12 @@ mod health;
 mod replay;
 mod retention;
 mod shipping;
+mod source;
 mod target;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use archiver::{Archiver, Settings};
-pub(crate) use catalog::{Chain, Object, Time, chains};
 pub(crate) use health::{Health, Report};
-pub(crate) use replay::{Goal, Reader, Stopped, Survey};
-pub(crate) use target::{Location, Target};
+pub use source::ContinuousBackup;
+pub(crate) use target::Location;

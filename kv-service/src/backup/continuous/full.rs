@@ -13,10 +13,10 @@ use tokio::sync::mpsc::{Receiver, channel};
 
 use super::catalog::{Chain, Object};
 use super::target::Target;
+use crate::backup::format::{self, Contents, ReadError};
+use crate::backup::sending::Sending;
 use crate::store::Store;
-use crate::store::backup::{self, Contents, ReadError};
 use crate::store::journal::Moment;
-use crate::tasks::sending::Sending;
 
 /// The entries after a full backup can have this size, even if the store is small.
 const MIN_ENTRIES_BYTES: u64 = 256 << 20;
@@ -66,7 +66,7 @@ impl Checks {
         if self.damaged.contains(&full.key) {
             return Ok(false);
         }
-        match backup::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
+        match format::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
             Ok(()) => Ok(true),
             Err(ReadError::Io(error)) => Err(error),
             Err(_) => {

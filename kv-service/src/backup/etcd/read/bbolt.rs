@@ -1,4 +1,4 @@
-//! Reads a [database of bbolt](crate::store::backup::bbolt).
+//! Reads a [database of bbolt](crate::backup::etcd::bbolt).
 //!
 //! Invariant (bounded walk): a walk reads and returns at most as many bytes as the file has, whatever the file
 //! contains. It keeps only the pages from the root to one leaf in memory.
@@ -6,10 +6,10 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use crate::store::backup::ReadError;
-use crate::store::backup::bbolt::{
+use crate::backup::etcd::bbolt::{
     BRANCH, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, UNCHANGED, VERSION, checksum,
 };
+use crate::backup::format::ReadError;
 
 const BUCKET_BYTES: usize = 16;
 const META_BYTES: usize = 80;
@@ -21,7 +21,7 @@ const MOST_LEVELS: usize = 64;
 type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), ReadError>;
 
 /// Whether a file starts like a database.
-pub(in crate::tools::backup) fn is_database(file: &File) -> bool {
+pub(in crate::backup) fn is_database(file: &File) -> bool {
     let mut start = [0; HEADER_BYTES + 4];
     file.read_exact_at(&mut start, 0).is_ok() && start[..8] == [0; 8] && start.ends_with(&MAGIC.to_le_bytes())
 }

@@ -10,10 +10,13 @@ use raft_core::block::Block;
 use raft_core::state_machine::StateMachine;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::catalog::{Object, chains};
+use super::replay::{Goal, Reader};
 use super::target::Contents;
+use super::target::Target;
 use super::*;
+use crate::backup::format;
 use crate::fuzz::{self, SEPARATOR, parts};
-use crate::store::backup;
 use crate::store::fuzz::{block, check_snapshot, empty_store, logs};
 use crate::store::journal::{self, Moment};
 
@@ -26,8 +29,8 @@ fn check(input: &[u8]) -> bool {
     let &[form, goal, ref rest @ ..] = input else { return false };
     let records = if form % 2 == 0 { records(&parts(rest)) } else { rest.to_vec() };
     let (mut store, mut full) = (empty_store(u32::from(form / 2 % 4) + 1), Vec::new());
-    backup::Contents::of(store.freeze())
-        .and_then(|all| backup::write(&all, &mut full))
+    format::Contents::of(store.freeze())
+        .and_then(|all| format::write(&all, &mut full))
         .expect("memory takes all bytes");
     let start = Moment { time_ms: 0, ..Moment::now(&store) };
     let is_valid = journal::decode(records.clone().into()).is_ok_and(|decoded| {

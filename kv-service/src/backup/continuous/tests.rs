@@ -10,9 +10,12 @@ use raft_core::state_machine::StateMachine;
 use tempfile::TempDir;
 
 use super::catalog::arrange;
+use super::catalog::{Chain, Object, chains};
 use super::full::{self, Checks, Need};
 use super::replay::Replayed;
+use super::replay::{Goal, Reader, Stopped, Survey};
 use super::shipping::Position;
+use super::target::Target;
 use super::*;
 use crate::store::journal::{Journal, Moment, decode, now_ms};
 use crate::store::tests::next_block;

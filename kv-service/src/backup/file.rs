@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use kv_client::escape::printable;
 
-use super::continuous::Unused;
-use super::{BackupError, etcd, folder};
-use crate::config::Settings;
-use crate::store::backup::{self, ReadError};
+use super::etcd::read as etcd;
+use super::unused::Unused;
+use super::{BackupError, data_folder};
+use crate::backup::format::{self, ReadError};
+use crate::limits::DEFAULT_REQUEST_MEMORY_BYTES;
 use crate::store::{SNAPSHOT_FORMAT, Store};
 use crate::tasks::{memory, retention};
 
@@ -51,7 +52,7 @@ impl Backup {
     /// Chooses the reader for the kind of source.
     fn load(path: &Path, checks_hash: bool) -> Result<Self, BackupError> {
         if path.is_dir() {
-            let (store, warnings) = folder::read(path)?;
+            let (store, warnings) = data_folder::read(path)?;
             return Ok(Self::new(path, store, warnings));
         }
         Self::load_file(path, checks_hash)
@@ -71,7 +72,7 @@ impl Backup {
         let read = match is_of_etcd {
             true => etcd::read(&file, found, checks_hash),
             false if is_database => etcd::read_backup(&file, found).map(|store| (store, Vec::new())),
-            false => backup::read(file, found).map(|store| (store, Vec::new())),
+            false => format::read(file, found).map(|store| (store, Vec::new())),
         };
         let (store, mut warnings) = read.map_err(|error| match error {
             ReadError::Io(source) => failed(source),
@@ -114,7 +115,7 @@ impl fmt::Display for Backup {
         writeln!(f, "  keys       {}", stats.keys)?;
         writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
         let (used, mebibytes) = (retention::used_bytes(&stats), |bytes: u64| bytes.div_ceil(1 << 20));
-        let needed = memory::least_limit(used, Settings::default().request_memory.bytes());
+        let needed = memory::least_limit(used, DEFAULT_REQUEST_MEMORY_BYTES);
         writeln!(
             f,
             "  memory     {} MiB of the quota; a node needs {} MiB",
@@ -139,7 +140,7 @@ mod tests {
     use sha2::{Digest, Sha256};
 
     use super::*;
-    use crate::store::backup::{Contents, HASH_BYTES, write};
+    use crate::backup::format::{Contents, HASH_BYTES, write};
 
     fn saved() -> Vec<u8> {
         let contents = Contents::of(Store::new().freeze()).unwrap();

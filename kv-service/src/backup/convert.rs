@@ -10,8 +10,8 @@ use kv_client::command::{PasswordHash, ROOT, Secret};
 use kv_client::escape::printable;
 use raft_core::state_machine::StateMachine;
 
-use super::{Backup, BackupError};
-use crate::store::backup::{self, Contents};
+use super::{Backup, BackupError, etcd};
+use crate::backup::format::{self, Contents};
 use crate::store::bcrypt;
 
 /// Only the owner can read the file, because it contains the values of the store.
@@ -63,7 +63,7 @@ pub fn convert(
     let contents = match conversion {
         Conversion::ToKvd => Contents::of(backup.store.freeze()),
         Conversion::ToEtcd { root_password } => {
-            Contents::for_etcd(&backup.store, root_hash(backup, root_password.as_ref())?)
+            etcd::contents(&backup.store, root_hash(backup, root_password.as_ref())?)
         }
     };
     let contents = contents.map_err(failed)?;
@@ -114,7 +114,7 @@ fn write_file(contents: &Contents, path: &Path, folder: &Path) -> io::Result<()>
     let unfinished = path.with_added_extension("kvd-unfinished");
     _ = fs::remove_file(&unfinished);
     let file = File::options().write(true).create_new(true).mode(FILE_MODE).open(&unfinished)?;
-    backup::write(contents, BufWriter::with_capacity(BUFFER_BYTES, &file))
+    format::write(contents, BufWriter::with_capacity(BUFFER_BYTES, &file))
         .and_then(|()| file.sync_all())
         .and_then(|()| fs::rename(&unfinished, path))
         // The first error is the one that the operator needs.

@@ -2,15 +2,19 @@
 //! `kvd snapshot restore` creates a new cluster from one, or from a snapshot of etcd. `kvd snapshot convert` changes
 //! their format.
 
-mod continuous;
+pub(crate) mod continuous;
 mod convert;
-mod etcd;
+mod data_folder;
+pub(crate) mod etcd;
 mod file;
-mod folder;
+pub(crate) mod format;
+pub(crate) mod moment;
 mod options;
 mod restore;
+pub(crate) mod sending;
 #[cfg(test)]
 mod tests;
+mod unused;
 
 use std::io;
 use std::path::PathBuf;

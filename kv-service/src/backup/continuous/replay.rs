@@ -10,8 +10,8 @@ use raft_core::types::LogIndex;
 use super::catalog::{Chain, Object};
 use super::entries::{self, Entries};
 use super::target::{Location, Target};
+use crate::backup::format::{self, ReadError};
 use crate::store::Store;
-use crate::store::backup::{self, ReadError};
 use crate::store::journal::{Moment, Record};
 
 /// The number of objects that are fetched at once.
@@ -164,7 +164,7 @@ impl Reader<'_> {
         let damaged = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
         let read = || {
             let counting = Counting { inner: self.target.open(&full.key)?, reader: self, object: full };
-            match backup::read(BufReader::with_capacity(256 << 10, counting), full.bytes) {
+            match format::read(BufReader::with_capacity(256 << 10, counting), full.bytes) {
                 Ok(store) if Moment { time_ms: full.end.time_ms, ..Moment::now(&store) } == full.end => {
                     Ok(store)
                 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::etcd::MOST_COUNTED;
+use crate::store::MOST_COUNTED;
 
 /// The options of [`restore_with`](super::restore_with).
 #[derive(Clone, Debug, Default)]

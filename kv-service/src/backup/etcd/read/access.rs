@@ -6,8 +6,8 @@ use prost::Message;
 
 use super::bbolt::Database;
 use super::{counter, damaged};
-use crate::store::backup::ReadError;
-use crate::store::backup::etcd::access::{Role, User, decode_password};
+use crate::backup::etcd::access::{Role, User, decode_password};
+use crate::backup::format::ReadError;
 use crate::store::{Access, bcrypt};
 
 pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Result<Access, ReadError> {

@@ -1,4 +1,4 @@
-//! Reads a snapshot of etcd 3.4 to 3.6: a [database](crate::store::backup::etcd), followed by its SHA-256 hash.
+//! Reads a snapshot of etcd 3.4 to 3.6: a [database](super), followed by its SHA-256 hash.
 //!
 //! A restore leaves the members and alarms of etcd behind. A backup of `kvd` in this format gives the state that was saved.
 
@@ -21,30 +21,31 @@ use prost::Message;
 use raft_core::types::LogIndex;
 use ring::digest::{Context, SHA256};
 
-use crate::store::backup::etcd::{AddRecord, Lease, Record, SUPPLEMENT, restore};
-use crate::store::backup::{BLOCK_BYTES, HASH_BYTES, ReadError};
-use crate::store::{Builder, Store};
+use super::{Lease, SUPPLEMENT};
+use crate::backup::format::{BLOCK_BYTES, HASH_BYTES, ReadError};
+use crate::store::export::{Import, Record};
+use crate::store::{Builder, MOST_COUNTED, Store};
 use bbolt::Database;
-pub(super) use bbolt::is_database;
-
-/// The highest revision or log index that a restore accepts. Clients store these numbers as `i64`.
-pub(super) const MOST_COUNTED: u64 = 1 << 62;
+pub(in crate::backup) use bbolt::is_database;
 
 /// The number of bytes that the check of the hash reads at once.
 const CHUNK_BYTES: usize = 256 << 10;
 
+/// Receives the records of the bucket `key`, in their order.
+type AddRecord<'a> = &'a mut dyn FnMut(Record<'_>) -> Result<(), ReadError>;
+
 /// Whether a database is a backup of `kvd` that etcd has not changed.
-pub(super) fn is_backup(file: &File, length: u64) -> bool {
+pub(in crate::backup) fn is_backup(file: &File, length: u64) -> bool {
     Database::is_unchanged_with(file, length, SUPPLEMENT)
 }
 
 /// Whether a database could be a backup of `kvd` whose marker is damaged. Its restore would not advance the revision.
-pub(super) fn needs_hash_check(file: &File, length: u64) -> bool {
+pub(in crate::backup) fn needs_hash_check(file: &File, length: u64) -> bool {
     length % BLOCK_BYTES == HASH_BYTES && Database::is_unchanged(file)
 }
 
 /// Reads a file of `length` bytes for which [`is_backup`] holds.
-pub(super) fn read_backup(file: &File, length: u64) -> Result<Store, ReadError> {
+pub(in crate::backup) fn read_backup(file: &File, length: u64) -> Result<Store, ReadError> {
     if length % BLOCK_BYTES != HASH_BYTES {
         return Err(ReadError::Length);
     }
@@ -55,17 +56,25 @@ pub(super) fn read_backup(file: &File, length: u64) -> Result<Store, ReadError> 
             supplement.extend_from_slice(part);
             Ok(())
         })?;
-        restore(&supplement, |add| {
-            database.scan("key", |position, value| match value {
-                [] => Ok(()),
-                _ => decode(position, value, add),
-            })
-        })
+        let mut supplement = &supplement[..];
+        let mut import = Import::new(&mut supplement)?;
+        let mut add = |record: Record<'_>| {
+            import.add(record).ok_or_else(|| damaged("a record does not fit into the history"))
+        };
+        database.scan("key", |position, value| match value {
+            [] => Ok(()),
+            _ => decode(position, value, &mut add),
+        })?;
+        Ok(import.finish()?)
     })
 }
 
 /// Reads a snapshot of `length` bytes. Also returns warnings about what the store could not take over.
-pub(super) fn read(file: &File, length: u64, checks_hash: bool) -> Result<(Store, Vec<String>), ReadError> {
+pub(in crate::backup) fn read(
+    file: &File,
+    length: u64,
+    checks_hash: bool,
+) -> Result<(Store, Vec<String>), ReadError> {
     let database = Database::open(file, length)?;
     if !checks_hash {
         return convert(&database);

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use sha2::{Digest, Sha256};
 
 use super::*;
-use crate::store::backup::bbolt::checksum;
-use crate::store::backup::{Contents, write};
+use crate::backup::etcd::bbolt::checksum;
+use crate::backup::format::write;
 use crate::store::tests::samples::stores;
 use crate::store::tests::{apply_at, snapshot};
 use crate::store::{Store, bcrypt};
@@ -16,7 +16,7 @@ use crate::store::{Store, bcrypt};
 const PAGE_BYTES: usize = 4096;
 
 fn saved(store: &Store) -> Vec<u8> {
-    let (contents, mut bytes) = (Contents::for_etcd(store, None).unwrap(), Vec::new());
+    let (contents, mut bytes) = (etcd::contents(store, None).unwrap(), Vec::new());
     write(&contents, &mut bytes).unwrap();
     assert_eq!(bytes.len() as u64, contents.length());
     bytes

@@ -18,7 +18,7 @@ use raft_core::storage::Write;
 use raft_core::types::{ClusterId, EntryId, HardState, LogIndex, Term, WriteId};
 use raft_log::LogOptions;
 
-use super::continuous::Unused;
+use super::unused::Unused;
 use super::{Backup, BackupError, RestoreOptions};
 use crate::PREVIOUS_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};

@@ -1,0 +1,165 @@
+//! Writes the store as the [database](super) of etcd.
+
+use std::io::{self, BufWriter, Write};
+use std::time::Instant;
+
+use kv_client::command::{KeyMeta, KeyValue, PasswordHash};
+use prost::Message;
+use prost::encoding::encode_varint;
+use raft_core::snapshot::SnapshotView;
+
+use super::bbolt::{Layout, Writer};
+use super::{Lease, SUPPLEMENT, access};
+use crate::backup::format::Contents;
+use crate::store::Store;
+use crate::store::export::{Export, Record};
+
+/// The usual length of a value in that bucket.
+const SUPPLEMENT_PART_BYTES: usize = 64 << 10;
+
+/// Returns the contents of a backup in etcd's format. `root` replaces the password with which `root` logs in to etcd.
+pub(crate) fn contents(store: &Store, root: Option<PasswordHash>) -> io::Result<Contents> {
+    let buckets = Buckets { export: Export::of(store), root };
+    let layout = Layout::of(&|writer| buckets.fill(writer))?;
+    let length = layout.length();
+    Ok(Contents::with_length(Box::new(Database { buckets, layout }), length))
+}
+
+/// A store that is ready to be written as a database.
+struct Database {
+    buckets: Buckets,
+    layout: Layout,
+}
+
+impl SnapshotView for Database {
+    fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        let began = Instant::now();
+        let written = self.layout.write(&|writer| self.buckets.fill(writer), out);
+        written.inspect(|()| self.buckets.export.record_save(began.elapsed()))
+    }
+}
+
+struct Buckets {
+    export: Export,
+    root: Option<PasswordHash>,
+}
+
+impl Buckets {
+    fn fill(&self, writer: &mut Writer<'_>) -> io::Result<()> {
+        self.keys(writer)?;
+        self.meta(writer)?;
+        for lease in self.export.store().leases() {
+            // Each lease gets its whole time to live. Without checkpoints, etcd never resets a remaining time, and
+            // would grant only that time at each renewal.
+            let theirs = Lease { id: lease.id, seconds: lease.ttl_ms.div_ceil(1000), seconds_left: 0 };
+            writer.put(&lease.id.to_be_bytes(), &theirs.encode_to_vec())?;
+        }
+        writer.end_bucket("lease")?;
+        access::write(self.export.store().access(), self.root.as_ref(), writer)?;
+        for name in ["alarm", "cluster", "members", "members_removed"] {
+            writer.end_bucket(name)?;
+        }
+        self.supplement(writer)
+    }
+
+    fn keys(&self, writer: &mut Writer<'_>) -> io::Result<()> {
+        let mut revision = 0;
+        let mut next = 0;
+        let mut value = Vec::new();
+        self.export.visit(|record| {
+            if record.revision() != revision {
+                revision = record.revision();
+                next = 0;
+            }
+            let mut key = [b't'; POSITION_BYTES + 1];
+            key[..POSITION_BYTES].copy_from_slice(&position(revision, next));
+            next += 1;
+            encode(record, &mut value);
+            let is_deletion = matches!(record, Record::Delete { .. });
+            writer.put(&key[..POSITION_BYTES + usize::from(is_deletion)], &value)
+        })?;
+        let newest = self.export.store().stats().revision;
+        // `etcdutl` takes the revision from the last record. Its `--bump-revision` adds the same empty record.
+        if newest > revision.max(1) {
+            writer.put(&position(newest, 0), &[])?;
+        }
+        writer.end_bucket("key")
+    }
+
+    fn meta(&self, writer: &mut Writer<'_>) -> io::Result<()> {
+        let stats = self.export.store().stats();
+        writer.put(b"consistent_index", &stats.applied_index.0.to_be_bytes())?;
+        if let oldest @ 2.. = stats.oldest_revision {
+            writer.put(b"finishedCompactRev", &position(oldest, 0))?;
+            writer.put(b"scheduledCompactRev", &position(oldest, 0))?;
+        }
+        writer.put(b"term", &1_u64.to_be_bytes())?;
+        writer.end_bucket("meta")
+    }
+
+    fn supplement(&self, writer: &mut Writer<'_>) -> io::Result<()> {
+        let mut out = BufWriter::with_capacity(SUPPLEMENT_PART_BYTES, Parts { writer, count: 0 });
+        self.export.write_without_keys(&mut out)?;
+        out.into_inner()?.writer.end_bucket(SUPPLEMENT)
+    }
+}
+
+const POSITION_BYTES: usize = 17;
+
+/// Encodes the place of a change in the history.
+fn position(revision: u64, number: u64) -> [u8; POSITION_BYTES] {
+    let mut bytes = [b'_'; POSITION_BYTES];
+    bytes[..8].copy_from_slice(&revision.to_be_bytes());
+    bytes[9..].copy_from_slice(&number.to_be_bytes());
+    bytes
+}
+
+/// Replaces `out` by a `mvccpb.KeyValue`. The generated type would need two allocations for each key.
+fn encode(record: Record<'_>, out: &mut Vec<u8>) {
+    out.clear();
+    match record {
+        Record::Delete { key, .. } => bytes_field(1, key, out),
+        Record::Put(KeyValue { key, value, meta }) => {
+            let KeyMeta { create_revision, mod_revision, version, lease } = meta;
+            bytes_field(1, key, out);
+            number_field(2, create_revision, out);
+            number_field(3, mod_revision, out);
+            number_field(4, version, out);
+            bytes_field(5, value, out);
+            number_field(6, lease, out);
+        }
+    }
+}
+
+fn number_field(field: u8, number: u64, out: &mut Vec<u8>) {
+    if number != 0 {
+        out.push(field << 3);
+        encode_varint(number, out);
+    }
+}
+
+fn bytes_field(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
+    if !bytes.is_empty() {
+        out.push(field << 3 | 2);
+        encode_varint(bytes.len() as u64, out);
+        out.extend_from_slice(bytes);
+    }
+}
+
+/// Adds each write to a bucket, as a record with the next number.
+struct Parts<'a, 'w> {
+    writer: &'a mut Writer<'w>,
+    count: u64,
+}
+
+impl Write for Parts<'_, '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.writer.put(&self.count.to_be_bytes(), bytes)?;
+        self.count += 1;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,119 @@
+//! A view of the store for formats that keep the versions of keys in the order of their revisions, as etcd's does.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use kv_client::command::KeyValue;
+
+use super::keys::{Keys, Version, prefetch};
+use super::snapshot::{self, Records, Restored};
+use super::{RestoreError, Store};
+
+/// The lowest cluster version at which a node sends etcd's format. Programs of earlier versions would take such a
+/// file for a snapshot of etcd, and would restore it without the sessions and the jump of the revision.
+const SENDS_ETCD_FORMAT: u32 = 4;
+
+/// A version of a key.
+#[derive(Clone, Copy)]
+pub(crate) enum Record<'a> {
+    Put(KeyValue<'a>),
+    Delete { revision: u64, key: &'a [u8] },
+}
+
+impl<'a> Record<'a> {
+    pub(super) fn of(version: &'a Version) -> Self {
+        match version.is_tombstone() {
+            true => Self::Delete { revision: version.revision(), key: version.key() },
+            false => Self::Put(version.pair()),
+        }
+    }
+
+    pub(crate) const fn revision(self) -> u64 {
+        match self {
+            Self::Put(pair) => pair.meta.mod_revision,
+            Self::Delete { revision, .. } => revision,
+        }
+    }
+}
+
+/// A copy of the store that only gives out its data.
+pub(crate) struct Export {
+    store: Store,
+    base: Vec<Version>,
+}
+
+impl Export {
+    pub(crate) fn of(store: &Store) -> Self {
+        Self { base: base(&store.state.keys), store: store.clone() }
+    }
+
+    pub(crate) const fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Visits the versions at the start of the history, and then the history, in ascending order of their revisions.
+    pub(crate) fn visit(&self, mut visit: impl FnMut(Record<'_>) -> io::Result<()>) -> io::Result<()> {
+        let history = self.store.state.keys.history().map(|change| &change.new);
+        prefetch::in_groups(self.base.iter().chain(history), |group| {
+            prefetch::metadata(group.iter().copied());
+            prefetch::values(group.iter().copied());
+            group.iter().try_for_each(|version| visit(Record::of(version)))
+        })
+    }
+
+    /// Writes a snapshot without the records that [`visit`](Self::visit) gives.
+    pub(crate) fn write_without_keys(&self, out: &mut impl Write) -> io::Result<()> {
+        let keys = &self.store.state.keys;
+        let changes = keys.count_changes_after(keys.history_start());
+        snapshot::write(&self.store.state, out, |_| Ok((self.base.len() as u64, changes as u64)))
+    }
+
+    /// Adds the time that the writing of this copy has taken to the metrics.
+    pub(crate) fn record_save(&self, time: Duration) {
+        self.store.state.activity.saves.record(time);
+    }
+}
+
+/// Returns the versions at the start of the history, sorted by revision. The list takes 8 bytes for each key.
+fn base(keys: &Keys) -> Vec<Version> {
+    let start = keys.history_start();
+    let mut base = Vec::with_capacity(keys.len() as usize + keys.count_changes_after(start));
+    base.extend(keys.current().filter(|version| version.revision() <= start).cloned());
+    let first_changes = keys.history().filter(|change| !change.is_repeated);
+    base.extend(first_changes.filter_map(|change| change.old_since(start)).cloned());
+    base.sort_unstable_by_key(Version::revision);
+    base
+}
+
+/// Rebuilds a store from the two parts of an [`Export`].
+pub(crate) struct Import<'a> {
+    restored: Restored,
+    rest: Records<'a>,
+}
+
+impl<'a> Import<'a> {
+    /// `without_keys` has the bytes of [`Export::write_without_keys`].
+    pub(crate) fn new(without_keys: &'a mut dyn io::Read) -> Result<Self, RestoreError> {
+        let mut rest = Records::new(without_keys);
+        Ok(Self { restored: Restored::new(&rest.next()?)?, rest })
+    }
+
+    /// Adds the next record. Returns `None` if it does not fit into the history.
+    pub(crate) fn add(&mut self, record: Record<'_>) -> Option<()> {
+        match record {
+            Record::Put(pair) => self.restored.add_version(pair),
+            Record::Delete { revision, key } => self.restored.add_deletion(revision, key),
+        }
+    }
+
+    pub(crate) fn finish(self) -> Result<Store, RestoreError> {
+        Ok(Store::with_state(self.restored.finish(self.rest)?))
+    }
+}
+
+impl Store {
+    /// Whether all members of the cluster read a backup in etcd's format without a loss.
+    pub(crate) const fn allows_etcd_format(&self) -> bool {
+        self.state.cluster_version >= SENDS_ETCD_FORMAT
+    }
+}

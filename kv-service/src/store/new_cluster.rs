@@ -1,0 +1,69 @@
+//! Prepares a copy of the store for a new cluster, after a restore or a recovery.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use raft_core::types::LogIndex;
+
+use super::alarms::Alarms;
+use super::{Access, LEAST_SKIPPED, Lease, Store};
+
+impl Store {
+    /// Replaces the key that signs tokens. The caller uses this method on a copy of a store, so
+    /// that the copy and the original do not accept each other's tokens.
+    pub(crate) fn replace_secret(&mut self) {
+        if self.state.access.revision() > 0 {
+            let mut access = Access::clone(&self.state.access);
+            access.replace_secret(rand::random());
+            self.state.set_access(access);
+        }
+    }
+
+    /// Prepares the store for a new cluster with this cluster version. The lost cluster may have used revisions
+    /// and log indexes after those in the store, so both advance. Otherwise a watch would miss changes, and
+    /// fencing tokens, lease ids and session ids would repeat. The whole history is removed, and the users must
+    /// log in again. `bump` is the operator's own distance for the revision.
+    pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
+        // With a fixed distance, two clusters from the same data would use the same numbers. So the new
+        // revision is also at least the Unix time in microseconds. No cluster creates revisions that fast, so
+        // a later cluster starts after all revisions of an earlier one.
+        let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
+        let count = bump.unwrap_or_else(|| LEAST_SKIPPED.max(now.saturating_sub(self.state.keys.revision())));
+        self.replace_secret();
+        self.state.alarms = Alarms::default();
+        self.state.cluster_version = cluster_version;
+        self.state.applied = LogIndex(self.state.applied.0 + count.max(LEAST_SKIPPED));
+        self.state.skip_to(self.state.keys.revision() + count);
+        self.checkpoints = Arc::default();
+    }
+
+    /// Prepares the store for a new cluster that continues its revisions. The result is the same on each member.
+    /// If `skipped` is not 0, the revision advances by that number, and the history is removed.
+    pub(crate) fn continue_in_new_cluster(&mut self, cluster_version: u32, skipped: u64) {
+        if self.state.access.revision() > 0 {
+            let mut access = Access::clone(&self.state.access);
+            access.remove_secret();
+            self.state.set_access(access);
+        }
+        self.state.alarms = Alarms::default();
+        self.state.cluster_version = cluster_version;
+        // The ids of leases and sessions are log indexes, and must not repeat.
+        self.state.applied.0 += LEAST_SKIPPED;
+        if skipped > 0 {
+            self.state.skip_to(self.state.keys.revision() + skipped);
+        }
+    }
+
+    /// Lets each lease last for at least `time`, or until its next renewal.
+    pub(crate) fn hold_leases(&mut self, time: Duration) {
+        let micros = time.as_micros().min(1 << 62) as u64;
+        let end = self.state.cluster_time + micros;
+        for Lease { id, ttl_ms, granted, deadline } in self.state.keys.leases.clone().iter() {
+            let left =
+                if deadline == 0 { ttl_ms * 1000 } else { deadline.saturating_sub(self.state.cluster_time) };
+            if left < micros {
+                self.state.keys.leases.set_deadline(id, granted, end);
+            }
+        }
+    }
+}
