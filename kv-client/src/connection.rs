@@ -39,6 +39,15 @@ use raft_net::connector::BoxStream;
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 
+/// From this version of the protocol on, a reply to a read can have [`LONG_REPLY_LIMITS`].
+pub const LONG_REPLIES: u16 = 2;
+
+/// These limits have space for the longest key, and for a change with two of the longest values.
+pub const LONG_REPLY_LIMITS: FrameLimits = FrameLimits {
+    head_bytes: 2 * FRAME_LIMITS.head_bytes,
+    tail_bytes: 2 * crate::command::Limits::WIDE.value_bytes as u32 + FRAME_LIMITS.tail_bytes,
+};
+
 /// The maximum number of requests in flight on one connection.
 const SLOTS: usize = 1024;
 

@@ -47,6 +47,9 @@ mod options;
 pub mod protocol;
 mod response;
 mod routing;
+#[cfg(feature = "format")]
+#[doc(hidden)]
+pub mod undo;
 
 pub use client::Client;
 pub use client::lease::Lease;
@@ -56,6 +59,8 @@ pub use client::watch::{Change, Update, Watch};
 pub use command::expect::Expect;
 pub use command::records::{Page, Record};
 pub use connection::FRAME_LIMITS;
+#[doc(hidden)]
+pub use connection::{LONG_REPLIES, LONG_REPLY_LIMITS};
 pub use error::{Cause, Error, NoEndpoints, NodeError, Problem, Rejection};
 #[cfg(feature = "testing")]
 pub use jitter::disable_jitter;

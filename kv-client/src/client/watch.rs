@@ -146,6 +146,28 @@ impl Watch {
         next.unwrap_or(self.query.revision).saturating_sub(1)
     }
 
+    /// Like [`next`](Self::next), but returns `None` instead of waiting once the watch has passed `revision`, which the
+    /// store must have reached. With `needs_lowest_key`, it takes some seconds longer, and never misses the key `\0`.
+    ///
+    /// # Errors
+    /// See [`next`](Self::next).
+    #[doc(hidden)]
+    pub async fn next_through(
+        &mut self,
+        revision: u64,
+        needs_lowest_key: bool,
+    ) -> Result<Option<Update>, Error> {
+        const LOWEST_KEY: [u8; 1] = [0];
+        while self.ready.is_empty() && self.seen() < revision {
+            // A node never waits for a query that continues within a revision. This one leaves out only the lowest key.
+            if self.query.after.is_empty() && !needs_lowest_key {
+                self.query.after = LOWEST_KEY.to_vec();
+            }
+            self.poll().await?;
+        }
+        Ok(self.ready.pop_front())
+    }
+
     /// Requests changes once, and waits for the answer, which can be empty. Queues the received
     /// changes for [`next`](Self::next).
     pub(crate) async fn poll(&mut self) -> Result<(), Error> {

@@ -6,8 +6,8 @@ use raft_net::preamble::{PREAMBLE_BYTES, Preamble};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::FRAME_LIMITS;
 use super::driver::Incoming;
+use super::{FRAME_LIMITS, LONG_REPLY_LIMITS};
 use crate::error::Problem;
 use crate::protocol::{
     FORMAT_0_HELLO, HelloRefusal, PREAMBLE, ProtocolRange, ServerHello, Welcome, decode_head, encode_head,
@@ -36,7 +36,10 @@ pub(super) async fn greet(
     loop {
         if let Some(frame) = incoming.next_frame()? {
             return match decode_head(&frame.head).map_err(Problem::Head)? {
-                ServerHello::Welcome(welcome) => Ok((welcome, incoming)),
+                ServerHello::Welcome(welcome) => {
+                    incoming.decoder.set_limits(LONG_REPLY_LIMITS);
+                    Ok((welcome, incoming))
+                }
                 ServerHello::Refused(refusal) => Err(Problem::HelloRefused(refusal)),
             };
         }

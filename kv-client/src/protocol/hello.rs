@@ -17,8 +17,9 @@ pub struct ProtocolRange {
 }
 
 impl ProtocolRange {
-    /// The versions that this program supports.
-    pub const OURS: Self = Self { oldest: 1, newest: 1 };
+    /// The versions that this program supports. In version 2, the reply to a read can be longer than
+    /// [`FRAME_LIMITS`](crate::FRAME_LIMITS), so that it has space for each value of the store.
+    pub const OURS: Self = Self { oldest: 1, newest: 2 };
 
     /// The protocol of the programs whose data has format 0. These programs call it version 1, but their
     /// hello lacks the field [`ClientHello::forward`].

@@ -166,7 +166,12 @@ fn the_format_of_replies_has_not_changed() {
         (Err(Refusal::RevisionNotReached { wanted: 9, found: 8 }), "01050908"),
         (Err(Refusal::Compacted { wanted: 3, oldest: 4 }), "01060304"),
         (Err(Refusal::BadRequest(BadRequest::Command(command))), "010700060d000102"),
-        (Err(Refusal::BadRequest(BadRequest::Undecodable { protocol: ProtocolRange::OURS })), "0107010101"),
+        (
+            Err(Refusal::BadRequest(BadRequest::Undecodable {
+                protocol: ProtocolRange { oldest: 1, newest: 1 },
+            })),
+            "0107010101",
+        ),
         (Err(Refusal::NoRoom), "010a"),
         (Err(Refusal::NotSupportedYet { needed: 3, found: 2 }), "010b0302"),
         (Err(Refusal::Access(AccessError::LoggedOut)), "010c01"),
@@ -233,7 +238,7 @@ fn the_newest_common_protocol_is_chosen() {
 #[test]
 fn a_token_is_never_shown() {
     let hello = ClientHello {
-        protocol: ProtocolRange::OURS,
+        protocol: ProtocolRange { oldest: 1, newest: 1 },
         credentials: Some(Credentials::Token(Secret("hunter2".to_owned()))),
         forward: false,
     };

@@ -412,7 +412,7 @@ fn a_line_waits_for_earlier_lines_of_the_same_key() {
 fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
     let bed = Bed::new();
     let good = r#"{"key":"k","value":"v"}"#;
-    let long = format!(r#"{{"key":"k","value":"{}"}}"#, "x".repeat((3 << 19) + 1));
+    let long = format!(r#"{{"key":"k","value":"{}"}}"#, "x".repeat((10 << 20) + 1));
     for (bad, error) in [
         ("{\"key\":\"k\",\"value\"", "line 2: not a pair: EOF"),
         (r#"{"key":"k"}"#, "line 2: has neither value nor value_b64"),
@@ -420,7 +420,7 @@ fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
         (r#"{"key_b64":"!","value":""}"#, "line 2: key_b64 is not base64"),
         (r#"{"key":"k","value":"v","ttl":3}"#, "line 2: not a pair: unknown field `ttl`"),
         (r#"{"key":"","value":"v"}"#, "line 2: not applied: key is 0 bytes"),
-        (&long, "line 2: not applied: value is 1572865 bytes (expected 0 to 1572864)"),
+        (&long, "line 2: not applied: value is 10485761 bytes (expected 0 to 10485760)"),
     ] {
         let run = bed.run_with(&["import", "-"], format!("{good}\n{bad}\n{good}\n").as_bytes());
         run.exits_with(1).says(error).says("imported ").says("run it again to continue");

@@ -59,7 +59,7 @@ pub(crate) enum Command {
     Lock(lock::LockArgs),
     /// Take part in an election, or print its winner
     Elect(lock::ElectArgs),
-    /// Put a key, or all keys with a prefix, back as they were at an earlier revision
+    /// Put a key, or all keys with a prefix, back as they were at an earlier revision or time
     Undo(undo::UndoArgs),
     /// Remove the history before a revision
     Compact {

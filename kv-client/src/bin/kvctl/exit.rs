@@ -88,6 +88,11 @@ pub(crate) struct TrialContinues(pub(crate) String);
 #[error("cannot read \"{0}\": see kvctl txn --help")]
 pub(crate) struct InvalidStep(pub(crate) String);
 
+/// `kvd` has printed why it has no plan for an undo.
+#[derive(Debug, thiserror::Error)]
+#[error("the continuous backup gives no plan for the undo, so nothing was changed")]
+pub(crate) struct NoPlan(pub(crate) Kind);
+
 /// The arguments contradict each other.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -179,6 +184,9 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     }
     if find::<NotFinished>(error).is_some() {
         return Kind::OutcomeUnknown;
+    }
+    if let Some(NoPlan(kind)) = find(error) {
+        return *kind;
     }
     if let Some(stopped) = find::<Stopped>(error) {
         return (*stopped).into();

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use indicatif::ProgressBar;
 use kv_client::Client;
+use kv_client::command::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Operation, Transaction};
 use kv_client::input::text::checked;
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncRead, BufReader};
@@ -21,8 +22,8 @@ use crate::options::Global;
 use crate::{jsonl, progress, value};
 pub(crate) use etcd::{EtcdArgs, follow};
 
-/// The maximum length of a line, in bytes. A longer line stops the import.
-const MOST_LINE_BYTES: usize = 16 << 20;
+/// The maximum length of a line, in bytes. JSON needs up to six bytes for each byte of the longest value.
+const MOST_LINE_BYTES: usize = 64 << 20;
 
 /// The approximate maximum size of the values of all puts in flight, in bytes.
 const MOST_BYTES_IN_FLIGHT: usize = 32 << 20;
@@ -83,6 +84,14 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
     Ok(())
 }
 
+/// An export can have the longer keys and values of the etcd API.
+async fn put(client: &Client, key: &[u8], value: &[u8]) -> Result<(), kv_client::Error> {
+    if key.len() <= MAX_KEY_BYTES && value.len() <= MAX_VALUE_BYTES {
+        return client.put(key, value).await.map(drop);
+    }
+    client.wide_transaction(Transaction::of(Operation::put(key, value))).await.map(drop)
+}
+
 /// The result of a put.
 struct Put {
     line: u64,
@@ -140,7 +149,7 @@ impl Import<'_> {
         self.bytes_in_flight += value.len();
         let client = self.client.clone();
         self.puts.spawn(async move {
-            let result = client.put(&key, &value).await.map(drop);
+            let result = put(&client, &key, &value).await;
             Put { line, key, value_bytes: value.len(), result }
         });
     }

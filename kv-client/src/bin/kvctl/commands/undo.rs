@@ -1,54 +1,74 @@
-//! The command `undo`, which gives keys the values that they had at an earlier revision.
-//!
-//! Invariant (no lost write): each change compares its key with the state at `--as-of`, in the transaction that makes
-//! the change. So a key that a client has changed since then keeps that change. A key that is absent at both
-//! times counts as unchanged, because a comparison cannot see a deleted version.
+//! The command `undo`, which gives keys the values that they had at an earlier moment.
 
-mod plan;
+mod apply;
+mod backup;
+mod history;
 
+use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
 
 use anyhow::{Context, Result, bail};
-use clap::{Args, value_parser};
-use kv_client::command::{
-    Comparison, KEPT_RESULT_BYTES, MAX_VALUE_BYTES, Operation, OperationResult, Put, RangeQuery, Target,
-    Transaction, prefix_end,
-};
-use kv_client::{Client, Error, Rejection};
+use clap::{ArgGroup, Args, value_parser};
+use kv_client::Client;
+use kv_client::command::{RangeQuery, prefix_end};
+use kv_client::escape::printable;
+use kv_client::undo::{Action, Plan, Step};
 use serde::Serialize;
 
 use crate::exit::Usage;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
+use crate::options::Global;
 use crate::value::Key;
-use plan::{Action, Change};
-
-/// The results of this many changes are short enough for the session, which needs them after a lost answer.
-const CHANGES_PER_TRANSACTION: usize = 100;
-
-// A guarded delete has the longest result: a flag and a count.
-const _: () = assert!(CHANGES_PER_TRANSACTION * (1 + size_of::<u64>()) <= KEPT_RESULT_BYTES);
+use apply::Undo;
 
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("moment").required(true))]
 pub(crate) struct UndoArgs {
     /// The key
     key: Key,
     /// Undo the changes of all keys that start with KEY; an empty KEY means all keys
     #[arg(long)]
     prefix: bool,
-    /// The last revision before the mistake; kvctl watch --rev shows the revisions of past changes
-    #[arg(long = "rev", value_name = "REVISION", value_parser = value_parser!(u64).range(1..))]
-    revision: u64,
-    /// Undo only the changes through this revision, and leave the keys that have changed later [default: the
-    /// newest revision]
-    #[arg(long, value_name = "REVISION")]
-    as_of: Option<u64>,
+    /// Use the history of the cluster. The last revision before the mistake; kvctl watch --rev shows past changes
+    #[arg(long = "rev", value_name = "REVISION", group = "moment", value_parser = value_parser!(u64).range(1..))]
+    revision: Option<u64>,
+    /// Use the continuous backup. A time before the mistake, such as 2026-03-01T14:05:00Z or "20m ago"
+    #[arg(long, value_name = "TIME", group = "moment", allow_hyphen_values = true)]
+    to_time: Option<String>,
+    /// Use the continuous backup. The last revision before the mistake
+    #[arg(long, value_name = "REVISION", group = "moment", value_parser = value_parser!(u64).range(1..))]
+    to_revision: Option<u64>,
+    /// The target of the continuous backup, as this machine reaches it [default: --backup-to of the nodes]
+    #[arg(long, value_name = "TARGET", conflicts_with = "revision")]
+    from: Option<OsString>,
+    /// The end of the mistake: a revision, "now", or with the continuous backup a time. Keys that have changed later stay
+    /// as they are [default: now; with the continuous backup, only deleted keys come back]
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    as_of: Option<AsOf>,
     /// Make the changes. Without this option, the command only shows them
     #[arg(long)]
     yes: bool,
 }
 
-/// A change as JSON.
+#[derive(Clone, Debug)]
+enum AsOf {
+    Revision(u64),
+    /// Only `kvd` reads times.
+    Time(String),
+    Now,
+}
+
+impl From<String> for AsOf {
+    fn from(text: String) -> Self {
+        match text.trim() {
+            "now" => Self::Now,
+            number => number.parse().map_or_else(|_| Self::Time(text.clone()), Self::Revision),
+        }
+    }
+}
+
+/// A step as JSON.
 #[derive(Serialize)]
 struct Line<'a> {
     action: &'static str,
@@ -56,58 +76,114 @@ struct Line<'a> {
     key: Pair<'a>,
 }
 
-pub(crate) async fn undo(client: &Client, output: Option<Format>, args: UndoArgs) -> Result<()> {
-    let UndoArgs { key: Key(start), prefix, revision, as_of, yes } = args;
-    if as_of.is_some_and(|as_of| as_of < revision) {
-        return Err(
-            Usage("--as-of is before --rev (expected the revision of the mistake, or a later one)").into()
-        );
-    }
-    if start.is_empty() && !prefix {
+pub(crate) async fn undo(client: &Client, global: &Global, args: UndoArgs) -> Result<()> {
+    let Key(start) = args.key.clone();
+    if start.is_empty() && !args.prefix {
         return Err(Usage("the key is empty: add --prefix to undo the changes of all keys").into());
     }
-    let end = if prefix { prefix_end(&start) } else { [&start[..], &[0]].concat() };
-    let query = RangeQuery { start, end, revision, ..RangeQuery::default() };
-    let (as_of, mut changes) = plan::compare(client, query, as_of).await.with_context(|| {
-        format!("cannot compare the keys with revision {revision}, so nothing was changed")
-    })?;
-    let output = Format::or_default(output);
-    if yes && !changes.is_empty() {
+    let end = if args.prefix { prefix_end(&start) } else { [&start[..], &[0]].concat() };
+    let range = RangeQuery { start, end, ..RangeQuery::default() };
+    let (plan, mut steps) = plan(client, global, &args, &range).await?;
+    let mut undo =
+        Undo::prepare(client, range, plan.checked_through, &mut steps).await.with_context(|| {
+            format!("cannot read the changes after revision {}, so nothing was changed", plan.checked_through)
+        })?;
+    let output = Format::or_default(global.output);
+    let same_plan = same_plan(&args, &plan);
+    if args.yes && steps.iter().any(|step| step.action.writes()) {
         eprintln!(
-            "undoing the changes through revision {as_of}: after an interruption, repeat with --as-of {as_of}"
+            "undoing the changes through revision {}: after an interruption, repeat with {same_plan}",
+            plan.as_of
         );
-        if let Err((done, error)) = apply(client, &mut changes).await {
+        if let Err((done, error)) = undo.apply(&mut steps).await {
             // The error of the cluster matters more than one of the output.
-            drop(print(output, &changes[..done]));
+            drop(print(output, &steps[..done]));
             if done == 0 {
                 return Err(error.into());
             }
             bail!(
-                "the undo has stopped after {done} of {} keys: {error}; repeat with --as-of {as_of}",
-                changes.len()
+                "the undo has stopped after {done} of {} keys: {error}; repeat with {same_plan}",
+                steps.len()
             );
         }
     }
-    let counts =
-        Action::ALL.map(|action| (changes.iter().filter(|change| change.action == action).count(), action));
-    let counts = counts.iter().filter(|(count, _)| *count > 0);
-    let summary: Vec<_> = counts.map(|(count, action)| format!("{} {count}", action.name())).collect();
-    let printed = print(output, &changes);
-    match (summary.join(", "), yes) {
-        (summary, _) if summary.is_empty() => {
-            eprintln!("the keys at revision {as_of} are as at revision {revision}")
-        }
-        (summary, true) => eprintln!("done: {summary}"),
-        (summary, false) => {
-            eprintln!("planned: {summary}\nnothing was changed yet: add --yes --as-of {as_of}")
-        }
-    }
+    let printed = print(output, &steps);
+    summarise(&args, &plan, &steps);
     Ok(printed?)
 }
 
-fn print(output: Format, changes: &[Change]) -> io::Result<()> {
+async fn plan(
+    client: &Client,
+    global: &Global,
+    args: &UndoArgs,
+    range: &RangeQuery,
+) -> Result<(Plan, Vec<Step>)> {
+    let Some(revision) = args.revision else {
+        let (plan, steps) = backup::plan(client, global, args, range).await?;
+        eprintln!("comparing the keys with revision {} at {}", plan.revision, printable(&plan.time));
+        plan.warnings.iter().for_each(|warning| eprintln!("warning: {}", printable(warning)));
+        return Ok((plan, steps));
+    };
+    let as_of = match args.as_of {
+        Some(AsOf::Revision(as_of)) if as_of < revision => {
+            return Err(Usage(
+                "--as-of is before --rev (expected the revision of the mistake, or a later one)",
+            )
+            .into());
+        }
+        Some(AsOf::Revision(as_of)) => Some(as_of),
+        Some(AsOf::Time(_)) => {
+            return Err(Usage(
+                "--as-of is no revision: only the continuous backup has times, with --to-revision",
+            )
+            .into());
+        }
+        Some(AsOf::Now) | None => None,
+    };
+    history::plan(client, RangeQuery { revision, ..range.clone() }, as_of).await.with_context(|| {
+        format!(
+            "cannot compare the keys with revision {revision} of the history (--to-revision reads the continuous backup), \
+             so nothing was changed"
+        )
+    })
+}
+
+/// The options with which a later run has the same plan.
+fn same_plan(args: &UndoArgs, plan: &Plan) -> String {
+    match (args.revision, &args.as_of) {
+        (Some(_), _) => format!("--as-of {}", plan.as_of),
+        (None, None) => format!("--to-revision {}", plan.revision),
+        (None, Some(_)) => format!("--to-revision {} --as-of {}", plan.revision, plan.as_of),
+    }
+}
+
+fn summarise(args: &UndoArgs, plan: &Plan, steps: &[Step]) {
+    let count = |action: Action| steps.iter().filter(|step| step.action == action).count();
+    let counts = Action::ALL.into_iter().filter(|action| count(*action) > 0);
+    let summary =
+        counts.map(|action| format!("{} {}", action.name(), count(action))).collect::<Vec<_>>().join(", ");
+    if steps.is_empty() {
+        return eprintln!("the keys at revision {} are as at revision {}", plan.as_of, plan.revision);
+    }
+    eprintln!("{}: {summary}", if args.yes { "done" } else { "planned" });
+    if args.revision.is_none() && args.as_of.is_none() && count(Action::Changed) > 0 {
+        eprintln!(
+            "only deleted keys come back: to undo writes too, give the end of the mistake with --as-of"
+        );
+    }
+    match (args.yes, args.revision) {
+        (true, _) => {}
+        (false, Some(_)) => eprintln!("nothing was changed yet: add --yes {}", same_plan(args, plan)),
+        (false, None) => eprintln!(
+            "nothing was changed yet: repeat with --yes, and with {} as the moment",
+            same_plan(args, plan)
+        ),
+    }
+}
+
+fn print(output: Format, steps: &[Step]) -> io::Result<()> {
     let mut out = BufWriter::new(io::stdout().lock());
-    for Change { key, action, .. } in changes {
+    for Step { key, action, .. } in steps {
         match output {
             Format::Json => {
                 format::json(&mut out, &Line { action: action.name(), key: Pair::new(key, None) })?
@@ -116,60 +192,4 @@ fn print(output: Format, changes: &[Change]) -> io::Result<()> {
         }
     }
     out.flush()
-}
-
-/// Makes the changes, and records those that had to be left out. An error comes with the number of finished changes.
-async fn apply(client: &Client, changes: &mut [Change]) -> Result<(), (usize, Error)> {
-    let mut done = 0;
-    while done < changes.len() {
-        let mut bytes = 0;
-        let fits = |change: &&Change| {
-            bytes += 2 * change.key.len() + change.value.len();
-            bytes <= MAX_VALUE_BYTES
-        };
-        let count = changes[done..].iter().take(CHANGES_PER_TRANSACTION).take_while(fits).count().max(1);
-        apply_together(client, &mut changes[done..done + count]).await.map_err(|error| (done, error))?;
-        done += count;
-    }
-    Ok(())
-}
-
-async fn apply_together(client: &Client, batch: &mut [Change]) -> Result<(), Error> {
-    loop {
-        let mut open: Vec<_> = batch.iter_mut().filter(|change| change.action.writes()).collect();
-        let Some((first, others)) = open.split_first() else { return Ok(()) };
-        let all =
-            others.iter().fold(Transaction::of(guarded(first)), |all, change| all.then(guarded(change)));
-        match client.wide_transaction(all).await {
-            Ok(response) => {
-                for (change, result) in open.into_iter().zip(response.value.results) {
-                    if matches!(result, OperationResult::Transaction(nested) if !nested.succeeded) {
-                        change.action = Action::Changed;
-                    }
-                }
-                return Ok(());
-            }
-            // The transaction has changed nothing, and runs again without the keys of this lease.
-            Err(Error::Rejected(Rejection::LeaseUnknown { lease }))
-                if open.iter().any(|it| it.lease == lease) =>
-            {
-                open.iter_mut()
-                    .filter(|change| change.lease == lease)
-                    .for_each(|change| change.action = Action::LeaseEnded);
-            }
-            Err(error) => return Err(error),
-        }
-    }
-}
-
-/// Enforces invariant `no lost write`.
-fn guarded(change: &Change) -> Operation<'_> {
-    let Change { key, value, lease, mod_revision, action } = change;
-    let operation = match action {
-        Action::Delete => Operation::delete(key),
-        _ => Operation::Put(Put { key, value: Some(value), lease: Some(*lease), previous: false }),
-    };
-    Operation::Transaction(
-        Transaction::of(operation).when(Comparison::equal(key, Target::ModRevision(*mod_revision))),
-    )
 }

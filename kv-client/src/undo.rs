@@ -1,0 +1,115 @@
+//! The plan of an undo. `kvctl undo` makes one from the history, or gets it from `kvd`, as lines of JSON: a [`Plan`], and
+//! then its [`Step`]s in the order of their keys.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// What a plan from the continuous backup is about.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Plan {
+    /// The revision whose values the keys get.
+    pub revision: u64,
+    /// A time at which the store had that revision.
+    pub time: String,
+    /// The last revision of the mistake.
+    pub as_of: u64,
+    /// The steps already leave out each key that has changed after the mistake, through this revision.
+    pub checked_through: u64,
+    /// The number of steps.
+    pub steps: u64,
+    /// What the operator should know.
+    pub warnings: Vec<String>,
+}
+
+/// What happens to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Action {
+    /// The key was deleted, and is created again.
+    Restore,
+    /// The key gets its earlier value and lease.
+    Revert,
+    /// The key did not exist.
+    Delete,
+    /// The key stays as it is, because its earlier lease has ended. Without a lease, it would never expire.
+    LeaseEnded,
+    /// The key stays as it is, because a client has changed it after the mistake.
+    Changed,
+}
+
+impl Action {
+    /// All actions, in the order of a summary.
+    pub const ALL: [Self; 5] = [Self::Restore, Self::Revert, Self::Delete, Self::LeaseEnded, Self::Changed];
+
+    /// The name in the output.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Restore => "restore",
+            Self::Revert => "revert",
+            Self::Delete => "delete",
+            Self::LeaseEnded => "skip-expired",
+            Self::Changed => "skip-changed",
+        }
+    }
+
+    /// Whether the undo changes the key.
+    #[must_use]
+    pub const fn writes(self) -> bool {
+        matches!(self, Self::Restore | Self::Revert | Self::Delete)
+    }
+}
+
+/// The undo of one key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Step {
+    /// What happens to the key.
+    pub action: Action,
+    /// The key.
+    #[serde(with = "base64_text")]
+    pub key: Bytes,
+    /// The earlier value.
+    #[serde(with = "base64_text")]
+    pub value: Bytes,
+    /// The earlier lease.
+    pub lease: u64,
+    /// The last change of the key at the end of the mistake, or 0 if it did not exist then.
+    pub mod_revision: u64,
+}
+
+impl Step {
+    /// Returns the step that turns `new` into `old`. Each is a value with its lease.
+    #[must_use]
+    pub fn between(
+        key: &[u8],
+        old: Option<(Bytes, u64)>,
+        new: Option<(Bytes, u64)>,
+        mod_revision: u64,
+    ) -> Option<Self> {
+        let action = match (&old, &new) {
+            _ if old == new => return None,
+            (Some(_), Some(_)) => Action::Revert,
+            (Some(_), None) => Action::Restore,
+            (None, _) => Action::Delete,
+        };
+        let (value, lease) = old.unwrap_or_default();
+        Some(Self { action, key: Bytes::copy_from_slice(key), value, lease, mod_revision })
+    }
+}
+
+mod base64_text {
+    use base64::prelude::{BASE64_STANDARD, Engine};
+    use bytes::Bytes;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64_STANDARD.encode(bytes))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        BASE64_STANDARD.decode(text).map(Bytes::from).map_err(serde::de::Error::custom)
+    }
+}
