@@ -53,7 +53,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts the initial members, and waits for a leader.
-    pub(crate) fn start_all(dir: PathBuf, network: &str, flags: &str, runtime: Handle) -> Result<Self> {
+    pub(crate) fn start_all(dir: PathBuf, network: &str, flags: &[&str], runtime: Handle) -> Result<Self> {
         let programs = programs()?;
         let processes = plan(&programs.join("kvd"), &dir, network, flags);
         let shared = Arc::new(Shared::new(processes.nodes.iter().map(|node| node.client.clone()).collect()));
@@ -86,6 +86,10 @@ impl Cluster {
         self.violations.push(format!("{what}\n{}", String::from_utf8_lossy(&text)));
         self.say(format!("VIOLATION: {what}"));
         Ok(())
+    }
+
+    pub(crate) fn kvd(&self) -> PathBuf {
+        self.programs.join("kvd")
     }
 
     pub(crate) fn folder(&self, node: usize) -> PathBuf {
@@ -279,13 +283,13 @@ impl Cluster {
 }
 
 /// Prepares all nodes, each on its own host of `network`.
-fn plan(kvd: &Path, dir: &Path, network: &str, flags: &str) -> Processes {
+fn plan(kvd: &Path, dir: &Path, network: &str, flags: &[&str]) -> Processes {
     // With `--pdeathsig`, the kernel kills the node when this program ends for any reason.
     let mut program = Command::new("setpriv");
     program.args(["--pdeathsig", "KILL"]).arg(kvd);
     let hosts = |port| (1..=NODES).map(move |host| format!("{network}.{host}:{port}"));
     let addresses: Vec<_> = hosts(CLIENT_PORT).chain(hosts(PEER_PORT)).collect();
-    let mut processes = Processes::new(&program, dir, &addresses, &Vec::from_iter(flags.split(' ')));
+    let mut processes = Processes::new(&program, dir, &addresses, flags);
     for (at, node) in processes.nodes.iter_mut().enumerate() {
         node.dir.push("data");
         node.join = addresses[NODES..][..FIRST_MEMBERS].join(",");

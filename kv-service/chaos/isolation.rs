@@ -47,7 +47,8 @@ impl Plan {
         let scale = Scale { percent: self.percent as usize, descriptors: descriptors as usize };
         let (mut phases, mut violations) = (Vec::new(), Vec::new());
         for number in 0..self.rounds {
-            let flags = format!("--request-memory {}MiB", scale.budget_mib());
+            let budget = format!("{}MiB", scale.budget_mib());
+            let flags = ["--request-memory", &budget];
             let folder = dir.join(format!("noise-{}", number + 1));
             let cluster = Cluster::start_all(folder, network, &flags, runtime.clone())?;
             // Four rounds send the noise to a leader and to a follower, each with and without client threads.

@@ -6,6 +6,7 @@ mod grpc;
 mod isolation;
 mod leases;
 mod locks;
+mod restores;
 #[cfg(test)]
 mod tests;
 mod watches;
@@ -20,6 +21,6 @@ const MAX_VIOLATIONS: usize = 20;
 
 /// Returns the description of each violation.
 pub(crate) fn judge(record: &Record) -> Vec<String> {
-    let rules = [locks::judge, leases::judge, watches::judge, calls::judge];
+    let rules = [locks::judge, leases::judge, watches::judge, calls::judge, restores::judge];
     rules.iter().flat_map(|judge| judge(record).into_iter().take(MAX_VIOLATIONS)).collect()
 }

@@ -2,8 +2,8 @@
 //! `cargo xtask chaos` builds and starts this program.
 //!
 //! The module `nemesis` injects faults into the `cluster`; `fault` lists their kinds. At the same time, the
-//! `clients` record all answers, and `history` reads every revision of the store. Then `judge` checks the
-//! answers and the history, and `report` shows the result.
+//! `clients` record all answers, and `history` reads every revision of the store. `restores` then takes moments from
+//! the continuous backup. `judge` checks the answers, the history and the restores, and `report` shows the result.
 //!
 //! Before the faults, `isolation` runs the test kit's careless client against a cluster of its own. It records
 //! a `phase` for each kind of noise.
@@ -19,6 +19,7 @@ mod nodes;
 mod phase;
 mod record;
 mod report;
+mod restores;
 mod sandbox;
 #[path = "../testkit/mod.rs"]
 mod testkit;
@@ -27,7 +28,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -42,6 +43,7 @@ use judge::GrpcCounts;
 use nemesis::{Fault, Nemesis};
 use nodes::{NODES, name};
 use report::Report;
+use restores::Restorer;
 
 /// Runs a cluster of real processes under faults, while clients read, write, watch, renew leases
 /// and take a lock, over the native protocol and over etcd's gRPC API. Checks that the cluster serves
@@ -130,8 +132,13 @@ fn run(mut args: Args) -> Result<bool> {
     let (noise, violations) = plan.run(&nodes, &network, runtime.handle())?;
     let mut report = Report { command: args.command(&plan), noise, violations, ..Report::default() };
     if args.seconds > 0 {
-        let cluster = Cluster::start_all(nodes, &network, cluster::SMALL_FILES, runtime.handle().clone())?;
-        report = torment(&args, &runtime, cluster, report)?;
+        let target = nodes.join("backup");
+        let mut flags: Vec<_> = cluster::SMALL_FILES.split(' ').collect();
+        flags.extend(["--backup-to", target.to_str().context("--dir is not UTF-8")?]);
+        let cluster = Cluster::start_all(nodes, &network, &flags, runtime.handle().clone())?;
+        let began = SystemTime::now() - cluster.shared.now();
+        let restorer = Restorer { kvd: cluster.kvd(), target, began };
+        report = torment(&args, &runtime, cluster, &restorer, report)?;
     }
     report.write(&dir)?;
     Ok(report.violations.is_empty())
@@ -139,7 +146,13 @@ fn run(mut args: Args) -> Result<bool> {
 
 /// Injects faults while the clients run. Then checks the answers that the clients have received, and
 /// completes `report`.
-fn torment(args: &Args, runtime: &Runtime, cluster: Cluster, mut report: Report) -> Result<Report> {
+fn torment(
+    args: &Args,
+    runtime: &Runtime,
+    cluster: Cluster,
+    restorer: &Restorer,
+    mut report: Report,
+) -> Result<Report> {
     let shared = Arc::clone(&cluster.shared);
     let mut clients = Clients::start(runtime.handle(), args.callers, args.seed, &shared);
     let historian = runtime.spawn(Historian::new(Arc::clone(&shared)).run());
@@ -163,6 +176,10 @@ fn torment(args: &Args, runtime: &Runtime, cluster: Cluster, mut report: Report)
     cluster.settle()?;
     match runtime.block_on(historian.finish(&mut record)) {
         Ok(()) => {
+            match restorer.run(record.history.len() as u64, length, &mut Rng::new(args.seed)) {
+                Ok(restores) => record.restores = restores,
+                Err(error) => cluster.violation(&format!("the continuous backup is unusable: {error:#}"))?,
+            }
             cluster.say(format!("judge {} calls and {} revisions", record.calls.len(), record.history.len()));
             cluster.violations.extend(judge::judge(&record));
         }

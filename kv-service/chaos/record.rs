@@ -28,9 +28,27 @@ pub(crate) struct Record {
     pub(crate) leases: Vec<Lease>,
     pub(crate) holds: Vec<Hold>,
     pub(crate) watched: Vec<Watched>,
+    pub(crate) restores: Vec<Restore>,
     pub(crate) history: History,
     /// The oldest revision that the store contains at the end of the run.
     pub(crate) oldest: u64,
+}
+
+/// A restore from the continuous backup.
+#[derive(Clone, Debug)]
+pub(crate) struct Restore {
+    pub(crate) moment: Moment,
+    /// Whether the target lists the moment.
+    pub(crate) is_listed: bool,
+    /// The revision with its keys, or the error.
+    pub(crate) result: Result<(u64, Pairs), String>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Moment {
+    Revision(u64),
+    /// Measured from the start of the run.
+    Time(Duration),
 }
 
 /// The protocol of a client.

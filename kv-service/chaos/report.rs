@@ -70,18 +70,21 @@ impl Report {
 
     fn figures(&self) -> String {
         let (answered, seconds) = (self.answered().count(), self.length.as_secs_f64());
-        let Record { calls, leases, watched, history, .. } = &self.record;
+        let Record { calls, leases, watched, history, restores, .. } = &self.record;
         let received = watched.iter().flat_map(|watched| &watched.received);
         let received = received.filter(|(_, received)| matches!(received, Received::Update(_))).count();
         let guarded = history.iter().filter(|changes| changes.contains_key(GUARDED)).count();
         format!(
             "{} faults in {seconds:.0} s; {} calls, {answered} of them successful, {:.0} a second; \
-             {received} updates on {} watches; {} leases; {guarded} writes by holders of a lock",
+             {received} updates on {} watches; {} leases; {guarded} writes by holders of a lock; \
+             {} of {} moments restored",
             self.faults.len(),
             calls.len(),
             answered as f64 / seconds.max(1.0),
             watched.len(),
-            leases.len()
+            leases.len(),
+            restores.iter().filter(|restore| restore.result.is_ok()).count(),
+            restores.len()
         )
     }
 

@@ -170,6 +170,16 @@ groups:
             Run kvctl doctor, which shows the error. Repair the target, or give it more space. The backup then continues
             without a restart.
 
+      - alert: KvdBackupWarning
+        expr: kv_backup_warning == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The target of {{ $labels.instance }} has another cluster or clock than expected, or keeps old objects.
+          remedy: >-
+            Run kvctl doctor, which shows the cause and the remedy.
+
       - alert: KvdBackupOnSomeNodes
         expr: kv_backup_enabled == 0 and on (job) max by (job) (kv_backup_enabled) == 1
         for: 15m

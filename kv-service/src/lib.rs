@@ -45,6 +45,8 @@ pub mod store;
 mod tasks;
 #[cfg(feature = "server")]
 mod tools;
+#[cfg(feature = "server")]
+mod wall_clock;
 
 #[cfg(feature = "server")]
 pub use tasks::{clock, retention};
@@ -70,13 +72,13 @@ pub mod logging {
 ///
 /// In version 2, a compaction keeps the changes of its own revision, and a write returns all of its
 /// results or changes nothing. Version 3 adds wide transactions, the order of the changes in a revision, alarms,
-/// and the password hashes of etcd. In version 4, `kvd etcd` saves snapshots in etcd's format. Entries and data
-/// folders have the same format as in version 3.
+/// and the password hashes of etcd. In version 4, `kvd etcd` saves snapshots in etcd's format. In version 5, the
+/// entries of a cluster with a continuous backup have their times, and that backup has format 2.
 ///
 /// A cluster of [`replica`]s stays at version 3 while its application has version 1.
-pub const CLUSTER_VERSION: u32 = 4;
+pub const CLUSTER_VERSION: u32 = 5;
 
 /// The released cluster version before the newest one. A restored cluster starts with it, and so does a new cluster
 /// on trial. The reports of the members then raise the version, unless `--upgrade-trial` holds it.
 #[cfg(feature = "server")]
-const PREVIOUS_CLUSTER_VERSION: u32 = 3;
+const PREVIOUS_CLUSTER_VERSION: u32 = 4;

@@ -32,6 +32,9 @@ use raft_net::frame::{FrameLimits, HEADER_BYTES};
 
 // --- The memory budget ---
 
+/// The default of `--history-size`.
+pub(crate) const DEFAULT_HISTORY_BYTES: u64 = 256 << 20;
+
 /// The default of `--request-memory`.
 pub(crate) const DEFAULT_REQUEST_MEMORY_BYTES: u64 = 256 << 20;
 

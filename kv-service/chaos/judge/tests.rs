@@ -5,6 +5,7 @@ mod grpc;
 mod isolation;
 mod leases;
 mod locks;
+mod restores;
 mod watches;
 
 use std::time::Duration;

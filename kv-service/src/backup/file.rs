@@ -9,9 +9,10 @@ use kv_client::escape::printable;
 
 use super::etcd::read as etcd;
 use super::unused::Unused;
-use super::{BackupError, data_folder};
+use super::{BackupError, data_folder, time};
 use crate::backup::format::{self, ReadError};
 use crate::limits::DEFAULT_REQUEST_MEMORY_BYTES;
+use crate::store::journal::Moment;
 use crate::store::{SNAPSHOT_FORMAT, Store};
 use crate::tasks::{memory, retention};
 
@@ -23,13 +24,27 @@ pub struct Backup {
     pub(super) is_of_etcd: bool,
     /// What the store lacks, or may lack.
     pub(super) warnings: Vec<String>,
-    /// For a moment of a continuous backup: where the revisions of the new cluster can start.
-    pub(super) unused: Option<Unused>,
+    pub(super) origin: Option<Origin>,
+}
+
+/// The moment of a continuous backup that a [`Backup`] is.
+#[derive(Clone, Debug)]
+pub(super) struct Origin {
+    pub(super) cluster: String,
+    pub(super) moment: Moment,
+    /// Where the revisions of the new cluster can start.
+    pub(super) unused: Unused,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of the cluster {}", time::shown(self.moment), printable(&self.cluster))
+    }
 }
 
 impl Backup {
     pub(super) fn new(path: &Path, store: Store, warnings: Vec<String>) -> Self {
-        Self { path: path.to_owned(), store, is_of_etcd: false, warnings, unused: None }
+        Self { path: path.to_owned(), store, is_of_etcd: false, warnings, origin: None }
     }
 
     /// Reads a backup, a snapshot of etcd, or the data folder of a stopped node, and verifies all of it. Needs as
@@ -108,10 +123,13 @@ impl fmt::Display for Backup {
         let stats = self.store.stats();
         let kind = match self.is_of_etcd {
             true => "snapshot of etcd",
-            false if self.path.is_dir() => "data folder",
+            false if self.path.is_dir() && self.origin.is_none() => "data folder",
             false => "backup",
         };
         writeln!(f, "{}: the {kind} is intact\n", printable(&self.path.to_string_lossy()))?;
+        if let Some(origin) = &self.origin {
+            writeln!(f, "  moment     {origin}")?;
+        }
         writeln!(f, "  keys       {}", stats.keys)?;
         writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
         let (used, mebibytes) = (retention::used_bytes(&stats), |bytes: u64| bytes.div_ceil(1 << 20));

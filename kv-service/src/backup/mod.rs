@@ -14,6 +14,7 @@ mod restore;
 pub(crate) mod sending;
 #[cfg(test)]
 mod tests;
+pub(crate) mod time;
 mod unused;
 
 use std::io;
@@ -24,7 +25,7 @@ use raft_core::storage::StoreError;
 use crate::replica::data_folder::FolderError;
 
 #[doc(hidden)]
-pub use continuous::ContinuousBackup;
+pub use continuous::{ContinuousBackup, Findings, Listing, UndoArgs};
 pub use convert::{Conversion, convert};
 pub use file::Backup;
 pub use options::RestoreOptions;

@@ -80,6 +80,9 @@ pub fn restore_with(
     checked.map_err(|reason| BackupError::Options { reason })?;
     let mut text: String =
         backup.warnings.iter().map(|text| format!("warning: {}\n", printable(text))).collect();
+    if let Some(origin) = &backup.origin {
+        text += &format!("The restored data is {origin}.\n");
+    }
     let keeps_revisions = keeps_revisions(&backup, options);
     let store = prepare(backup, options);
     let Stats { keys, leases, revision, oldest_revision, applied_index, .. } = store.stats();
@@ -124,7 +127,8 @@ pub fn restore_with(
 /// Makes a moment that is restored with the options of `etcdutl` start after all revisions in its target.
 fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
     let mut options = options.clone();
-    if let Some(Unused { after, unique }) = backup.unused.filter(|_| keeps_revisions(backup, &options)) {
+    let unused = backup.origin.as_ref().map(|origin| origin.unused);
+    if let Some(Unused { after, unique }) = unused.filter(|_| keeps_revisions(backup, &options)) {
         let first = match options.bump_revision {
             // All members must choose the same revision, even if the target grows between their restores.
             0 if options.initial_cluster.len() > 1 => after.next_multiple_of(LEAST_SKIPPED) + LEAST_SKIPPED,
@@ -154,8 +158,8 @@ fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
 }
 
 /// Returns the state with a revision that no other cluster has used.
-fn start_new(Backup { mut store, unused, .. }: Backup) -> Store {
-    let bump = unused.map(|unused| unused.unique - store.stats().revision);
+fn start_new(Backup { mut store, origin, .. }: Backup) -> Store {
+    let bump = origin.map(|origin| origin.unused.unique - store.stats().revision);
     store.start_new_cluster(PREVIOUS_CLUSTER_VERSION, bump);
     store
 }

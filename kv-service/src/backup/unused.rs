@@ -25,3 +25,18 @@ impl Unused {
         Self { after, unique: unique.unwrap_or(after + LEAST_SKIPPED) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_restore_gets_a_new_revision_even_if_the_target_is_ahead_of_the_clock() {
+        let ends = [
+            Moment { index: 5, revision: 7, time_ms: 1000 },
+            Moment { index: 9, revision: 50_000_000, time_ms: 10_000 },
+        ];
+        let unique = |now_ms| Unused::of(ends.into_iter(), now_ms).unique;
+        assert_eq!([5_000, 11_000, 12_000].map(unique), [1_050_000_000, 51_000_000, 52_000_000]);
+    }
+}

@@ -13,10 +13,12 @@ use kv_client::escape::printable;
 use kv_client::input::password;
 use kv_client::input::text::first_line;
 use kv_client::manual;
-use kv_service::backup::{self, Backup, BackupError, ContinuousBackup, Conversion, NewNode, RestoreOptions};
+use kv_service::backup::{
+    self, Backup, BackupError, ContinuousBackup, Conversion, Listing, NewNode, RestoreOptions,
+};
 use kv_service::config::{
-    BackupFormat, Cli, Command, ConvertArgs, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings,
-    SnapshotCommand,
+    BackupFormat, Cli, Command, ConvertArgs, InspectCommand, Invocation, ListingArgs, LogFormat, RecoverArgs,
+    Settings, SnapshotCommand,
 };
 use kv_service::daemon::CertificateFindings;
 use kv_service::inspect::{self, InspectError};
@@ -38,6 +40,8 @@ const EXIT_NOT_CONFIRMED: u8 = 4;
 /// The exit code of an inspection that finds damaged files. `kvctl` uses the same exit code for
 /// damaged data.
 const EXIT_DAMAGED: u8 = 8;
+/// The exit code if the newest moment of a continuous backup is older than `--max-age`.
+const EXIT_TOO_OLD: u8 = 9;
 
 fn main() -> ExitCode {
     end_on_panic();
@@ -145,6 +149,27 @@ fn inspect(command: &InspectCommand) -> Result<ExitCode, Box<dyn Error>> {
 }
 
 fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCode, Box<dyn Error>> {
+    match try_snapshot(invocation, command) {
+        Err(error)
+            if matches!(
+                error.downcast_ref(),
+                Some(
+                    BackupError::Damaged { .. } | BackupError::Length { .. } | BackupError::Incomplete { .. }
+                )
+            ) =>
+        {
+            report(&error);
+            Ok(EXIT_DAMAGED.into())
+        }
+        result => result,
+    }
+}
+
+fn progress(line: &str) {
+    _ = writeln!(io::stderr(), "{}", printable(line));
+}
+
+fn try_snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCode, Box<dyn Error>> {
     let (SnapshotCommand::Verify { file } | SnapshotCommand::Restore { file, .. }) = command;
     // The settings are checked first, because reading a large backup takes long.
     let config = match command {
@@ -155,31 +180,39 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
         }
     };
     let flags = &invocation.restore;
+    let listing = &invocation.listing;
     let has_moment = flags.moment.to_revision.is_some() || flags.moment.to_time.is_some();
-    let progress = |line: &str| _ = writeln!(io::stderr(), "{line}");
-    let read = match ContinuousBackup::open(file)? {
-        Some(target) if config.is_none() && invocation.convert.is_none() && !has_moment => {
-            let (text, is_intact) = target.verify(&progress);
-            println!("{text}");
-            return Ok(if is_intact { ExitCode::SUCCESS } else { EXIT_DAMAGED.into() });
+    if has_moment && listing.max_age.is_some() {
+        usage("--max-age concerns the newest moment: remove --to-revision and --to-time");
+    }
+    let mut options = RestoreOptions::default();
+    options.initial_cluster.clone_from(&flags.members);
+    options.token.clone_from(&flags.initial_cluster_token);
+    options.bump_revision = flags.bump_revision;
+    options.hold_leases = flags.hold_leases;
+    ContinuousBackup::warnings(file).iter().for_each(|warning| progress(&format!("warning: {warning}")));
+    let needs_target = listing.reads_only_names || listing.max_age.is_some() || listing.undo.is_some();
+    let backup = match ContinuousBackup::open(file)? {
+        Some(target) if let Some(undo) = &listing.undo => {
+            target.plan_undo(&flags.moment, undo, &progress, &mut BufWriter::new(io::stdout().lock()))?;
+            return Ok(ExitCode::SUCCESS);
         }
-        Some(target) => target.read(&flags.moment, &progress),
+        Some(target) if config.is_none() && invocation.convert.is_none() && !has_moment => {
+            return list(&target, listing);
+        }
+        Some(target) => target.read_for(&flags.moment, &options, &progress)?,
+        None if needs_target => {
+            return Err(format!(
+                "{} has no continuous backup (expected the value of --backup-to)",
+                file.display()
+            )
+            .into());
+        }
         None if has_moment && file.exists() => usage(
             "this is no continuous backup, so it has only one moment: remove --to-revision and --to-time",
         ),
-        None if flags.verify.skip_hash_check => Backup::read_without_hash(file),
-        None => Backup::read(file),
-    };
-    let backup = match read {
-        Err(
-            error @ (BackupError::Damaged { .. }
-            | BackupError::Length { .. }
-            | BackupError::Incomplete { .. }),
-        ) => {
-            report(&error);
-            return Ok(EXIT_DAMAGED.into());
-        }
-        backup => backup?,
+        None if flags.verify.skip_hash_check => Backup::read_without_hash(file)?,
+        None => Backup::read(file)?,
     };
     match config {
         None => {
@@ -193,14 +226,21 @@ fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCo
                 name: config.name,
                 dir: config.dir,
             };
-            let mut options = RestoreOptions::default();
-            options.initial_cluster.clone_from(&flags.members);
-            options.token.clone_from(&flags.initial_cluster_token);
-            (options.bump_revision, options.hold_leases) = (flags.bump_revision, flags.hold_leases);
             println!("{}", backup::restore_with(backup, &node, &options)?);
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn list(target: &ContinuousBackup, args: &ListingArgs) -> Result<ExitCode, Box<dyn Error>> {
+    let listing = if args.reads_only_names { Listing::Names } else { Listing::Contents };
+    let findings = target.report(listing, args.max_age, &progress)?;
+    println!("{}", findings.text);
+    Ok(match (findings.is_intact, findings.is_recent) {
+        (false, _) => EXIT_DAMAGED.into(),
+        (true, false) => EXIT_TOO_OLD.into(),
+        (true, true) => ExitCode::SUCCESS,
+    })
 }
 
 fn convert(backup: &Backup, args: &ConvertArgs) -> Result<(), Box<dyn Error>> {

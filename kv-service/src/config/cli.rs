@@ -7,6 +7,7 @@ use kv_client::format::Format;
 
 use super::convert::ConvertCommand;
 use super::extra::flags_of;
+use super::listing::{AgeArgs, ListCommand, PlanUndoCommand};
 use super::{DataDir, ExtraSettings, MomentArgs, RestoreArgs, Settings, TlsSettings, VerifyArgs};
 
 /// `kvd`: a node of the replicated key-value store.
@@ -126,14 +127,14 @@ pub struct ExtraRecoverArgs {
 
 /// The subcommands of `kvd snapshot`.
 #[derive(Clone, Debug, Subcommand)]
-#[command(subcommands = [ConvertCommand::command()])]
+#[command(subcommands = [ListCommand::command(), ConvertCommand::command(), PlanUndoCommand::command()])]
 pub enum SnapshotCommand {
     /// Read a backup or a snapshot of etcd, check all of it, and print what it contains
     ///
     /// For the target of a continuous backup, lists the moments that can be restored.
     /// Needs as much memory as the node. Exit codes: 0 success, 1 the file cannot be read, 2 wrong
-    /// usage, 8 the file is damaged.
-    #[command(args = flags_of::<VerifyArgs>(), args = flags_of::<MomentArgs>())]
+    /// usage, 8 the file is damaged, 9 the newest moment is older than --max-age.
+    #[command(args = flags_of::<VerifyArgs>(), args = flags_of::<MomentArgs>(), args = flags_of::<AgeArgs>())]
     Verify {
         /// The backup: a file, the target of a continuous backup, or the data folder of a stopped node.
         file: PathBuf,

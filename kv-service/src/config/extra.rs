@@ -34,6 +34,9 @@ pub struct ExtraSettings {
     /// What follows from that limit.
     #[arg(skip)]
     pub(crate) memory: Option<Memory>,
+    /// Whether the operator has set `--history-size`.
+    #[arg(skip)]
+    pub(crate) has_history_size: bool,
     /// Maximum size of a write in the etcd API, up to 10MiB [default: the limits of kvctl]
     #[arg(long, env = "KV_MAX_REQUEST_BYTES", value_name = "SIZE")]
     pub max_request_bytes: Option<ByteSize>,

@@ -14,6 +14,7 @@ mod etcd;
 mod extra;
 mod file;
 pub(crate) mod listen;
+mod listing;
 pub(crate) mod logging;
 mod memory;
 mod plausibility;
@@ -48,6 +49,8 @@ pub use etcd::restore::{RestoreArgs, VerifyArgs};
 pub use extra::ExtraSettings;
 pub use file::{FileError, Place};
 pub use listen::{ListenError, ListenSettings};
+#[doc(hidden)]
+pub use listing::ListingArgs;
 pub use logging::LogFormat;
 pub use settings::{DataDir, Settings, TlsSettings};
 pub use size::{ByteSize, ByteSizeError};

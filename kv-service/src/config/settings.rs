@@ -84,7 +84,8 @@ pub struct Settings {
     /// Maximum age of the history, or unlimited. Reads of older revisions fail.
     #[arg(long, env = "KV_HISTORY_AGE", value_name = "TIME", default_value = UNLIMITED, value_parser = age)]
     pub history_age: Duration,
-    /// Maximum size of the history. If the history is larger, the node removes the oldest part.
+    /// Maximum size of the history. If the history is larger, the node removes the oldest part. Without this setting,
+    /// the values of a large delete stay for an hour in addition.
     #[arg(long, env = "KV_HISTORY_SIZE", value_name = "SIZE", default_value = "256MiB")]
     pub history_size: ByteSize,
     /// Maximum size of all keys, values and history. If the size reaches this limit, the cluster

@@ -18,11 +18,13 @@ use kv_client::input::arguments::{innermost, printable_error};
 use super::convert::{CONVERT, ConvertCommand};
 use super::etcd::{self, Translation};
 use super::file::{Kind, SettingsFile};
+use super::listing::{LIST, ListCommand, ListingArgs, PLAN_UNDO, PlanUndoCommand};
 use super::memory::{self, Fitted};
 use super::{
     Address, Cli, Command, Config, ConfigError, ConvertArgs, ExtraRecoverArgs, ExtraSettings, MomentArgs,
     RestoreArgs, Settings, SnapshotCommand, VerifyArgs, plausibility, values,
 };
+use crate::backup::time::{self, Time};
 use crate::replica::data_folder::LOG;
 
 /// The column at which [`Invocation::effective`] prints where each value comes from.
@@ -42,6 +44,9 @@ pub struct Invocation {
     pub restore: RestoreArgs,
     /// The options of `kvd snapshot convert`, whose `command` verifies the source.
     pub convert: Option<ConvertArgs>,
+    /// The options of `kvd snapshot list` and its like, whose `command` verifies the target.
+    #[doc(hidden)]
+    pub listing: ListingArgs,
     /// The further options of `kvd recover`.
     pub recover: ExtraRecoverArgs,
     matches: ArgMatches,
@@ -121,7 +126,7 @@ impl Invocation {
         etcd: Option<Translation>,
     ) -> Result<Self, clap::Error> {
         let invalid = |text: String| Cli::command().error(ErrorKind::ValueValidation, printable(&text));
-        let (mut command, convert) = command_of(&matches)?;
+        let (mut command, convert, listing) = command_of(&matches)?;
         remove_blank_items(&mut command)?;
         let (_name, matches) = matches.remove_subcommand().expect("the command line has a subcommand");
         let (mut extra, mut restore, flags) =
@@ -136,10 +141,14 @@ impl Invocation {
                         || flags.value_source(&id) == Some(ValueSource::DefaultValue)
                             && !file.as_ref().is_some_and(|file| file.contains(name))
                 };
+                extra.has_history_size = !is_default("history-size");
                 fitted = memory::fit(&mut args.settings, &mut extra, is_default);
             }
+            Command::Snapshot(SnapshotCommand::Verify { .. }) if listing.reads_only_names => {}
             Command::Snapshot(SnapshotCommand::Verify { .. }) => {
-                restore.verify = VerifyArgs::from_arg_matches(flags)?;
+                if listing.undo.is_none() {
+                    restore.verify = VerifyArgs::from_arg_matches(flags)?;
+                }
                 restore.moment = MomentArgs::from_arg_matches(flags)?;
             }
             Command::Snapshot(SnapshotCommand::Restore { args, .. }) => {
@@ -149,6 +158,7 @@ impl Invocation {
                 };
                 restore = RestoreArgs::from_arg_matches(flags)?;
                 restore.apply(&mut args.settings, is_set).map_err(invalid)?;
+                check_shared_time(&restore, flags).map_err(invalid)?;
             }
             Command::Recover(args) => {
                 if !args.folder.dir.join(LOG).exists() {
@@ -158,7 +168,7 @@ impl Invocation {
             }
             _ => {}
         }
-        Ok(Self { command, extra, restore, convert, recover, matches, file, etcd, fitted })
+        Ok(Self { command, extra, restore, convert, listing, recover, matches, file, etcd, fitted })
     }
 
     /// Checks the settings together. Only the program refuses a useless quota: a test that embeds a node may
@@ -268,14 +278,49 @@ impl Invocation {
 }
 
 /// The released type [`SnapshotCommand`] has no variant for a conversion, so its options come separately.
-fn command_of(matches: &ArgMatches) -> Result<(Command, Option<ConvertArgs>), clap::Error> {
-    let Some(("snapshot", Some((CONVERT, flags)))) =
+fn command_of(matches: &ArgMatches) -> Result<(Command, Option<ConvertArgs>, ListingArgs), clap::Error> {
+    let mut convert = None;
+    let mut listing = ListingArgs::default();
+    let Some(("snapshot", Some((name, flags)))) =
         matches.subcommand().map(|(name, inner)| (name, inner.subcommand()))
     else {
-        return Ok((Cli::from_arg_matches(matches)?.command, None));
+        return Ok((Cli::from_arg_matches(matches)?.command, convert, listing));
     };
-    let ConvertCommand { source, args } = ConvertCommand::from_arg_matches(flags)?;
-    Ok((Command::Snapshot(SnapshotCommand::Verify { file: source }), Some(args)))
+    listing.max_age = flags.try_get_one("max_age").ok().flatten().copied();
+    let file = match name {
+        CONVERT => {
+            let ConvertCommand { source, args } = ConvertCommand::from_arg_matches(flags)?;
+            convert = Some(args);
+            source
+        }
+        LIST => {
+            listing.reads_only_names = true;
+            ListCommand::from_arg_matches(flags)?.target
+        }
+        PLAN_UNDO => {
+            let PlanUndoCommand { target, args } = PlanUndoCommand::from_arg_matches(flags)?;
+            listing.undo = Some(args);
+            target
+        }
+        _ => return Ok((Cli::from_arg_matches(matches)?.command, convert, listing)),
+    };
+    Ok((Command::Snapshot(SnapshotCommand::Verify { file }), convert, listing))
+}
+
+/// Refuses a time such as "20m ago" for several members, because each would count from its own start.
+fn check_shared_time(restore: &RestoreArgs, flags: &ArgMatches) -> Result<(), String> {
+    let is_relative = flags
+        .get_raw("to_time")
+        .into_iter()
+        .flatten()
+        .any(|text| time::age(&text.to_string_lossy()).is_some());
+    match restore.moment.to_time.filter(|_| is_relative && restore.members.len() > 1) {
+        None => Ok(()),
+        Some(time) => Err(format!(
+            "--to-time counts from now, so each member would restore another moment: use --to-time {} on all members",
+            Time::of(time)
+        )),
+    }
 }
 
 /// Removes the empty items of `--join`, which a comma at the end of the list causes.

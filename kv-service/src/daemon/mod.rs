@@ -38,13 +38,13 @@ pub use crate::replica::data_folder::FolderError;
 pub use certificates::CertificateFindings;
 pub use error::RunError;
 
-use crate::backup::continuous::Archiver;
+use crate::backup::continuous::{Archiver, BackupHost};
 use crate::config::{Config, ExtraSettings, port_zero};
 use crate::limits::{FAILED_STEP_BACKOFF, QUIET_START_TIME};
 use crate::replica::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
 use crate::replica::data_folder::DataFolder;
 use crate::replica::wiring::{Connected, Wired, transfer_leadership};
-use crate::replica::{Host, Os, calls};
+use crate::replica::{Os, calls};
 use crate::server::{Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::Store;
@@ -53,6 +53,7 @@ use crate::tasks::clock::ClusterClock;
 use crate::tasks::memory;
 use crate::tasks::retention::Quota;
 use crate::tasks::workers::Workers;
+use crate::wall_clock::WallClock;
 use descriptors::Connections;
 use notify::{State, Supervisor};
 use opening::Opening;
@@ -149,7 +150,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
 
 impl<F: Fs> Daemon<F> {
     pub(crate) async fn start(
-        host: &impl Host<Fs = F>,
+        host: &impl BackupHost<Fs = F>,
         config: Config,
         extra: &ExtraSettings,
         mut ports: Ports,
@@ -163,7 +164,11 @@ impl<F: Fs> Daemon<F> {
         let (election_timeout, advertised) = (config.raft.election_timeout, extra.listen.advertised(&config));
         let shared_settings = config.shared_settings(extra);
         let limits = Connections::of_process(config.max_clients, &extra.listen);
-        let (clock, quota) = (ClusterClock::on(host.clock()), Quota::new(config.limits.quota));
+        let archive = extra.archive(&config.dir);
+        let wall_clock = archive.as_ref().map(|_| WallClock::new(host.system_clock(), host.clock()));
+        let journal = wall_clock.clone().map(Journal::new);
+        let clock = ClusterClock::on(host.clock(), wall_clock);
+        let quota = Quota::new(config.limits.quota);
         let shared = Shared { clock, quota, workers, ..Shared::default() };
         let connected = Connected {
             opened,
@@ -176,12 +181,21 @@ impl<F: Fs> Daemon<F> {
             raft: config.raft,
             snapshots: config.snapshots,
         };
-        let archive = extra.archive(&config.dir).map(|settings| (settings, Journal::default()));
-        let store = shared_store(&shared).with_journal(archive.as_ref().map(|(_, journal)| journal.clone()));
+        let store = shared_store(&shared).with_journal(journal.clone());
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(host, store, node::ExtraParts::default())?;
-        let archiver = archive.map(|(settings, journal)| Archiver::start(settings, node.clone(), journal));
-        let archiver = archiver.transpose().map_err(StartError::Threads)?;
+        let archiver = archive.zip(journal).map(|(settings, journal)| {
+            let Shared { clock, workers, .. } = &shared;
+            Archiver::start(
+                host,
+                folder.fs().clone(),
+                settings,
+                node.clone(),
+                journal,
+                clock.clone(),
+                workers,
+            )
+        });
 
         let (stopping, stop) = watch::channel(false);
         let service = Arc::new(Service::new(service::Parts {
@@ -244,6 +258,9 @@ impl<F: Fs> Daemon<F> {
                 self.task.abort();
                 return Err(RunError::Superseded { reason: ended.record(&self.folder, self.service.parts().profile.mode) });
             }
+        }
+        if let Some(archiver) = &self.archiver {
+            archiver.prepare_stop().await;
         }
         transfer_leadership(&self.node, self.service.parts().election_timeout).await;
         // Unlike `send`, the method `send_replace` also changes the value if the channel has no receiver.

@@ -15,6 +15,7 @@ pub(super) fn of_service(extra: &ExtraSettings) -> Settings {
         watch_progress_interval: extra.watch_progress_interval,
         slow_request: extra.slow_request,
         history_revisions: extra.history_revisions,
+        has_history_size: extra.has_history_size,
         etcd_snapshots: extra.etcd_snapshots,
         bcrypt_cost: extra.bcrypt_cost.map(bcrypt::nearest_cost),
         memory: extra.memory,

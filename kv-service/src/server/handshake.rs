@@ -72,6 +72,8 @@ pub(crate) struct Introduced {
     pub(crate) inbox: BytesMut,
     pub(crate) decoder: FrameDecoder,
     pub(crate) caller: service::Caller,
+    /// The version of the protocol.
+    pub(crate) protocol: u16,
     /// The cluster's token-signing secret at the time of the login. The login ends when the secret changes.
     pub(crate) secret: Option<[u8; 32]>,
 }
@@ -96,6 +98,7 @@ pub(crate) async fn introduce(
         inbox: BytesMut::new(),
         decoder,
         caller: service::Caller::default(),
+        protocol: ProtocolRange::OURS.oldest,
         secret: None,
     };
     match timeout(HELLO_TIMEOUT, caller.exchange(access, service, policy, capacity, source)).await {
@@ -153,7 +156,9 @@ impl Introduced {
             access.log_missing_certificate();
             return Err(ConnectionError::Io(ErrorKind::PermissionDenied.into()));
         }
-        (_, self.caller) = judged?;
+        let (welcome, caller) = judged?;
+        self.protocol = welcome.protocol;
+        self.caller = caller;
         self.decoder.set_limits(REQUEST_FRAME_LIMITS);
         Ok(Protocol::Native)
     }

@@ -15,7 +15,9 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::{Service, Shared};
+use crate::limits::DEFAULT_HISTORY_BYTES;
 use crate::store::{Alarm, AlarmKind, ExtraCommand, VERSION_3};
+use crate::tasks::deletions::{UNDO_STAY, WATCH_STAY};
 use crate::tasks::retention::{self, Fitting, Limits, PAUSE};
 
 /// A lack of room that no replicated alarm reports yet.
@@ -30,11 +32,14 @@ impl Service {
     pub(crate) async fn run_retention(&self, limits: Limits) {
         let Shared { quota, clock, activity, alarms, .. } = self.parts.shared.clone();
         let revisions = self.parts.settings.history_revisions;
+        // A program that embeds a node sets the limit directly.
+        let is_chosen = self.parts.settings.has_history_size || limits.history_bytes != DEFAULT_HISTORY_BYTES;
+        let deleted_stay = if is_chosen { WATCH_STAY } else { UNDO_STAY };
         let fitting =
             Fitting { memory: self.parts.settings.memory, copies: Arc::clone(&activity.copies), alarms };
         tokio::select! {
             biased;
-            () = retention::run(limits, revisions, (quota, fitting), clock, self.parts.node.clone()) => {}
+            () = retention::run(limits, revisions, deleted_stay, (quota, fitting), clock, self.parts.node.clone()) => {}
             () = self.follow_room() => {}
         }
     }

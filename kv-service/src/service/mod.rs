@@ -57,7 +57,6 @@ use raft_log::LogStats;
 use raft_net::connector::Connector;
 use raft_net::tls::Tls;
 use raft_net::{Local, Statistics};
-use smallvec::SmallVec;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
@@ -91,7 +90,7 @@ use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::membership::Profile;
 use crate::membership::url::Advertised;
 use crate::replica::calls::forward::Forwarder;
-use crate::store::{self, SharedAccess, SharedAlarms, Store, VERSION_2, encode_envelope};
+use crate::store::{self, SharedAccess, SharedAlarms, Store, VERSION_2};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;
 use crate::tasks::notifier::Notifier;
@@ -418,8 +417,8 @@ impl Service {
         reply.enter(Stage::Consensus);
         let envelope = Envelope { tag, user: caller.user, cluster_time_micros: self.cluster_time() };
         let is_whole = caller.wants_whole_results && self.cluster_version() >= Some(VERSION_2);
-        let command =
-            node::Command { head: SmallVec::from_slice(&encode_envelope(&envelope, is_whole)), body };
+        let wall_ms = self.parts.shared.clock.wall_ms(|| self.cluster_version());
+        let command = node::Command { head: store::encode_head(&envelope, is_whole, wall_ms), body };
         let service = Arc::clone(self);
         let done = move |result: Result<_, _>| {
             reply.send(service.written(result));

@@ -26,7 +26,7 @@ impl RequestLimits {
     pub(crate) const MAX_TXN_OPS: usize = u16::MAX as usize;
 
     /// The longest log entry. It does not depend on the settings, so every leader accepts what a follower forwards.
-    pub(crate) const MAX_ENTRY_BYTES: usize = Limits::WIDE.command_bytes + kv_client::command::ENVELOPE_BYTES;
+    pub(crate) const MAX_ENTRY_BYTES: usize = Limits::WIDE.command_bytes + crate::store::MAX_HEAD_BYTES;
 
     /// etcd reads a message that exceeds its limit by this many bytes.
     pub(crate) const SLACK_BYTES: usize = 512 << 10;

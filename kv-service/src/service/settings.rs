@@ -11,6 +11,8 @@ pub(crate) struct Settings {
     pub(crate) slow_request: Option<Duration>,
     /// The number of earlier revisions that a regular compaction keeps.
     pub(crate) history_revisions: Option<u64>,
+    /// Whether the operator has chosen the size of the history.
+    pub(crate) has_history_size: bool,
     /// Whether the call `Snapshot` sends etcd's format.
     pub(crate) etcd_snapshots: bool,
     /// The cost with which bcrypt hashes new passwords. Without it, they use PBKDF2.

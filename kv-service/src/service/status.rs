@@ -126,7 +126,7 @@ impl Service {
         };
         let note = self.parts.note.borrow().clone().or_else(|| ailment(&status.raft)).or(loading);
         let note =
-            note.or_else(|| self.foreign_callers()).or_else(|| self.parts.backup.as_ref()?.report().problem);
+            note.or_else(|| self.foreign_callers()).or_else(|| self.parts.backup.as_ref()?.report().note());
         let observation = self.observed.borrow().clone();
         let (lacks_room, quota) = (self.lacks_room(), self.parts.shared.quota.bytes());
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };

@@ -2,13 +2,15 @@
 //!
 //! Each node is the `Daemon` of `kvd`, with its service, both fronts, the leader's tasks, the transport, the log and
 //! the snapshots. Only the machine, the disk and the network are simulated. The [`ledger`] records what the cluster
-//! commits, and the clients compare each answer with it. In some scenarios, an [`operator`] changes the cluster instead.
+//! commits, and the clients compare each answer with it. In some scenarios, an [`operator`] changes the cluster instead,
+//! or the cluster has a continuous [`backup`].
 //!
 //! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. `KV_SCENARIO=TEXT` skips those whose scenario has
 //! no such text in its name. With `KV_LOG=debug`, a single seed prints its log.
 //!
 //! The module needs `--cfg tokio_unstable`, which `.cargo/config.toml` sets, to seed tokio's random numbers.
 
+mod backup;
 mod clients;
 mod faults;
 mod ledger;
@@ -18,6 +20,7 @@ mod node;
 mod operator;
 mod replacement;
 mod scenario;
+mod target;
 mod world;
 
 use std::cell::RefCell;
@@ -114,6 +117,11 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
             "rehearsals",
             "restores",
             "wiped lone founders",
+            "restored revisions",
+            "restored times",
+            "refused times of wrong clocks",
+            "refused choices",
+            "runs with removed full backups",
         ];
         let missing: Vec<_> = expected.iter().filter(|name| !counts.contains_key(*name)).collect();
         assert!(missing.is_empty(), "the simulation had no {missing:?}");

@@ -1,9 +1,14 @@
 //! Decodes the payload of a log entry.
 //!
-//! From cluster version 2 on, the envelope has one flag, `WHOLE_RESULTS`. [`Envelope`] cannot get a field
-//! for it (ADR 0020), so this module sets and reads the flag.
+//! ```text
+//! payload  envelope | with the flag WALL_TIME: milliseconds since 1970, u64 little-endian | command
+//! ```
+//! The envelope has the flag `WHOLE_RESULTS` from cluster version 2 on, and `WALL_TIME` from version 5 on. [`Envelope`]
+//! cannot get fields for them (ADR 0020), so this module sets and reads the flags.
 
-use kv_client::command::{Command, CommandError, ENVELOPE_BYTES, Envelope};
+use kv_client::command::{Command, CommandError, ENVELOPE_BYTES, Envelope, Field};
+use raft_core::block::{EntryKind, EntryRef};
+use smallvec::SmallVec;
 
 /// The position of the flags in an encoded envelope.
 const FLAGS_AT: usize = 1;
@@ -11,11 +16,20 @@ const FLAGS_AT: usize = 1;
 /// The client needs each range of a transaction in one piece, and accepts long results.
 const WHOLE_RESULTS: u8 = 1;
 
+/// The entry has the time at which the leader has proposed it. Only the continuous backup reads that time.
+const WALL_TIME: u8 = 2;
+
+/// The longest part of a payload before its command.
+pub(crate) const MAX_HEAD_BYTES: usize = ENVELOPE_BYTES + size_of::<u64>();
+
 /// The lowest cluster version that knows the flags.
 pub(crate) const VERSION_2: u32 = 2;
 
 /// The lowest cluster version with wide transactions, the order of changes, and alarms.
 pub(crate) const VERSION_3: u32 = 3;
+
+/// The lowest cluster version with times in entries, and with format 2 of the continuous backup.
+pub(crate) const VERSION_5: u32 = 5;
 
 /// A decoded entry.
 pub(crate) struct Entry<'a> {
@@ -37,25 +51,60 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Returns the envelope, whether it has the flag, and the encoded command.
+/// Returns the envelope, whether it has the flag `WHOLE_RESULTS`, and the encoded command.
 pub(super) fn split(payload: &[u8]) -> Result<(Envelope, bool, &[u8]), CommandError> {
     match payload.split_first_chunk::<ENVELOPE_BYTES>() {
-        Some((flagged, command)) if flagged[FLAGS_AT] == WHOLE_RESULTS => {
+        Some((flagged, _)) if (1..=WHOLE_RESULTS | WALL_TIME).contains(&flagged[FLAGS_AT]) => {
             let mut plain = *flagged;
             plain[FLAGS_AT] = 0;
-            Ok((Envelope::split(&plain)?.0, true, command))
+            let (envelope, _) = Envelope::split(&plain)?;
+            let command = command_of(payload).ok_or(CommandError::Truncated { field: Field::Envelope })?;
+            Ok((envelope, flagged[FLAGS_AT] & WHOLE_RESULTS != 0, command))
         }
         _ => Envelope::split(payload).map(|(envelope, command)| (envelope, false, command)),
     }
 }
 
-/// Encodes an envelope with its flag.
-pub(crate) fn encode_envelope(envelope: &Envelope, wants_whole_results: bool) -> [u8; ENVELOPE_BYTES] {
-    let mut bytes = envelope.to_bytes();
+/// Returns the encoded command. Unlike [`split`], it does not decode the envelope.
+pub(super) fn command_of(payload: &[u8]) -> Option<&[u8]> {
+    payload.get(if payload.get(FLAGS_AT)? & WALL_TIME == 0 { ENVELOPE_BYTES } else { MAX_HEAD_BYTES }..)
+}
+
+/// Encodes the part of a payload before its command.
+pub(crate) fn encode_head(
+    envelope: &Envelope,
+    wants_whole_results: bool,
+    wall_ms: Option<u64>,
+) -> SmallVec<[u8; 48]> {
+    let mut bytes = SmallVec::from_slice(&envelope.to_bytes());
     if wants_whole_results {
-        bytes[FLAGS_AT] = WHOLE_RESULTS;
+        bytes[FLAGS_AT] |= WHOLE_RESULTS;
+    }
+    if let Some(wall_ms) = wall_ms {
+        bytes[FLAGS_AT] |= WALL_TIME;
+        bytes.extend_from_slice(&wall_ms.to_le_bytes());
     }
     bytes
+}
+
+/// The times in an entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Stamps {
+    /// 0 if the entry has none.
+    pub(crate) cluster_micros: u64,
+    pub(crate) wall_ms: Option<u64>,
+}
+
+pub(crate) fn stamps_of(entry: &EntryRef<'_>) -> Stamps {
+    let Some((envelope, _, _)) = split(entry.payload).ok().filter(|_| entry.kind == EntryKind::Normal) else {
+        return Stamps::default();
+    };
+    let time =
+        entry.payload[ENVELOPE_BYTES..].first_chunk().filter(|_| entry.payload[FLAGS_AT] & WALL_TIME != 0);
+    Stamps {
+        cluster_micros: envelope.cluster_time_micros,
+        wall_ms: time.map(|bytes| u64::from_le_bytes(*bytes)),
+    }
 }
 
 /// Whether an encoded command is a transaction. The check is much faster than parsing the command.

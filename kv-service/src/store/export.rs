@@ -1,4 +1,5 @@
-//! A view of the store for formats that keep the versions of keys in the order of their revisions, as etcd's does.
+//! Reads the versions of keys in the order of their revisions: for etcd's format of backups, for an undo, and for the
+//! limit of the history.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use kv_client::command::KeyValue;
 
 use super::keys::{Keys, Version, prefetch};
 use super::snapshot::{self, Records, Restored};
-use super::{RestoreError, Store};
+use super::{KEY_BYTES, RestoreError, Store};
 
 /// The lowest cluster version at which a node sends etcd's format. Programs of earlier versions would take such a
 /// file for a snapshot of etcd, and would restore it without the sessions and the jump of the revision.
@@ -25,6 +26,13 @@ impl<'a> Record<'a> {
         match version.is_tombstone() {
             true => Self::Delete { revision: version.revision(), key: version.key() },
             false => Self::Put(version.pair()),
+        }
+    }
+
+    pub(crate) const fn key(self) -> &'a [u8] {
+        match self {
+            Self::Put(pair) => pair.key,
+            Self::Delete { key, .. } => key,
         }
     }
 
@@ -112,6 +120,41 @@ impl<'a> Import<'a> {
 }
 
 impl Store {
+    /// The changes of the newest revision, as far as the history has them.
+    pub(crate) fn newest_changes(&self) -> impl Iterator<Item = Record<'_>> {
+        let keys = &self.state.keys;
+        keys.changes_as_made(keys.revision().max(keys.history_start() + 1), 0)
+            .map(|change| Record::of(&change.new))
+    }
+
+    /// The most by which the size of the keys and values has fallen within the history, as the quota counts it.
+    pub(crate) fn largest_fall(&self) -> u64 {
+        let size = |version: &Version| match version.is_tombstone() {
+            true => 0,
+            false => (version.key().len() + version.value().len()) as u64 + KEY_BYTES,
+        };
+        let mut below_peak = 0_u64;
+        let mut largest = 0;
+        for change in self.state.keys.history().filter(|change| !change.is_repeated) {
+            below_peak = (below_peak + change.old.as_ref().map_or(0, size)).saturating_sub(size(&change.new));
+            largest = largest.max(below_peak);
+        }
+        largest
+    }
+
+    /// Whether both have the same users, roles and leases.
+    pub(crate) fn has_same_users_and_leases(&self, other: &Self) -> bool {
+        let lasting = |lease: super::Lease| (lease.id, lease.granted);
+        self.state.access_sum.get() == other.state.access_sum.get()
+            && self.leases().map(lasting).eq(other.leases().map(lasting))
+    }
+
+    /// Reads the cluster time from the first bytes of a snapshot.
+    pub(crate) fn cluster_time_of_snapshot(mut head: &[u8]) -> Option<u64> {
+        let restored = Restored::new(&Records::new(&mut head).next().ok()?).ok()?;
+        Some(restored.cluster_time())
+    }
+
     /// Whether all members of the cluster read a backup in etcd's format without a loss.
     pub(crate) const fn allows_etcd_format(&self) -> bool {
         self.state.cluster_version >= SENDS_ETCD_FORMAT

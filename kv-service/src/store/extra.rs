@@ -45,7 +45,7 @@ impl ExtraCommand {
 
     /// Decodes the payload of a log entry.
     pub(crate) fn of_entry(payload: &[u8]) -> Option<(Envelope, Self)> {
-        let command = Self::parse(payload.get(kv_client::command::ENVELOPE_BYTES..)?)?;
+        let command = Self::parse(entry::command_of(payload)?)?;
         Some((entry::split(payload).ok()?.0, command))
     }
 }

@@ -6,7 +6,9 @@
 //! ```text
 //! record  time of the apply in milliseconds since 1970, u64 little-endian | header, table and payload of a block
 //! ```
-//! The highest bit of the time marks a *late* record: the node has applied it while it caught up after its start.
+//! The highest bit of the time marks a *late* record, whose entries can be much older. That is each record of a node that
+//! catches up after its start, and each one from cluster version 5 on, because those entries have their own times. The
+//! time 0 means that the clock was in doubt.
 //!
 //! Invariant (no secret): each secret for tokens is zero in the records, in the hash of a segment, and in
 //! [`Store::without_secret`]. So a reader of the backup cannot sign tokens for the running cluster.
@@ -14,14 +16,15 @@
 use std::collections::VecDeque;
 use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::UNIX_EPOCH;
 
 use bytes::{Buf, Bytes};
 use kv_client::command::Command;
 use raft_core::block::{Block, BlockBuilder, BlockHeader, EntryKind, EntryRef};
+use raft_core::types::LogIndex;
 
 use super::hash::HashSum;
-use super::{Access, State, Store, other_command, record};
+use super::{Access, State, Store, VERSION_5, other_command, record};
+use crate::wall_clock::WallClock;
 
 /// The memory of a journal. It determines for how long a target can be away without a gap in the backup.
 const MAX_JOURNAL_BYTES: usize = 64 << 20;
@@ -39,18 +42,14 @@ pub(crate) struct Moment {
     /// The last applied entry.
     pub(crate) index: u64,
     pub(crate) revision: u64,
-    /// A time at which a node had applied the entry, in milliseconds since 1970.
+    /// A time at which that entry was the last one, in milliseconds since 1970.
     pub(crate) time_ms: u64,
 }
 
 impl Moment {
-    pub(crate) fn now(store: &Store) -> Self {
-        Self { index: store.state.applied.0, revision: store.state.keys.revision(), time_ms: now_ms() }
+    pub(crate) fn of(store: &Store, time_ms: u64) -> Self {
+        Self { index: store.state.applied.0, revision: store.state.keys.revision(), time_ms }
     }
-}
-
-pub(crate) fn now_ms() -> u64 {
-    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
 }
 
 #[derive(Debug)]
@@ -61,24 +60,59 @@ pub(crate) struct Record {
     pub(crate) block: Block,
 }
 
-/// Consecutive records, and the state after them.
+/// The state hash of a store whose secret is zero. The users and roles are too expensive to hash after each batch, so
+/// that part waits until the hash is needed.
 #[derive(Clone, Debug)]
-pub(crate) struct Segment<R = Bytes> {
-    /// The index of the first entry.
-    pub(crate) first: u64,
-    pub(crate) end: Moment,
-    pub(crate) records: R,
-    /// The state hash without the users and roles, which are too expensive to hash after each batch.
+struct LazyHash {
     other_hash: u128,
     access_sum: HashSum,
     access: Arc<Access>,
 }
 
+impl LazyHash {
+    fn of(state: &State) -> Self {
+        let other_hash = state.hash().wrapping_sub(state.access_sum.get());
+        Self { other_hash, access_sum: state.access_sum, access: Arc::clone(&state.access) }
+    }
+
+    fn get(&self) -> u128 {
+        let blank = without_secret(&self.access).map(|access| HashSum::of(&record::access(&access)));
+        self.other_hash.wrapping_add(blank.unwrap_or(self.access_sum).get())
+    }
+}
+
+/// Consecutive records, and the state after them.
+#[derive(Clone, Debug)]
+pub(crate) struct Segment<R = Bytes> {
+    /// The indexes of the first and the last entry.
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    pub(crate) revision: u64,
+    pub(crate) cluster_version: u32,
+    pub(crate) records: R,
+    hash: LazyHash,
+}
+
 impl Segment {
     /// The state hash at the end of the segment, for a store whose secret is zero.
     pub(crate) fn hash(&self) -> u128 {
-        let blank = without_secret(&self.access).map(|access| HashSum::of(&record::access(&access)));
-        self.other_hash.wrapping_add(blank.unwrap_or(self.access_sum).get())
+        self.hash.get()
+    }
+
+    /// Leaves out the entries before `first`.
+    fn starting_at(self, first: u64) -> Self {
+        if first == self.first {
+            return self;
+        }
+        let mut records = Vec::new();
+        // A store never applies the entries that `decode` refuses, because no leader proposes them.
+        for Record { time_ms, is_late, block } in decode(self.records).unwrap_or_default() {
+            if block.last_index().0 >= first {
+                let rest = block.slice(block.first_index().max(LogIndex(first)), block.last_index());
+                append(&mut records, if is_late { time_ms | LATE } else { time_ms }, &rest);
+            }
+        }
+        Self { first, records: records.into(), ..self }
     }
 }
 
@@ -87,63 +121,111 @@ impl Segment {
 pub(crate) struct Dropped;
 
 /// Clones share the same entries.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Journal(Arc<Mutex<Segments>>);
+#[derive(Clone, Debug)]
+pub(crate) struct Journal {
+    segments: Arc<Mutex<Segments>>,
+    clock: WallClock,
+}
 
-/// Invariant: the segments follow each other without a gap, and `open` comes last.
+/// Invariant: the segments follow `start` and each other without a gap, and `open` comes last.
 #[derive(Debug, Default)]
 struct Segments {
+    /// The index before the first segment, and the state hash there.
+    start: Option<(u64, LazyHash)>,
     /// Each segment with its memory.
     closed: VecDeque<(Segment, usize)>,
     closed_bytes: usize,
     open: Option<Segment<Vec<u8>>>,
     last: u64,
+    /// The revision and the cluster version after the last entry.
+    revision: u64,
+    cluster_version: u32,
+    last_command: u64,
     has_caught_up: bool,
 }
 
 impl Segments {
     fn close(&mut self) {
-        let Some(Segment { first, end, records, other_hash, access_sum, access }) = self.open.take() else {
+        let Some(Segment { first, last, revision, cluster_version, records, hash }) = self.open.take() else {
             return;
         };
         let bytes = records.capacity() + 2 * size_of::<Segment>();
-        let segment = Segment { first, end, records: records.into(), other_hash, access_sum, access };
+        let segment = Segment { first, last, revision, cluster_version, records: records.into(), hash };
         self.closed.push_back((segment, bytes));
         self.closed_bytes += bytes;
-        while self.closed_bytes > MAX_JOURNAL_BYTES && self.closed.len() > 1 {
-            self.closed_bytes -= self.closed.pop_front().map_or(0, |(_, bytes)| bytes);
+        while self.closed_bytes > MAX_JOURNAL_BYTES
+            && self.closed.len() > 1
+            && let Some((dropped, bytes)) = self.closed.pop_front()
+        {
+            self.closed_bytes -= bytes;
+            self.start = Some((dropped.last, dropped.hash));
         }
     }
 }
 
 impl Journal {
+    pub(crate) fn new(clock: WallClock) -> Self {
+        Self { segments: Arc::default(), clock }
+    }
+
+    pub(crate) const fn clock(&self) -> &WallClock {
+        &self.clock
+    }
+
     fn segments(&self) -> MutexGuard<'_, Segments> {
         // A panic never leaves the segments invalid, so a poisoned lock is safe to use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts again if the node has loaded a snapshot. `state` is the one before the next batch.
+    pub(super) fn prepare(&self, state: &State) {
+        let mut segments = self.segments();
+        if segments.start.is_none() || segments.last != state.applied.0 {
+            *segments = Segments {
+                start: Some((state.applied.0, LazyHash::of(state))),
+                last: state.applied.0,
+                revision: state.keys.revision(),
+                cluster_version: state.cluster_version,
+                has_caught_up: segments.has_caught_up,
+                ..Segments::default()
+            };
+        }
     }
 
     /// Adds a batch. `state` is its result.
     pub(super) fn record(&self, batch: &[Block], state: &State) {
-        let Some(first) = batch.first().map(|block| block.first_index().0) else { return };
-        let mut segments = self.segments();
-        if first != segments.last + 1 {
-            // The node has loaded a snapshot.
-            *segments = Segments { has_caught_up: segments.has_caught_up, ..Segments::default() };
+        if batch.is_empty() {
+            return;
         }
-        let (first, mut records) =
-            segments.open.take().map_or((first, Vec::new()), |open| (open.first, open.records));
-        let end = Moment { index: state.applied.0, revision: state.keys.revision(), time_ms: now_ms() };
-        let time = if segments.has_caught_up { end.time_ms } else { end.time_ms | LATE };
+        let now_ms = self.clock.now_ms();
+        let mut segments = self.segments();
+        let is_exact = segments.has_caught_up && segments.cluster_version < VERSION_5;
+        let time = now_ms.map_or(LATE, |now_ms| if is_exact { now_ms } else { now_ms | LATE });
+        let (first, mut records) = match segments.open.take() {
+            Some(open) => (open.first, open.records),
+            None => (segments.last + 1, Vec::new()),
+        };
         for block in batch {
             match block.entries().any(|entry| secret_of(&entry).is_some()) {
                 true => block.entries().for_each(|entry| append(&mut records, time, &blanked(&entry))),
                 false => append(&mut records, time, block),
             }
         }
-        let (is_full, access_sum) = (records.len() >= MAX_SEGMENT_BYTES, state.access_sum);
-        let (other_hash, access) = (state.hash().wrapping_sub(access_sum.get()), Arc::clone(&state.access));
-        segments.open = Some(Segment { first, end, records, other_hash, access_sum, access });
-        segments.last = end.index;
+        let is_full = records.len() >= MAX_SEGMENT_BYTES;
+        segments.last = state.applied.0;
+        segments.revision = state.keys.revision();
+        segments.cluster_version = state.cluster_version;
+        if batch.iter().flat_map(Block::entries).any(|entry| entry.kind == EntryKind::Normal) {
+            segments.last_command = segments.last;
+        }
+        segments.open = Some(Segment {
+            first,
+            last: segments.last,
+            revision: segments.revision,
+            cluster_version: state.cluster_version,
+            records,
+            hash: LazyHash::of(state),
+        });
         if is_full {
             segments.close();
         }
@@ -154,17 +236,40 @@ impl Journal {
         self.segments().has_caught_up = true;
     }
 
+    /// The index of the oldest entry that the journal has, or will have.
+    pub(crate) fn first(&self) -> u64 {
+        self.segments().start.as_ref().map_or(0, |(index, _)| *index) + 1
+    }
+
     /// The index of the last applied entry, or 0 before the first one.
     pub(crate) fn last(&self) -> u64 {
         self.segments().last
     }
 
-    /// Whether the entry belongs to a segment that takes no more entries.
-    pub(crate) fn is_closed(&self, index: u64) -> bool {
-        self.segments().closed.back().is_some_and(|(segment, _)| index <= segment.end.index)
+    /// The last index of the last batch with a command.
+    pub(crate) fn last_command(&self) -> u64 {
+        self.segments().last_command
     }
 
-    /// Returns the segment with this entry, and closes it. Returns `None` if the entry is not applied yet.
+    pub(crate) fn revision(&self) -> u64 {
+        self.segments().revision
+    }
+
+    /// If `index` is the first entry of the journal, returns the state hash before it.
+    pub(crate) fn hash_before(&self, index: u64) -> Option<u128> {
+        let start = self.segments().start.clone();
+        start.filter(|(before, _)| before + 1 == index).map(|(_, hash)| hash.get())
+    }
+
+    /// Whether the entries from `index` on fill a segment.
+    pub(crate) fn is_full(&self, index: u64) -> bool {
+        let segments = self.segments();
+        let is_full = |segment: &Segment| index <= segment.last && segment.records.len() >= MAX_SEGMENT_BYTES;
+        segments.closed.back().is_some_and(|(segment, _)| is_full(segment))
+    }
+
+    /// Returns the entries from `index` to the end of their segment, and closes it. Returns `None` if the entry is not
+    /// applied yet.
     pub(crate) fn segment(&self, index: u64) -> Result<Option<Segment>, Dropped> {
         let mut segments = self.segments();
         if index > segments.last {
@@ -173,9 +278,11 @@ impl Journal {
         if segments.open.as_ref().is_some_and(|open| open.first <= index) {
             segments.close();
         }
-        let at = segments.closed.partition_point(|(segment, _)| segment.end.index < index);
+        let at = segments.closed.partition_point(|(segment, _)| segment.last < index);
         let found = segments.closed.get(at).filter(|(segment, _)| segment.first <= index);
-        found.map(|(segment, _)| Some(segment.clone())).ok_or(Dropped)
+        let segment = found.ok_or(Dropped)?.0.clone();
+        drop(segments);
+        Ok(Some(segment.starting_at(index)))
     }
 }
 

@@ -73,7 +73,9 @@ pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
 pub(crate) use backlog::Backlog;
 pub(crate) use builder::Builder;
 pub(crate) use copies::{Copies, Held};
-pub(crate) use entry::{Entry, VERSION_2, VERSION_3, encode_envelope, other_command};
+pub(crate) use entry::{
+    Entry, MAX_HEAD_BYTES, VERSION_2, VERSION_3, VERSION_5, encode_head, other_command, stamps_of,
+};
 pub(crate) use extra::ExtraCommand;
 pub(crate) use keys::KEY_BYTES;
 pub use keys::{Lease, LeaseList};
@@ -229,6 +231,10 @@ impl Store {
     /// Counts this copy of the store while the result lives.
     pub(crate) fn hold(&self) -> Held {
         self.state.activity.copies.hold(self.state.keys.revision(), self.state.keys.memory())
+    }
+
+    pub(crate) const fn cluster_version(&self) -> u32 {
+        self.state.cluster_version
     }
 
     /// The users and roles.
@@ -491,6 +497,9 @@ impl StateMachine for Store {
             && self.is_slow
         {
             std::thread::sleep(Copies::pause(block.payload().len()));
+        }
+        if let Some(journal) = &self.journal {
+            journal.prepare(&self.state);
         }
         let (before, compacted) = (self.state.keys.revision(), self.state.keys.count_compacted());
         let mut released = 0;

@@ -236,6 +236,10 @@ impl Restored {
         Ok(Self { draft: state.draft(), state, revision, counts: [0; 5] })
     }
 
+    pub(super) const fn cluster_time(&self) -> u64 {
+        self.state.cluster_time
+    }
+
     /// Adds the records after the header, and compares the result with the end record.
     pub(super) fn finish(mut self, mut records: Records<'_>) -> Result<State, RestoreError> {
         loop {

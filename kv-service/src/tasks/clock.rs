@@ -22,10 +22,10 @@ use raft_core::error::{ProposeError, ReadError};
 use raft_core::node::{self, Clock, Consistency, NodeHandle};
 use raft_core::time::Time;
 use raft_core::types::Term;
-use smallvec::SmallVec;
 use tokio::time::{sleep, timeout};
 
-use crate::store::{self, Store};
+use crate::store::{self, Store, VERSION_5, encode_head};
+use crate::wall_clock::WallClock;
 
 /// The pause before the next attempt to read the cluster time.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -101,12 +101,19 @@ impl ClusterTime {
 pub struct ClusterClock {
     time: Arc<Mutex<ClusterTime>>,
     clock: Clock,
+    /// Only a node with a continuous backup puts the date and time into its entries.
+    wall: Option<WallClock>,
 }
 
 impl ClusterClock {
     /// Creates a cluster clock that measures time with `clock`.
-    pub(crate) fn on(clock: Clock) -> Self {
-        Self { clock, ..Self::default() }
+    pub(crate) fn on(clock: Clock, wall: Option<WallClock>) -> Self {
+        Self { clock, wall, ..Self::default() }
+    }
+
+    /// The date and time for an entry that is proposed now, in milliseconds since 1970.
+    pub(crate) fn wall_ms(&self, cluster_version: impl FnOnce() -> Option<u32>) -> Option<u64> {
+        self.wall.as_ref().filter(|_| cluster_version() >= Some(VERSION_5))?.now_ms()
     }
 
     /// The cluster time for an entry that is proposed now in `term`, in microseconds.
@@ -148,7 +155,9 @@ impl ClusterClock {
         body: Vec<u8>,
     ) -> Result<Applied<store::Applied>, ProposeError> {
         let envelope = Envelope { tag: None, user: UserId::CLUSTER, cluster_time_micros: self.micros(term) };
-        let head = SmallVec::from_slice(&envelope.to_bytes());
+        let version =
+            || node.observe().borrow().configuration.as_ref().map(|members| members.cluster_version());
+        let head = encode_head(&envelope, false, self.wall_ms(version));
         node.propose(node::Command { head, body: body.into() }).await
     }
 }

@@ -3,6 +3,7 @@
 //! The loops that send requests are in `service`: `removal`, `upgrade` and `divergence`.
 
 pub mod clock;
+pub(crate) mod deletions;
 pub(crate) mod lease_expiry;
 pub(crate) mod memory;
 pub(crate) mod notifier;

@@ -17,9 +17,11 @@ use kv_client::command::Command;
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::Term;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::clock::ClusterClock;
+use super::deletions::Deletions;
 use super::memory::{self, Memory};
 use crate::store::{Copies, KEY_BYTES, SharedAlarms, Stats, Store};
 
@@ -40,14 +42,6 @@ const COUNT_EVERY: Duration = Duration::from_secs(300);
 /// The minimum time between two [`Mark`]s. A mark records the store's revision at a point in time,
 /// so that the history can be compacted by age.
 const MARK_EVERY: Duration = Duration::from_secs(1);
-
-/// For this time after a deletion, the deleted values do not count towards the size limit of the history.
-/// Otherwise, one large deletion would cause a compaction that aborts all watches and scans. Keeping the
-/// values needs little extra memory, because they were in memory before the deletion too.
-const DELETED_STAY: Duration = Duration::from_secs(30);
-
-/// The same after a compaction at the deletion, which keeps the changes of its own revision for the watches.
-const COMPACTED_STAY: Duration = Duration::from_secs(10);
 
 /// The maximum size of the history while the disks are full, in bytes. Removing all history would
 /// cancel every watch that has not yet received the newest revision.
@@ -154,11 +148,13 @@ impl Fitting {
 pub(crate) async fn run(
     limits: Limits,
     revisions: Option<u64>,
+    deleted_stay: Duration,
     (quota, fitting): (Quota, Fitting),
     clock: ClusterClock,
     node: NodeHandle<Store>,
 ) {
     let mut history = History::default();
+    let mut deletions = Deletions::new(deleted_stay, Instant::now());
     let observed = node.observe();
     let (mut checked_at, mut revision) = (Instant::now(), 0);
     loop {
@@ -185,9 +181,13 @@ pub(crate) async fn run(
         }
         let (now, limits) = (Instant::now(), Limits { quota: quota.bytes(), ..limits });
         history.measured(now, &stats);
+        deletions.measured(now, live_bytes(&stats), stats.revision, stats.oldest_revision);
         quota.set_reached(history.reaches(limits.quota, &stats));
         if is_final {
             quota.measured_in.store(term.0, Ordering::Release);
+            if deletions.may_inherit() && stats.history_bytes > limits.history_bytes {
+                deletions.inherit(largest_fall(&node).await);
+            }
         }
         let is_changing = std::mem::replace(&mut revision, stats.revision) != stats.revision;
         let pause = match leads && !lacks_room {
@@ -197,7 +197,7 @@ pub(crate) async fn run(
         };
         let limits = if lacks_room { limits.on_full_disks(&stats) } else { limits };
         let by_count = revisions.and_then(|kept| history.surplus(kept, &stats, now));
-        if leads {
+        if leads && (is_final || !follows) {
             // The store frees the memory of compacted revisions only while it applies entries. An
             // idle cluster has no new entries, so the leader proposes the last compaction again
             // until the memory is free.
@@ -207,7 +207,7 @@ pub(crate) async fn run(
                 &node,
                 &clock,
                 term,
-                history.shrinks_to(&limits, &stats),
+                shrinks_to(&limits, &stats, deletions.allowance(now)),
                 by_age.max(by_count).max(repeated),
             )
             .await;
@@ -218,6 +218,12 @@ pub(crate) async fn run(
         }
         sleep(pause).await;
     }
+}
+
+/// Reads the whole history, on another thread.
+async fn largest_fall(node: &NodeHandle<Store>) -> u64 {
+    let Ok(store) = node.read(Consistency::Serializable, Store::clone).await else { return 0 };
+    spawn_blocking(move || store.largest_fall()).await.unwrap_or(0)
 }
 
 /// Removes the history before `revision`, and as much more as is necessary to keep at most `bytes`.
@@ -284,13 +290,19 @@ fn report(is_reached: bool, quota: u64) {
     }
 }
 
+/// If the history is too large, returns the size to which it must shrink, in bytes. This size is
+/// below the limit, so that compactions are rare. The history may exceed the limit by `deleted` bytes.
+fn shrinks_to(limits: &Limits, stats: &Stats, deleted: u64) -> Option<u64> {
+    let free = limits.quota.saturating_sub(live_bytes(stats));
+    let allowed = limits.history_bytes.saturating_add(deleted).min(free - free / 8);
+    (stats.history_bytes > allowed).then(|| allowed - allowed.min(limits.history_bytes) / 4)
+}
+
 /// The growth of the history over time.
 #[derive(Debug, Default)]
 struct History {
     /// The recorded measurements, in ascending order of their revisions.
     marks: VecDeque<Mark>,
-    /// The samples of [`live_bytes`] that are no older than [`DELETED_STAY`], and larger than all later ones.
-    live: VecDeque<(Mark, u64)>,
     /// When the revisions were last counted.
     counted_at: Option<Instant>,
     /// The oldest revision at the last measurement, if the store was above its quota then.
@@ -306,10 +318,6 @@ struct Mark {
 impl History {
     fn measured(&mut self, now: Instant, stats: &Stats) {
         let Stats { revision, oldest_revision, .. } = *stats;
-        let stay = |mark: &Mark| if mark.revision < oldest_revision { COMPACTED_STAY } else { DELETED_STAY };
-        while self.live.pop_front_if(|(mark, _)| mark.at + stay(mark) < now).is_some() {}
-        while self.live.pop_back_if(|(_, bytes)| *bytes <= live_bytes(stats)).is_some() {}
-        self.live.push_back((Mark { at: now, revision }, live_bytes(stats)));
         while self.marks.get(1).is_some_and(|mark| mark.revision <= oldest_revision) {
             self.marks.pop_front();
         }
@@ -325,19 +333,6 @@ impl History {
         let is_stuck = exceeds && self.exceeded_from == Some(stats.oldest_revision);
         self.exceeded_from = exceeds.then_some(stats.oldest_revision);
         is_stuck || live_bytes(stats) >= quota
-    }
-
-    /// If the history is too large, returns the size to which it must shrink, in bytes. This size is
-    /// below the limit, so that compactions are rare.
-    fn shrinks_to(&self, limits: &Limits, stats: &Stats) -> Option<u64> {
-        let free = limits.quota.saturating_sub(live_bytes(stats));
-        let most_live = self.live.front().map_or(0, |(_, bytes)| *bytes);
-        // The history may exceed its limit by the size of the recently deleted data. That size is
-        // multiplied by 4/3, because a key takes up to a third more memory in the history than it
-        // did before its deletion.
-        let deleted = most_live.saturating_sub(live_bytes(stats)) / 3 * 4;
-        let allowed = limits.history_bytes.saturating_add(deleted).min(free - free / 8);
-        (stats.history_bytes > allowed).then(|| allowed - allowed.min(limits.history_bytes) / 4)
     }
 
     /// If a compaction by number is due, returns the revision that is `kept` revisions before the newest one.
@@ -416,7 +411,7 @@ mod tests {
     #[test]
     fn history_shrinks_when_it_is_too_large_or_the_keys_need_the_quota() {
         for (bytes, history, expected) in [(0, 1000, None), (0, 1001, Some(750)), (8000, 1, Some(0))] {
-            assert_eq!(History::default().shrinks_to(&LIMITS, &stats(bytes, history)), expected);
+            assert_eq!(shrinks_to(&LIMITS, &stats(bytes, history), 0), expected);
         }
     }
 
@@ -424,30 +419,14 @@ mod tests {
     fn the_newest_history_stays_on_full_disks() {
         let (limits, stats) =
             (Limits { history_bytes: 1 << 30, quota: 1 << 30, ..LIMITS }, stats(0, 1 << 25));
-        let kept = History::default().shrinks_to(&limits.on_full_disks(&stats), &stats).unwrap();
+        let kept = shrinks_to(&limits.on_full_disks(&stats), &stats, 1 << 25).unwrap();
         assert!((KEPT_ON_FULL_DISKS / 2..KEPT_ON_FULL_DISKS).contains(&kept), "{kept}");
     }
 
     #[test]
-    fn a_compaction_at_a_large_deletion_shortens_its_stay() {
-        let (mut history, start) = (History::default(), Instant::now());
-        history.measured(start, &stats(5000, 0));
-        let compacted = Stats { revision: 2, oldest_revision: 2, ..stats(0, 5050) };
-        for (after, expected) in [(COMPACTED_STAY, None), (COMPACTED_STAY + PAUSE, Some(750))] {
-            history.measured(start + after, &compacted);
-            assert_eq!(history.shrinks_to(&LIMITS, &compacted), expected, "{after:?}");
-        }
-    }
-
-    #[test]
-    fn a_large_deletion_stays_in_the_history_for_some_time() {
-        let (mut history, start) = (History::default(), Instant::now());
-        history.measured(start, &stats(5000, 0));
-        let deleted = stats(0, 5050);
-        for (after, expected) in [(MARK_EVERY, None), (DELETED_STAY, None), (DELETED_STAY + PAUSE, Some(750))]
-        {
-            history.measured(start + after, &deleted);
-            assert_eq!(history.shrinks_to(&LIMITS, &deleted), expected, "{after:?}");
-        }
+    fn deleted_values_yield_to_the_quota() {
+        let limits = Limits { quota: 4000, ..LIMITS };
+        assert_eq!(shrinks_to(&LIMITS, &stats(0, 5050), 5000), None);
+        assert_eq!(shrinks_to(&limits, &stats(0, 5050), 5000), Some(3250));
     }
 }

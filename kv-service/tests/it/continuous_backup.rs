@@ -1,7 +1,9 @@
-//! Backs up clusters continuously while their targets and leaders fail, and restores moments.
+//! Backs up clusters continuously while their targets fail, and restores moments.
 
-mod faults;
+mod buckets;
+mod mock_bucket;
 mod s3_server;
+mod warnings;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -94,6 +96,11 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
         listed.out.contains("from revision 1 at") && listed.out.contains("to revision 3 at"),
         "{listed:?}"
     );
+    // A restart changes no time.
+    cluster.nodes[0].start();
+    cluster.nodes[0].serves().await;
+    cluster.leader().await;
+    assert!(cluster.nodes[0].terminate().await.success());
     let old = objects(&target, "");
     snapshot(&program, &["verify", text(&old[1]), "--to-revision", "2"]).fails(2, &["only one moment"]);
     restore(&cluster, text(&target), &["--to-revision", "4"]).1.fails(1, &["revision 3 at"]);
@@ -232,19 +239,31 @@ fn kvd_etcd_takes_the_target_as_a_flag_or_a_variable() {
     output(kvd().args(["config", "etcd", "--backup-to=s3:/b"])).fails(2, &["s3://BUCKET/PREFIX"]);
 }
 
-/// The fixture has the puts `a=1` and `b=2`, and then a delete of `a`.
+/// Each fixture has the puts `a=1` and `b=2`, and then a delete of `a`. In format 2, a restart comes before the delete.
 #[test]
-fn a_target_of_format_1_is_restored() {
-    let folder = tempfile::tempdir().unwrap();
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/targets/format-1.tar.gz");
-    assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(&folder).status().unwrap().success());
-    for (revision, keys) in [("1", 0), ("3", 2), ("4", 1)] {
-        let said =
-            snapshot(&kvd(), &["verify", text(&folder.path().join("archive")), "--to-revision", revision]);
-        assert!(said.out.contains(&format!("keys       {keys}\n")), "{said:?}");
+fn a_target_of_each_format_is_restored() {
+    for name in ["format-1", "format-2"] {
+        let folder = tempfile::tempdir().unwrap();
+        let archive =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/targets/{name}.tar.gz"));
+        assert!(
+            Command::new("tar").arg("-xzf").arg(archive).current_dir(&folder).status().unwrap().success()
+        );
+        let target = folder.path().join("archive");
+        for (revision, keys) in [("1", 0), ("3", 2), ("4", 1)] {
+            let said = snapshot(&kvd(), &["verify", text(&target), "--to-revision", revision]);
+            assert!(said.out.contains(&format!("keys       {keys}\n")), "{said:?}");
+        }
+        if let Ok(quiet) = fs::read_to_string(folder.path().join("time-of-revision-3")) {
+            assert!(
+                snapshot(&kvd(), &["verify", text(&target), "--to-time", &quiet])
+                    .out
+                    .contains("keys       2\n")
+            );
+        }
+        let file = folder.path().join("file");
+        snapshot(&kvd(), &["convert", text(&target), text(&file), "--to", "etcd", "--to-revision", "3"])
+            .succeeds();
+        assert!(snapshot(&kvd(), &["verify", text(&file)]).out.contains("keys       2\n"));
     }
-    let (target, file) = (folder.path().join("archive"), folder.path().join("file"));
-    snapshot(&kvd(), &["convert", text(&target), text(&file), "--to", "etcd", "--to-revision", "3"])
-        .succeeds();
-    assert!(snapshot(&kvd(), &["verify", text(&file)]).out.contains("keys       2\n"));
 }

@@ -170,7 +170,7 @@ fn archives() -> Vec<String> {
     let files = fs::read_dir(fixtures()).expect("the folder exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 21, "{names:?}");
+    assert!(names.len() >= 23, "{names:?}");
     names
 }
 

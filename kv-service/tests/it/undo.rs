@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -142,4 +142,114 @@ async fn a_revision_outside_the_history_changes_nothing() {
     undo(&cluster, &format!("a --rev {last} --as-of {first}")).await.fails(2, &["--as-of is before --rev"]);
     undo(&cluster, "a --rev 0").await.fails(2, &["--rev"]);
     assert_eq!(client.get("a").await.unwrap().revision, last);
+}
+
+#[tokio::test]
+async fn a_key_that_was_written_and_deleted_after_the_mistake_stays_deleted() {
+    let (cluster, client) = start().await;
+    let keys = [&b"a/again"[..], b"a/kept"];
+    put(&client, keys[0], "old", 0).await;
+    let revision = put(&client, keys[1], "old", 0).await;
+    let as_of = delete_prefix(&client).await;
+    put(&client, keys[0], "later", 0).await;
+    client.delete(keys[0]).await.unwrap();
+    let words = format!("a/ --prefix --rev {revision} --as-of {as_of}");
+    for words in [words.clone(), words + " --yes"] {
+        assert_eq!(
+            undo(&cluster, &words).await.succeeds().out,
+            "skip-changed a/again\nrestore      a/kept\n"
+        );
+    }
+    assert_eq!(state(&client).await.into_keys().collect::<Vec<_>>(), [keys[1]]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_revives_no_key_that_a_running_client_writes_and_deletes() {
+    const KEYS: usize = 2000;
+    let (cluster, client) = start().await;
+    let key = |number: usize| format!("a/{number:04}");
+    let revisions = join_all((0..KEYS).map(|number| put(&client, key(number), "old", 0))).await;
+    let revision = revisions.into_iter().max().unwrap();
+    let as_of = delete_prefix(&client).await;
+    let is_over = AtomicBool::new(false);
+    let mut deleted = Vec::new();
+    let writer = async {
+        for number in (0..KEYS).map(|step| step * 101 % KEYS).take_while(|_| !is_over.load(Relaxed)) {
+            put(&client, key(number), "later", 0).await;
+            client.delete(key(number)).await.unwrap();
+            deleted.push(Bytes::from(key(number)));
+        }
+    };
+    let undoing = async {
+        undo(&cluster, &format!("a/ --prefix --rev {revision} --as-of {as_of} --yes")).await.succeeds();
+        is_over.store(true, Relaxed);
+    };
+    tokio::join!(writer, undoing);
+    let found = state(&client).await;
+    assert!(deleted.iter().all(|key| !found.contains_key(key)) && found.len() + deleted.len() == KEYS);
+}
+
+#[tokio::test]
+async fn the_longest_key_and_value_are_undone_exported_and_imported() {
+    let mut cluster = Cluster::plan(1, &["--max-request-bytes", "10MiB"]);
+    cluster.nodes[0].start();
+    let client = cluster.client();
+    let long_key = [&b"a/"[..], &[b'k'; 65_533]].concat();
+    let mut revision = 0;
+    for (key, bytes) in [(&b"a/long"[..], (10 << 20) - 100), (&long_key, 5 << 20)] {
+        let value = vec![0xff; bytes];
+        revision =
+            client.wide_transaction(Transaction::of(Operation::put(key, &value))).await.unwrap().revision;
+    }
+    let expected = state(&client).await;
+    let file = cluster.scratch().join("export").to_string_lossy().into_owned();
+    cluster.kvctl(&["export", &file]).await.succeeds();
+    delete_prefix(&client).await;
+    undo(&cluster, &format!("a/ --prefix --rev {revision} --yes")).await.succeeds();
+    assert!(state(&client).await == expected);
+    delete_prefix(&client).await;
+    cluster.kvctl(&["import", &file]).await.succeeds();
+    assert!(state(&client).await == expected);
+}
+
+#[tokio::test]
+async fn the_continuous_backup_undoes_what_the_history_no_longer_has() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let target = cluster.scratch().join("target").to_string_lossy().into_owned();
+    cluster.nodes[0].start_with(&["--backup-to", &target]);
+    cluster.nodes[0].says("stored a full backup").await;
+    let client = cluster.client();
+    let lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
+    let ended = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
+    for (key, lease) in
+        [("a/again", 0), ("a/expired", ended), ("a/leased", lease), ("a/rewritten", 0), ("a/wrong", 0)]
+    {
+        put(&client, key, "old", lease).await;
+    }
+    let moment = humantime::format_rfc3339_millis(SystemTime::now());
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    delete_prefix(&client).await;
+    let as_of = put(&client, "a/wrong", "wrong", 0).await;
+    client.revoke_lease(ended).await.unwrap();
+    for key in ["a/again", "a/new", "a/rewritten"] {
+        put(&client, key, "later", 0).await;
+    }
+    let last = client.delete("a/again").await.unwrap().revision;
+    client.compact(last).await.unwrap();
+    let mut expected = state(&client).await;
+    let words = format!("a/ --prefix --to-time {moment}");
+    let shown = undo(&cluster, &words).await.succeeds();
+    assert!(shown.err.contains("planned: restore 1, skip-expired 1, skip-changed 4"), "{shown:?}");
+    assert_eq!(state(&client).await, expected);
+
+    undo(&cluster, &format!("{words} --yes")).await.succeeds();
+    expected.insert("a/leased".into(), ("old".into(), lease));
+    assert_eq!(state(&client).await, expected);
+    undo(&cluster, &format!("{words} --as-of {as_of} --yes --from {target}")).await.succeeds();
+    expected.insert("a/wrong".into(), ("old".into(), 0));
+    assert_eq!(state(&client).await, expected);
+    undo(&cluster, "a/ --prefix --to-time 2001-01-01T00:00Z --yes")
+        .await
+        .fails(1, &["oldest moment", "nothing was changed"]);
+    undo(&cluster, "a/ --prefix --to-time yesterday").await.fails(2, &["a time with its zone"]);
 }

@@ -1,143 +1,199 @@
-//! The names of the objects. A list of the names is enough to plan a restore or a removal.
+//! Arranges the objects of a target in histories. Their names are enough to plan a restore or a removal.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io;
-use std::time::{Duration, UNIX_EPOCH};
+use std::sync::Arc;
 
+use super::entries::{self, Fingerprints};
+use super::names::{Folder, Object, Parent};
 use super::target::Target;
 use crate::store::journal::Moment;
+use crate::wall_clock::TOLERANCE_MS;
 
-const FULL: &str = ".kvd";
-const ENTRIES: &str = ".entries";
+/// The objects of a target, or of one cluster in it.
+#[derive(Debug, Default)]
+pub(super) struct Catalog {
+    /// By their paths. Each folder has objects.
+    folders: BTreeMap<String, (Folder, Vec<Arc<Object>>)>,
+}
 
-/// The last time that RFC 3339 can express, in milliseconds since 1970.
-const MAX_TIME_MS: u64 = 253_402_300_799_999;
+/// The objects of a folder, and of the folders that it continues. They belong to one log.
+#[derive(Clone, Debug)]
+pub(super) struct History {
+    /// The path of the last folder.
+    pub(super) path: String,
+    pub(super) folder: Folder,
+    /// Not empty, and in ascending order of their last indexes.
+    pub(super) objects: Vec<Arc<Object>>,
+}
 
-/// Shows milliseconds since 1970 in the form that `--to-time` takes.
-pub(crate) struct Time(pub(crate) u64);
+impl Catalog {
+    /// Lists the objects below a folder of the target.
+    pub(super) fn list(target: &dyn Target, folder: &str) -> io::Result<Self> {
+        let listed = target.list(folder, "")?;
+        Ok(Self::of(listed.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes))))
+    }
 
-impl fmt::Display for Time {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(self.0.min(MAX_TIME_MS))).fmt(f)
+    pub(super) fn of(objects: impl Iterator<Item = Object>) -> Self {
+        let mut folders = BTreeMap::<_, (_, Vec<_>)>::new();
+        for object in objects {
+            let path = object.folder();
+            let folder = folders.entry(path.to_owned()).or_insert_with(|| (Folder::parse(path), Vec::new()));
+            folder.1.push(Arc::new(object));
+        }
+        Self { folders }
+    }
+
+    pub(super) fn objects(&self) -> impl Iterator<Item = &Arc<Object>> {
+        self.folders.values().flat_map(|(_, objects)| objects)
+    }
+
+    /// The folders of a cluster, in the order of their creation.
+    pub(super) fn folders<'a>(&'a self, cluster: &'a str) -> impl DoubleEndedIterator<Item = &'a Folder> {
+        self.folders.values().map(|(folder, _)| folder).filter(move |folder| folder.cluster == cluster)
+    }
+
+    /// The history that ends with this folder.
+    pub(super) fn history(&self, path: &str) -> Option<History> {
+        let (last, objects) = self.folders.get(path)?;
+        let mut history = History { path: path.to_owned(), folder: last.clone(), objects: objects.clone() };
+        let mut child = last;
+        // The bound matters only for names that form a circle.
+        for _ in 0..self.folders.len() {
+            let Some(parent) = &child.parent else { break };
+            let is_parent =
+                |(folder, _): &&(Folder, _)| folder.id == parent.id && folder.cluster == last.cluster;
+            let Some((folder, objects)) = self.folders.values().find(is_parent) else { break };
+            history.objects.extend(objects.iter().filter(|object| is_inherited(object, parent)).cloned());
+            child = folder;
+        }
+        history.sort();
+        Some(history)
+    }
+
+    /// The history of each folder that no other one continues wholly, in ascending order of their ends. An old leader
+    /// that has stored its last entries late leaves such a history, which [`merged`](Self::merged) removes.
+    pub(super) fn ends(&self) -> Vec<History> {
+        let mut children = BTreeMap::<_, Vec<&Parent>>::new();
+        for (folder, _) in self.folders.values() {
+            if let Some(parent) = &folder.parent {
+                children.entry((&folder.cluster, &parent.id)).or_default().push(parent);
+            }
+        }
+        let mut ends = Vec::new();
+        for (path, (folder, objects)) in &self.folders {
+            let takes_all = |parent: &&Parent| objects.iter().all(|object| is_inherited(object, parent));
+            if !children.get(&(&folder.cluster, &folder.id)).is_some_and(|all| all.iter().any(takes_all)) {
+                ends.extend(self.history(path));
+            }
+        }
+        ends.sort_by_key(History::end);
+        ends
+    }
+
+    /// Like [`ends`](Self::ends), but joins each history with a longer one that has the same entries.
+    pub(super) fn merged(&self, target: &dyn Target) -> io::Result<Vec<History>> {
+        let mut merged: Vec<History> = Vec::new();
+        'ends: for end in self.ends().into_iter().rev() {
+            for longer in &mut merged {
+                if longer.continues(&end, target)? {
+                    longer.objects.extend(end.objects);
+                    longer.sort();
+                    continue 'ends;
+                }
+            }
+            merged.push(end);
+        }
+        merged.reverse();
+        Ok(merged)
     }
 }
 
-impl Time {
-    /// Some file servers refuse colons in names.
-    fn in_name(&self) -> String {
-        self.to_string().replace(':', "")
-    }
-
-    fn of_name(text: &str) -> Option<u64> {
-        let text = format!("{}:{}:{}", text.get(..13)?, text.get(13..15)?, text.get(15..)?);
-        Some(humantime::parse_rfc3339(&text).ok()?.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
-    }
+fn is_inherited(object: &Object, parent: &Parent) -> bool {
+    let is_later_mark =
+        object.is_mark() && object.end.index == parent.index && object.end.time_ms > parent.time_ms;
+    object.end.index <= parent.index && !is_later_mark
 }
 
-/// A full backup, or consecutive entries.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Object {
-    /// The path in the target.
-    pub(crate) key: String,
-    /// The index of the first entry, or 0 for a full backup.
-    pub(super) first: u64,
-    pub(crate) end: Moment,
-    pub(crate) bytes: u64,
-}
-
-impl Object {
-    /// `chain` is the folder of the chain. `first` is 0 for a full backup.
-    pub(super) fn new(chain: &str, first: u64, end: Moment, bytes: u64) -> Self {
-        let name = format!("{:020}_r{}_{}", end.index, end.revision, Time(end.time_ms).in_name());
-        let key = match first {
-            0 => format!("{chain}/{name}{FULL}"),
-            _ => format!("{chain}/{first:020}-{name}{ENTRIES}"),
+impl History {
+    fn sort(&mut self) {
+        let place = |object: &Object| {
+            (object.end.index, object.has_time(), object.is_mark(), object.end.time_ms, object.kind)
         };
-        Self { key, first, end, bytes }
-    }
-
-    pub(crate) const fn is_full(&self) -> bool {
-        self.first == 0
-    }
-
-    /// Returns the object and its chain. Accepts only the names that [`new`](Self::new) gives, so that the retention
-    /// removes no other file.
-    fn parse(key: &str, bytes: u64) -> Option<(&str, Self)> {
-        let (chain, name) = key.rsplit_once('/')?;
-        let (first, name) = match name.strip_suffix(ENTRIES) {
-            Some(name) => name.split_once('-')?,
-            None => ("0", name.strip_suffix(FULL)?),
-        };
-        let (index, name) = name.split_once("_r")?;
-        let (revision, time) = name.split_once('_')?;
-        // Indexes and revisions stay far below this bound, and sums of two do not overflow.
-        let number = |text: &str| text.parse::<i64>().ok().and_then(|number| u64::try_from(number).ok());
-        let end =
-            Moment { index: number(index)?, revision: number(revision)?, time_ms: Time::of_name(time)? };
-        let object = Self::new(chain, number(first)?, end, bytes);
-        (object.key == key && object.first <= end.index).then_some((chain, object))
-    }
-}
-
-/// The full backups and the entries of one history.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Chain {
-    /// The path of its folder in the target.
-    pub(crate) folder: String,
-    /// In ascending order of their indexes.
-    pub(crate) fulls: Vec<Object>,
-    /// In ascending order of their first indexes.
-    pub(super) entries: Vec<Object>,
-}
-
-impl Chain {
-    /// Returns the folder for a new chain of this cluster.
-    pub(super) fn new_folder(cluster: &str, now_ms: u64) -> String {
-        format!("{cluster}/{}_{:08x}", Time(now_ms).in_name(), rand::random::<u32>())
-    }
-
-    /// The folder of its cluster, which is empty if the target is that folder.
-    pub(crate) fn cluster(&self) -> &str {
-        self.folder.rsplit_once('/').map_or("", |(cluster, _)| cluster)
-    }
-
-    pub(crate) fn objects(&self) -> impl Iterator<Item = &Object> {
-        self.fulls.iter().chain(&self.entries)
+        self.objects.sort_by(|a, b| place(a).cmp(&place(b)).then_with(|| a.key.cmp(&b.key)));
+        self.objects.dedup_by(|a, b| a.key == b.key);
     }
 
     /// The newest moment.
-    pub(crate) fn end(&self) -> Moment {
-        self.objects().map(|object| object.end).max().unwrap_or_default()
+    pub(super) fn end(&self) -> Moment {
+        self.objects.last().map(|object| object.end).unwrap_or_default()
     }
 
-    /// Returns the entries after this index, or `None` if some of them are missing.
-    pub(super) fn entries_after(&self, index: u64) -> Option<Vec<&Object>> {
-        let later: Vec<_> = self.entries.iter().filter(|object| object.end.index > index).collect();
-        let follow =
-            |last: u64, object: &&Object| (object.first <= last + 1).then(|| last.max(object.end.index));
-        later.iter().try_fold(index, follow).map(|_| later)
+    /// The moment of the oldest full backup, or of the first object if there is none.
+    pub(super) fn start(&self) -> Moment {
+        self.fulls()
+            .next()
+            .or(self.objects.first().map(Arc::as_ref))
+            .map(|object| object.end)
+            .unwrap_or_default()
     }
-}
 
-/// Lists the chains below a folder of the target. The chain that ends last comes last.
-pub(crate) fn chains(target: &dyn Target, folder: &str) -> io::Result<Vec<Chain>> {
-    let listed = target.list(folder)?;
-    Ok(arrange(listed.iter().map(|(key, bytes)| (key.as_str(), *bytes))))
-}
+    pub(super) fn fulls(&self) -> impl DoubleEndedIterator<Item = &Object> {
+        self.objects.iter().map(Arc::as_ref).filter(|object| object.is_full())
+    }
 
-pub(super) fn arrange<'a>(listed: impl Iterator<Item = (&'a str, u64)>) -> Vec<Chain> {
-    let mut chains = BTreeMap::new();
-    for (folder, object) in listed.filter_map(|(key, bytes)| Object::parse(key, bytes)) {
-        let chain =
-            chains.entry(folder).or_insert_with(|| Chain { folder: folder.into(), ..Chain::default() });
-        (if object.is_full() { &mut chain.fulls } else { &mut chain.entries }).push(object);
+    pub(super) fn entries(&self) -> impl DoubleEndedIterator<Item = &Object> {
+        self.objects.iter().map(Arc::as_ref).filter(|object| object.first().is_some())
     }
-    let mut chains: Vec<_> = chains.into_values().collect();
-    for chain in &mut chains {
-        chain.fulls.sort_by_key(|object| object.end);
-        chain.entries.sort_by_key(|object| (object.first, object.end));
+
+    /// The objects that have entries in this range.
+    pub(super) fn entries_between(&self, first: u64, last: u64) -> impl Iterator<Item = &Object> {
+        self.entries().filter(move |object| object.end.index >= first && object.first() <= Some(last))
     }
-    chains.sort_by_cached_key(|chain| (chain.end().time_ms, chain.end().index));
-    chains
+
+    /// The last entry that follows `index` without a gap, according to the names.
+    pub(super) fn reach(&self, index: u64) -> u64 {
+        let follow = |last: u64, object: &Object| match object.first() <= Some(last + 1) {
+            true => last.max(object.end.index),
+            false => last,
+        };
+        self.entries().fold(index, follow)
+    }
+
+    /// The last entry that can be restored, according to the names.
+    pub(super) fn restorable_index(&self) -> Option<u64> {
+        self.fulls().next_back().map(|full| self.reach(full.end.index))
+    }
+
+    /// Whether both have used one of the same indexes.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        let first = |history: &Self| {
+            history.entries().filter_map(Object::first).min().unwrap_or(history.start().index)
+        };
+        first(self) <= other.end().index && first(other) <= self.end().index
+    }
+
+    /// Whether `shorter` is the start of this history.
+    fn continues(&self, shorter: &Self, target: &dyn Target) -> io::Result<bool> {
+        if self.folder.cluster != shorter.folder.cluster {
+            return Ok(false);
+        }
+        // A cluster that had no further entry at a time is not the one that had.
+        let end = shorter.end();
+        let next = self.entries().find(|object| object.end.index > end.index);
+        let is_concurrent = |next: &Object| next.end.time_ms + TOLERANCE_MS < end.time_ms;
+        if !shorter.folder.has_format_1() && next.is_some_and(is_concurrent) {
+            return Ok(false);
+        }
+        entries::continues(target, shorter.entries().rev(), |range| {
+            let mut found = Fingerprints::new();
+            for object in self.entries_between(*range.start(), *range.end()) {
+                match entries::load(target, object) {
+                    Err(error) if entries::is_unusable(&error) => {}
+                    loaded => found.extend(entries::fingerprints(&loaded?.records)),
+                }
+            }
+            Ok(found)
+        })
+    }
 }

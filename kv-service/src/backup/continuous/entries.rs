@@ -1,39 +1,135 @@
 //! The format of an object with entries.
 //!
 //! ```text
-//! object  "kvd log" | format u8 | records of the journal | state hash after them [16] | XXH3-128 of all bytes before [16]
+//! object  "kvd log" | format u8 | dates | records of the journal | state hash after them [16] | XXH3-128 of all bytes before [16]
+//! dates   format 1: nothing
+//!         format 2: earliest u64 | latest u64 | time of the mark u64, or 0 | its cluster time u64
 //! ```
-//! The numbers are little-endian.
+//! The numbers are little-endian, and the times are milliseconds.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
+use std::ops::RangeInclusive;
 
 use bytes::{Buf, Bytes};
+use raft_core::block::{EntryKind, EntryRef};
+use raft_core::types::Term;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::catalog::Object;
+use super::names::{Kind, Object};
 use super::target::Target;
-use crate::store::journal::{self, Record, Segment};
+use crate::store::journal::{self, Moment, Record, Segment};
+use crate::store::stamps_of;
 
 const MAGIC: &[u8] = b"kvd log";
-const FORMAT: u8 = 1;
 const HASH_BYTES: usize = 16;
-const FRAME_BYTES: usize = MAGIC.len() + 1 + 2 * HASH_BYTES;
+const DATES_BYTES: usize = 32;
+
+/// The number of objects that [`continues`] reads to find a command.
+const MOST_COMPARED: usize = 8;
+
+/// States that the cluster had no later entry at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Mark {
+    pub(super) at: Moment,
+    pub(super) cluster_ms: u64,
+}
+
+/// What the storing leader knows about the times of the entries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Dates {
+    /// A time outside this range comes from a wrong clock, and does not count.
+    pub(super) possible: RangeInclusive<u64>,
+    /// A mark after the last entry.
+    pub(super) mark: Option<Mark>,
+}
+
+/// What is known about the time of an entry, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Date {
+    /// The leader has put this time into the entry.
+    Proposed(u64),
+    /// Before cluster version 5: a running node has applied the entry at this time.
+    Applied(u64),
+    /// The entry can be much older.
+    NotAfter(u64),
+    Unknown,
+}
+
+impl Date {
+    pub(super) const fn time_ms(self) -> Option<u64> {
+        match self {
+            Self::Proposed(time) | Self::Applied(time) | Self::NotAfter(time) => Some(time),
+            Self::Unknown => None,
+        }
+    }
+
+    pub(super) const fn is_exact(self) -> bool {
+        matches!(self, Self::Proposed(_) | Self::Applied(_))
+    }
+}
 
 /// The contents of an object.
 pub(super) struct Entries {
     /// They follow each other without a gap.
     pub(super) records: Vec<Record>,
+    pub(super) dates: Dates,
     /// The state hash after the last entry.
     pub(super) hash: u128,
 }
 
-/// Stores a segment in a chain.
-pub(super) fn store(target: &dyn Target, chain: &str, segment: &Segment) -> io::Result<Object> {
-    let bytes = (segment.records.len() + FRAME_BYTES) as u64;
-    let object = Object::new(chain, segment.first, segment.end, bytes);
+impl Dates {
+    /// An object of format 1 has these.
+    pub(super) const ANY: Self = Self { possible: 1..=u64::MAX, mark: None };
+
+    pub(super) fn of(&self, record: &Record, entry: &EntryRef<'_>) -> Date {
+        let date = match stamps_of(entry).wall_ms {
+            Some(time) => Date::Proposed(time),
+            None if record.is_late => Date::NotAfter(record.time_ms),
+            None => Date::Applied(record.time_ms),
+        };
+        if date.time_ms().is_some_and(|time| self.possible.contains(&time)) { date } else { Date::Unknown }
+    }
+}
+
+impl Entries {
+    pub(super) fn dated(&self) -> impl Iterator<Item = (EntryRef<'_>, Date)> {
+        self.records.iter().flat_map(move |record| {
+            record.block.entries().map(move |entry| {
+                let date = self.dates.of(record, &entry);
+                (entry, date)
+            })
+        })
+    }
+}
+
+/// Stores a segment. Format 1 has no `dates`. `before_ms` is the time of the object before it.
+pub(super) fn store(
+    target: &dyn Target,
+    folder: &str,
+    segment: &Segment,
+    dates: Option<Dates>,
+    before_ms: u64,
+) -> io::Result<Object> {
+    let mut head = [MAGIC, &[if dates.is_some() { 2 } else { 1 }]].concat();
+    if let Some(Dates { possible, mark }) = &dates {
+        let mark = mark.map_or([0, 0], |mark| [mark.at.time_ms, mark.cluster_ms]);
+        for number in [*possible.start(), *possible.end(), mark[0], mark[1]] {
+            head.extend(number.to_le_bytes());
+        }
+    }
+    let records = journal::decode(segment.records.clone()).map_err(io::Error::other)?;
+    let entries = Entries { records, dates: dates.unwrap_or(Dates::ANY), hash: segment.hash() };
+    let time_ms = match entries.dates.mark {
+        Some(mark) => mark.at.time_ms,
+        None => entries.dated().filter_map(|(_, date)| date.time_ms()).last().unwrap_or(before_ms),
+    };
+    let end = Moment { index: segment.last, revision: segment.revision, time_ms };
+    let bytes = (head.len() + segment.records.len() + 2 * HASH_BYTES) as u64;
+    let object = Object::new(folder, Kind::Entries { first: segment.first }, end, bytes);
     target.create(&object.key, bytes, &|out| {
         let mut checksum = Xxh3::new();
-        for part in [MAGIC, &[FORMAT], &segment.records, &segment.hash().to_le_bytes()] {
+        for part in [&head[..], &segment.records, &entries.hash.to_le_bytes()] {
             checksum.update(part);
             out.write_all(part)?;
         }
@@ -48,24 +144,83 @@ pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> 
     target.open(&object.key)?.read_to_end(&mut bytes)?;
     let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
     let mut bytes = Bytes::from(bytes);
-    if bytes.len() < FRAME_BYTES {
+    if bytes.len() < MAGIC.len() + 1 + 2 * HASH_BYTES {
         return Err(damaged("it is too short"));
     }
     if bytes.split_off(bytes.len() - HASH_BYTES).get_u128_le() != xxh3_128(&bytes) {
         return Err(damaged("its contents do not match its checksum"));
     }
-    let (magic, format) = (bytes.split_to(MAGIC.len()), bytes.get_u8());
-    if magic != MAGIC || format != FORMAT {
-        let text = format!("it has format {format} (expected {FORMAT}): upgrade this program");
-        return Err(io::Error::new(io::ErrorKind::Unsupported, text));
-    }
     let hash = bytes.split_off(bytes.len() - HASH_BYTES).get_u128_le();
+    let has_magic = bytes.split_to(MAGIC.len()) == MAGIC;
+    let dates = match bytes.get_u8() {
+        1 if has_magic => Dates::ANY,
+        2 if has_magic && bytes.len() < DATES_BYTES => return Err(damaged("it is too short")),
+        2 if has_magic => {
+            let [earliest, latest, time_ms, cluster_ms] = [0; 4].map(|_| bytes.get_u64_le());
+            let mark = Mark { at: Moment { time_ms, ..object.end }, cluster_ms };
+            Dates { possible: earliest..=latest, mark: (time_ms > 0).then_some(mark) }
+        }
+        format => {
+            let text = format!("it has format {format} (expected 1 or 2): upgrade this program");
+            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+        }
+    };
     let records = journal::decode(bytes).map_err(|error| damaged(&error.to_string()))?;
     let follow = |next, Record { block, .. }: &Record| {
         (block.first_index().0 == next).then(|| block.last_index().0 + 1)
     };
-    if records.iter().try_fold(object.first, follow) != Some(object.end.index + 1) {
+    if object.first().and_then(|first| records.iter().try_fold(first, follow)) != Some(object.end.index + 1) {
         return Err(damaged("it has other entries than its name states"));
     }
-    Ok(Entries { records, hash })
+    Ok(Entries { records, dates, hash })
+}
+
+/// Whether an error of [`load`] concerns the object, and not the access to the target.
+pub(super) fn is_unusable(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidData, NotFound, Unsupported};
+    matches!(error.kind(), InvalidData | NotFound | Unsupported)
+}
+
+/// The term and the checksum of entries, by their indexes.
+pub(super) type Fingerprints = BTreeMap<u64, (Term, u32)>;
+
+pub(super) fn fingerprints(records: &[Record]) -> impl Iterator<Item = (u64, (Term, u32))> {
+    let entries = records.iter().flat_map(|record| record.block.entries());
+    entries.map(|entry| (entry.id.index.0, (entry.id.term, entry.crc)))
+}
+
+/// Whether another log continues the entries in `objects`, which come last first. `other` returns the entries that this
+/// log has in a range.
+///
+/// A cluster can use an index and a term again, after a return to an old copy of its disks. Only a command shows that,
+/// because its checksum covers the time in it. So the comparison goes back until it has found one.
+pub(super) fn continues<'a>(
+    target: &dyn Target,
+    objects: impl Iterator<Item = &'a Object>,
+    mut other: impl FnMut(RangeInclusive<u64>) -> io::Result<Fingerprints>,
+) -> io::Result<bool> {
+    let mut has_compared = false;
+    for object in objects.take(MOST_COMPARED) {
+        let theirs = other(object.first().unwrap_or(0)..=object.end.index)?;
+        if !theirs.contains_key(&object.end.index) {
+            break;
+        }
+        let stored = match load(target, object) {
+            Err(error) if is_unusable(&error) => break,
+            stored => stored?,
+        };
+        let mut has_command = false;
+        for entry in stored.records.iter().flat_map(|record| record.block.entries()) {
+            match theirs.get(&entry.id.index.0) {
+                Some(found) if *found != (entry.id.term, entry.crc) => return Ok(false),
+                Some(_) => has_command |= entry.kind == EntryKind::Normal,
+                None => {}
+            }
+        }
+        has_compared = true;
+        if has_command {
+            break;
+        }
+    }
+    Ok(has_compared)
 }

@@ -1,17 +1,17 @@
 //! Stores and checks full backups, and decides when the next one is due.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::io::{self, BufReader};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufReader, Read};
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
 
 use raft_core::state_machine::StateMachine;
 use tokio::runtime::Builder;
 use tokio::sync::mpsc::{Receiver, channel};
 
-use super::catalog::{Chain, Object};
+use super::catalog::{Catalog, History};
+use super::names::{Kind, Object};
 use super::target::Target;
 use crate::backup::format::{self, Contents, ReadError};
 use crate::backup::sending::Sending;
@@ -21,13 +21,13 @@ use crate::store::journal::Moment;
 /// The entries after a full backup can have this size, even if the store is small.
 const MIN_ENTRIES_BYTES: u64 = 256 << 20;
 
-/// The number of full backups in the time of the retention.
-const BACKUPS_PER_RETENTION: u32 = 3;
+/// The first record of a snapshot is shorter than this.
+const HEAD_BYTES: u64 = 4096;
 
-/// What a chain needs next.
+/// What a history needs next.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Need {
-    /// No full backup leads to the end of the chain.
+    /// No full backup leads to the end of the history.
     First,
     /// The newest full backup is old, or a restore would apply too many entries.
     Next,
@@ -40,66 +40,117 @@ pub(super) fn entries_bytes(full: &Object) -> u64 {
     MIN_ENTRIES_BYTES.max(2 * full.bytes)
 }
 
-pub(super) fn need(chain: &Chain, now_ms: u64, retention: Duration) -> Need {
-    let newest = chain.fulls.last().and_then(|full| Some((full, chain.entries_after(full.end.index)?)));
-    let Some((full, entries)) = newest else { return Need::First };
-    let age = Duration::from_millis(now_ms.saturating_sub(full.end.time_ms));
-    let bytes = entries.iter().map(|object| object.bytes).sum();
-    match entries_bytes(full).checked_sub(bytes).filter(|left| *left > 0) {
-        Some(left) if entries.is_empty() || age < retention / BACKUPS_PER_RETENTION => Need::After(left),
+/// A full backup from before `old_ms` is old.
+pub(super) fn need(history: &History, old_ms: Option<u64>) -> Need {
+    let newest =
+        history.fulls().next_back().filter(|_| history.restorable_index() == Some(history.end().index));
+    let Some(full) = newest else { return Need::First };
+    let bytes: u64 = history.entries_between(full.end.index + 1, u64::MAX).map(|object| object.bytes).sum();
+    let is_old = bytes > 0 && old_ms.is_some_and(|old_ms| full.end.time_ms <= old_ms);
+    match entries_bytes(full).saturating_sub(bytes) {
+        left if left > 0 && !is_old => Need::After(left),
         _ => Need::Next,
     }
 }
 
-/// What this process has learned by reading full backups back.
+/// What this process has learned by reading full backups back. It reads each one at most twice: when it is the newest,
+/// and before the retention relies on it.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// The node reads a damaged object only once.
-    damaged: BTreeSet<String>,
-    /// The last object that was intact as the newest one of its chain.
-    newest: String,
+    /// Whether an object was intact when the retention has read it.
+    bases: BTreeMap<String, bool>,
+    cluster_times: BTreeMap<String, Option<u64>>,
+    /// The last object that was the newest one of its history, and whether it was intact.
+    newest: Option<(String, bool)>,
+}
+
+/// Reads the whole object, and compares it with its hash.
+fn read_back(target: &dyn Target, full: &Object) -> io::Result<bool> {
+    match format::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
+        Ok(()) => Ok(true),
+        Err(ReadError::Io(error)) => Err(error),
+        Err(_) => {
+            tracing::error!(
+                "the object {} of the backup is damaged, so the node does not rely on it",
+                full.key
+            );
+            Ok(false)
+        }
+    }
 }
 
 impl Checks {
-    /// Reads the whole object, and compares it with its hash.
-    pub(super) fn is_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
-        if self.damaged.contains(&full.key) {
-            return Ok(false);
-        }
-        match format::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
-            Ok(()) => Ok(true),
-            Err(ReadError::Io(error)) => Err(error),
-            Err(_) => {
-                tracing::error!(
-                    "the object {} of the backup is damaged, so the node does not rely on it",
-                    full.key
-                );
-                self.damaged.insert(full.key.clone());
-                Ok(false)
-            }
-        }
+    /// Forgets the objects that the target no longer has.
+    pub(super) fn retain(&mut self, catalog: &Catalog) {
+        let fulls: BTreeSet<_> =
+            catalog.objects().filter(|object| object.is_full()).map(|object| &object.key).collect();
+        self.bases.retain(|key, _| fulls.contains(key));
+        self.cluster_times.retain(|key, _| fulls.contains(key));
     }
 
-    /// Like [`is_intact`](Self::is_intact), but reads an intact object only once.
-    pub(super) fn is_newest_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
-        if self.newest != full.key && self.is_intact(target, full)? {
-            self.newest.clone_from(&full.key);
+    pub(super) fn is_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
+        if !self.bases.contains_key(&full.key) {
+            self.bases.insert(full.key.clone(), read_back(target, full)?);
         }
-        Ok(self.newest == full.key)
+        Ok(self.bases[&full.key])
+    }
+
+    pub(super) fn is_newest_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
+        if self.newest.as_ref().is_none_or(|(key, _)| *key != full.key) {
+            self.newest = Some((full.key.clone(), read_back(target, full)?));
+        }
+        Ok(self.newest.as_ref().is_some_and(|(_, is_intact)| *is_intact)
+            && self.bases.get(&full.key) != Some(&false))
+    }
+
+    /// Reads the cluster time from the first bytes of an object. Returns `None` if they are damaged.
+    pub(super) fn cluster_time(&mut self, target: &dyn Target, full: &Object) -> io::Result<Option<u64>> {
+        if !self.cluster_times.contains_key(&full.key) {
+            let mut head = Vec::new();
+            target.open(&full.key)?.take(HEAD_BYTES).read_to_end(&mut head)?;
+            self.cluster_times.insert(full.key.clone(), Store::cluster_time_of_snapshot(&head));
+        }
+        Ok(self.cluster_times[&full.key])
     }
 }
 
-/// Stores a copy of the store from the moment `end`. If the target is slow, the rest can wait in `data_folder`.
-pub(super) fn store(
+/// Stores a copy of the store, and reads it back.
+pub(super) fn store_checked(
     target: &dyn Target,
-    chain: &str,
-    (store, end): (Store, Moment),
+    checks: &mut Checks,
+    folder: &str,
+    copy: Store,
+    time_ms: u64,
+    data_folder: &Path,
+) -> io::Result<Object> {
+    let cluster_time = copy.stats().cluster_time_micros;
+    let object = store(target, folder, copy, time_ms, data_folder)?;
+    // The object can replace a damaged one with the same name.
+    checks.newest = None;
+    checks.bases.remove(&object.key);
+    if !checks.is_newest_intact(target, &object)? {
+        target.remove(&[&object.key])?;
+        return Err(io::Error::other(format!("the target has damaged the new object {}", object.key)));
+    }
+    checks.cluster_times.insert(object.key.clone(), Some(cluster_time));
+    tracing::info!(revision = object.end.revision, bytes = object.bytes, "stored a full backup");
+    Ok(object)
+}
+
+/// If the target is slow, the rest can wait in `data_folder`.
+fn store(
+    target: &dyn Target,
+    folder: &str,
+    store: Store,
+    time_ms: u64,
     data_folder: &Path,
 ) -> io::Result<Object> {
     let copy = store.hold();
+    let end = Moment::of(&store, time_ms);
     let contents = Contents::of(store.without_secret().freeze())?;
-    let object = Object::new(chain, 0, end, contents.length());
-    let ((sender, parts), dir) = (channel(1), data_folder.to_owned());
+    let object = Object::new(folder, Kind::Full, end, contents.length());
+    let (sender, parts) = channel(1);
+    let dir = data_folder.to_owned();
     let runtime = Builder::new_current_thread().enable_time().build()?;
     let sending = runtime.spawn_blocking(move || Sending::run(contents, copy, &dir, sender));
     thread::scope(|scope| {
@@ -117,7 +168,8 @@ pub(super) fn store(
 fn create(target: &dyn Target, object: &Object, parts: Receiver<Vec<u8>>) -> io::Result<()> {
     let parts = RefCell::new(parts);
     target.create(&object.key, object.bytes, &|out| {
-        let (mut parts, mut written) = (parts.borrow_mut(), 0);
+        let mut parts = parts.borrow_mut();
+        let mut written = 0;
         while let Some(part) = parts.blocking_recv() {
             out.write_all(&part)?;
             written += part.len() as u64;

@@ -10,15 +10,19 @@ use raft_core::block::Block;
 use raft_core::state_machine::StateMachine;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::catalog::{Object, chains};
+use super::catalog::Catalog;
+use super::names::{Kind, Object};
 use super::replay::{Goal, Reader};
 use super::target::Contents;
 use super::target::Target;
+use super::timeline::Timeline;
 use super::*;
 use crate::backup::format;
 use crate::fuzz::{self, SEPARATOR, parts};
 use crate::store::fuzz::{block, check_snapshot, empty_store, logs};
 use crate::store::journal::{self, Moment};
+
+const IN_MEMORY: &str = "the target is in memory";
 
 impl fuzz::Target {
     /// The entries of the continuous backup.
@@ -32,7 +36,7 @@ fn check(input: &[u8]) -> bool {
     format::Contents::of(store.freeze())
         .and_then(|all| format::write(&all, &mut full))
         .expect("memory takes all bytes");
-    let start = Moment { time_ms: 0, ..Moment::now(&store) };
+    let start = Moment::of(&store, 0);
     let is_valid = journal::decode(records.clone().into()).is_ok_and(|decoded| {
         let again =
             decoded.iter().map(|one| record(one.time_ms | (u64::from(one.is_late) << 63), &one.block));
@@ -40,24 +44,30 @@ fn check(input: &[u8]) -> bool {
         !decoded.is_empty()
             && decoded.into_iter().all(|one| store.apply(&[one.block], &mut Vec::new()).is_ok())
     });
-    let end = Moment { index: store.stats().applied_index.0 + u64::from(!is_valid), ..start };
-    let mut object = [b"kvd log\x01", &records[..], &store.checkpoint().hash.to_le_bytes()].concat();
+    let end = Moment { index: store.stats().applied_index.0 + u64::from(!is_valid), time_ms: 63, ..start };
+    let head = match form / 8 % 2 {
+        0 => b"kvd log\x01".to_vec(),
+        _ => [&b"kvd log\x02"[..], [1, u64::MAX, u64::from(goal), 0].map(u64::to_le_bytes).as_flattened()]
+            .concat(),
+    };
+    let mut object = [&head[..], &records[..], &store.checkpoint().hash.to_le_bytes()].concat();
     object.extend(xxh3_128(&object).to_le_bytes());
-    let target =
-        Memory([(Object::new("c", 0, start, 0).key, full), (Object::new("c", 1, end, 0).key, object)]);
+    let key = |kind, end| Object::new("c", kind, end, 0).key;
+    let target = Memory([(key(Kind::Full, start), full), (key(Kind::Entries { first: 1 }, end), object)]);
     let reader =
         Reader { location: &Location::Folder("memory".into()), target: &target, progress: &|_, _| {} };
-    let (chains, number) = (chains(&target, "").expect("the list is in memory"), u64::from(goal / 4));
-    let goals = [Goal::Index(end.index), Goal::Index(number), Goal::Revision(number), Goal::Time(number)];
+    let history = Catalog::list(&target, "").expect(IN_MEMORY).history("c").expect("it has a full backup");
+    let number = u64::from(goal / 4);
+    let cut = Timeline { target: &target, history: &history, now_ms: 64 }.cut(number).expect(IN_MEMORY);
+    let goals = [end.index, number].map(Goal::Index);
+    let goals =
+        [goals[0], goals[1], Goal::Revision(number), cut.map_or(goals[1], |cut| Goal::Index(cut.index))];
     let goal = goals[usize::from(goal % 4)];
-    match reader.restore(&chains, goal) {
+    match reader.restore(&history, goal).expect(IN_MEMORY) {
         Ok(replayed) => {
             assert!(is_valid || replayed.moment == start, "no part of a damaged object counts");
             assert!(goal.locate(replayed.moment).is_le());
-            assert_eq!(
-                replayed.moment,
-                Moment { time_ms: replayed.moment.time_ms, ..Moment::now(&replayed.store) }
-            );
+            assert_eq!(replayed.moment, Moment::of(&replayed.store, replayed.moment.time_ms));
             assert!(goal != goals[0] || replayed.store.checkpoint() == store.checkpoint());
             check_snapshot(&replayed.store);
         }
@@ -86,7 +96,7 @@ fn record(time: u64, block: &Block) -> Vec<u8> {
 struct Memory([(String, Vec<u8>); 2]);
 
 impl Target for Memory {
-    fn list(&self, _folder: &str) -> io::Result<Vec<(String, u64)>> {
+    fn list(&self, _folder: &str, _after: &str) -> io::Result<Vec<(String, u64)>> {
         Ok(self.0.iter().map(|(key, bytes)| (key.clone(), bytes.len() as u64)).collect())
     }
 
@@ -105,11 +115,15 @@ impl Target for Memory {
     fn remove(&self, _keys: &[&str]) -> io::Result<()> {
         unreachable!("a restore only reads")
     }
+
+    fn now_ms(&self) -> io::Result<Option<u64>> {
+        Ok(None)
+    }
 }
 
 fn seeds() -> Vec<Vec<u8>> {
     let forms = |log: &Vec<Vec<u8>>| {
-        [[vec![6, 0], log.join(SEPARATOR)].concat(), [vec![7, 0], records(log)].concat()]
+        [[vec![6, 0], log.join(SEPARATOR)].concat(), [vec![15, 0], records(log)].concat()]
     };
     logs(b"1").iter().flat_map(forms).collect()
 }

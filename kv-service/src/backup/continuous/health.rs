@@ -1,18 +1,37 @@
-//! Whether the continuous backup of this node works, for the status and the metrics.
+//! Whether the continuous backup works, as this node sees it, for the log, the status and the metrics.
+//!
+//! Each node compares the target with its own entries. So the lag survives a change of the leader, and a node whose
+//! target is not that of the leader notices it.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kv_client::protocol::BACKUP_NOTE;
+use tokio::time::Instant;
+
+use crate::store::journal::Journal;
 
 /// With a longer lag, the node reports a problem.
-const MAX_LAG_TIME: Duration = Duration::from_secs(30);
+pub(super) const MAX_LAG_TIME: Duration = Duration::from_secs(30);
 
-/// The two kinds of work, which fail separately.
+/// With more samples, the node drops every second one.
+const MOST_SAMPLES: usize = 1024;
+
+/// The kinds of work, which fail separately.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Work {
     Entries,
     FullBackups,
+    Check,
+}
+
+/// What the operator should know, although the target has all writes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Concern {
+    OtherCluster,
+    Clock,
+    Removal,
 }
 
 /// Clones share the same state.
@@ -23,63 +42,211 @@ pub(crate) struct Health(Arc<Mutex<State>>);
 struct State {
     target: String,
     /// The error of the last attempt of each kind of work.
-    errors: [Option<String>; 2],
-    /// The last time at which this node had nothing left to store.
-    complete_at: Instant,
+    errors: [Option<String>; 3],
+    concerns: [Option<String>; 3],
+    /// The last entry that the target can restore, and the start of the check that has shown it.
+    stored: u64,
+    checked_at: Instant,
+    /// Applied indexes after `stored`, each with the time at which the node has first seen it.
+    unstored: VecDeque<(u64, Instant)>,
+    /// The lag that this process has found at its start, the time of that start, and the entry that ends it.
+    inherited: Option<(Duration, Instant, u64)>,
+    is_leading: bool,
+    has_logged_lag: bool,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Report {
     /// The age of the oldest write that the target may lack. It grows while a call hangs, too.
     pub(crate) lag: Duration,
-    /// What is wrong, and what to do.
+    /// Why the target may lack writes, and what to do.
     pub(crate) problem: Option<String>,
+    pub(crate) concern: Option<String>,
+}
+
+impl Report {
+    pub(crate) fn note(self) -> Option<String> {
+        self.problem.or(self.concern)
+    }
 }
 
 impl Health {
     pub(super) fn new(target: String) -> Self {
-        Self(Arc::new(Mutex::new(State { target, errors: [None, None], complete_at: Instant::now() })))
+        Self(Arc::new(Mutex::new(State {
+            target,
+            errors: Default::default(),
+            concerns: Default::default(),
+            stored: 0,
+            checked_at: Instant::now(),
+            unstored: VecDeque::new(),
+            inherited: None,
+            is_leading: false,
+            has_logged_lag: false,
+        })))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn complete_at(&self, time: Instant) {
-        self.state().complete_at = time;
+    /// Records that the node has applied this entry, and logs the start and the end of a lag.
+    pub(super) fn applied(&self, index: u64) {
+        let mut state = self.state();
+        if index > state.unstored.back().map_or(state.stored, |(last, _)| *last) {
+            state.unstored.push_back((index, Instant::now()));
+        }
+        if state.unstored.len() > MOST_SAMPLES {
+            // A merged sample has the later index and the earlier time, so the lag is never too low.
+            let samples = state.unstored.make_contiguous().chunks(2);
+            state.unstored = samples.map(|pair| (pair[pair.len() - 1].0, pair[0].1)).collect();
+        }
+        let problem = state.lag_problem();
+        let had_problem = std::mem::replace(&mut state.has_logged_lag, problem.is_some());
+        let target = state.target.clone();
+        drop(state);
+        match (had_problem, problem) {
+            (false, Some(problem)) => tracing::warn!("{problem}"),
+            (true, None) => tracing::info!("the backup to {target} has caught up"),
+            _ => {}
+        }
+    }
+
+    /// Records that the target could restore this entry, in a check that has begun at `began`.
+    pub(super) fn stored(&self, index: u64, began: Instant) {
+        let mut state = self.state();
+        state.stored = index;
+        state.checked_at = began;
+        while state.unstored.pop_front_if(|(applied, _)| *applied <= index).is_some() {}
+        state.inherited.take_if(|(_, _, last)| *last <= index);
+    }
+
+    /// Records that the target has lacked entries up to `index` for this long, since before the start of this process.
+    pub(super) fn inherit(&self, lag: Duration, index: u64) {
+        let mut state = self.state();
+        if state.stored < index && lag > state.lag() {
+            state.inherited = Some((lag, Instant::now(), index));
+        }
+    }
+
+    /// A follower neither stores nor removes, so its errors from an earlier term no longer count.
+    pub(super) fn set_leading(&self, is_leading: bool) {
+        self.state().is_leading = is_leading;
+        if is_leading {
+            self.record(Work::Check, None);
+        } else {
+            self.record(Work::Entries, None);
+            self.record(Work::FullBackups, None);
+            self.set_concern(Concern::Removal, None);
+        }
     }
 
     /// Records the result of an attempt, and logs the start and the end of a series of errors.
     pub(super) fn record(&self, work: Work, error: Option<String>) {
-        let (before, target) = {
-            let mut state = self.state();
-            (std::mem::replace(&mut state.errors[work as usize], error.clone()), state.target.clone())
-        };
-        match (before, error) {
-            (None, Some(error)) => {
+        let mut state = self.state();
+        let had_error = state.error().is_some();
+        state.errors[work as usize] = error;
+        let error = state.error().cloned();
+        let target = state.target.clone();
+        drop(state);
+        match (had_error, error) {
+            (false, Some(error)) => {
                 tracing::warn!("the backup to {target} fails, and the node retries: {error}")
             }
-            (Some(_), None) => tracing::info!("the backup to {target} no longer fails"),
+            (true, None) => tracing::info!("the backup to {target} no longer fails"),
             _ => {}
+        }
+    }
+
+    /// `text` continues the words "the backup to TARGET".
+    pub(super) fn set_concern(&self, concern: Concern, text: Option<String>) {
+        let mut state = self.state();
+        let text = text.map(|text| format!("{BACKUP_NOTE} {} {text}", state.target));
+        let before = std::mem::replace(&mut state.concerns[concern as usize], text.clone());
+        drop(state);
+        if let (None, Some(text)) = (before, text) {
+            tracing::warn!("{text}");
+        }
+    }
+
+    /// Warns if the last leader ends with writes that the target lacks.
+    pub(super) fn report_stop(&self, journal: &Journal) {
+        let state = self.state();
+        let is_behind =
+            (state.is_leading || state.lag_problem().is_some()) && journal.last_command() > state.stored;
+        let target = state.target.clone();
+        drop(state);
+        if is_behind {
+            tracing::warn!(
+                "the backup to {target} may lack the last writes of this node; the next leader stores them, so keep the \
+                 data folders until kvd snapshot verify shows revision {}",
+                journal.revision()
+            );
         }
     }
 
     pub(crate) fn report(&self) -> Report {
         let state = self.state();
-        let (target, lag) = (&state.target, state.complete_at.elapsed());
-        let problem = match state.errors.iter().flatten().next() {
-            Some(error) => Some(format!(
-                "{BACKUP_NOTE} {target} fails: {error}. Mount, create or repair the target, and the backup continues \
-                 by itself"
-            )),
-            None => (lag > MAX_LAG_TIME).then(|| {
-                format!(
-                    "{BACKUP_NOTE} {target} is {} s behind: unless a large full backup is in progress, check whether the \
-                     target is slow or hangs",
-                    lag.as_secs()
-                )
-            }),
+        let failure = state.error().map(|error| {
+            format!(
+                "{BACKUP_NOTE} {} fails: {error}. Mount, create or repair the target, and the backup continues by itself",
+                state.target
+            )
+        });
+        Report {
+            lag: state.lag(),
+            problem: failure.or_else(|| state.lag_problem()),
+            concern: state.concerns.iter().flatten().next().cloned(),
+        }
+    }
+}
+
+impl State {
+    fn error(&self) -> Option<&String> {
+        self.errors.iter().flatten().next()
+    }
+
+    fn lag(&self) -> Duration {
+        let oldest = self.unstored.front().map_or(self.checked_at, |(_, time)| self.checked_at.min(*time));
+        let inherited = self.inherited.map_or(Duration::ZERO, |(lag, since, _)| lag + since.elapsed());
+        oldest.elapsed().max(inherited)
+    }
+
+    fn lag_problem(&self) -> Option<String> {
+        let lag = Some(self.lag()).filter(|lag| *lag > MAX_LAG_TIME)?;
+        let advice = match self.is_leading {
+            true => "unless a large full backup is in progress, check whether the target is slow or hangs",
+            false => {
+                "if the leader reports nothing, it writes to another place. Give all nodes one shared folder, or a \
+                 bucket with s3://"
+            }
         };
-        Report { lag, problem }
+        Some(format!("{BACKUP_NOTE} {} is {} s behind: {advice}", self.target, lag.as_secs()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_lag_is_the_age_of_the_oldest_entry_that_the_target_lacks() {
+        let health = Health::new("t".into());
+        for index in 1..=5000 {
+            health.applied(index);
+            advance(Duration::from_secs(1)).await;
+            health.stored(10, Instant::now());
+        }
+        assert_eq!(health.report().lag, Duration::from_secs(4990));
+        assert!(health.report().problem.unwrap().contains("4990 s behind"));
+        health.stored(5000, Instant::now());
+        assert_eq!(health.report().problem, None);
+
+        health.inherit(Duration::from_secs(100), 5001);
+        health.stored(5000, Instant::now());
+        assert_eq!(health.report().lag, Duration::from_secs(100));
+        health.stored(5001, Instant::now());
+        assert_eq!(health.report().lag, Duration::ZERO);
     }
 }

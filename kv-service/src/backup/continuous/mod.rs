@@ -1,14 +1,17 @@
 //! The continuous backup: the leader stores full backups and all committed entries in a *target*, which is a folder or
 //! a bucket. A restore loads a full backup, and applies the entries after it up to a moment.
 //!
-//! ```text
-//! TARGET/CLUSTER/CHAIN/INDEX_rREVISION_TIME.kvd             a full backup, as kvctl snapshot save creates it
-//! TARGET/CLUSTER/CHAIN/FIRST-LAST_rREVISION_TIME.entries    the entries FIRST to LAST
-//! ```
+//! * The formats: [`names`] of objects, objects with [`entries`], and the [`catalog`] that arranges them in histories.
+//! * A node: [`archiver`] starts three loops. [`shipper`] stores the entries at the position in [`shipping`]. [`keeper`]
+//!   stores [`full`] backups and applies the [`retention`]. [`monitor`] compares the target with the node, for [`health`].
+//! * A restore: [`source`] lists a target, [`selection`] chooses the history, [`timeline`] turns a time into an entry,
+//!   and [`replay`] rebuilds the store. [`undo`] compares two moments, and [`report`] lists what can be restored.
 //!
-//! Invariant (chain): the entries of a chain belong to one history, and were written without a gap. So a gap in a
-//! chain means that an object is missing. A leader continues a chain only if its own journal has the last entry
-//! of that chain. Otherwise it starts a new one.
+//! Invariant (history): the entries of a history were written without a gap. So a gap means that an object is missing.
+//! A leader continues a history only if its own journal has the last entries of that history. Otherwise it starts a new one.
+//!
+//! Invariant (own folder): from cluster version 5 on, only one process writes to a folder. So two clusters with the same
+//! id, such as a cluster and a copy of its disks, never mix their entries.
 //!
 //! Objects appear whole and never change. Committed entries are equal on all nodes `[Raft §5.4.3]`, so the objects of an
 //! old and a new leader may overlap, and need no lock.
@@ -20,15 +23,30 @@ mod full;
 #[cfg(any(test, fuzzing))]
 mod fuzz;
 mod health;
+mod host;
+mod keeper;
+mod monitor;
+mod names;
 mod replay;
+mod report;
 mod retention;
+mod selection;
+mod shared;
+mod shipper;
 mod shipping;
 mod source;
-mod target;
+pub(crate) mod target;
 #[cfg(test)]
 mod tests;
+mod timeline;
+mod undo;
 
-pub(crate) use archiver::{Archiver, Settings};
+pub(crate) use archiver::Archiver;
 pub(crate) use health::{Health, Report};
+#[cfg(test)]
+pub(crate) use host::OpenTarget;
+pub(crate) use host::{BackupHost, Settings};
+pub use report::{Findings, Listing};
 pub use source::ContinuousBackup;
 pub(crate) use target::Location;
+pub use undo::UndoArgs;

@@ -1,48 +1,110 @@
 //! Removes the objects that no moment in the time of the retention needs.
 //!
-//! The *base* is the newest full backup from before that time. Only objects from before the base are removed, and only
-//! after the base was read back. So the newest intact full backup, and all entries after it, always stay.
+//! The *base* of a history is its newest full backup from before that time. Only objects from before a base are removed,
+//! and only after the base was read back. So the newest intact full backup, and all entries after it, stay.
+//!
+//! Invariant (elapsed time): the age of a full backup is measured in cluster time, which no wall clock influences. That
+//! time stands still without a leader, so the objects can stay longer than the retention, but never shorter.
 
+use std::collections::BTreeSet;
 use std::io;
 
-use super::catalog::{Chain, Object};
+use super::catalog::{Catalog, History};
 use super::full::Checks;
+use super::names::Object;
+use super::shared::{Leadership, Shared};
 use super::target::Target;
 
-/// `chains` are those of this cluster, and `current` is the one that grows.
+/// The cluster time at which the retention starts, in microseconds. `None` if the cluster is younger.
+pub(super) fn cutoff(shared: &Shared, leadership: &Leadership) -> Option<u64> {
+    let retention = u64::try_from(shared.settings.retention.as_micros()).ok()?;
+    shared.cluster_clock.micros(leadership.term).checked_sub(retention)
+}
+
+/// `catalog` has the objects of one cluster, and `own` is the history that grows.
 pub(super) fn apply(
     target: &dyn Target,
     checks: &mut Checks,
-    chains: &[Chain],
-    current: Option<&str>,
-    cutoff_ms: u64,
+    catalog: &Catalog,
+    own: Option<&History>,
+    cutoff: Option<u64>,
 ) -> io::Result<()> {
-    let fulls = chains.iter().flat_map(|chain| chain.fulls.iter().map(move |full| (chain, full)));
-    let mut old: Vec<_> = fulls.filter(|(_, full)| full.end.time_ms <= cutoff_ms).collect();
-    old.sort_by_key(|(_, full)| full.end.time_ms);
-    for (chain, base) in old.into_iter().rev() {
-        let expired = before(chains, &chain.folder, base, current);
-        if expired.is_empty() {
-            break;
-        } else if checks.is_intact(target, base)? {
-            return target.remove(&expired);
+    let ends = catalog.ends();
+    let Some(own) = own.or(ends.last()) else { return Ok(()) };
+    checks.retain(catalog);
+    // Without objects before it, a base need not be read.
+    let is_single = ends.len() == 1 && own.fulls().nth(1).is_none();
+    let cutoff = cutoff.filter(|_| !is_single || own.objects[0].end.index < own.start().index);
+    let mut needed = BTreeSet::new();
+    let mut newest_base = base(target, checks, own, cutoff)?;
+    let own_base = newest_base;
+    keep(&mut needed, own, own_base);
+    for other in ends.iter().rev().filter(|other| other.path != own.path) {
+        let end = other.end();
+        let is_earlier = end.index <= own.start().index && end.time_ms <= own.start().time_ms;
+        let base_for_other = if is_earlier { newest_base } else { own_base };
+        if base_for_other.is_some_and(|base| end.time_ms < base.end.time_ms) {
+            continue;
         }
+        // Another cluster with the same id can still write to its history, and has its own retention.
+        let base = if is_earlier { base(target, checks, other, cutoff)? } else { None };
+        newest_base = newest_base.or(base);
+        keep(&mut needed, other, base.or_else(|| shared_base(other, own)));
     }
+    let mut expired: Vec<_> =
+        catalog.objects().filter(|object| !needed.contains(&object.key.as_str())).collect();
+    // Full backups go first, and entries from the oldest on. So an interrupted removal leaves no full backup whose entries
+    // are missing.
+    expired.sort_by_key(|object| (!object.is_full(), object.end.index));
+    for group in expired.chunk_by(|a, b| a.is_full() == b.is_full()) {
+        target.remove(&group.iter().map(|object| object.key.as_str()).collect::<Vec<_>>())?;
+    }
+    // A target that keeps these empty objects loses nothing.
+    _ = target.remove(&superseded_marks(own));
     Ok(())
 }
 
-/// Returns the keys of the objects before `base`, which belongs to the chain `own`. Full backups come first, and
-/// entries from the oldest on. So an interrupted removal leaves no full backup whose entries are missing.
-fn before<'a>(chains: &'a [Chain], own: &str, base: &Object, current: Option<&str>) -> Vec<&'a str> {
-    let mut expired = Vec::new();
-    for chain in chains {
-        let has_ended = Some(&*chain.folder) != current && chain.end().time_ms < base.end.time_ms;
-        // The entry at the base stays, because the next leader may compare it with its own.
-        let is_old = |object: &&Object| {
-            if chain.folder == own { object.end.index < base.end.index } else { has_ended }
-        };
-        expired.extend(chain.objects().filter(is_old));
+fn base<'a>(
+    target: &dyn Target,
+    checks: &mut Checks,
+    history: &'a History,
+    cutoff: Option<u64>,
+) -> io::Result<Option<&'a Object>> {
+    let Some(cutoff) = cutoff else { return Ok(None) };
+    let mut old = Vec::new();
+    for full in history.fulls() {
+        match checks.cluster_time(target, full)? {
+            Some(time) if time > cutoff => break,
+            Some(_) => old.push(full),
+            None => {}
+        }
     }
-    expired.sort_by_key(|object| object.first);
-    expired.into_iter().map(|object| object.key.as_str()).collect()
+    for full in old.into_iter().rev() {
+        if checks.is_intact(target, full)? {
+            return Ok(Some(full));
+        }
+    }
+    Ok(None)
+}
+
+/// The last full backup that `other` shares with `own`. The moments before it are those of `own`.
+fn shared_base<'a>(other: &'a History, own: &History) -> Option<&'a Object> {
+    other.fulls().rev().find(|full| own.fulls().any(|same| same.key == full.key))
+}
+
+/// The entry at the base stays, because the next leader may compare it with its own.
+fn keep<'a>(needed: &mut BTreeSet<&'a str>, history: &'a History, base: Option<&Object>) {
+    let kept =
+        history.objects.iter().filter(|object| base.is_none_or(|base| object.end.index >= base.end.index));
+    needed.extend(kept.map(|object| object.key.as_str()));
+}
+
+/// The first and the last mark of an entry state all that the marks between them do.
+fn superseded_marks(history: &History) -> Vec<&str> {
+    let is_inner = |three: &&[std::sync::Arc<Object>]| {
+        let is_alike =
+            |other: &Object| other.end.index == three[1].end.index && other.folder() == three[1].folder();
+        three.iter().all(|object| object.is_mark() && is_alike(object))
+    };
+    history.objects.windows(3).filter(is_inner).map(|three| three[1].key.as_str()).collect()
 }

@@ -1,94 +1,191 @@
-//! Stores the entries of the journal in a chain.
+//! The place at which a leader extends a history with the entries of its journal.
 
 use std::io;
 
-use raft_core::types::EntryId;
-
-use super::catalog::{Chain, Object};
-use super::entries;
+use super::catalog::Catalog;
+use super::entries::{self, Dates, Fingerprints, Mark};
+use super::names::{Folder, Kind, Object, Parent};
 use super::target::Target;
-use crate::store::journal::{self, Dropped, Journal, Record};
+use crate::store::VERSION_5;
+use crate::store::journal::{self, Dropped, Journal, Segment};
+use crate::wall_clock::{TOLERANCE_MS, WallClock};
 
-/// The end of the chain that this leader extends.
-#[derive(Debug)]
-pub(super) struct Position {
-    pub(super) chain: String,
-    last: Object,
+/// What a node needs to store entries.
+#[derive(Clone, Copy)]
+pub(super) struct Writer<'a> {
+    pub(super) target: &'a dyn Target,
+    pub(super) journal: &'a Journal,
+    pub(super) clock: &'a WallClock,
+    /// Returns a random number for the name of a folder.
+    pub(super) random: &'a (dyn Fn() -> u32 + Sync),
 }
 
-/// The id and the checksum of an entry.
-fn entry_at(records: &[Record], index: u64) -> Option<(EntryId, u32)> {
-    let Record { block, .. } = records.iter().find(|record| record.block.last_index().0 >= index)?;
-    block.entries().find(|entry| entry.id.index.0 == index).map(|entry| (entry.id, entry.crc))
+/// The end of the history that this leader extends.
+#[derive(Clone, Debug)]
+pub(super) struct Position {
+    folder: Folder,
+    /// The path of the folder.
+    pub(super) path: String,
+    /// Whether this position has created the folder.
+    is_own: bool,
+    /// The last object with entries, or `None` at the start of a history.
+    last: Option<Object>,
+    /// The index of the first entry that the target lacks.
+    pub(super) next: u64,
+    /// The time of the last object.
+    pub(super) time_ms: u64,
+    /// What the name of a new folder needs from those of the cluster: the last creation, and the first one.
+    created_ms: u64,
+    since_ms: u64,
+}
+
+/// Why a position is no longer valid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Lost {
+    #[error("the object {0} has disappeared")]
+    Object(String),
+    #[error("the target is slower than the writes of the clients")]
+    Entries,
+}
+
+impl Lost {
+    pub(super) fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<Self>())
+    }
+}
+
+fn own_entries(journal: &Journal, first: u64, last: u64) -> io::Result<Fingerprints> {
+    let mut found = Fingerprints::new();
+    let mut next = first.max(journal.first());
+    while next <= last {
+        let Ok(Some(segment)) = journal.segment(next) else { break };
+        found.extend(entries::fingerprints(&journal::decode(segment.records).map_err(io::Error::other)?));
+        next = segment.last + 1;
+    }
+    Ok(found)
 }
 
 impl Position {
-    /// Continues one of the cluster's `chains`, or starts a new one. The journal must have every entry that was
-    /// committed when they were listed.
-    pub(super) fn find(
-        target: &dyn Target,
-        cluster: &str,
-        chains: &[Chain],
-        journal: &Journal,
-    ) -> io::Result<Self> {
-        let end = |chain: &Chain| chain.entries.iter().max_by_key(|object| object.end).cloned();
-        let ends =
-            chains.iter().filter_map(|chain| Some(Self { chain: chain.folder.clone(), last: end(chain)? }));
-        let mut ends: Vec<_> = ends.collect();
-        ends.sort_by_key(|position| position.last.end);
-        let stored = ends.last().map(|position| position.last.end.revision);
-        for position in ends.into_iter().rev() {
-            if position.is_in(target, journal)? {
-                return Ok(position);
+    /// Returns the end of a history of the cluster that the journal continues. The journal must have every entry that was
+    /// committed when the catalog was listed.
+    pub(super) fn find(writer: Writer<'_>, cluster: &str, catalog: &Catalog) -> io::Result<Option<Self>> {
+        let Writer { target, journal, .. } = writer;
+        for history in catalog.ends().into_iter().rev() {
+            let Some(last) = history.entries().next_back() else { continue };
+            let is_continued = match journal.hash_before(last.end.index + 1) {
+                // The journal starts after a snapshot of that entry.
+                Some(hash) => match entries::load(target, last) {
+                    Err(error) if entries::is_unusable(&error) => false,
+                    stored => stored?.hash == hash,
+                },
+                None => entries::continues(target, history.entries().rev(), |range| {
+                    own_entries(journal, *range.start(), *range.end())
+                })?,
+            };
+            if is_continued {
+                let at_last = history.objects.iter().filter(|object| object.end.index <= last.end.index);
+                return Ok(Some(Self {
+                    path: history.path.clone(),
+                    folder: history.folder.clone(),
+                    is_own: false,
+                    last: Some(last.clone()),
+                    next: last.end.index + 1,
+                    time_ms: at_last.map(|object| object.end.time_ms).next_back().unwrap_or(0),
+                    ..Self::start(writer, cluster, catalog)
+                }));
             }
         }
-        let segment = journal.segment(journal.last()).ok().flatten();
-        let segment = segment.ok_or_else(|| io::Error::other("the node has applied no entry yet"))?;
-        let chain = Chain::new_folder(cluster, journal::now_ms());
-        let last = entries::store(target, &chain, &segment)?;
-        if let Some(revision) = stored {
-            tracing::warn!(
-                "this node cannot continue the backup after revision {revision}, so it starts a new chain; the moments \
-                 between the two chains cannot be restored"
-            );
+        Ok(None)
+    }
+
+    /// Returns the start of a new history, at the last entry of the journal.
+    pub(super) fn start(writer: Writer<'_>, cluster: &str, catalog: &Catalog) -> Self {
+        let stored = catalog.objects().map(|object| object.end.time_ms).max();
+        let time_ms = writer.clock.steady_ms().or(stored).unwrap_or_else(|| writer.clock.unchecked_ms());
+        Self {
+            folder: Folder::parse(&format!("{cluster}/")),
+            path: String::new(),
+            is_own: false,
+            last: None,
+            next: writer.journal.last().max(1),
+            time_ms,
+            created_ms: catalog.folders(cluster).map(|folder| folder.created_ms).max().unwrap_or(0),
+            since_ms: catalog.folders(cluster).map(Folder::cluster_since_ms).min().unwrap_or(time_ms),
         }
-        Ok(Self { chain, last })
     }
 
-    /// Whether the journal has the last entry of the chain. The checksum covers the time in the entry, so it differs
-    /// even if the cluster has used the index and the term again, after a return to an old copy of its disks.
-    fn is_in(&self, target: &dyn Target, journal: &Journal) -> io::Result<bool> {
-        let index = self.last.end.index;
-        let Ok(Some(segment)) = journal.segment(index) else { return Ok(false) };
-        let stored = match entries::load(target, &self.last) {
-            Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::Unsupported) => {
-                tracing::warn!("the object {} of the backup is unusable: {error}", self.last.key);
-                return Ok(false);
-            }
-            stored => stored?,
-        };
-        let own = journal::decode(segment.records).map_err(io::Error::other)?;
-        Ok(entry_at(&own, index) == entry_at(&stored.records, index))
-    }
-
-    /// The index of the first entry that the target lacks.
-    pub(super) const fn next(&self) -> u64 {
-        self.last.end.index + 1
-    }
-
-    /// Stores all entries through `index`, and returns their size. After an error, the position is invalid.
-    pub(super) fn ship(&mut self, target: &dyn Target, journal: &Journal, index: u64) -> io::Result<u64> {
-        // Without this check, an idle cluster would miss that its target is gone, and a busy one that it was emptied.
-        if !target.exists(&self.last.key)? {
-            return Err(io::Error::other(format!("the object {} has disappeared", self.last.key)));
+    /// Stores all entries through `index`, and then the mark.
+    pub(super) fn ship(&mut self, writer: Writer<'_>, index: u64, mut mark: Option<Mark>) -> io::Result<u64> {
+        // Without this check, a leader would miss that its target was emptied.
+        if let Some(last) = &self.last
+            && !writer.target.exists(&last.key)?
+        {
+            return Err(io::Error::other(Lost::Object(last.key.clone())));
         }
         let mut bytes = 0;
-        while self.next() <= index {
-            let dropped = |Dropped| io::Error::other("the target is slower than the writes of the clients");
-            let Some(segment) = journal.segment(self.next()).map_err(dropped)? else { break };
-            self.last = entries::store(target, &self.chain, &segment)?;
-            bytes += self.last.bytes;
+        while self.next <= index {
+            let segment =
+                writer.journal.segment(self.next).map_err(|Dropped| io::Error::other(Lost::Entries))?;
+            let Some(segment) = segment else { break };
+            let has_format_2 = segment.cluster_version >= VERSION_5;
+            let own_mark = mark.take_if(|mark| has_format_2 && mark.at.index == segment.last);
+            bytes += self.store(writer, &segment, own_mark)?;
+        }
+        if let Some(Mark { at, cluster_ms }) =
+            mark.filter(|mark| mark.at.index < self.next && self.last.is_some())
+        {
+            let mut next = self.in_own_folder(writer, true);
+            let object = Object::new(&next.path, Kind::Mark { cluster_ms }, at, 0);
+            writer.target.create(&object.key, 0, &|_| Ok(()))?;
+            next.time_ms = next.time_ms.max(at.time_ms);
+            *self = next;
         }
         Ok(bytes)
+    }
+
+    fn store(&mut self, writer: Writer<'_>, segment: &Segment, mark: Option<Mark>) -> io::Result<u64> {
+        let has_format_2 = segment.cluster_version >= VERSION_5;
+        let mut next = self.in_own_folder(writer, has_format_2);
+        let dates = has_format_2.then(|| Dates { possible: self.possible_times(writer.clock), mark });
+        let object = entries::store(writer.target, &next.path, segment, dates, self.time_ms)?;
+        let bytes = object.bytes;
+        next.next = object.end.index + 1;
+        next.time_ms = object.end.time_ms;
+        next.last = Some(object);
+        *self = next;
+        Ok(bytes)
+    }
+
+    /// An entry is neither older than the object before it, nor from the future.
+    fn possible_times(&self, clock: &WallClock) -> std::ops::RangeInclusive<u64> {
+        let latest = clock.steady_ms().map_or(0, |now| now + TOLERANCE_MS);
+        let is_known = self.last.is_some() && self.time_ms <= latest;
+        let earliest = if is_known { self.time_ms.saturating_sub(TOLERANCE_MS) } else { 0 };
+        earliest.max(1)..=latest
+    }
+
+    /// Returns the position for the next object. Enforces invariant `own folder`. In format 1, all leaders of a history
+    /// share its folder, because the programs of that format know no other way.
+    fn in_own_folder(&self, writer: Writer<'_>, has_format_2: bool) -> Self {
+        let is_skewed = has_format_2 && writer.clock.is_skewed();
+        let fits = match has_format_2 {
+            true => self.is_own && !self.folder.has_format_1() && self.folder.is_skewed == is_skewed,
+            false => self.last.is_some() && self.folder.has_format_1(),
+        };
+        if fits {
+            return self.clone();
+        }
+        let parent = Parent { id: self.folder.id.clone(), index: self.next - 1, time_ms: self.time_ms };
+        // The names of the folders ascend, whatever the clocks do.
+        let created_ms = writer.clock.steady_ms().unwrap_or(self.time_ms).max(self.created_ms + 1);
+        let folder = Folder {
+            cluster: self.folder.cluster.clone(),
+            created_ms,
+            id: format!("{:08x}", (writer.random)()),
+            since_ms: has_format_2.then_some(self.since_ms),
+            parent: (has_format_2 && self.last.is_some()).then_some(parent),
+            is_skewed,
+        };
+        Self { path: folder.to_string(), folder, is_own: true, created_ms, ..self.clone() }
     }
 }

@@ -1,20 +1,25 @@
 //! Reads the target of a continuous backup: lists what it can restore, and rebuilds the store at a moment.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use kv_client::escape::printable;
-
-use super::catalog::{self, Chain, Object, Time};
-use super::replay::{Goal, Reader, Stopped, Survey};
+use super::catalog::{Catalog, History};
+use super::names::{Folder, Object};
+use super::replay::{Goal, Reader, Replayed, Stopped};
+use super::report::{self, Findings, Listing};
+use super::selection::{self, SILENCE_MS, Wanted};
 use super::target::{Location, Target};
+use super::timeline::{Cut, Miss, Timeline};
+use crate::backup::file::Origin;
 use crate::backup::moment::MomentArgs;
+use crate::backup::time::{Time, shown};
 use crate::backup::unused::Unused;
-use crate::backup::{Backup, BackupError};
-use crate::store::journal::{Moment, now_ms};
+use crate::backup::{Backup, BackupError, RestoreOptions};
+use crate::store::journal::Moment;
+use crate::wall_clock::{SystemClock, system_ms};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,19 +27,38 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 pub struct ContinuousBackup {
     path: PathBuf,
     location: Location,
-    target: Box<dyn Target>,
-    /// The chains of each cluster, by its folder.
-    clusters: BTreeMap<String, Vec<Chain>>,
+    target: Arc<dyn Target>,
+    clock: SystemClock,
+    /// The folder that the operator has named, to choose one history of a cluster.
+    chosen: Option<String>,
+    pub(super) histories: Vec<History>,
 }
 
-fn shown(moment: Moment) -> String {
-    format!("revision {} at {}", moment.revision, Time(moment.time_ms))
+/// A moment, with the history that it belongs to.
+pub(super) struct Found<'a> {
+    pub(super) history: &'a History,
+    pub(super) replayed: Replayed,
 }
 
-/// The oldest full backup of a cluster, and its newest moment.
-fn span(chains: &[Chain]) -> (Option<Moment>, Moment) {
-    let fulls = chains.iter().filter_map(|chain| Some(chain.fulls.first()?.end));
-    (fulls.min_by_key(|moment| moment.time_ms), chains.last().map(Chain::end).unwrap_or_default())
+impl Wanted {
+    pub(super) fn of(moment: &MomentArgs) -> Self {
+        let time = moment.to_time.map(|time| Self::Time(Time::of(time).0));
+        moment.to_revision.map(Self::Revision).or(time).unwrap_or(Self::Newest)
+    }
+}
+
+fn refused<T>(reason: String) -> Result<T, BackupError> {
+    Err(BackupError::Options { reason })
+}
+
+fn is_cluster_id(name: &str) -> bool {
+    u128::from_str_radix(name, 16).is_ok()
+}
+
+/// Returns the folder above a path, and its last name.
+fn split(path: &Path) -> Option<(PathBuf, String)> {
+    let path = if path.is_dir() { path.canonicalize().ok()? } else { path.to_owned() };
+    Some((path.parent()?.to_owned(), path.file_name()?.to_str()?.to_owned()))
 }
 
 impl ContinuousBackup {
@@ -46,27 +70,81 @@ impl ContinuousBackup {
         if !path.is_dir() && (path.exists() || !path.to_string_lossy().contains("://")) {
             return Ok(None);
         }
-        let unusable = |reason: &str| BackupError::Options { reason: format!("{} {reason}", path.display()) };
-        let location = Location::parse(path).map_err(|reason| unusable(&reason))?;
-        let failed = |source| BackupError::Read { path: path.to_owned(), source };
-        let (target, mut clusters) = (location.open(None).map_err(failed)?, BTreeMap::<_, Vec<_>>::new());
-        for chain in catalog::chains(&*target, "").map_err(failed)? {
-            clusters.entry(chain.cluster().to_owned()).or_default().push(chain);
+        let is_history = |(above, name): &(PathBuf, String)| {
+            Folder::parse(name).created_ms > 0
+                && split(above).is_some_and(|(_, cluster)| is_cluster_id(&cluster))
+        };
+        let (root, chosen) = match split(path).filter(is_history) {
+            Some((cluster, folder)) => (cluster, Some(folder)),
+            None => (path.to_owned(), None),
+        };
+        let location =
+            Location::parse(&root).or_else(|reason| refused(format!("{} {reason}", path.display())))?;
+        let target =
+            location.open(None).map_err(|source| BackupError::Read { path: path.to_owned(), source })?;
+        let opened = Self::of(path, location, target.into(), Arc::new(system_ms), chosen)?;
+        match opened.histories.is_empty() {
+            false => Ok(Some(opened)),
+            true if path.is_dir() => Ok(None),
+            true => refused(format!(
+                "{} has no continuous backup (expected the value of --backup-to)",
+                path.display()
+            )),
         }
-        if clusters.is_empty() {
-            let advice = "has no continuous backup (expected the value of --backup-to)";
-            return if path.is_dir() { Ok(None) } else { Err(unusable(advice)) };
-        }
-        Ok(Some(Self { path: path.to_owned(), location, target, clusters }))
     }
 
-    fn path_of(&self, cluster: &str) -> String {
-        format!("{}{}{cluster}", self.location, if cluster.is_empty() { "" } else { "/" })
+    /// Names the variables that would concern this target, but have no effect.
+    #[must_use]
+    pub fn warnings(path: &Path) -> Vec<String> {
+        let bucket =
+            Location::parse(path).ok().filter(|location| matches!(location, Location::Bucket { .. }));
+        bucket.map(|bucket| bucket.warnings()).unwrap_or_default()
+    }
+
+    pub(crate) fn of(
+        path: &Path,
+        location: Location,
+        target: Arc<dyn Target>,
+        clock: SystemClock,
+        chosen: Option<String>,
+    ) -> Result<Self, BackupError> {
+        let mut opened =
+            Self { path: path.to_owned(), location, target, clock, chosen, histories: Vec::new() };
+        let listed = Catalog::list(&*opened.target, "").and_then(|catalog| catalog.merged(&*opened.target));
+        opened.histories = listed.map_err(|error| opened.unavailable(&error))?;
+        if let Some(chosen) = &opened.chosen {
+            let ends_there = opened.histories.iter().any(|history| history.path == *chosen);
+            opened.histories.retain(|history| match ends_there {
+                true => history.path == *chosen,
+                false => history.objects.iter().any(|object| object.folder() == chosen),
+            });
+        }
+        Ok(opened)
+    }
+
+    #[cfg(test)]
+    pub(super) fn with_clock(self, clock: SystemClock) -> Self {
+        Self { clock, ..self }
+    }
+
+    /// Lists the target again after some time.
+    pub(super) fn after(&self, pause: Duration) -> Result<Self, BackupError> {
+        self.target.pause(pause);
+        let target = Arc::clone(&self.target);
+        Self::of(&self.path, self.location.clone(), target, Arc::clone(&self.clock), self.chosen.clone())
+    }
+
+    pub(super) fn unavailable(&self, error: &io::Error) -> BackupError {
+        let text = format!(
+            "{error}; this says nothing about the backup: make the target available, and repeat the command"
+        );
+        BackupError::Read { path: self.path.clone(), source: io::Error::new(error.kind(), text) }
     }
 
     /// Runs `read` with a reader that gives a line to `progress` every second.
-    fn reading<T>(&self, progress: &dyn Fn(&str), read: impl FnOnce(&Reader<'_>) -> T) -> T {
-        let (total, shown_at) = (Cell::new(0), Cell::new(None::<Instant>));
+    pub(super) fn reading<T>(&self, progress: &dyn Fn(&str), read: impl FnOnce(&Reader<'_>) -> T) -> T {
+        let total = Cell::new(0);
+        let shown_at = Cell::new(None::<Instant>);
         let count = |object: &Object, bytes: u64| {
             total.set(total.get() + bytes);
             if shown_at.get().is_none_or(|time| time.elapsed() >= PROGRESS_INTERVAL) {
@@ -84,179 +162,340 @@ impl ContinuousBackup {
     /// Restores all full backups, and applies all entries. Returns the ranges of moments that can be restored, as a
     /// text, and whether all objects are intact. Needs as much memory as a node.
     pub fn verify(&self, progress: &dyn Fn(&str)) -> (String, bool) {
-        let (mut text, mut is_intact) = (String::new(), true);
-        for (cluster, chains) in &self.clusters {
-            let Survey { ranges, problems } = self.reading(progress, |reader| reader.survey(chains));
-            let verdict = if problems.is_empty() { "is intact" } else { "is incomplete" };
-            _ = writeln!(text, "{}: the continuous backup {verdict}\n", printable(&self.path_of(cluster)));
-            for (first, last) in ranges {
-                _ = writeln!(text, "  can be restored from {} to {}", shown(first), shown(last));
-            }
-            is_intact &= problems.is_empty();
-            problems.iter().for_each(|problem| _ = writeln!(text, "  {}", printable(problem)));
-            text.push('\n');
+        match self.report(Listing::Contents, None, progress) {
+            Ok(findings) => (findings.text, findings.is_intact),
+            Err(error) => (error.to_string(), false),
         }
-        (text.trim_end().to_owned(), is_intact)
+    }
+
+    /// Lists the moments that can be restored, and checks that the newest one is at most `max_age` old.
+    ///
+    /// # Errors
+    /// The target is not available.
+    pub fn report(
+        &self,
+        listing: Listing,
+        max_age: Option<Duration>,
+        progress: &dyn Fn(&str),
+    ) -> Result<Findings, BackupError> {
+        let now_ms = (self.clock)();
+        let report = |reader: &Reader<'_>| report::report(reader, &self.histories, listing, max_age, now_ms);
+        self.reading(progress, report).map_err(|error| self.unavailable(&error))
     }
 
     /// Rebuilds the store as it was at a moment. A restore of the result always advances the revision.
     ///
     /// # Errors
     /// [`BackupError::Incomplete`] if an object is missing or damaged, and [`BackupError::Options`] if the backup never
-    /// had the moment, or several clusters have it.
+    /// had the moment, or several histories may have it.
     pub fn read(&self, moment: &MomentArgs, progress: &dyn Fn(&str)) -> Result<Backup, BackupError> {
-        let time =
-            moment.to_time.map(|time| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64);
-        let goal = moment.to_revision.map(Goal::Revision).or(time.map(Goal::Time));
-        let chains = self.cluster_with(goal)?;
-        if goal.is_none() {
-            self.check_order(chains)?;
+        self.read_for(moment, &RestoreOptions::default(), progress)
+    }
+
+    /// Like [`read`](Self::read), for a restore with these options.
+    ///
+    /// # Errors
+    /// Also fails if another member could get another result from the same options.
+    pub fn read_for(
+        &self,
+        moment: &MomentArgs,
+        options: &RestoreOptions,
+        progress: &dyn Fn(&str),
+    ) -> Result<Backup, BackupError> {
+        let wanted = Wanted::of(moment);
+        let is_shared = options.initial_cluster.len() > 1;
+        let relisted = self.await_objects(wanted, is_shared, progress)?;
+        let source = relisted.as_ref().unwrap_or(self);
+        let Found { history, replayed } = self.reading(progress, |reader| source.find(reader, wanted))?;
+        let Replayed { store, moment, problems: mut warnings } = replayed;
+        if is_shared {
+            source.check_stable(self, history, moment, wanted, options)?;
         }
-        let restore = |reader: &Reader<'_>| match goal {
-            Some(goal) => reader.restore(chains, goal),
-            None => reader.restore_newest(chains),
-        };
-        let replayed = self.reading(progress, restore).map_err(|stopped| self.explain(chains, stopped))?;
-        progress(&format!("reached {}", shown(replayed.moment)));
-        let unneeded =
-            replayed.problems.iter().map(|problem| format!("{problem}; this moment does not need it"));
-        let undated = replayed.undated.map(|last| {
-            format!(
-                "a restart has lost the times of the revisions {} to {last}, so they are left out, although they may be \
-                 older than --to-time: use --to-revision to get them",
-                replayed.moment.revision + 1
-            )
-        });
-        let mut backup = Backup::new(&self.path, replayed.store, unneeded.chain(undated).collect());
-        backup.unused = Some(Unused::of(
-            self.clusters
-                .values()
-                .flatten()
-                .chain(&self.neighbours())
-                .flat_map(Chain::objects)
-                .map(|object| object.end),
-            now_ms(),
-        ));
+        let cluster = source.cluster_of(history);
+        progress(&format!("reached {} of the cluster {cluster}", shown(moment)));
+        let is_other =
+            |other: &&History| other.path != history.path && !selection::is_same_line(history, other);
+        let others: Vec<_> = source.histories.iter().filter(is_other).collect();
+        if !others.is_empty() {
+            warnings.push(format!("the target also has {}", source.choices(&others, " and ")));
+        }
+        let mut backup = Backup::new(&self.path, store, warnings);
+        let neighbours = source.neighbours();
+        let objects =
+            source.histories.iter().flat_map(|history| &history.objects).chain(neighbours.objects());
+        let unused = Unused::of(objects.map(|object| object.end), (self.clock)());
+        backup.origin = Some(Origin { cluster, moment, unused });
         Ok(backup)
     }
 
-    /// If the path is the folder of one cluster, returns the chains of the whole target, as far as they can be listed.
-    fn neighbours(&self) -> Vec<Chain> {
+    /// If it matters whether a history still grows, waits until its leader must have stored another object.
+    fn await_objects(
+        &self,
+        wanted: Wanted,
+        is_shared: bool,
+        progress: &dyn Fn(&str),
+    ) -> Result<Option<Self>, BackupError> {
+        let now_ms = (self.clock)();
+        let matters = |history: &&History| match wanted {
+            _ if is_shared => true,
+            Wanted::Time(time_ms) => (history.end().time_ms + 1..=now_ms).contains(&time_ms),
+            Wanted::Newest | Wanted::Revision(_) => false,
+        };
+        let due =
+            self.histories.iter().filter(matters).map(|history| history.end().time_ms + SILENCE_MS).max();
+        let Some(pause_ms) =
+            due.and_then(|due| due.checked_sub(now_ms)).filter(|pause| *pause <= 2 * SILENCE_MS)
+        else {
+            return Ok(None);
+        };
+        progress(&format!(
+            "waiting {} s for the next object of a cluster that may still run",
+            pause_ms.div_ceil(1000)
+        ));
+        self.after(Duration::from_millis(pause_ms)).map(Some)
+    }
+
+    /// Refuses options whose result changes while the target grows. `earlier` is a list from before the last pause.
+    fn check_stable(
+        &self,
+        earlier: &Self,
+        history: &History,
+        moment: Moment,
+        wanted: Wanted,
+        options: &RestoreOptions,
+    ) -> Result<(), BackupError> {
+        let grows = |history: &History| !earlier.histories.iter().any(|old| old.end() == history.end());
+        if options.bump_revision > 0 && self.histories.iter().any(grows) {
+            return refused(format!(
+                "a cluster still writes to {}, so --bump-revision would give each member another revision: remove that flag \
+                 and --mark-compacted, or stop the cluster",
+                self.location
+            ));
+        }
+        if !matches!(wanted, Wanted::Time(_)) && moment.index == history.end().index && grows(history) {
+            return refused(format!(
+                "the cluster still writes to {}, so each member could restore another moment: use --to-time {} on all \
+                 members, or stop the cluster",
+                self.location,
+                Time(moment.time_ms)
+            ));
+        }
+        Ok(())
+    }
+
+    /// Restores the moment from the only history that can be meant.
+    pub(super) fn find(&self, reader: &Reader<'_>, wanted: Wanted) -> Result<Found<'_>, BackupError> {
+        let mut candidates: Vec<_> =
+            self.histories.iter().filter(|history| selection::covers(history, wanted)).collect();
+        let Some(&last) = candidates.last() else { return Err(self.outside(wanted)) };
+        if wanted == Wanted::Newest {
+            candidates = vec![last];
+        }
+        let is_candidate =
+            |history: &History| candidates.iter().any(|candidate| candidate.path == history.path);
+        let is_meant = |history: &&History| {
+            is_candidate(history)
+                || selection::competes(history, last, &self.histories, wanted, (self.clock)())
+        };
+        let meant: Vec<_> = self.histories.iter().filter(is_meant).collect();
+        if meant.len() > candidates.len()
+            || meant.iter().any(|history| history.folder.cluster != last.folder.cluster)
+        {
+            return Err(self.ambiguous(&meant));
+        }
+        // Two copies of a cluster share their first moments, and the two sides of a gap can share a revision.
+        let mut found: Option<Found<'_>> = None;
+        let mut failure = None;
+        for &history in candidates.iter().rev() {
+            match (self.restore(reader, history, wanted), &found) {
+                (Err(error @ BackupError::Read { .. }), _) => return Err(error),
+                (Err(error), _) if history.path == last.path || !history.overlaps(last) => {
+                    failure = failure.or(Some(error))
+                }
+                (Ok(replayed), None) if history.path == last.path || !history.overlaps(last) => {
+                    found = Some(Found { history, replayed });
+                }
+                (Ok(replayed), Some(first)) if is_same_state(first, history, &replayed) => {}
+                _ => return Err(self.ambiguous(&meant)),
+            }
+        }
+        found.ok_or_else(|| failure.unwrap_or_else(|| self.outside(wanted)))
+    }
+
+    fn restore(
+        &self,
+        reader: &Reader<'_>,
+        history: &History,
+        wanted: Wanted,
+    ) -> Result<Replayed, BackupError> {
+        let mut cut = None;
+        let goal = match wanted {
+            Wanted::Newest => Goal::Index(history.end().index),
+            Wanted::Revision(revision) => Goal::Revision(revision),
+            Wanted::Time(time_ms) => Goal::Index(cut.insert(self.cut(reader, history, time_ms)?).index),
+        };
+        let restored = reader.restore(history, goal).map_err(|error| self.unavailable(&error))?;
+        let mut replayed = restored.map_err(|stopped| self.explain(history, stopped, wanted))?;
+        replayed.problems.iter_mut().for_each(|problem| problem.push_str("; this moment does not need it"));
+        if let Wanted::Time(time_ms) = wanted {
+            replayed.moment.time_ms = time_ms;
+        }
+        if cut.is_some_and(|cut| cut.is_skewed) {
+            let warning = "the clocks of the leader and of the target differed then, and the time is that of the leader";
+            replayed.problems.push(warning.to_owned());
+        }
+        Ok(replayed)
+    }
+
+    pub(super) fn cut(
+        &self,
+        reader: &Reader<'_>,
+        history: &History,
+        time_ms: u64,
+    ) -> Result<Cut, BackupError> {
+        let timeline = Timeline { target: &*self.target, history, now_ms: (self.clock)() };
+        match timeline.cut(time_ms).map_err(|error| self.unavailable(&error))? {
+            Ok(cut) => Ok(cut),
+            Err(Miss::Outside) => Err(self.outside(Wanted::Time(time_ms))),
+            Err(Miss::Unreadable(before)) => {
+                let restored = reader.restore(history, Goal::Index(before + 1));
+                let stopped = restored.map_err(|error| self.unavailable(&error))?.err().unwrap_or_default();
+                Err(self.explain(history, stopped, Wanted::Time(time_ms)))
+            }
+            Err(Miss::Undated(first, last)) => refused(format!(
+                "{} has no certain times between {} and {}, because a clock was wrong, or a restart has lost them: choose a \
+                 revision from {} to {} with --to-revision",
+                self.location,
+                Time(first.time_ms),
+                Time(last.time_ms),
+                first.revision,
+                last.revision
+            )),
+            Err(Miss::Several(cuts)) => {
+                let range = |cut: &Cut| format!("from {} to {}", cut.revisions.0, cut.revisions.1);
+                refused(format!(
+                    "a clock has gone back, so {} has this time more than once: choose a revision {} with --to-revision",
+                    self.location,
+                    cuts.iter().map(range).collect::<Vec<_>>().join(", or ")
+                ))
+            }
+        }
+    }
+
+    /// The id of the cluster, or the path if the operator has renamed its folder.
+    pub(super) fn cluster_of(&self, history: &History) -> String {
+        let root = self.location.to_string();
+        let own_name = || split(Path::new(&root)).map(|(_, name)| name).filter(|name| is_cluster_id(name));
+        Some(history.folder.cluster.clone()).filter(|name| !name.is_empty()).or_else(own_name).unwrap_or(root)
+    }
+
+    /// If the path is the folder of one cluster, returns the objects of the whole target, as far as they can be listed.
+    fn neighbours(&self) -> Catalog {
         let list = || {
-            let path = if self.path.is_dir() { self.path.canonicalize().ok()? } else { self.path.clone() };
-            let is_cluster =
-                path.file_name()?.to_str().is_some_and(|name| u128::from_str_radix(name, 16).is_ok());
-            let above =
-                Location::parse(path.parent().filter(|_| is_cluster && self.clusters.contains_key(""))?)
-                    .ok()?;
-            catalog::chains(&*above.open(None).ok()?, "").ok()
+            self.histories.iter().find(|history| history.folder.cluster.is_empty())?;
+            let (above, _) =
+                split(Path::new(&self.location.to_string())).filter(|(_, name)| is_cluster_id(name))?;
+            Catalog::list(&*Location::parse(&above).ok()?.open(None).ok()?, "").ok()
         };
         list().unwrap_or_default()
     }
 
-    /// The times and the indexes of the chains disagree if a clock was wrong, or if the disks were reset to an old copy.
-    fn check_order(&self, chains: &[Chain]) -> Result<(), BackupError> {
-        let ends = || chains.iter().map(Chain::end);
-        match ends().max().zip(ends().next_back()).filter(|(highest, latest)| highest.index != latest.index) {
-            None => Ok(()),
-            Some((highest, latest)) => Err(BackupError::Options {
-                reason: format!(
-                    "{} has no clear newest moment, because a clock was wrong, or the cluster has returned to an old copy \
-                     of its disks: choose {} or {}, with --to-revision or --to-time",
-                    self.location,
-                    shown(highest),
-                    shown(latest)
+    /// Lists histories with the shortest paths that select them.
+    fn choices(&self, histories: &[&History], separator: &str) -> String {
+        let mut choices = Vec::new();
+        for history in histories {
+            let cluster =
+                || self.histories.iter().filter(|other| other.folder.cluster == history.folder.cluster);
+            let is_one_line =
+                cluster().all(|other| other.path == history.path || selection::is_same_line(history, other));
+            let choice = match is_one_line && self.histories.len() > cluster().count() {
+                true => (
+                    &history.folder.cluster,
+                    cluster().map(History::start).min(),
+                    cluster().map(History::end).max(),
                 ),
-            }),
-        }
-    }
-
-    /// A restored copy writes to the same target, so the newest cluster need not be the one that the operator means.
-    fn cluster_with(&self, goal: Option<Goal>) -> Result<&[Chain], BackupError> {
-        let has_goal = |chains: &&Vec<Chain>| {
-            let (first, last) = span(chains);
-            let is_within = |goal: Goal| {
-                first.is_some_and(|first| goal.locate(first).is_le()) && goal.locate(last).is_ge()
+                false => (&history.path, Some(history.start()), Some(history.end())),
             };
-            self.clusters.len() == 1 || goal.is_none_or(is_within)
-        };
-        let count = match self.clusters.values().filter(has_goal).collect::<Vec<_>>()[..] {
-            [chains] => return Ok(chains),
-            [] => "no cluster",
-            _ => "several clusters",
-        };
-        let describe = |(cluster, chains): (&String, &Vec<Chain>)| {
-            let (first, last) = span(chains);
-            format!("{} (from {} to {})", self.path_of(cluster), shown(first.unwrap_or(last)), shown(last))
-        };
-        let all: Vec<_> = self.clusters.iter().map(describe).collect();
-        let reason =
-            format!("{} has this moment of {count}: name one of {}", self.location, all.join(" or "));
-        Err(BackupError::Options { reason })
+            let (path, first, last) = choice;
+            let (first, last) = (shown(first.unwrap_or_default()), shown(last.unwrap_or_default()));
+            choices.push(format!("{} (from {first} to {last})", self.location.below(path)));
+        }
+        choices.dedup();
+        choices.join(separator)
     }
 
-    fn explain(&self, chains: &[Chain], Stopped { problems, newest }: Stopped) -> BackupError {
-        let oldest = span(chains).0.filter(|_| problems.is_empty());
-        let advice = match (newest, oldest) {
-            (Some(newest), _) => format!(
-                "the newest moment before it that can be restored is {}: use --to-time {}",
-                shown(newest),
-                Time(newest.time_ms)
-            ),
-            (None, Some(oldest)) => format!("the oldest moment that can be restored is {}", shown(oldest)),
-            (None, None) => {
-                "no earlier moment can be restored: kvd snapshot verify lists the later ones".to_owned()
+    fn ambiguous(&self, histories: &[&History]) -> BackupError {
+        let kind = match histories.iter().all(|history| history.folder.cluster == histories[0].folder.cluster)
+        {
+            true => {
+                "several histories of its cluster, because a copy of the disks has run, or a clock was wrong"
             }
+            false => "several clusters",
         };
-        match problems.is_empty() {
-            true => BackupError::Options {
-                reason: format!("{} does not have this moment; {advice}", self.location),
-            },
-            false => BackupError::Incomplete { reason: format!("{}; {advice}", problems.join("; ")) },
+        let choices = self.choices(histories, " or ");
+        BackupError::Options {
+            reason: format!("{} may have this moment of {kind}: name one of {choices}", self.location),
         }
+    }
+
+    /// Explains that no history has the moment.
+    fn outside(&self, wanted: Wanted) -> BackupError {
+        let restorable: Vec<_> =
+            self.histories.iter().filter(|history| history.fulls().next().is_some()).collect();
+        let is_one_line = restorable.windows(2).all(|pair| selection::is_same_line(pair[0], pair[1]));
+        let is_before = |moment: &Moment| match wanted {
+            Wanted::Newest => true,
+            Wanted::Revision(revision) => moment.revision <= revision,
+            Wanted::Time(time_ms) => moment.time_ms <= time_ms,
+        };
+        let advice =
+            match (restorable.iter().map(|history| history.end()).rfind(is_before), restorable.first()) {
+                _ if !is_one_line => format!("it has {}", self.choices(&restorable, " and ")),
+                (Some(newest), _) => newest_before(newest),
+                (None, Some(oldest)) => {
+                    format!("the oldest moment that can be restored is {}", shown(oldest.start()))
+                }
+                (None, None) => "it has no full backup yet".to_owned(),
+            };
+        BackupError::Options { reason: format!("{} does not have this moment; {advice}", self.location) }
+    }
+
+    pub(super) fn explain(
+        &self,
+        history: &History,
+        Stopped { problems, newest }: Stopped,
+        wanted: Wanted,
+    ) -> BackupError {
+        if problems.is_empty() {
+            return self.outside(wanted);
+        }
+        let is_earlier =
+            |other: &&History| other.end() < history.end() && other.folder.cluster == history.folder.cluster;
+        let earlier = self
+            .histories
+            .iter()
+            .filter(is_earlier)
+            .rfind(|other| other.restorable_index() == Some(other.end().index));
+        let advice = match newest.or(earlier.map(History::end)) {
+            Some(newest) => newest_before(newest),
+            None => "no earlier moment can be restored: kvd snapshot verify lists the later ones".to_owned(),
+        };
+        BackupError::Incomplete { reason: format!("{}; {advice}", problems.join("; ")) }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::fs;
+fn newest_before(newest: Moment) -> String {
+    format!(
+        "the newest moment before it that can be restored is {}: use --to-revision {}",
+        shown(newest),
+        newest.revision
+    )
+}
 
-    use super::*;
-
-    /// Opens a target that has empty full backups with these chains, indexes, revisions and seconds.
-    fn target(fulls: &[(&str, u64, u64, u64)]) -> (tempfile::TempDir, ContinuousBackup) {
-        let folder = tempfile::tempdir().unwrap();
-        for (chain, index, revision, second) in fulls {
-            let name = format!("{index:020}_r{revision}_1970-01-01T0000{second:02}.000Z.kvd");
-            fs::create_dir_all(folder.path().join(chain)).unwrap();
-            fs::write(folder.path().join(chain).join(name), "").unwrap();
-        }
-        let opened = ContinuousBackup::open(folder.path()).unwrap().unwrap();
-        (folder, opened)
-    }
-
-    #[test]
-    fn each_restore_gets_a_new_revision_even_if_the_target_is_ahead_of_the_clock() {
-        let (_folder, opened) = target(&[("a1/x", 5, 7, 1), ("b2/x", 9, 50_000_000, 10)]);
-        let unique = |now_ms| {
-            Unused::of(
-                opened.clusters.values().flatten().flat_map(Chain::objects).map(|object| object.end),
-                now_ms,
-            )
-            .unique
-        };
-        assert_eq!([5_000, 11_000, 12_000].map(unique), [1_050_000_000, 51_000_000, 52_000_000]);
-        let one = ContinuousBackup::open(&opened.path.join("a1")).unwrap().unwrap();
-        assert_eq!(
-            Unused::of(one.neighbours().iter().flat_map(Chain::objects).map(|object| object.end), 0).after,
-            50_000_000
-        );
-    }
-
-    #[test]
-    fn the_newest_moment_is_not_guessed() {
-        let (_folder, opened) = target(&[("a1/x", 5, 5, 30), ("a1/y", 9, 9, 10)]);
-        let error = opened.read(&MomentArgs::default(), &|_| {}).unwrap_err().to_string();
-        assert!(error.contains("choose revision 9 at") && error.contains("or revision 5 at"), "{error}");
-    }
+fn is_same_state(first: &Found<'_>, history: &History, other: &Replayed) -> bool {
+    let store = &first.replayed.store;
+    let has_same_keys =
+        first.replayed.moment.revision == other.moment.revision && store.hash_at(0) == other.store.hash_at(0);
+    // Between two histories of one line, only the index has advanced, or a user or a lease has changed.
+    has_same_keys && (!history.overlaps(first.history) || store.has_same_users_and_leases(&other.store))
 }

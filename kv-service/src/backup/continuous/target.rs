@@ -1,6 +1,6 @@
 //! The place where a continuous backup keeps its objects.
 //!
-//! All calls block. A node makes them on threads of their own, so a target that hangs delays nothing else.
+//! All calls block. A node makes them on blocking threads, so a target that hangs delays nothing else.
 
 mod folder;
 #[cfg(feature = "s3")]
@@ -9,16 +9,19 @@ mod s3;
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use folder::Folder;
 
 /// Writes the contents of an object.
 pub(crate) type Contents<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
-/// A key is a path with `/` between its parts.
+/// A key is a path with `/` between its parts. Only a missing object gives an error of the kind `NotFound`, and no error
+/// has the kind `InvalidData`.
 pub(crate) trait Target: Send + Sync {
-    /// Returns the keys and the lengths of the objects below a folder, which need not exist. Fails if the target is absent.
-    fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>>;
+    /// Returns the keys and the lengths of the objects below a folder, which need not exist. Leaves out the keys up to
+    /// `after`. Fails if the target is absent.
+    fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>>;
 
     fn exists(&self, key: &str) -> io::Result<bool>;
 
@@ -29,6 +32,14 @@ pub(crate) trait Target: Send + Sync {
 
     /// Removes objects, which need not exist.
     fn remove(&self, keys: &[&str]) -> io::Result<()>;
+
+    /// Reads the clock of the target, in milliseconds since 1970.
+    fn now_ms(&self) -> io::Result<Option<u64>>;
+
+    /// Waits for more objects.
+    fn pause(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
 
     /// Removes what interrupted calls of [`create`](Self::create) in other processes have left below a folder.
     fn remove_unfinished(&self, _folder: &str) -> io::Result<()> {
@@ -76,12 +87,33 @@ impl Location {
         Ok(Self::Bucket { name: name.to_owned(), prefix: parts.join("/") })
     }
 
-    /// Makes no request. A node passes its data folder, so that the target leaves enough disk space for it.
+    /// The address of a folder in the target.
+    pub(super) fn below(&self, folder: &str) -> String {
+        if folder.is_empty() { self.to_string() } else { format!("{self}/{folder}") }
+    }
+
+    /// Describes what is probably not as the operator intends.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        match self {
+            Self::Folder(root) if root.is_relative() => vec![format!(
+                "--backup-to {self} is the folder {} on this machine: for a bucket, write s3://{self}",
+                std::path::absolute(root).unwrap_or_else(|_| root.clone()).display()
+            )],
+            #[cfg(feature = "s3")]
+            Self::Bucket { .. } => s3::warnings(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Makes no request. A node passes its data folder, so that the target leaves enough disk space for it. Without one,
+    /// the calls outlast a short outage, because no loop repeats them.
     pub(crate) fn open(&self, data_folder: Option<&Path>) -> io::Result<Box<dyn Target>> {
         match self {
             Self::Folder(root) => Ok(Box::new(Folder::new(root, data_folder))),
             #[cfg(feature = "s3")]
-            Self::Bucket { name, prefix } => Ok(Box::new(s3::Bucket::new(name, prefix)?)),
+            Self::Bucket { name, prefix } => {
+                Ok(Box::new(s3::Bucket::new(name, prefix, data_folder.is_none())?))
+            }
             #[cfg(not(feature = "s3"))]
             Self::Bucket { .. } => Err(io::ErrorKind::Unsupported.into()),
         }

@@ -1,25 +1,35 @@
+//! Tests the formats and the restore without a node. The simulation of whole nodes runs the loops.
+
+mod histories;
+mod times;
+
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
-use kv_client::command::{AccessChange, Command, Operation, PasswordHash, ROOT, Transaction};
+use kv_client::command::{AccessChange, Command, Envelope, Operation, PasswordHash, ROOT, Transaction};
+use raft_core::block::{Block, BlockBuilder, EntryKind};
+use raft_core::node::Clock;
 use raft_core::state_machine::StateMachine;
+use raft_core::types::Term;
 use tempfile::TempDir;
 
-use super::catalog::arrange;
-use super::catalog::{Chain, Object, chains};
+use super::catalog::{Catalog, History};
 use super::full::{self, Checks, Need};
-use super::replay::Replayed;
-use super::replay::{Goal, Reader, Stopped, Survey};
-use super::shipping::Position;
+use super::names::{Kind, Object};
+use super::replay::Reader;
+use super::report::Survey;
+use super::shipping::{Position, Writer};
 use super::target::Target;
 use super::*;
-use crate::store::journal::{Journal, Moment, decode, now_ms};
-use crate::store::tests::next_block;
-use crate::store::{Activity, Checkpoint, Store};
+use crate::backup::moment::MomentArgs;
+use crate::backup::{Backup, BackupError};
+use crate::store::journal::{Journal, Moment, decode};
+use crate::store::{Activity, Store, VERSION_5, encode_head};
+use crate::wall_clock::{WallClock, system_ms};
 
 const CLUSTER: &str = "c1";
 
@@ -36,21 +46,53 @@ impl Place {
         Self { target: location.open(None).expect("a folder opens"), location, folder }
     }
 
-    fn chains(&self) -> Vec<Chain> {
-        chains(&*self.target, CLUSTER).expect("the folder exists")
+    fn catalog(&self) -> Catalog {
+        Catalog::list(&*self.target, CLUSTER).expect("the folder exists")
     }
 
-    fn reader(&self) -> Reader<'_> {
-        Reader { location: &self.location, target: &*self.target, progress: &|_, _| {} }
+    fn histories(&self) -> Vec<History> {
+        self.catalog().merged(&*self.target).expect("the folder exists")
     }
 
-    fn restore(&self, goal: Goal) -> Result<Replayed, Stopped> {
-        self.reader().restore(&self.chains(), goal)
+    fn entries(&self) -> Vec<Object> {
+        self.histories()[0].entries().cloned().collect()
+    }
+
+    /// Restores from a folder below the target, an hour from now.
+    fn read_from(&self, below: &str, moment: &MomentArgs) -> Result<Backup, BackupError> {
+        let opened = ContinuousBackup::open(&self.folder.path().join(below))?.expect("it has objects");
+        opened.with_clock(Arc::new(|| system_ms() + 3_600_000)).read(moment, &|_| {})
+    }
+
+    fn revision(&self, revision: u64) -> Result<Backup, BackupError> {
+        self.read_from("", &MomentArgs { to_revision: Some(revision), ..MomentArgs::default() })
+    }
+
+    /// Returns the restored revision, or the error.
+    fn time(&self, time_ms: u64) -> Result<u64, String> {
+        let to_time = Some(UNIX_EPOCH + Duration::from_millis(time_ms));
+        let read = self.read_from("", &MomentArgs { to_time, ..MomentArgs::default() });
+        read.map(|backup| backup.store.stats().revision).map_err(|error| error.to_string())
+    }
+
+    fn newest(&self) -> Result<Backup, BackupError> {
+        self.read_from("", &MomentArgs::default())
+    }
+
+    fn survey(&self, listing: Listing) -> (Vec<(u64, u64)>, Vec<String>) {
+        let reader = Reader { location: &self.location, target: &*self.target, progress: &|_, _| {} };
+        let mut found = (Vec::new(), Vec::new());
+        for history in self.histories() {
+            let Survey { ranges, problems, .. } =
+                Survey::of(&reader, &history, listing).expect("the folder exists");
+            found.0.extend(ranges.iter().map(|(first, last)| (first.revision, last.revision)));
+            found.1.extend(problems);
+        }
+        found
     }
 
     fn ranges(&self) -> (Vec<(u64, u64)>, Vec<String>) {
-        let Survey { ranges, problems } = self.reader().survey(&self.chains());
-        (ranges.iter().map(|(first, last)| (first.revision, last.revision)).collect(), problems)
+        self.survey(Listing::Contents)
     }
 
     fn path(&self, object: &Object) -> PathBuf {
@@ -59,14 +101,30 @@ impl Place {
 
     fn damage(&self, object: &Object) {
         let mut bytes = fs::read(self.path(object)).expect("the object exists");
-        bytes[40] ^= 1;
+        bytes[100] ^= 1;
         fs::write(self.path(object), bytes).expect("the object is writable");
     }
 
-    fn retain_from(&self, cutoff_ms: u64) {
-        retention::apply(&*self.target, &mut Checks::default(), &self.chains(), None, cutoff_ms)
+    fn retain_from(&self, cutoff: u64) {
+        retention::apply(&*self.target, &mut Checks::default(), &self.catalog(), None, Some(cutoff))
             .expect("the folder exists");
     }
+}
+
+/// Returns the next entries of a store, with a cluster time in microseconds.
+fn block(store: &Store, commands: &[Command<'_>], cluster_time_micros: u64, wall_ms: Option<u64>) -> Block {
+    let mut builder = BlockBuilder::new();
+    for command in commands {
+        let mut payload =
+            encode_head(&Envelope { cluster_time_micros, ..Envelope::default() }, false, wall_ms).to_vec();
+        command.encode(&mut payload).expect("a short command");
+        builder.push(EntryKind::Normal, &[&payload]);
+    }
+    builder.finish(store.stats().applied_index.next(), Term(1)).expect("a command")
+}
+
+fn empty_store(cluster_version: u32) -> Store {
+    crate::store::fuzz::empty_store(cluster_version)
 }
 
 /// The store of a node with its journal.
@@ -74,48 +132,91 @@ struct Node {
     store: Store,
     journal: Journal,
     position: Option<Position>,
+    cluster: &'static str,
 }
 
 impl Node {
     fn from(store: &Store) -> Self {
-        let journal = Journal::default();
-        Self { store: store.clone().with_journal(Some(journal.clone())), journal, position: None }
+        let journal = Journal::new(WallClock::new(Arc::new(system_ms), Clock::new()));
+        journal.set_caught_up();
+        Self {
+            store: store.clone().with_journal(Some(journal.clone())),
+            journal,
+            position: None,
+            cluster: CLUSTER,
+        }
     }
 
     /// A leader at revision 2, with a full backup.
-    fn leading(place: &Place) -> Self {
-        let mut node = Self::from(&Store::new());
+    fn leading(place: &Place, cluster_version: u32) -> Self {
+        let mut node = Self::from(&empty_store(cluster_version));
         node.put(1, b"first");
         node.ship(place);
         node.full(place);
         node
     }
 
-    fn apply(&mut self, commands: &[Command<'_>]) {
-        self.store.apply(&[next_block(&self.store, commands)], &mut Vec::new()).expect("known commands");
+    /// The cluster time is the revision.
+    fn next_block(&self, commands: &[Command<'_>]) -> Block {
+        let wall_ms = (self.store.cluster_version() >= VERSION_5).then(system_ms);
+        block(&self.store, commands, self.store.stats().revision + commands.len() as u64, wall_ms)
+    }
+
+    fn apply(&mut self, commands: &[Command<'_>]) -> Block {
+        let block = self.next_block(commands);
+        self.follow(&block);
+        block
+    }
+
+    fn follow(&mut self, block: &Block) {
+        self.store.apply(std::slice::from_ref(block), &mut Vec::new()).expect("known commands");
     }
 
     /// Creates `count` revisions in one batch.
-    fn put(&mut self, count: u64, value: &[u8]) {
+    fn put(&mut self, count: u64, value: &[u8]) -> Block {
         let revision = self.store.stats().revision;
         let keys: Vec<_> = (revision..revision + count).map(|number| (number % 7).to_string()).collect();
         let put = |key| Command::Transaction(Transaction::of(Operation::put(key, value)));
-        self.apply(&keys.iter().map(|key| put(key.as_bytes())).collect::<Vec<_>>());
+        self.apply(&keys.iter().map(|key| put(key.as_bytes())).collect::<Vec<_>>())
+    }
+
+    fn try_ship(&mut self, place: &Place, has_mark: bool) -> io::Result<()> {
+        let clock = self.journal.clock();
+        let writer = Writer { target: &*place.target, journal: &self.journal, clock, random: &rand::random };
+        let position = match &mut self.position {
+            Some(position) => position,
+            none => {
+                let catalog = Catalog::list(writer.target, self.cluster)?;
+                let found = Position::find(writer, self.cluster, &catalog)?;
+                none.insert(found.unwrap_or_else(|| Position::start(writer, self.cluster, &catalog)))
+            }
+        };
+        let mark =
+            has_mark.then(|| entries::Mark { at: Moment::of(&self.store, system_ms()), cluster_ms: 0 });
+        position.ship(writer, self.journal.last(), mark)?;
+        // Each step has its own time.
+        sleep(Duration::from_millis(2));
+        Ok(())
     }
 
     fn ship(&mut self, place: &Place) {
-        let find =
-            || Position::find(&*place.target, CLUSTER, &place.chains(), &self.journal).expect("a position");
-        let position = self.position.get_or_insert_with(find);
-        position.ship(&*place.target, &self.journal, self.journal.last()).expect("the target works");
-        // Each step has its own time.
-        sleep(Duration::from_millis(2));
+        self.try_ship(place, false).expect("the target works");
     }
 
     fn full(&self, place: &Place) -> Object {
-        let chain = &self.position.as_ref().expect("the node leads").chain;
-        let copy = (self.store.clone(), Moment::now(&self.store));
-        let full = full::store(&*place.target, chain, copy, place.folder.path());
+        self.full_in(&*place.target, place, self.store.clone())
+    }
+
+    fn full_in(&self, target: &dyn Target, place: &Place, copy: Store) -> Object {
+        let folder = &self.position.as_ref().expect("the node leads").path;
+        let full = full::store_checked(
+            target,
+            &mut Checks::default(),
+            folder,
+            copy,
+            system_ms(),
+            place.folder.path(),
+        );
         sleep(Duration::from_millis(2));
         full.expect("the target works")
     }
@@ -131,61 +232,52 @@ impl Node {
 
 #[test]
 fn each_revision_and_time_is_restored_across_two_leaders() {
-    let place = Place::new();
-    let (mut old, mut new, mut single) =
-        (Node::leading(&place), Node::from(&Store::new()), Node::from(&Store::new()));
-    new.put(1, b"first");
-    single.put(1, b"first");
-    let mut states: Vec<Checkpoint> = vec![single.store.checkpoint()];
-    let mut times = Vec::new();
-    for round in 0..6 {
-        [&mut old, &mut new].into_iter().for_each(|node| node.put(5, b"value"));
-        for _ in 0..5 {
-            single.put(1, b"value");
-            states.push(single.store.checkpoint());
-        }
-        times.push((now_ms(), single.store.checkpoint()));
-        // The old leader still writes after the new one has started.
-        for (node, rounds) in [(&mut old, [0, 1, 4]), (&mut new, [2, 3, 5])] {
-            if rounds.contains(&round) {
-                node.ship(&place);
+    for (cluster_version, folders) in [(4, 1), (5, 2)] {
+        let place = Place::new();
+        let mut old = Node::from(&empty_store(cluster_version));
+        let mut new = Node::from(&old.store);
+        let mut single = Node::from(&old.store);
+        let first = old.put(1, b"first");
+        [&mut new, &mut single].into_iter().for_each(|node| node.follow(&first));
+        old.ship(&place);
+        old.full(&place);
+        let mut states = vec![single.store.checkpoint()];
+        let mut times = Vec::new();
+        for round in 0..6 {
+            let block = old.put(5, b"value");
+            new.follow(&block);
+            for index in block.entries().map(|entry| entry.id.index) {
+                single.follow(&block.slice(index, index));
+                states.push(single.store.checkpoint());
+            }
+            times.push((system_ms(), single.store.stats().revision));
+            // The old leader still writes after the new one has started.
+            for (node, rounds) in [(&mut old, [0, 1, 4]), (&mut new, [2, 3, 5])] {
+                if rounds.contains(&round) {
+                    node.ship(&place);
+                }
             }
         }
+        assert_eq!(place.catalog().folders(CLUSTER).count(), folders);
+        assert_eq!(
+            [place.ranges(), place.survey(Listing::Names)],
+            [0; 2].map(|_| (vec![(2, 32)], Vec::new()))
+        );
+        for (revision, state) in (2..).zip(states) {
+            assert_eq!(place.revision(revision).unwrap().store.checkpoint(), state, "{revision}");
+        }
+        for (time, revision) in &times[..5] {
+            assert_eq!(place.time(*time), Ok(*revision));
+        }
+        assert!(place.revision(33).unwrap_err().to_string().contains("use --to-revision 32"));
+        assert!(place.revision(1).unwrap_err().to_string().contains("the oldest moment"));
     }
-    assert_eq!(place.ranges(), (vec![(2, 32)], Vec::new()));
-    for (revision, state) in (2..).zip(states) {
-        assert_eq!(place.restore(Goal::Revision(revision)).unwrap().store.checkpoint(), state, "{revision}");
-    }
-    for (time, state) in &times[..5] {
-        assert_eq!(place.restore(Goal::Time(*time)).unwrap().store.checkpoint(), *state);
-    }
-    let beyond = place.restore(Goal::Revision(33)).err().unwrap();
-    assert_eq!((beyond.problems.len(), beyond.newest.unwrap().revision), (0, 32));
-    assert!(place.restore(Goal::Revision(1)).err().unwrap().newest.is_none());
-}
-
-#[test]
-fn a_time_before_entries_that_a_node_has_applied_again_is_not_exact() {
-    let place = Place::new();
-    let mut node = Node::leading(&place);
-    let before = now_ms();
-    sleep(Duration::from_millis(2));
-    node.put(3, b"late");
-    let after = now_ms();
-    sleep(Duration::from_millis(2));
-    node.journal.set_caught_up();
-    node.grow(&place, 1);
-    let restore = |goal| place.restore(goal).map(|at| (at.moment.revision, at.undated)).unwrap();
-    assert_eq!(
-        [Goal::Time(before), Goal::Time(after), Goal::Revision(3)].map(restore),
-        [(2, Some(5)), (5, None), (3, None)]
-    );
 }
 
 #[test]
 fn the_target_is_private_and_has_no_secret_of_the_tokens() {
     let (place, secret) = (Place::new(), *b"0123456789abcdefghijklmnopqrstuv");
-    let mut node = Node::leading(&place);
+    let mut node = Node::leading(&place, 5);
     let password = Some(PasswordHash { iterations: 1, salt: [1; 16], hash: [2; 32] });
     for change in [
         AccessChange::AddUser { name: ROOT.to_owned(), password },
@@ -200,9 +292,9 @@ fn the_target_is_private_and_has_no_secret_of_the_tokens() {
     node.apply(&[Command::SkipRevisions { to: 5 }]);
     node.ship(&place);
     assert_eq!(place.ranges().1, Vec::<String>::new());
-    let restored = place.reader().restore_newest(&place.chains()).unwrap().store;
+    let restored = place.newest().unwrap().store;
     assert_eq!(restored.checkpoint(), node.store.clone().without_secret().checkpoint());
-    for path in place.chains()[0].objects().map(|object| place.path(object)) {
+    for path in place.catalog().objects().map(|object| place.path(object)) {
         assert!(!fs::read(&path).unwrap().windows(32).any(|bytes| bytes == secret), "{path:?}");
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
@@ -212,13 +304,12 @@ fn the_target_is_private_and_has_no_secret_of_the_tokens() {
 #[test]
 fn an_unusable_object_is_named_with_the_newest_moment_before_it() {
     let other = Place::new();
-    let mut stranger = Node::leading(&other);
+    let mut stranger = Node::leading(&other, 5);
     stranger.put(9, b"other");
     stranger.apply(&[Command::SkipRevisions { to: 12 }]);
     stranger.ship(&other);
-    stranger.put(10, b"value");
-    stranger.ship(&other);
-    let foreign = other.path(&other.chains()[0].entries[2]);
+    stranger.grow(&other, 1);
+    let foreign = other.path(&other.entries()[2]);
     type Fault<'a> = &'a dyn Fn(&Place, &Object);
     let faults: [(&str, Fault<'_>); 5] = [
         ("is missing", &|place, object| fs::remove_file(place.path(object)).unwrap()),
@@ -226,106 +317,76 @@ fn an_unusable_object_is_named_with_the_newest_moment_before_it() {
         ("too short", &|place, object| fs::write(place.path(object), "").unwrap()),
         ("another history", &|place, object| _ = fs::copy(&foreign, place.path(object)).unwrap()),
         ("its name", &|place, object| {
-            _ = fs::copy(place.path(&place.chains()[0].entries[1]), place.path(object)).unwrap()
+            _ = fs::copy(place.path(&place.entries()[1]), place.path(object)).unwrap()
         }),
     ];
     for (words, fault) in faults {
         let place = Place::new();
-        let mut node = Node::leading(&place);
+        let mut node = Node::leading(&place, 5);
         node.grow(&place, 3);
-        let object = place.chains()[0].entries[2].clone();
+        let object = place.entries()[2].clone();
         fault(&place, &object);
-        let Stopped { problems, newest } = place.reader().restore_newest(&place.chains()).err().unwrap();
-        let name = object.key.split_once("_r").unwrap().0;
-        assert!(
-            matches!(&problems[..], [problem] if problem.contains(name) && problem.contains(words)),
-            "{problems:?}"
-        );
-        let newest = newest.unwrap();
-        for goal in [Goal::Revision(12), Goal::Time(newest.time_ms)] {
-            assert_eq!(place.restore(goal).unwrap().moment, newest);
-        }
-        assert!(place.restore(Goal::Revision(13)).is_err());
+        let error = place.newest().unwrap_err();
+        let name = object.key.rsplit_once("_r").unwrap().0;
+        let is_named =
+            [name, words, "use --to-revision 12"].iter().all(|part| error.to_string().contains(part));
+        assert!(is_named && matches!(error, BackupError::Incomplete { .. }), "{error}");
+        assert_eq!(place.revision(12).unwrap().store.stats().revision, 12);
+        assert!(place.revision(13).is_err() && place.time(object.end.time_ms).is_err());
         node.full(&place);
         node.grow(&place, 1);
-        assert_eq!(place.ranges(), (vec![(2, 12), (32, 42)], problems));
+        let (ranges, problems) = place.ranges();
+        assert_eq!((ranges, problems.len()), (vec![(2, 12), (32, 42)], 1));
+        assert_eq!(place.survey(Listing::Names).1.len(), usize::from(words == "is missing"));
     }
 }
 
 #[test]
 fn an_older_full_backup_replaces_a_damaged_one() {
     let place = Place::new();
-    let mut node = Node::leading(&place);
+    let mut node = Node::leading(&place, 5);
     node.grow(&place, 1);
     let second = node.full(&place);
     node.grow(&place, 1);
     assert_eq!(place.ranges(), (vec![(2, 22)], Vec::new()));
     place.damage(&second);
-    let Replayed { store, problems, .. } = place.reader().restore_newest(&place.chains()).unwrap();
+    let Backup { store, warnings, .. } = place.newest().unwrap();
     assert_eq!(store.checkpoint(), node.store.checkpoint());
-    assert!(problems[0].contains(&second.key), "{problems:?}");
-    assert_eq!(place.ranges(), (vec![(2, 22)], problems));
-}
-
-#[test]
-fn a_leader_that_lacks_the_end_of_the_chain_starts_a_new_one() {
-    let place = Place::new();
-    let mut old = Node::leading(&place);
-    let copy = old.store.clone();
-    old.grow(&place, 2);
-    // The disks return to an old copy, and the cluster uses the same indexes again.
-    let mut new = Node::from(&copy);
-    new.put(25, b"again");
-    new.ship(&place);
-    let unfinished = place.reader().restore_newest(&place.chains()).err().unwrap();
-    assert!(unfinished.problems[0].contains("not finished"), "{unfinished:?}");
-    assert_eq!(unfinished.newest.unwrap().revision, 22);
-    new.full(&place);
-
-    // The journal drops entries while the target is away.
-    let large = vec![7; 1 << 20];
-    (0..10).for_each(|_| new.put(7, &large));
-    let shipped = new.position.take().unwrap().ship(&*place.target, &new.journal, new.journal.last());
-    assert!(shipped.unwrap_err().to_string().contains("slower"));
-    new.put(7, b"small");
-    new.ship(&place);
-    new.full(&place);
-    assert_eq!(place.ranges(), (vec![(2, 22), (27, 27), (104, 104)], Vec::new()));
-    let between = place.restore(Goal::Revision(50)).err().unwrap();
-    assert_eq!((between.problems.len(), between.newest.unwrap().revision), (0, 27));
-    fs::remove_file(place.path(&place.chains()[0].fulls[0])).unwrap();
-    assert_eq!(place.restore(Goal::Revision(5)).err().unwrap().problems, place.ranges().1);
-    assert_eq!(place.ranges().1.len(), 1);
+    assert!(warnings[0].contains(&second.key), "{warnings:?}");
+    assert_eq!((place.ranges().0, place.ranges().1.len()), (vec![(2, 22)], 1));
 }
 
 #[test]
 fn the_retention_keeps_an_intact_full_backup_from_before_its_time() {
     let place = Place::new();
-    let mut node = Node::leading(&place);
-    let mut fulls = place.chains()[0].fulls.clone();
+    let mut node = Node::leading(&place, 5);
+    let mut fulls: Vec<_> = place.histories()[0].fulls().cloned().collect();
     for _ in 0..3 {
         node.grow(&place, 2);
         fulls.push(node.full(&place));
     }
     node.grow(&place, 1);
-    let chain = place.path(&fulls[0]).with_file_name("");
-    let strangers = [chain.join("backup.kvd"), place.folder.path().join(fulls[0].key.replace(CLUSTER, "c2"))];
+    let folder = place.path(&fulls[0]).with_file_name("");
+    let strangers =
+        [folder.join("backup.kvd"), place.folder.path().join(fulls[0].key.replacen(CLUSTER, "c2", 1))];
     for path in &strangers {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "not ours").unwrap();
     }
-    place.retain_from(fulls[1].end.time_ms - 1);
+    place.retain_from(21);
     assert_eq!(place.ranges().0, [(2, 72)]);
-    place.retain_from(fulls[1].end.time_ms);
+    place.retain_from(22);
     assert_eq!(place.ranges(), (vec![(22, 72)], Vec::new()));
     place.damage(&fulls[3]);
     place.retain_from(u64::MAX);
     assert_eq!(place.ranges().0, [(42, 72)]);
-    assert_eq!(place.chains()[0].entries.len(), 4);
+    assert_eq!(place.entries().len(), 4);
 
-    // The old chain stays until the new one has a full backup.
+    // The old history stays until the new one has a full backup.
+    node.put(1, b"lost");
     let mut next = Node::from(&node.store);
-    next.grow(&place, 1);
+    next.put(9, b"value");
+    next.ship(&place);
     place.retain_from(u64::MAX);
     assert_eq!(place.ranges().0, [(42, 72)]);
     next.full(&place);
@@ -335,20 +396,32 @@ fn the_retention_keeps_an_intact_full_backup_from_before_its_time() {
 }
 
 #[test]
+fn a_quiet_cluster_keeps_two_marks() {
+    let place = Place::new();
+    let mut node = Node::leading(&place, 5);
+    let quiet = system_ms();
+    (0..5).for_each(|_| node.try_ship(&place, true).unwrap());
+    place.retain_from(0);
+    assert_eq!(place.catalog().objects().filter(|object| object.is_mark()).count(), 2);
+    assert_eq!(place.time(quiet + 4), Ok(2));
+}
+
+#[test]
 fn a_full_backup_is_due_after_a_gap_or_much_time_or_many_entries() {
     let object =
-        |first, index, bytes| Object::new("c/a", first, Moment { index, revision: 1, time_ms: 1000 }, bytes);
-    let need = |objects: &[Object], now_ms| {
-        let chains = arrange(objects.iter().map(|object| (object.key.as_str(), object.bytes)));
-        full::need(&chains[0], now_ms, Duration::from_secs(30))
+        |kind, index, bytes| Object::new("c/a", kind, Moment { index, revision: 1, time_ms: 1000 }, bytes);
+    let entries = |first, index, bytes| object(Kind::Entries { first }, index, bytes);
+    let need = |objects: &[Object], old_ms| {
+        full::need(&Catalog::of(objects.iter().cloned()).ends()[0], Some(old_ms))
     };
-    let (full, limit) = (object(0, 5, 1 << 30), 2 << 30);
-    assert_eq!(need(&[object(1, 5, 1)], 0), Need::First);
-    assert_eq!(need(&[full.clone(), object(7, 9, 1)], 0), Need::First);
-    assert_eq!(need(&[full.clone(), object(1, 5, 1)], 99_000), Need::After(limit));
-    assert_eq!(need(&[full.clone(), object(2, 7, 1), object(8, 9, 1)], 10_999), Need::After(limit - 2));
-    assert_eq!(need(&[full.clone(), object(6, 9, 1)], 11_000), Need::Next);
-    assert_eq!(need(&[full, object(6, 9, limit)], 0), Need::Next);
+    let full = object(Kind::Full, 5, 1 << 30);
+    let limit = 2 << 30;
+    assert_eq!(need(&[entries(1, 5, 1)], 0), Need::First);
+    assert_eq!(need(&[full.clone(), entries(7, 9, 1)], 0), Need::First);
+    assert_eq!(need(&[full.clone(), entries(1, 5, 1)], 99_000), Need::After(limit));
+    assert_eq!(need(&[full.clone(), entries(2, 7, 1), entries(8, 9, 1)], 999), Need::After(limit - 2));
+    assert_eq!(need(&[full.clone(), entries(6, 9, 1)], 1000), Need::Next);
+    assert_eq!(need(&[full, entries(6, 9, limit)], 0), Need::Next);
 }
 
 #[test]
@@ -368,8 +441,12 @@ fn a_target_that_hangs_keeps_no_copy_of_the_store() {
     struct Late<'a>(&'a dyn Target, Mutex<&'a mut Node>, &'a Activity);
 
     impl Target for Late<'_> {
-        fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
-            self.0.list(folder)
+        fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+            self.0.list(folder, after)
+        }
+
+        fn now_ms(&self) -> io::Result<Option<u64>> {
+            self.0.now_ms()
         }
 
         fn exists(&self, key: &str) -> io::Result<bool> {
@@ -384,7 +461,7 @@ fn a_target_that_hangs_keeps_no_copy_of_the_store() {
             let mut node = self.1.lock().expect("no panic");
             node.put(7, b"short");
             let revision = node.store.stats().revision;
-            (0..3).for_each(|_| node.apply(&[Command::Compact { revision }]));
+            (0..3).for_each(|_| _ = node.apply(&[Command::Compact { revision }]));
             let has_ended = (0..3000).any(|_| {
                 sleep(Duration::from_millis(10));
                 self.2.copies.kept() == 0
@@ -403,11 +480,10 @@ fn a_target_that_hangs_keeps_no_copy_of_the_store() {
     let mut node = Node::from(&Store::new().with_activity(Arc::clone(&activity)));
     node.put(7, &vec![0; 500_000]);
     node.ship(&place);
-    let chain = node.position.as_ref().expect("the node leads").chain.clone();
-    let copy = (node.store.clone(), Moment::now(&node.store));
+    let writer = Node { position: node.position.clone(), ..Node::from(&Store::new()) };
+    let copy = node.store.clone();
     let late = Late(&*place.target, Mutex::new(&mut node), &activity);
-    let full = full::store(&late, &chain, copy, place.folder.path()).expect("the target works");
-    assert!(full.bytes > 3_500_000 && Checks::default().is_intact(&*place.target, &full).expect("it exists"));
+    assert!(writer.full_in(&late, &place, copy).bytes > 3_500_000);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use kv_client::FRAME_LIMITS;
+use kv_client::LONG_REPLY_LIMITS;
 use kv_client::command::UserId;
 use kv_client::protocol::SIGN_OF_LIFE;
 use raft_net::connector::{BoxStream, write_some};
@@ -78,7 +78,7 @@ enum Event {
 
 impl Connection {
     pub(crate) fn new(introduced: Introduced, context: &ServerContext, client: Arc<Client>) -> Self {
-        let Introduced { stream, inbox, mut decoder, caller, secret } = introduced;
+        let Introduced { stream, inbox, mut decoder, caller, protocol, secret } = introduced;
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
         let arriving = if context.service.needs_login(caller.user) { Use::Anonymous } else { Use::Arriving };
@@ -95,8 +95,8 @@ impl Connection {
             inbox,
             admission,
             outgoing_memory: client.memory.charge(Use::Answers, 0),
-            outbox: Arc::new(Outbox::new(client)),
-            outgoing: WriteBuffer::new(FRAME_LIMITS),
+            outbox: Arc::new(Outbox::new(client, protocol)),
+            outgoing: WriteBuffer::new(LONG_REPLY_LIMITS),
             outgoing_bytes: 0,
             is_writing: false,
             read_at: now,
@@ -214,7 +214,7 @@ impl Connection {
         self.written_at = Instant::now();
         self.outgoing_memory.resize(self.outgoing.remaining());
         if !self.outgoing.has_remaining() && self.outgoing_bytes > MAX_IDLE_WRITE_BUFFER_BYTES {
-            self.outgoing = WriteBuffer::new(FRAME_LIMITS);
+            self.outgoing = WriteBuffer::new(LONG_REPLY_LIMITS);
         }
     }
 

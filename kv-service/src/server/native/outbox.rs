@@ -11,9 +11,10 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
-use kv_client::FRAME_LIMITS;
 use kv_client::command::{CommandError, Field};
 use kv_client::protocol::{Answer, BadRequest, Refusal, Reply};
+use kv_client::{FRAME_LIMITS, LONG_REPLIES, LONG_REPLY_LIMITS};
+use raft_net::frame::FrameLimits;
 use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -34,6 +35,8 @@ pub(crate) struct Outbox {
 struct State {
     waiting: Waiting,
     frames: WriteBuffer,
+    /// The longest frame that the client reads.
+    limits: FrameLimits,
     /// The memory of `frames`.
     memory: Share,
     /// The buffer in which each head is encoded, so that an answer needs no allocation.
@@ -54,10 +57,12 @@ pub(crate) struct View {
 }
 
 impl Outbox {
-    pub(crate) fn new(client: Arc<Client>) -> Self {
+    pub(crate) fn new(client: Arc<Client>, protocol: u16) -> Self {
         let memory = client.memory.charge(Use::Answers, 0);
-        let frames = WriteBuffer::new(FRAME_LIMITS);
-        let state = State { waiting: Waiting::default(), frames, memory, head: Vec::new(), broken: false };
+        let limits = if protocol >= LONG_REPLIES { LONG_REPLY_LIMITS } else { FRAME_LIMITS };
+        let frames = WriteBuffer::new(limits);
+        let state =
+            State { waiting: Waiting::default(), frames, limits, memory, head: Vec::new(), broken: false };
         Self { client, state: Mutex::new(state), filled: Notify::new() }
     }
 
@@ -147,12 +152,14 @@ impl State {
 
     fn push(&mut self, id: u64, answered: Answered) {
         let Answered { revision, term, index, mut result, mut data } = answered;
-        if let Some(error) = result.as_ref().ok().and_then(|answer| excess(answer, &data)) {
+        if let Some(error) = result.as_ref().ok().and_then(|answer| excess(answer, &data, self.limits)) {
             (result, data) = (Err(Refusal::BadRequest(BadRequest::Command(error))), Bytes::new());
         }
         self.head.clear();
         postcard::to_io(&Reply { id, revision, term, index, result }, &mut self.head)
             .expect("plain data written to memory cannot fail");
+        // The buffer changes places with that of the connection.
+        self.frames.set_limits(self.limits);
         if let Err(error) = self.frames.push(&self.head, [&data]) {
             tracing::error!(%error, "a reply exceeds the limits of the protocol; closing the connection");
             self.broken = true;
@@ -163,18 +170,18 @@ impl State {
 }
 
 /// Returns the error for a read whose value or key does not fit into a frame. Only wide transactions write such data.
-fn excess(answer: &Answer, data: &[u8]) -> Option<CommandError> {
+fn excess(answer: &Answer, data: &[u8], limits: FrameLimits) -> Option<CommandError> {
     /// The other fields of a head need fewer bytes than this.
     const NUMBERS_BYTES: u32 = 128;
     let check = |field, bytes: &[u8], most: u32| {
         let (found, most) = (bytes.len() as u64, u64::from(most));
         (found > most).then_some(CommandError::Limit { field, found, least: 0, most })
     };
-    let value = || check(Field::Value, data, FRAME_LIMITS.tail_bytes);
+    let value = || check(Field::Value, data, limits.tail_bytes);
     match answer {
         Answer::Value(_) | Answer::Page { .. } => value(),
         Answer::Changes { after, .. } => {
-            value().or_else(|| check(Field::After, after, FRAME_LIMITS.head_bytes - NUMBERS_BYTES))
+            value().or_else(|| check(Field::After, after, limits.head_bytes - NUMBERS_BYTES))
         }
         _ => None,
     }
@@ -189,7 +196,7 @@ mod tests {
     use super::*;
 
     fn outbox() -> Outbox {
-        Outbox::new(Client::new(&crate::service::Budget::new(256 << 20), None))
+        Outbox::new(Client::new(&crate::service::Budget::new(256 << 20), None), 1)
     }
 
     fn answered(length: usize) -> Answered {

@@ -163,7 +163,9 @@ impl Page {
         )?;
         let help = "1 if the node cannot use that target, or the backup is more than 30 s behind";
         to.gauge("kv_backup_failing", help, backup.is_some_and(|backup| backup.problem.is_some()))?;
-        let help = "On the leader: the age of the oldest write that the target may lack";
+        let help = "1 if the target has another cluster or clock than expected, or keeps old objects: see kvctl doctor";
+        to.gauge("kv_backup_warning", help, backup.is_some_and(|backup| backup.concern.is_some()))?;
+        let help = "The age of the oldest write that the target may lack, as this node sees the target";
         to.gauge("kv_backup_lag_seconds", help, backup.map_or(Duration::ZERO, |backup| backup.lag))
     }
 

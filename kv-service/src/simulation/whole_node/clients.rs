@@ -1,6 +1,7 @@
 //! The simulated clients. All but one use gRPC, and follow the rules of etcd's Go client: each call goes to any
 //! member, and a write with an unknown outcome is not repeated.
 
+mod backup;
 mod keys;
 mod leases;
 mod native;
@@ -49,6 +50,10 @@ pub(super) enum Role {
     Protect,
     /// Reads all keys at each member.
     Audit,
+    /// Writes a few times, and then pauses.
+    Bursts,
+    /// Waits until no member reports a problem.
+    AuditBackup,
 }
 
 struct Client {
@@ -76,12 +81,14 @@ pub(super) async fn run(
         Role::Remove => return client.remove_member().await,
         Role::Replace => return client.replace_member().await,
         Role::Protect => return client.enable_authentication().await,
+        Role::AuditBackup => return client.audit_backup().await,
         Role::Audit => return client.audit().await,
         _ => {}
     }
     while client.has_time() {
         match role {
             Role::Keys => client.use_keys().await,
+            Role::Bursts => client.write_burst().await,
             Role::Bulk => client.write_bulk().await,
             Role::Long => client.overtake_long_command().await,
             Role::Compact => client.compact().await,

@@ -72,6 +72,10 @@ pub(super) struct Ledger {
     pub(super) is_protected: bool,
     /// Whether planned changes of the leader are the only faults. Renewed leases must then survive.
     pub(super) is_healthy: bool,
+    /// The time at which a client has sent each value, in the scenarios with a backup.
+    pub(super) sent_at: BTreeMap<Bytes, Duration>,
+    /// The time at which a node has first applied each revision, from 0 on.
+    committed_at: Vec<Duration>,
     store: Store,
     /// The keys and the events of each revision, from 0 on.
     revisions: Vec<(Keys, Vec<Event>)>,
@@ -96,6 +100,8 @@ impl Ledger {
             replacement: Replacement::default(),
             is_protected: false,
             is_healthy,
+            sent_at: BTreeMap::new(),
+            committed_at: vec![Duration::ZERO; 2],
             store: Store::new(),
             revisions: vec![Default::default(); 2],
             claimed,
@@ -109,7 +115,7 @@ impl Ledger {
 
     pub(super) fn violate(&self, rule: &'static str, detail: String) {
         self.violation
-            .get_or_init(|| Violation { rule, detail: format!("at {:?}: {detail:.3000}", self.now) });
+            .get_or_init(|| Violation { rule, detail: format!("at {:?}: {detail:.9000}", self.now) });
     }
 
     pub(super) fn result(&self) -> Result<(), Violation> {
@@ -130,6 +136,10 @@ impl Ledger {
 
     pub(super) const fn revision(&self) -> i64 {
         self.revisions.len() as i64 - 1
+    }
+
+    pub(super) fn committed_at(&self, revision: i64) -> Duration {
+        self.committed_at[revision as usize]
     }
 
     /// The revision of the last compaction.
@@ -213,6 +223,7 @@ impl Ledger {
             }
         }
         self.revisions.push((keys, events));
+        self.committed_at.push(self.now);
     }
 }
 

@@ -27,11 +27,14 @@ use tokio::task::JoinHandle;
 use super::ledger::{Ledger, require};
 use super::machine::Machine;
 use super::network::Network;
+use super::target::{SimClock, SimTarget};
+use crate::backup::continuous::{BackupHost, OpenTarget, Settings};
 use crate::config::{Config, ExtraSettings};
 use crate::daemon::{Daemon, Ports, RunError, StartError};
 use crate::replica::Host;
 use crate::replica::data_folder::{DataFolder, FolderError, LOG};
 use crate::store::Store;
+use crate::wall_clock::SystemClock;
 
 pub(super) struct Node {
     number: usize,
@@ -54,6 +57,9 @@ pub(super) struct Node {
     pub(super) is_paused: bool,
     pub(super) disk_hangs: bool,
     pub(super) holds_jobs: bool,
+    pub(super) clock: SimClock,
+    pub(super) target: SimTarget,
+    started_at: Duration,
 }
 
 struct Process {
@@ -82,6 +88,8 @@ struct SimHost {
     fs: SimFs,
     stores: Stores,
     seed: u64,
+    clock: SimClock,
+    target: SimTarget,
 }
 
 /// Creates the folder in advance, because the node would choose a random id.
@@ -113,6 +121,9 @@ impl Node {
             is_paused,
             disk_hangs,
             holds_jobs,
+            clock: SimClock::default(),
+            target: SimTarget::default(),
+            started_at: Duration::ZERO,
         }
     }
 
@@ -120,6 +131,26 @@ impl Node {
     pub(super) fn rival(&self) -> Self {
         let (client_listen, peer_listen) = ("rival:1".parse().unwrap(), "rival:2".parse().unwrap());
         Self::new(self.number, Config { client_listen, peer_listen, ..self.config.clone() }, true, 0)
+    }
+
+    /// Returns the only node of another cluster, which has the same settings, but other addresses.
+    pub(super) fn staging(&self, seed: u64) -> Self {
+        let mut config = self.config.clone();
+        config.client_listen = "staging:1".parse().unwrap();
+        config.peer_listen = "staging:2".parse().unwrap();
+        config.client_address = config.client_listen.clone();
+        config.peer_address = config.peer_listen.clone();
+        config.join = vec![config.peer_listen.clone()];
+        let mut node = Self::new(self.number, config, false, seed);
+        node.extra = self.extra.clone();
+        node.is_operated = true;
+        node.clock = self.clock.another();
+        node.target = self.target.for_copy();
+        node
+    }
+
+    pub(super) fn uptime(&self, now: Duration) -> Duration {
+        now - self.started_at
     }
 
     /// Replaces the disk with an empty one. The node then joins the existing cluster.
@@ -188,8 +219,15 @@ impl Node {
             peer: network.listen(self.number, config.peer_listen.to_string()),
             network: crate::replica::network::Network::over(network.connector(self.number)),
         };
-        let (machine, host) =
-            (Machine::new(seed, now), SimHost { fs: self.fs.clone(), stores: stores.clone(), seed });
+        self.started_at = now;
+        let machine = Machine::new(seed, now);
+        let host = SimHost {
+            fs: self.fs.clone(),
+            stores: stores.clone(),
+            seed,
+            clock: self.clock.clone(),
+            target: self.target.clone(),
+        };
         let (handle, stop) = (Rc::<OnceCell<_>>::default(), Rc::<Notify>::default());
         let (started, stops) = (Rc::clone(&handle), Rc::clone(&stop));
         let main = machine.spawn(async move {
@@ -207,6 +245,7 @@ impl Node {
 
     pub(super) fn kill(&mut self) {
         self.fs = self.fs.kill();
+        self.target.kill();
         self.process = None;
     }
 
@@ -217,6 +256,7 @@ impl Node {
             process.stores.disk().work(true);
         }
         self.fs = self.fs.power_loss(PowerLoss::Torn(dice.next_u64()));
+        self.target.kill();
         self.process = None;
     }
 
@@ -334,6 +374,18 @@ impl Host for SimHost {
 
     fn seed(&self) -> u64 {
         self.seed
+    }
+}
+
+impl BackupHost for SimHost {
+    fn system_clock(&self) -> SystemClock {
+        let clock = self.clock.clone();
+        Arc::new(move || clock.read())
+    }
+
+    fn target(&self, _settings: &Settings) -> OpenTarget {
+        let target = Arc::new(self.target.clone());
+        Box::new(move || Ok(target.clone()))
     }
 }
 

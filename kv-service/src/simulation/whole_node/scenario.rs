@@ -4,6 +4,7 @@
 //! faults and the clients with which that bug occurs. The bug #20271 concerns the pages of etcd's database file. A
 //! node has no such file, so that scenario interrupts the installation of snapshots instead.
 
+use super::backup::Surroundings;
 use super::clients::Role::{self, *};
 use super::faults::Fault::{self, *};
 use super::network::NODES;
@@ -17,6 +18,8 @@ pub(super) struct Scenario {
     pub(super) clients: &'static [Role],
     /// The deployment that a random operator changes. Such a scenario has no other clients.
     pub(super) site: Option<Site>,
+    /// With this, the cluster has a continuous backup.
+    pub(super) backup: Option<Surroundings>,
 }
 
 const ALL_FAULTS: &[Fault] = &[
@@ -36,12 +39,36 @@ const ALL_FAULTS: &[Fault] = &[
 ];
 
 const fn of_three(name: &'static str, faults: &'static [Fault], clients: &'static [Role]) -> Scenario {
-    Scenario { name, nodes: &[3], faults, clients, site: None }
+    Scenario { name, nodes: &[3], faults, clients, site: None, backup: None }
 }
 
 const fn operated(name: &'static str, like_etcd: bool, has_names: bool) -> Scenario {
     let faults = &[Kill, LosePower, Restart, Pause, Isolate, CutOneWay, Reset, HangDisk, Transfer, Snapshot];
-    Scenario { name, nodes: &[NODES], faults, clients: &[], site: Some(Site { like_etcd, has_names }) }
+    Scenario {
+        name,
+        nodes: &[NODES],
+        faults,
+        clients: &[],
+        site: Some(Site { like_etcd, has_names }),
+        backup: None,
+    }
+}
+
+const fn backed_up(name: &'static str, nodes: &'static [usize], surroundings: Surroundings) -> Scenario {
+    let faults = &[
+        Kill,
+        LosePower,
+        LoseAllPower,
+        Restart,
+        Restart,
+        Pause,
+        Isolate,
+        HangDisk,
+        SlowJobs,
+        Transfer,
+        Snapshot,
+    ];
+    Scenario { name, nodes, faults, clients: &[], site: None, backup: Some(surroundings) }
 }
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -51,6 +78,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         faults: ALL_FAULTS,
         clients: &[Keys, Native, Watch, Renew, Lock, Lock, Compact],
         site: None,
+        backup: None,
     },
     of_three("leases under all faults", ALL_FAULTS, &[Renew, Renew, Abandon]),
     of_three("leases under changing leaders", &[Transfer], &[Renew, Abandon]),
@@ -65,6 +93,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         faults: &[Pause, Reset, Transfer, Kill],
         clients: &[Keys, Watch, Watch, Renew, Remove],
         site: None,
+        backup: None,
     },
     of_three("#13766 crashes under load", &[Kill, LosePower, LoseAllPower], &[Keys, Keys, Keys, Watch]),
     Scenario {
@@ -73,6 +102,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         faults: &[Kill, LosePower, HangDisk],
         clients: &[Keys, Keys, Native, Watch, Lock],
         site: None,
+        backup: None,
     },
     of_three(
         "#14571 a member learns of authentication from a snapshot",
@@ -117,6 +147,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     operated("an operator of kvd run, with host names", false, true),
     operated("an operator of kvd etcd, with IP addresses", true, false),
     operated("an operator of kvd etcd, with host names", true, true),
+    backed_up("a continuous backup with correct clocks", &[1, 3], Surroundings::CorrectClocks),
+    backed_up("a continuous backup with wrong clocks", &[1, 3], Surroundings::WrongClocks),
+    backed_up("a continuous backup beside a second cluster", &[1], Surroundings::SecondCluster),
 ];
 
 impl Scenario {

@@ -14,8 +14,9 @@ use super::ledger::{Ledger, Phase, Summary, Violation, require};
 use super::machine::{Machine, TICK};
 use super::network::{NODES, Network, client_address, peer_address};
 use super::node::Node;
-use super::operator;
 use super::scenario::Scenario;
+use super::target::SimTarget;
+use super::{backup, operator};
 use crate::config::Config;
 
 /// The length of the phase with faults.
@@ -68,6 +69,14 @@ impl World {
         nodes.iter_mut().for_each(|node| {
             (node.is_operated, node.is_off) = (scenario.site.is_some(), scenario.site.is_some())
         });
+        let target = SimTarget::default();
+        target.clock.set_true_time(now);
+        for node in &mut nodes {
+            node.clock = target.clock.another();
+            node.target = target.for_node();
+            node.extra.backup_to = scenario.backup.map(|_| "/simulated/target".into());
+            node.extra.backup_retention = Some(backup::RETENTION);
+        }
         nodes.iter_mut().for_each(|node| node.start(&network, dice.next_u64(), now));
         let ledger = Rc::new(RefCell::new(Ledger::new(count, scenario.faults == [Fault::Transfer])));
         let clients = Machine::new(dice.next_u64(), now);
@@ -77,6 +86,10 @@ impl World {
     pub(super) fn run(mut self) -> Result<Summary, Violation> {
         if let Some(site) = self.scenario.site {
             operator::run(&mut self, site)?;
+            return Ok(self.ledger.borrow().summary(self.network.trace()));
+        }
+        if let Some(surroundings) = self.scenario.backup {
+            backup::run(&mut self, surroundings)?;
             return Ok(self.ledger.borrow().summary(self.network.trace()));
         }
         self.run_until("the cluster forms", |world| world.leader_term().is_some())?;
@@ -105,7 +118,7 @@ impl World {
         Ok(self.ledger.borrow().summary(self.network.trace()))
     }
 
-    fn start_client(&mut self, host: usize, role: Role) -> JoinHandle<()> {
+    pub(super) fn start_client(&mut self, host: usize, role: Role) -> JoinHandle<()> {
         let dice = Dice::new(self.dice.next_u64(), 0);
         self.clients.spawn(clients::run(
             role,
@@ -116,7 +129,11 @@ impl World {
         ))
     }
 
-    fn run_until(&mut self, goal: &str, is_reached: impl Fn(&Self) -> bool) -> Result<(), Violation> {
+    pub(super) fn run_until(
+        &mut self,
+        goal: &str,
+        is_reached: impl Fn(&Self) -> bool,
+    ) -> Result<(), Violation> {
         let deadline = self.now + TIMEOUT;
         while !is_reached(self) {
             require!(
@@ -139,6 +156,7 @@ impl World {
     pub(super) fn step(&mut self) -> Result<(), Violation> {
         self.now += TICK;
         let now = self.now;
+        self.nodes[0].clock.set_true_time(now);
         if !self.active.is_empty() {
             self.recovered_at = now + RECOVERY;
         }

@@ -259,3 +259,29 @@ fn a_command_takes_long_if_it_copies_or_returns_a_long_value() {
     }
     assert!(!takes_long(&store, put(Some(b""), false)) && !takes_long(&store, delete(false)));
 }
+
+#[test]
+fn the_history_shows_its_largest_fall() {
+    let mut store = Store::new();
+    let mut run = |operation| apply(&mut store, &Command::Transaction(Transaction::of(operation)));
+    for _ in 0..3 {
+        run(Operation::put(b"a", &[0; 999]));
+        run(Operation::put(b"b", &[0; 499]));
+        run(Operation::delete(b"a"));
+        run(Operation::delete(b"b"));
+    }
+    assert_eq!(store.largest_fall(), 1500 + 2 * crate::store::KEY_BYTES);
+}
+
+#[test]
+fn an_entry_can_have_the_time_of_its_leader_after_its_envelope() {
+    let mut payload = crate::store::encode_head(&Envelope::default(), true, Some(0x0102)).to_vec();
+    assert_eq!((payload[1], &payload[ENVELOPE_BYTES..]), (3, &[2, 1, 0, 0, 0, 0, 0, 0][..]));
+    Command::Transaction(Transaction::of(Operation::put(b"k", b"v"))).encode(&mut payload).unwrap();
+    let mut store = Store::new();
+    let mut apply = |payload: &[u8]| {
+        apply_entry(&mut store, Entry { kind: EntryKind::Normal, payload: payload.to_vec() })
+    };
+    assert_eq!(apply(&payload[..ENVELOPE_BYTES + 7]).outcome, Outcome::Malformed);
+    assert_eq!(apply(&payload).revision, 2);
+}

@@ -7,11 +7,11 @@ use kv_client::protocol::WatchQuery;
 use raft_core::block::EntryKind;
 
 use super::{Entry, apply, apply_entry, one, put, restored, snapshot, store_of_version_2};
-use crate::store::{Applied, Store, encode_envelope};
+use crate::store::{Applied, Store, encode_head};
 
 fn apply_as(store: &mut Store, user: UserId, wants_whole_results: bool, command: &Command<'_>) -> Applied {
     let mut payload =
-        encode_envelope(&Envelope { user, ..Envelope::default() }, wants_whole_results).to_vec();
+        encode_head(&Envelope { user, ..Envelope::default() }, wants_whole_results, None).to_vec();
     command.encode(&mut payload).unwrap();
     apply_entry(store, Entry { kind: EntryKind::Normal, payload })
 }

@@ -1,146 +1,53 @@
-//! Compares restored revisions with what the clients have seen, after leaders, the target and all disks have failed.
-//!
-//! `KV_BACKUP_WRITERS` and `KV_BACKUP_PAUSE_MS` set the load.
+//! Backs up to a real server for S3, and to a mock that has the faults of real buckets.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use kv_client::Client;
-use kv_client::command::RangeQuery;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
+use super::mock_bucket::{Answer, MockBucket, proxy};
 use super::s3_server::S3Server;
-use super::{has_revision, restore, snapshot, text, with_folder};
-use crate::cluster::{Cluster, Node, PATIENCE, eventually, number};
+use super::{fails, has_revision, restore, snapshot};
+use crate::cluster::{Cluster, eventually};
+use crate::metrics::scrape;
 
-/// The time of writes that the loss of all nodes may cost.
-const MAX_LOSS: Duration = Duration::from_secs(15);
+const TARGET: &str = "s3://bucket/some/prefix";
 
-/// An acknowledged put or delete.
-struct Write {
-    key: String,
-    value: Option<String>,
-    at: Instant,
+fn refusal(status: u16, code: &str, rest: &str) -> Answer {
+    Answer::Refusal(status, format!("<Error><Code>{code}</Code>{rest}</Error>"))
 }
 
-/// The client repeats each write until it has a result, so each revision has a known write.
-async fn write(client: Client, writer: u64, ends: Arc<AtomicBool>) -> BTreeMap<u64, Write> {
-    let (mut writes, mut present) = (BTreeMap::new(), BTreeSet::new());
-    while !ends.load(Ordering::Relaxed) {
-        let key = format!("{writer}/{}", rand::random_range(0..20));
-        let value =
-            (!present.remove(&key) || rand::random()).then(|| format!("{:x}", rand::random::<u128>()));
-        let revision = match &value {
-            Some(value) => client.put(&key, value).await.expect("the cluster recovers").revision,
-            None => client.delete(&key).await.expect("the cluster recovers").revision,
-        };
-        present.extend(value.as_ref().map(|_| key.clone()));
-        writes.insert(revision, Write { key, value, at: Instant::now() });
-        sleep(Duration::from_millis(number("KV_BACKUP_PAUSE_MS", 25))).await;
-    }
-    writes
+fn with_mock(flags: &[&str]) -> (Cluster, MockBucket) {
+    let bucket = MockBucket::start();
+    let mut cluster = Cluster::plan(1, flags);
+    bucket.admit(&mut cluster.nodes[0].program);
+    cluster.nodes[0].add_flags(&["--backup-to", TARGET]);
+    (cluster, bucket)
 }
 
-async fn kill_leader(cluster: &mut Cluster) {
-    sleep(Duration::from_millis(rand::random_range(500..2500))).await;
-    let leader = cluster.leader().await;
-    cluster.nodes[leader].kill();
-    cluster.leader().await;
-    cluster.nodes[leader].start();
-}
-
-/// Restores a moment, starts the node, and compares its keys. Returns the revision of the moment.
-async fn compare(cluster: &Cluster, target: &str, moment: &[&str], writes: &BTreeMap<u64, Write>) -> u64 {
-    let (mut node, said) = restore(cluster, target, moment);
-    let progress = said.succeeds().err;
-    let reached =
-        progress.rsplit_once("reached revision ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
-    let (revision, mut expected) = (reached.expect("the restore names its moment"), BTreeMap::new());
-    for (revision, Write { key, value, .. }) in writes.range(..=revision) {
-        match value {
-            Some(value) => expected.insert(key.clone().into_bytes(), (value.clone().into_bytes(), *revision)),
-            None => expected.remove(key.as_bytes()),
-        };
-    }
-    node.start();
-    let page = node.own_client().range(RangeQuery::default()).await.expect("the restored node serves");
-    let found = page
-        .value
-        .records
-        .iter()
-        .map(|record| (record.key.to_vec(), (record.value.to_vec(), record.meta.mod_revision)));
-    assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "revision {revision}");
-    assert!(page.revision > writes.len() as u64 + 1, "a revision repeats");
-    revision
-}
-
-async fn survive(cluster: &mut Cluster, target: &str, set_away: impl Fn(bool)) {
-    cluster.nodes.iter_mut().for_each(Node::start);
-    has_revision(&cluster.nodes[0].program, target, 1).await;
-    let (ends, client) = (Arc::new(AtomicBool::new(false)), cluster.client().with_deadline(PATIENCE));
-    let start = |writer| tokio::spawn(write(client.clone(), writer, Arc::clone(&ends)));
-    let writers: Vec<_> = (0..number("KV_BACKUP_WRITERS", 4)).map(start).collect();
-    kill_leader(cluster).await;
-    set_away(true);
-    sleep(Duration::from_secs(5)).await;
-    kill_leader(cluster).await;
-    sleep(Duration::from_secs(1)).await;
-    set_away(false);
-    kill_leader(cluster).await;
-    sleep(MAX_LOSS + Duration::from_millis(rand::random_range(0..2000))).await;
-    ends.store(true, Ordering::Relaxed);
-    let mut writes = BTreeMap::new();
-    for writer in writers {
-        writes.append(&mut writer.await.expect("the writer succeeds"));
-    }
-    let destroyed = Instant::now();
-    cluster.nodes.iter_mut().for_each(Node::wipe);
-    assert!(writes.keys().copied().eq(2..writes.len() as u64 + 2), "a revision has no write");
-
-    let newest = compare(cluster, target, &[], &writes).await;
-    let lost = writes.get(&(newest + 1)).map_or(Duration::ZERO, |write| destroyed - write.at);
-    eprintln!("{target}: {newest} of {} revisions are restored; {lost:.1?} are lost", writes.len() + 1);
-    assert!(lost <= MAX_LOSS);
-    for revision in (0..20).map(|_| rand::random_range(1..=newest)) {
-        assert_eq!(
-            compare(cluster, target, &["--to-revision", &revision.to_string()], &writes).await,
-            revision
-        );
-    }
-    let listed = snapshot(&cluster.nodes[0].program, &["verify", target]).succeeds();
-    assert_eq!(listed.out.matches("can be restored").count(), 1, "{listed:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn timed_each_revision_survives_in_a_folder() {
-    let (mut cluster, target) = with_folder(3, &[]);
-    let away = target.with_file_name("away");
-    let set_away =
-        |is_away| if is_away { fs::rename(&target, &away) } else { fs::rename(&away, &target) }.unwrap();
-    survive(&mut cluster, text(&target), set_away).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn timed_each_revision_survives_in_a_bucket() {
+#[tokio::test]
+async fn a_real_bucket_gets_each_revision_and_large_full_backups() {
     let Some(server) = S3Server::start().await else {
         return eprintln!("SKIPPED: missing program: SeaweedFS, which cargo xtask test --clients installs");
     };
-    let (mut cluster, target) = (Cluster::plan(3, &[]), "s3://bucket/some/prefix");
-    for node in &mut cluster.nodes {
-        server.admit(&mut node.program);
-        node.add_flags(&["--backup-to", target]);
-    }
-    survive(&mut cluster, target, |is_away| server.signal(if is_away { Signal::STOP } else { Signal::CONT }))
-        .await;
+    let mut cluster = Cluster::plan(1, &[]);
+    server.admit(&mut cluster.nodes[0].program);
+    cluster.nodes[0].add_flags(&["--backup-to", TARGET]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].says("stored a full backup").await;
+    server.signal(Signal::STOP);
+    let wanted = cluster.client().put("key", "wanted").await.unwrap().revision;
+    let last = cluster.client().put("key", "later").await.unwrap().revision;
+    cluster.nodes[0].kill();
+    server.signal(Signal::CONT);
+    cluster.nodes[0].start();
+    has_revision(&cluster.nodes[0].program, TARGET, last).await;
 
     // A large full backup is sent in parts, and the retention removes the smaller one before it.
-    let (mut node, said) = restore(&cluster, target, &[]);
+    let (mut node, said) = restore(&cluster, TARGET, &["--to-revision", &wanted.to_string()]);
     said.succeeds();
     node.start_with(&["--backup-to", "s3://bucket/large", "--backup-retention", "3s"]);
+    assert!(node.own_client().get("key").await.unwrap().value.is_some_and(|value| value.bytes == "wanted"));
     node.says("stored a full backup").await;
     let mut revision = 0;
     for key in 0..10 {
@@ -152,8 +59,91 @@ async fn timed_each_revision_survives_in_a_bucket() {
         (listed.code == Some(0) && listed.out.contains(&format!("from revision {revision} "))).then_some(())
     })
     .await;
-    node.program.env("AWS_SECRET_ACCESS_KEY", "wrong");
-    snapshot(&node.program, &["verify", target]).fails(1, &["SignatureDoesNotMatch"]);
+
+    let (address, heads) = proxy();
+    let authorities =
+        node.program.get_envs().find_map(|(name, value)| value.filter(|_| name == "SSL_CERT_FILE"));
+    let authorities = authorities.unwrap().to_owned();
     node.program.env_remove("SSL_CERT_FILE");
-    snapshot(&node.program, &["verify", target]).fails(1, &["certificate"]);
+    snapshot(&node.program, &["verify", TARGET]).fails(1, &["certificate"]);
+    node.program.env("AWS_CA_BUNDLE", authorities).env("HTTPS_PROXY", format!("http://user:word@{address}"));
+    snapshot(&node.program, &["verify", TARGET]).succeeds();
+    assert!(heads.lock().unwrap()[0].contains("Proxy-Authorization: Basic dXNlcjp3b3Jk"));
+    node.program.env("AWS_SECRET_ACCESS_KEY", "wrong").env("AWS_PROFILE", "other");
+    snapshot(&node.program, &["verify", TARGET])
+        .fails(1, &["SignatureDoesNotMatch", "ignores the variable AWS_PROFILE"]);
+}
+
+#[tokio::test]
+async fn a_bucket_with_object_lock_that_refuses_deletes_gets_its_backup_and_no_repeated_download() {
+    let (mut cluster, bucket) = with_mock(&["--backup-retention", "1s"]);
+    bucket.set_rule(|request| match request.method.as_str() {
+        "PUT" if !request.head.contains("x-amz-checksum-") => refusal(
+            400,
+            "InvalidRequest",
+            "<Message>Content-MD5 OR x-amz-checksum- HTTP header is required</Message>",
+        ),
+        "DELETE" => refusal(403, "AccessDenied", ""),
+        _ => Answer::Usual,
+    });
+    cluster.nodes[0].start();
+    cluster.nodes[0].says("stored a full backup").await;
+    let revision = cluster.client().put("key", "value").await.unwrap().revision;
+    cluster.nodes[0].says("keeps old objects").await;
+    let count = |method: &str| {
+        bucket.state().requests.iter().filter(|(own, key)| own == method && key.ends_with(".kvd")).count()
+    };
+    eventually("more attempts to delete", async || (count("DELETE") > 20).then_some(())).await;
+    assert!(count("GET") <= 2 * count("PUT"), "{:?}", bucket.state().requests);
+    let metrics = scrape(&cluster.nodes[0].client).await;
+    assert_eq!([metrics["kv_backup_failing"], metrics["kv_backup_warning"]], [0.0, 1.0]);
+    has_revision(&cluster.nodes[0].program, TARGET, revision).await;
+}
+
+#[tokio::test]
+async fn a_restore_outlasts_an_outage_and_never_calls_it_damage() {
+    let (mut cluster, bucket) = with_mock(&[]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].says("stored a full backup").await;
+    cluster.client().put("key", "value").await.unwrap();
+    assert!(cluster.nodes[0].terminate().await.success());
+    let mut requests = 0;
+    bucket.set_rule(move |request| {
+        requests += usize::from(request.key.ends_with(".kvd"));
+        match requests {
+            1..=5 if request.key.ends_with(".kvd") => refusal(503, "SlowDown", ""),
+            6..=8 if request.key.ends_with(".kvd") => Answer::Break,
+            _ => Answer::Usual,
+        }
+    });
+    assert!(restore(&cluster, TARGET, &[]).1.succeeds().out.contains("revision 2 at"));
+    for (status, code) in [(403, "ExpiredToken"), (404, "NoSuchBucket")] {
+        bucket.set_rule(move |request| {
+            if request.key.ends_with(".entries") { refusal(status, code, "") } else { Answer::Usual }
+        });
+        restore(&cluster, TARGET, &[]).1.fails(1, &[code, "says nothing about the backup"]);
+        snapshot(&cluster.nodes[0].program, &["verify", TARGET]).fails(1, &[code]);
+    }
+    bucket.state().requests.clear();
+    snapshot(&cluster.nodes[0].program, &["list", TARGET]).succeeds();
+    assert!(bucket.state().requests.iter().all(|(_, key)| key.is_empty()), "the list has read an object");
+}
+
+#[tokio::test]
+async fn an_error_that_repeats_the_request_shows_no_token() {
+    let (mut cluster, bucket) = with_mock(&[]);
+    cluster.nodes[0].program.env("AWS_SESSION_TOKEN", "the-token-of-the-session");
+    bucket.set_rule(|request| {
+        refusal(
+            403,
+            "SignatureDoesNotMatch",
+            &format!("<Message>{0}</Message><CanonicalRequest>{0}</CanonicalRequest>", request.head),
+        )
+    });
+    cluster.nodes[0].start();
+    let note = fails(&cluster.nodes[0], true).await;
+    let restored = restore(&cluster, TARGET, &[]).1;
+    for text in [note, cluster.nodes[0].log(), restored.err] {
+        assert!(text.contains("SignatureDoesNotMatch") && !text.contains("of-the-session"), "{text}");
+    }
 }

@@ -31,6 +31,18 @@ fn split(address: &str) -> (&str, &str) {
     address.rsplit_once(':').expect("a host and a port")
 }
 
+/// Sets the endpoint and the keys. Without them, the program would ask the metadata address of a cloud.
+pub(super) fn set_account(program: &mut Command, endpoint: &str) {
+    for (name, _) in
+        env::vars().filter(|(name, _)| name.starts_with("AWS_") || name.to_uppercase().ends_with("_PROXY"))
+    {
+        program.env_remove(name);
+    }
+    program.env("AWS_ENDPOINT_URL", endpoint);
+    // A key from a file often ends with a line break.
+    program.env("AWS_ACCESS_KEY_ID", "key\n").env("AWS_SECRET_ACCESS_KEY", "secret\n");
+}
+
 impl S3Server {
     /// Returns `None` if the program is missing. The server has the bucket `bucket`.
     pub(super) async fn start() -> Option<Self> {
@@ -81,14 +93,8 @@ impl S3Server {
         Some(server)
     }
 
-    /// Sets the endpoint and the keys. Without them, the program would ask the metadata address of a cloud.
     pub(super) fn admit(&self, program: &mut Command) {
-        for (name, _) in env::vars().filter(|(name, _)| name.starts_with("AWS_")) {
-            program.env_remove(name);
-        }
-        program.env("AWS_ENDPOINT_URL", format!("https://{}", self.addresses[0]));
-        // A key from a file often ends with a line break.
-        program.env("AWS_ACCESS_KEY_ID", "key\n").env("AWS_SECRET_ACCESS_KEY", "secret\n");
+        set_account(program, &format!("https://{}", self.addresses[0]));
         program.env("SSL_CERT_FILE", self.folder.path().join("ca.pem"));
     }
 

@@ -7,9 +7,10 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use raft_core::fs::{Fs, StdFs, folder_above};
+use raft_core::fs::{Fs, StdFs, folder_above, is_full};
 
 use super::{Contents, Target};
+use crate::backup::time::Time;
 use crate::replica::data_folder::SNAPSHOTS;
 
 /// The file in the data folder that has the path of the target that the node has found or created last.
@@ -27,7 +28,7 @@ const MAX_UNSYNCED_BYTES: usize = 8 << 20;
 /// On the disk of the data folder, the target leaves this much for the log, or a quarter of a smaller disk.
 const LOG_RESERVE_BYTES: u64 = 1 << 30;
 
-/// The folders of clusters and of chains.
+/// The folders of clusters, and those in them.
 const LEVELS: usize = 2;
 
 pub(super) struct Folder {
@@ -68,7 +69,7 @@ impl Folder {
         Self { root: root.to_owned(), data_folder: data_folder.map(Path::to_owned) }
     }
 
-    fn walk(&self, folder: &str, found: &mut Vec<(String, u64)>) -> io::Result<()> {
+    fn walk(&self, folder: &str, after: &str, found: &mut Vec<(String, u64)>) -> io::Result<()> {
         for entry in if_present(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
             let entry = entry?;
             // The file system keeps `lost+found` from other users.
@@ -76,10 +77,13 @@ impl Folder {
                 continue;
             };
             let key = if folder.is_empty() { name } else { format!("{folder}/{name}") };
+            if key.as_str() <= after && !after.starts_with(&format!("{key}/")) {
+                continue;
+            }
             match if_present(fs::metadata(entry.path()))? {
                 Some(metadata) if metadata.is_file() => found.push((key, metadata.len())),
                 Some(metadata) if metadata.is_dir() && key.matches('/').count() < LEVELS => {
-                    self.walk(&key, found)?
+                    self.walk(&key, after, found)?
                 }
                 _ => {}
             }
@@ -109,9 +113,9 @@ impl Folder {
 }
 
 impl Target for Folder {
-    fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+    fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
         let mut found = Vec::new();
-        self.walk(folder, &mut found)?;
+        self.walk(folder, after, &mut found)?;
         fs::read_dir(&self.root).map(|_| found)
     }
 
@@ -120,7 +124,25 @@ impl Target for Folder {
     }
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>> {
-        Ok(Box::new(File::open(self.root.join(key))?))
+        match File::open(self.root.join(key)) {
+            Err(error) if error.kind() == ErrorKind::NotFound && !self.root.is_dir() => {
+                Err(io::Error::other(error))
+            }
+            file => Ok(Box::new(file?)),
+        }
+    }
+
+    /// A file server gives a new file the time of its own clock.
+    fn now_ms(&self) -> io::Result<Option<u64>> {
+        let path = self.root.join(format!("clock.{:08x}{UNFINISHED}", rand::random::<u32>()));
+        let created = match File::options().write(true).create_new(true).mode(0o600).open(&path) {
+            // The retention must still run on a full disk.
+            Err(error) if is_full(&error) => return Ok(None),
+            file => file?.metadata().and_then(|metadata| metadata.modified()),
+        };
+        // A target that forbids the removal gets a warning from the retention.
+        _ = fs::remove_file(path);
+        Ok(Some(Time::of(created?).0))
     }
 
     fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
@@ -147,14 +169,14 @@ impl Target for Folder {
     fn remove(&self, keys: &[&str]) -> io::Result<()> {
         for path in keys.iter().map(|key| self.root.join(key)) {
             if_present(fs::remove_file(&path))?;
-            // This fails until the chain is empty.
+            // This fails until the folder is empty.
             _ = path.parent().map(fs::remove_dir);
         }
         Ok(())
     }
 
     fn remove_unfinished(&self, folder: &str) -> io::Result<()> {
-        let listed = self.list(folder)?;
+        let listed = self.list(folder, "")?;
         let keys = listed.iter().map(|(key, _)| key.as_str());
         self.remove(
             &keys.filter(|key| key.ends_with(UNFINISHED) && !key.ends_with(&*OWN)).collect::<Vec<_>>(),

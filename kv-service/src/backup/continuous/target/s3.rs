@@ -1,20 +1,28 @@
 //! A target in a bucket of S3. The variables `AWS_…` select the endpoint, the region and the credentials.
 
 mod http;
+mod proxy;
+mod refusal;
+mod variables;
 
-use std::env;
 use std::io::{self, ErrorKind, Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::stream::{self, BoxStream, StreamExt};
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, Checksum};
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{
+    BackoffConfig, GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
+};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 use super::{Contents, Target};
+use crate::backup::time::Time;
+use http::Http;
+use variables::Variables;
 
 /// A longer object is sent in parts of this size.
 const PART_BYTES: usize = 8 << 20;
@@ -22,35 +30,61 @@ const PART_BYTES: usize = 8 << 20;
 /// The time for a request with its repetitions, or for the next part of an answer.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The time for which a restore repeats a request.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The number of objects that are removed at once.
+const PARALLEL_REMOVALS: usize = 16;
+
+/// A download ends after this many breaks without progress.
+const MOST_BREAKS: u32 = 3;
+
+/// Parts of the codes with which servers refuse an object for lack of space.
+const CODES_OF_FULL: [&str; 3] = ["QuotaExceeded", "StorageFull", "Insufficient Storage"];
+
 pub(super) struct Bucket {
     store: AmazonS3,
+    /// Adds a checksum to each upload. Object Lock requires that, and GCS and R2 refuse some forms of it.
+    checksumming: AmazonS3,
+    needs_checksums: AtomicBool,
+    http: Http,
     /// Empty, or with a `/` at its end.
     prefix: String,
-    /// Runs only during a call.
-    runtime: Runtime,
+    /// Runs only during a call. It is `None` only while the bucket is dropped.
+    runtime: Option<Runtime>,
+}
+
+pub(super) fn warnings() -> Vec<String> {
+    Variables::of_process().warnings()
 }
 
 impl Bucket {
-    pub(super) fn new(name: &str, prefix: &str) -> io::Result<Self> {
-        let mut builder = AmazonS3Builder::new();
-        for (variable, value) in env::vars_os() {
-            let (variable, value) = (variable.to_string_lossy(), value.to_string_lossy());
-            // A value from a file often ends with a line break.
-            let (setting, value) = (variable.to_ascii_lowercase().parse(), value.trim());
-            if let (true, Ok(setting)) = (variable.starts_with("AWS_") && !value.is_empty(), setting) {
-                check(&variable, value)?;
-                builder = builder.with_config(setting, value);
-            }
-        }
-        // The node repeats a failed step itself, and shows the error meanwhile.
-        let retry =
-            RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
-        let builder =
-            builder.with_bucket_name(name).with_retry(retry).with_http_connector(http::Http::new()?);
+    pub(super) fn new(name: &str, prefix: &str, is_patient: bool) -> io::Result<Self> {
+        let variables = Variables::of_process();
+        let backoff = BackoffConfig { max_backoff: Duration::from_secs(3), ..BackoffConfig::default() };
+        let retry = match is_patient {
+            true => RetryConfig { backoff, max_retries: 1000, retry_timeout: PATIENCE },
+            // A node repeats a failed step itself, and shows the error meanwhile.
+            false => RetryConfig { backoff, max_retries: 3, retry_timeout: Duration::from_secs(10) },
+        };
+        let http = Http::new(&variables)?;
+        let builder = variables
+            .builder()?
+            .with_bucket_name(name)
+            .with_disable_bulk_delete(true)
+            .with_retry(retry)
+            .with_http_connector(http.clone());
         Ok(Self {
+            checksumming: builder
+                .clone()
+                .with_checksum_algorithm(Checksum::SHA256)
+                .build()
+                .map_err(convert)?,
             store: builder.build().map_err(convert)?,
+            needs_checksums: false.into(),
+            http,
             prefix: if prefix.is_empty() { String::new() } else { format!("{prefix}/") },
-            runtime: Builder::new_current_thread().enable_all().build()?,
+            runtime: Some(Builder::new_current_thread().enable_all().build()?),
         })
     }
 
@@ -59,47 +93,61 @@ impl Bucket {
     }
 
     fn wait<T>(&self, step: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
-        self.runtime.block_on(async { timeout(STEP_TIMEOUT, step).await })?.map_err(convert)
+        let runtime = self.runtime.as_ref().expect("the bucket is not dropped");
+        runtime.block_on(async { timeout(STEP_TIMEOUT, step).await })?.map_err(convert)
     }
 
     fn next<T>(&self, items: &mut BoxStream<'static, object_store::Result<T>>) -> io::Result<Option<T>> {
         self.wait(async { items.next().await.transpose() })
     }
+
+    fn upload(&self, store: &AmazonS3, path: &Path, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
+        if bytes <= PART_BYTES as u64 {
+            let mut whole = Vec::with_capacity(bytes as usize);
+            contents(&mut whole)?;
+            return self.wait(store.put(path, whole.into())).map(drop);
+        }
+        let mut upload =
+            Upload { bucket: self, parts: self.wait(store.put_multipart(path))?, part: Vec::new() };
+        let sent = contents(&mut upload)
+            .and_then(|()| upload.send())
+            .and_then(|()| self.wait(upload.parts.complete()));
+        sent.map(drop).inspect_err(|_| _ = self.wait(upload.parts.abort()))
+    }
 }
 
-/// Refuses a value that cannot be a part of a request. The error never quotes the value, which can be a key.
-fn check(variable: &str, value: &str) -> io::Result<()> {
-    let is_url =
-        |url: hyper::Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none();
-    let expected = match variable.contains("ENDPOINT") && !variable.contains("DUALSTACK") {
-        true if !value.parse().is_ok_and(is_url) || value.contains('@') => "https://HOST or http://HOST:PORT",
-        _ if !value.bytes().all(|byte| matches!(byte, b' '..=b'~')) => "printable ASCII",
-        _ => return Ok(()),
-    };
-    Err(io::Error::new(
-        ErrorKind::InvalidInput,
-        format!("the variable {variable} is unusable (expected {expected})"),
-    ))
+impl Drop for Bucket {
+    /// The last owner can be an async task, which must not wait for the threads of a runtime.
+    fn drop(&mut self) {
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
 }
 
 fn convert(error: object_store::Error) -> io::Error {
-    let kind = match error {
-        object_store::Error::NotFound { .. } => ErrorKind::NotFound,
-        _ => ErrorKind::Other,
-    };
-    let (mut text, mut source) = (error.to_string(), std::error::Error::source(&error));
+    let mut text = error.to_string();
+    let mut source = std::error::Error::source(&error);
     while let Some(cause) = source {
         if !text.contains(&cause.to_string()) {
             text = format!("{text}: {cause}");
         }
         source = cause.source();
     }
+    let kind = match error {
+        object_store::Error::NotFound { .. } if !text.contains("NoSuchBucket") => ErrorKind::NotFound,
+        _ if CODES_OF_FULL.iter().any(|code| text.contains(code)) => ErrorKind::StorageFull,
+        _ => ErrorKind::Other,
+    };
     io::Error::new(kind, text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 impl Target for Bucket {
-    fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
-        let (mut listed, mut found) = (self.store.list(Some(&self.path(folder))), Vec::new());
+    fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+        let folder = self.path(folder);
+        let mut listed = match after {
+            "" => self.store.list(Some(&folder)),
+            _ => self.store.list_with_offset(Some(&folder), &self.path(after)),
+        };
+        let mut found = Vec::new();
         while let Some(object) = self.next(&mut listed)? {
             found.extend(
                 object.location.as_ref().strip_prefix(&self.prefix).map(|key| (key.to_owned(), object.size)),
@@ -116,47 +164,95 @@ impl Target for Bucket {
     }
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>> {
-        let chunks = self.wait(self.store.get(&self.path(key)))?.into_stream();
-        Ok(Box::new(Download { bucket: self, chunks, chunk: Bytes::new() }))
+        let path = self.path(key);
+        let found = self.wait(self.store.get(&path))?;
+        let length = found.meta.size;
+        Ok(Box::new(Download {
+            bucket: self,
+            path,
+            length,
+            received: 0,
+            chunks: found.into_stream(),
+            chunk: Bytes::new(),
+        }))
     }
 
     fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
         let path = self.path(key);
-        if bytes <= PART_BYTES as u64 {
-            let mut whole = Vec::with_capacity(bytes as usize);
-            contents(&mut whole)?;
-            return self.wait(self.store.put(&path, whole.into())).map(drop);
+        if self.needs_checksums.load(Ordering::Relaxed) {
+            return self.upload(&self.checksumming, &path, bytes, contents);
         }
-        let mut upload =
-            Upload { bucket: self, parts: self.wait(self.store.put_multipart(&path))?, part: Vec::new() };
-        let sent = contents(&mut upload)
-            .and_then(|()| upload.send())
-            .and_then(|()| self.wait(upload.parts.complete()));
-        sent.map(drop).inspect_err(|_| _ = self.wait(upload.parts.abort()))
+        let asks_for_checksum = |error: &io::Error| {
+            let text = error.to_string().to_ascii_lowercase();
+            text.contains("400 bad request") && (text.contains("checksum") || text.contains("md5"))
+        };
+        match self.upload(&self.store, &path, bytes, contents) {
+            Err(error) if asks_for_checksum(&error) => {
+                self.needs_checksums.store(true, Ordering::Relaxed);
+                // A full backup gives its contents only once. The node then repeats the whole step.
+                let again = self.upload(&self.checksumming, &path, bytes, contents);
+                again.map_err(|again| if again.kind() == ErrorKind::UnexpectedEof { error } else { again })
+            }
+            result => result,
+        }
     }
 
+    /// Removes each object with its own request, because GCS has no request for several.
     fn remove(&self, keys: &[&str]) -> io::Result<()> {
-        let paths: Vec<_> = keys.iter().map(|key| Ok(self.path(key))).collect();
-        let mut removed = self.store.delete_stream(stream::iter(paths).boxed());
-        while self.next(&mut removed)?.is_some() {}
+        for group in keys.chunks(PARALLEL_REMOVALS) {
+            let remove = async |key: &&str| match self.store.delete(&self.path(key)).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                removed => removed,
+            };
+            self.wait(futures_util::future::try_join_all(group.iter().map(remove)))?;
+        }
         Ok(())
+    }
+
+    fn now_ms(&self) -> io::Result<Option<u64>> {
+        self.http.take_date();
+        let listed = self.list("probe", "");
+        // A bucket refuses a request whose time is far from its own. That answer has a date too, in whole seconds.
+        match self.http.take_date() {
+            Some(date) => Ok(Some(Time::of(date).0 + 500)),
+            None => listed.map(|_| None),
+        }
     }
 }
 
+/// Continues after a break. `object_store` does that only in the first seconds of a download.
 struct Download<'a> {
     bucket: &'a Bucket,
+    path: Path,
+    length: u64,
+    received: u64,
     chunks: BoxStream<'static, object_store::Result<Bytes>>,
     chunk: Bytes,
 }
 
 impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() {
-            let Some(chunk) = self.bucket.next(&mut self.chunks)? else {
-                self.chunks = stream::empty().boxed();
-                return Ok(0);
-            };
-            self.chunk = chunk;
+        let mut breaks = 0;
+        while self.chunk.is_empty() && self.received < self.length {
+            let next = self.bucket.next(&mut self.chunks);
+            match next.and_then(|chunk| chunk.ok_or_else(|| io::Error::other("the download has ended early")))
+            {
+                Ok(chunk) => {
+                    self.received += chunk.len() as u64;
+                    self.chunk = chunk;
+                }
+                Err(error) => {
+                    self.chunks = stream::empty().boxed();
+                    breaks += 1;
+                    if breaks > MOST_BREAKS {
+                        return Err(error);
+                    }
+                    let range = Some(GetRange::Bounded(self.received..self.length));
+                    let rest =
+                        self.bucket.store.get_opts(&self.path, GetOptions { range, ..GetOptions::default() });
+                    self.chunks = self.bucket.wait(rest)?.into_stream();
+                }
+            }
         }
         (&mut self.chunk).reader().read(buffer)
     }

@@ -3,23 +3,30 @@
 //! Each request has its own connection. A node sends only one every few seconds.
 
 use std::io;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Collected, Limited};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::header::{CONNECTION, CONTENT_LENGTH, HOST, HeaderValue};
-use hyper::{Method, Uri};
+use hyper::header::{CONNECTION, CONTENT_LENGTH, DATE, HOST, HeaderValue};
+use hyper::{Method, Response, StatusCode, Uri};
+use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
 };
-use raft_net::connector::{Connector, TcpConnector};
+use raft_net::connector::{BoxStream, Connector, TcpConnector};
 use raft_net::tls::{Servers, Tls, TlsConnector, TlsOptions};
 use tokio::time::timeout;
+
+use super::proxy::Route;
+use super::refusal;
+use super::variables::Variables;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -29,16 +36,88 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// A slower upload counts as failed.
 const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 
+/// The longest body of an error that the client reads.
+const MAX_ERROR_BYTES: usize = 64 << 10;
+
+/// Clones share the same state.
 #[derive(Clone, Debug)]
-pub(super) struct Http(Arc<Tls>);
+pub(super) struct Http(Arc<State>);
+
+#[derive(Debug)]
+struct State {
+    /// The authorities in `AWS_CA_BUNDLE`, and then those of the system or in `SSL_CERT_FILE`.
+    authorities: Vec<Arc<Tls>>,
+    proxies: Matcher,
+    /// The header `Date` of the last answer.
+    date: Mutex<Option<SystemTime>>,
+    has_connected: AtomicBool,
+}
 
 impl Http {
-    /// Trusts the authorities of the system, or those in `$SSL_CERT_FILE`.
-    pub(super) fn new() -> io::Result<Self> {
-        let mut options = TlsOptions::default();
-        options.servers = Servers::Host;
-        Ok(Self(Arc::new(Tls::load_with(options).map_err(io::Error::other)?)))
+    pub(super) fn new(variables: &Variables) -> io::Result<Self> {
+        let mut authorities = Vec::new();
+        for authority in variables.authorities().map(Some).into_iter().chain([None]) {
+            let mut options = TlsOptions::default();
+            options.servers = Servers::Host;
+            options.authority = authority;
+            match Tls::load_with(options.clone()) {
+                Err(error) if options.authority.is_some() => {
+                    tracing::warn!("the backup ignores the variable AWS_CA_BUNDLE: {error}");
+                }
+                loaded => authorities.push(Arc::new(loaded.map_err(io::Error::other)?)),
+            }
+        }
+        let proxies = variables.proxies();
+        Ok(Self(Arc::new(State {
+            authorities,
+            proxies,
+            date: Mutex::default(),
+            has_connected: false.into(),
+        })))
     }
+
+    /// Returns the time in the last answer, once.
+    pub(super) fn take_date(&self) -> Option<SystemTime> {
+        self.0.date.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// Tries the proxy first. The variable is often set for other programs, and the bucket is in the local network.
+    async fn open(&self, url: &Uri, address: &str) -> io::Result<BoxStream> {
+        if url.scheme_str() == Some("http") {
+            return timeout(CONNECT_TIMEOUT, TcpConnector.connect(address)).await?;
+        }
+        let proxy = self.0.proxies.intercept(url).filter(|proxy| proxy.uri().scheme_str() == Some("http"));
+        let mut first_error = None;
+        for route in proxy.map(Some).into_iter().chain([None]).map(Route) {
+            for tls in &self.0.authorities {
+                let connector = TlsConnector::new(route.clone(), Arc::clone(tls));
+                match timeout(CONNECT_TIMEOUT, connector.connect(address))
+                    .await
+                    .map_err(io::Error::from)
+                    .flatten()
+                {
+                    Ok(stream) => return Ok(stream),
+                    Err(error) => first_error = first_error.or(Some(error)),
+                }
+            }
+        }
+        Err(first_error.unwrap_or_else(|| io::ErrorKind::NotConnected.into()))
+    }
+}
+
+/// Replaces the body of an error by its summary.
+async fn refused(answer: Response<Incoming>, secrets: &[String]) -> HttpResponse {
+    let (mut head, body) = answer.into_parts();
+    let body = timeout(ANSWER_TIMEOUT, Limited::new(body, MAX_ERROR_BYTES).collect()).await;
+    let body = body.ok().and_then(Result::ok).map(Collected::to_bytes).unwrap_or_default();
+    let mut summary = refusal::summary(&body, secrets);
+    let region = head.headers.get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
+    if let Some(region) = region.filter(|_| head.status.is_redirection()) {
+        summary = format!("the bucket is in another region: set AWS_REGION={region}");
+        // `object_store` drops the body of a redirection.
+        head.status = StatusCode::BAD_REQUEST;
+    }
+    Response::from_parts(head, summary.into())
 }
 
 impl HttpConnector for Http {
@@ -53,19 +132,19 @@ impl HttpService for Http {
         let url = request.uri().clone();
         let invalid =
             || HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other("the URL has no host"));
-        let (authority, is_plain) = (url.authority().ok_or_else(invalid)?, url.scheme_str() == Some("http"));
-        let address =
-            format!("{}:{}", authority.host(), url.port_u16().unwrap_or(if is_plain { 80 } else { 443 }));
-        let connector: Box<dyn Connector> = match is_plain {
-            true => Box::new(TcpConnector),
-            false => Box::new(TlsConnector::new(TcpConnector, Arc::clone(&self.0))),
-        };
-        let stream =
-            timeout(CONNECT_TIMEOUT, connector.connect(&address)).await.map_err(io::Error::from).flatten();
-        let stream = stream.map_err(|error| HttpError::new(HttpErrorKind::Connect, error))?;
+        let authority = url.authority().ok_or_else(invalid)?;
+        let usual_port = if url.scheme_str() == Some("http") { 80 } else { 443 };
+        let address = format!("{}:{}", authority.host(), url.port_u16().unwrap_or(usual_port));
+        let stream = self.open(&url, &address).await.map_err(|error| {
+            // Before the first connection, a wrong address or certificate is more likely than an outage.
+            let is_outage = self.0.has_connected.load(Ordering::Relaxed);
+            HttpError::new(if is_outage { HttpErrorKind::Connect } else { HttpErrorKind::Unknown }, error)
+        })?;
+        self.0.has_connected.store(true, Ordering::Relaxed);
 
-        let (bytes, has_body) =
-            (request.body().content_length(), [Method::PUT, Method::POST].contains(request.method()));
+        let secrets = refusal::secrets(request.headers(), url.query());
+        let bytes = request.body().content_length();
+        let has_body = [Method::PUT, Method::POST].contains(request.method());
         *request.uri_mut() = url.path_and_query().cloned().map_or_else(Uri::default, Uri::from);
         let headers = request.headers_mut();
         headers.entry(HOST).or_insert(HeaderValue::from_str(authority.as_str()).map_err(|_| invalid())?);
@@ -80,6 +159,12 @@ impl HttpService for Http {
         let answer = timeout(patience, sender.send_request(request)).await;
         let answer =
             answer.map_err(|error| HttpError::new(HttpErrorKind::Timeout, error))?.map_err(interrupted)?;
+        let date =
+            answer.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        *self.0.date.lock().unwrap_or_else(PoisonError::into_inner) = date;
+        if !answer.status().is_success() {
+            return Ok(refused(answer, &secrets).await);
+        }
         Ok(answer.map(|body| HttpResponseBody::new(body.map_err(interrupted))))
     }
 }

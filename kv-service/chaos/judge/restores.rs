@@ -1,0 +1,48 @@
+//! Decides whether each restore has exactly the requested moment. A time has each revision that a client has seen before
+//! it, and no write that a client has begun after it. Only a moment that the target does not list may fail.
+
+use std::time::Duration;
+
+use crate::record::{Moment, Pairs, Record, Restore, describe, difference, patch};
+
+/// Times have whole milliseconds, and the run compares two clocks.
+const PRECISION: Duration = Duration::from_millis(5);
+
+pub(super) fn judge(record: &Record) -> Vec<String> {
+    let violation = |restore: &Restore| {
+        Some(format!("the restore of {:?} {}", restore.moment, check(restore, record).err()?))
+    };
+    record.restores.iter().filter_map(violation).collect()
+}
+
+fn check(restore: &Restore, record: &Record) -> Result<(), String> {
+    let (revision, pairs) = match &restore.result {
+        Ok((revision, pairs)) => (*revision, pairs),
+        Err(error) if restore.is_listed => {
+            return Err(format!("has failed, although the target lists it: {error}"));
+        }
+        Err(_) => return Ok(()),
+    };
+    let history =
+        record.history.get(..revision as usize).ok_or(format!("has the unknown revision {revision}"))?;
+    let mut expected = Pairs::new();
+    history.iter().for_each(|changes| patch(&mut expected, changes));
+    if *pairs != expected {
+        return Err(format!("differs from revision {revision}: {}", describe(&difference(&expected, pairs))));
+    }
+    let time = match restore.moment {
+        Moment::Revision(wanted) if wanted == revision => return Ok(()),
+        Moment::Revision(_) => return Err(format!("has revision {revision}")),
+        Moment::Time(time) => time,
+    };
+    for call in &record.calls {
+        let Some(seen) = call.revision() else { continue };
+        if call.ended + PRECISION < time && seen > revision {
+            return Err(format!("ends with revision {revision}, and lacks {call}"));
+        }
+        if call.began > time + PRECISION && call.has_changed() && seen <= revision {
+            return Err(format!("ends with revision {revision}, and has the later {call}"));
+        }
+    }
+    Ok(())
+}

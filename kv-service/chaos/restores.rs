@@ -1,0 +1,105 @@
+//! Restores moments of the run from the continuous backup, with `kvd snapshot convert`.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use kv_service::backup::Backup;
+use raft_core::rng::Rng;
+
+use crate::record::{Moment, Pairs, Restore};
+
+/// The number of revisions, and of times. Every second one is from a range that the target lists.
+const COUNT: usize = 8;
+
+/// The time limit for the last revision to reach the target.
+const STORE_LIMIT: Duration = Duration::from_secs(40);
+
+pub(crate) struct Restorer {
+    pub(crate) kvd: PathBuf,
+    pub(crate) target: PathBuf,
+    /// The time at which the run has begun.
+    pub(crate) began: SystemTime,
+}
+
+/// A revision, and the time since the start of the run.
+type Listed = (u64, Duration);
+
+impl Restorer {
+    /// Waits until the target has the revision `last`, checks all of it, and restores random moments before `length`.
+    pub(crate) fn run(&self, last: u64, length: Duration, rng: &mut Rng) -> Result<Vec<Restore>> {
+        let waiting = Instant::now();
+        while !self.ranges("list").is_ok_and(|ranges| ranges.last().is_some_and(|(_, end)| end.0 >= last)) {
+            ensure!(waiting.elapsed() < STORE_LIMIT, "it lacks revision {last}: {:?}", self.ranges("list"));
+            sleep(Duration::from_millis(200));
+        }
+        let ranges = self.ranges("verify")?;
+        let whole = ((1, Duration::ZERO), (last, length));
+        let mut restores = Vec::new();
+        for number in 0..COUNT {
+            let (first, end) =
+                if number % 2 == 0 { ranges[rng.below(ranges.len() as u64) as usize] } else { whole };
+            let revision = first.0 + rng.below(end.0.min(last).saturating_sub(first.0) + 1);
+            let is_listed = ranges.iter().any(|(first, end)| (first.0..=end.0).contains(&revision));
+            restores.push(self.restore(Moment::Revision(revision), is_listed)?);
+            let time = first.1
+                + Duration::from_millis(rng.below(end.1.saturating_sub(first.1).as_millis() as u64 + 1));
+            let is_listed = ranges.iter().any(|(first, end)| (first.1..end.1).contains(&time));
+            restores.push(self.restore(Moment::Time(time), is_listed)?);
+        }
+        Ok(restores)
+    }
+
+    fn snapshot(&self, subcommand: &str, arguments: &[&str]) -> Result<Result<String, String>> {
+        let output =
+            Command::new(&self.kvd).args(["snapshot", subcommand]).arg(&self.target).args(arguments).output();
+        let output = output.context("cannot start kvd")?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        Ok(if output.status.success() { Ok(text) } else { Err(text) })
+    }
+
+    fn ranges(&self, subcommand: &str) -> Result<Vec<(Listed, Listed)>> {
+        let text = self.snapshot(subcommand, &[])?.or_else(|text| {
+            // A leader that was killed before its first full backup leaves entries without one.
+            let is_harmless =
+                |line: &str| !line.contains(" is missing") || line.contains("or is not finished");
+            ensure!(
+                text.contains("is incomplete") && !text.contains("damaged") && text.lines().all(is_harmless),
+                text
+            );
+            Ok(text)
+        })?;
+        let range = |line: &str| {
+            let words: Vec<_> = line.trim().strip_prefix("can be restored from ")?.split(' ').collect();
+            let since = |time: SystemTime| time.duration_since(self.began).unwrap_or_default();
+            let listed = |at: usize| {
+                Some((words[at].parse().ok()?, since(humantime::parse_rfc3339(words[at + 2]).ok()?)))
+            };
+            listed(1).zip(listed(6))
+        };
+        Ok(text.lines().filter_map(range).collect())
+    }
+
+    fn restore(&self, moment: Moment, is_listed: bool) -> Result<Restore> {
+        let option = match moment {
+            Moment::Revision(revision) => format!("--to-revision={revision}"),
+            Moment::Time(time) => {
+                format!("--to-time={}", humantime::format_rfc3339_millis(self.began + time))
+            }
+        };
+        let file = self.target.with_extension("restored");
+        let result = match self.snapshot("convert", &[&file.to_string_lossy(), "--to=kvd", &option])? {
+            Ok(_) => Ok(read(&file)?),
+            Err(text) => Err(text),
+        };
+        Ok(Restore { moment, is_listed, result })
+    }
+}
+
+fn read(file: &Path) -> Result<(u64, Pairs)> {
+    let backup = Backup::read(file)?;
+    let pairs = backup.store().keys().map(|pair| (pair.key.to_vec(), (pair.meta, pair.value.to_vec())));
+    Ok((backup.store().stats().revision, pairs.collect()))
+}

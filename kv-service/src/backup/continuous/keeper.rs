@@ -1,0 +1,141 @@
+//! The loop in which a leader stores full backups and applies the retention. It runs beside the shipper, so a long full
+//! backup never delays the entries.
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raft_core::node::Consistency;
+use tokio::time::Instant;
+
+use super::catalog::Catalog;
+use super::full::{self, Checks, Need};
+use super::health::{Concern, Work};
+use super::retention;
+use super::shared::{Current, Leadership, Shared, locked};
+use super::shipping::Writer;
+use crate::store::Store;
+
+/// The longest time between two lists of all objects.
+const MAX_REVIEW_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The time after the first failure. It doubles up to [`MAX_FAILURE_BACKOFF`].
+const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_FAILURE_BACKOFF: Duration = Duration::from_secs(15);
+
+/// The time for which a copy of the store waits until the entries up to it are stored.
+const ENTRIES_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The number of full backups in the time of the retention.
+const BACKUPS_PER_RETENTION: u32 = 3;
+
+struct Keeper<'a> {
+    shared: &'a Arc<Shared>,
+    checks: Arc<Mutex<Checks>>,
+    /// When this process has stored its last full backup.
+    stored_at: Option<Instant>,
+}
+
+/// Also runs while no entries can be stored, because a full target needs the retention to make space.
+pub(super) async fn run(shared: &Arc<Shared>) {
+    let mut keeper = Keeper { shared, checks: Arc::default(), stored_at: None };
+    let mut backoff = FAILURE_BACKOFF;
+    while shared.wait(Duration::MAX, || shared.leadership().is_some() && shared.target.get().is_some()).await
+    {
+        let Some(leadership) = shared.leadership() else { continue };
+        let current = shared.current();
+        let shipped_bytes = || current.as_ref().map_or(0, |current| locked(&current.shipped).bytes);
+        let began = Instant::now();
+        let before = shipped_bytes();
+        let result = keeper.review(&leadership, current.clone()).await;
+        shared.health.record(Work::FullBackups, result.as_ref().err().map(ToString::to_string));
+        let is_replaced = || shared.current().as_ref().map(Arc::as_ptr) != current.as_ref().map(Arc::as_ptr);
+        match result {
+            Ok(bytes) => {
+                backoff = FAILURE_BACKOFF;
+                let interval = (shared.settings.retention / 10).min(MAX_REVIEW_INTERVAL);
+                shared.wait(interval, || shipped_bytes() - before >= bytes || is_replaced()).await;
+            }
+            Err(_) => {
+                // Failed attempts take at most a quarter of the time, because each can encode the whole store.
+                shared.wait(backoff.max(3 * began.elapsed()).min(MAX_REVIEW_INTERVAL), is_replaced).await;
+                backoff = MAX_FAILURE_BACKOFF.min(2 * backoff);
+            }
+        }
+    }
+}
+
+impl Keeper<'_> {
+    /// Applies the retention, and stores a full backup if one is due. Returns the size of the entries after which the
+    /// next review is due.
+    async fn review(&mut self, leadership: &Leadership, current: Option<Arc<Current>>) -> io::Result<u64> {
+        let interval = self.shared.settings.retention / BACKUPS_PER_RETENTION;
+        // The clock can be wrong, so the elapsed time limits the full backups that it causes.
+        let may_age = self.stored_at.is_none_or(|time| time.elapsed() >= interval);
+        let old_ms = self.shared.clock.unchecked_ms().saturating_sub(interval.as_millis() as u64);
+        let old_ms = may_age.then_some(old_ms);
+        let cutoff = retention::cutoff(self.shared, leadership);
+        let folder = current.as_ref().map(|current| locked(&current.shipped).folder.clone());
+        let cluster = leadership.cluster.clone();
+        let listed = current.clone();
+        let checks = Arc::clone(&self.checks);
+        let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
+            let checks = &mut *locked(&checks);
+            let catalog = Catalog::list(target, &cluster)?;
+            let own = folder.and_then(|folder| catalog.history(&folder));
+            // A target that forbids the removal still gets its full backups.
+            let refusal = retention::apply(target, checks, &catalog, own.as_ref(), cutoff).err();
+            shared.health.set_concern(Concern::Removal, refusal.map(|error| {
+                format!(
+                    "keeps old objects: {error}. Allow the node to delete, or choose a longer --backup-retention than \
+                     the rule that removes them"
+                )
+            }));
+            let Some(own) = own else { return Ok(Need::First) };
+            let need = full::need(&own, old_ms);
+            // The lag does not wait for the download below.
+            listed.iter().for_each(|current| current.has_full.store(need != Need::First, Ordering::Relaxed));
+            match (need, own.fulls().next_back()) {
+                // The leader that has stored it may have ended before its own check.
+                (Need::After(_), Some(newest)) if !checks.is_newest_intact(target, newest)? => {
+                    Ok(Need::First)
+                }
+                (need, _) => Ok(need),
+            }
+        };
+        let need = self.shared.with_target(job).await?;
+        let Some(current) = current else { return Ok(u64::MAX) };
+        current.has_full.store(need != Need::First, Ordering::Relaxed);
+        match need {
+            Need::After(bytes) => Ok(bytes),
+            Need::First | Need::Next => self.store(&current).await,
+        }
+    }
+
+    async fn store(&mut self, current: &Arc<Current>) -> io::Result<u64> {
+        let store = self.shared.read(Consistency::Serializable, Store::clone).await;
+        let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
+        let now_ms = self.shared.clock.steady_ms();
+        // Only the entries prove to which history a full backup belongs, so they come first.
+        let index = store.stats().applied_index.0;
+        let is_shipped = || locked(&current.shipped).index >= index;
+        let is_replaced = || self.shared.current().is_none_or(|now| !Arc::ptr_eq(&now, current));
+        current.is_awaited.store(!is_shipped(), Ordering::Relaxed);
+        self.shared.wait(ENTRIES_TIMEOUT, || is_shipped() || is_replaced()).await;
+        if !is_shipped() {
+            return Ok(u64::MAX);
+        }
+        let shipped = locked(&current.shipped).clone();
+        let checks = Arc::clone(&self.checks);
+        let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
+            let time_ms = now_ms.unwrap_or(shipped.time_ms);
+            let data_folder = &shared.settings.data_folder;
+            full::store_checked(target, &mut locked(&checks), &shipped.folder, store, time_ms, data_folder)
+        };
+        let object = self.shared.with_target(job).await?;
+        self.stored_at = Some(Instant::now());
+        current.has_full.store(true, Ordering::Relaxed);
+        Ok(full::entries_bytes(&object))
+    }
+}

@@ -1,0 +1,205 @@
+//! The names of the folders and the objects of a target.
+//!
+//! ```text
+//! TARGET/CLUSTER/FOLDER/INDEX_rREVISION_TIME.kvd                a full backup, as kvctl snapshot save creates it
+//! TARGET/CLUSTER/FOLDER/FIRST-LAST_rREVISION_TIME.entries       the entries FIRST to LAST
+//! TARGET/CLUSTER/FOLDER/INDEX_rREVISION_TIME_cCLUSTERTIME.mark  empty: at that time, INDEX was the last entry
+//!
+//! FOLDER, format 1   TIME_ID
+//! FOLDER, format 2   TIME_ID_since-TIME[_after-ID-INDEX-TIME][_skewed]
+//! ```
+//! `since` is the start of the cluster's backup. `after` names the folder that this one continues, with the last entry
+//! and the last time that it had then. `skewed` states that the clock of the target has contradicted that of the leader.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::backup::time::Time;
+use crate::store::journal::Moment;
+
+/// The time between two objects of a leader, unless a segment of its journal is full sooner.
+pub(super) const INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Entries { first: u64 },
+    Full,
+    Mark { cluster_ms: u64 },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Object {
+    /// The path in the target.
+    pub(super) key: String,
+    pub(super) kind: Kind,
+    /// If the leader had no time for this moment, it has repeated that of the object before.
+    pub(super) end: Moment,
+    pub(super) bytes: u64,
+}
+
+/// Indexes and revisions stay far below this bound, and sums of two do not overflow.
+fn number(text: &str) -> Option<u64> {
+    text.parse::<i64>().ok().and_then(|number| u64::try_from(number).ok())
+}
+
+impl Object {
+    pub(super) fn new(folder: &str, kind: Kind, end: Moment, bytes: u64) -> Self {
+        let name = format!("{:020}_r{}_{}", end.index, end.revision, Time(end.time_ms).in_name());
+        let key = match kind {
+            Kind::Entries { first } => format!("{folder}/{first:020}-{name}.entries"),
+            Kind::Full => format!("{folder}/{name}.kvd"),
+            Kind::Mark { cluster_ms } => format!("{folder}/{name}_c{cluster_ms}.mark"),
+        };
+        Self { key, kind, end, bytes }
+    }
+
+    /// Accepts only the names that [`new`](Self::new) gives, so that the retention removes no other file.
+    pub(super) fn parse(key: &str, bytes: u64) -> Option<Self> {
+        let (folder, name) = key.rsplit_once('/')?;
+        let (kind, name) = match name.rsplit_once('.')? {
+            (name, "entries") => {
+                let (first, name) = name.split_once('-')?;
+                (Kind::Entries { first: number(first).filter(|first| *first > 0)? }, name)
+            }
+            (name, "kvd") => (Kind::Full, name),
+            (name, "mark") => {
+                let (name, cluster_ms) = name.split_once("_c")?;
+                (Kind::Mark { cluster_ms: number(cluster_ms)? }, name)
+            }
+            _ => return None,
+        };
+        let (index, name) = name.split_once("_r")?;
+        let (revision, time) = name.split_once('_')?;
+        let end =
+            Moment { index: number(index)?, revision: number(revision)?, time_ms: Time::of_name(time)? };
+        let object = Self::new(folder, kind, end, bytes);
+        (object.key == key && object.first().is_none_or(|first| first <= end.index)).then_some(object)
+    }
+
+    /// The index of its first entry, if it has entries.
+    pub(super) const fn first(&self) -> Option<u64> {
+        match self.kind {
+            Kind::Entries { first } => Some(first),
+            Kind::Full | Kind::Mark { .. } => None,
+        }
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        matches!(self.kind, Kind::Full)
+    }
+
+    pub(super) const fn is_mark(&self) -> bool {
+        matches!(self.kind, Kind::Mark { .. })
+    }
+
+    /// The path of its folder in the target.
+    pub(super) fn folder(&self) -> &str {
+        self.key.rsplit_once('/').map_or("", |(folder, _)| folder)
+    }
+
+    /// Whether a restore by time can rely on its time. In format 2, a full backup can repeat an older one.
+    pub(super) fn has_time(&self) -> bool {
+        !self.is_full() || self.has_format_1()
+    }
+
+    fn has_format_1(&self) -> bool {
+        !self.folder().contains("_since-")
+    }
+}
+
+/// What the name of a folder states.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Folder {
+    /// The folder above it, which is empty if the target is that folder.
+    pub(super) cluster: String,
+    pub(super) created_ms: u64,
+    pub(super) id: String,
+    /// `None` in format 1.
+    pub(super) since_ms: Option<u64>,
+    pub(super) parent: Option<Parent>,
+    pub(super) is_skewed: bool,
+}
+
+/// The end of a folder when another one has continued it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Parent {
+    pub(super) id: String,
+    pub(super) index: u64,
+    pub(super) time_ms: u64,
+}
+
+impl Folder {
+    /// A name that no node has given counts as a folder of format 1.
+    pub(super) fn parse(path: &str) -> Self {
+        let (cluster, name) = path.rsplit_once('/').unwrap_or(("", path));
+        let mut parts = name.split('_');
+        let created_ms = parts.next().and_then(Time::of_name).unwrap_or(0);
+        let id = parts.next().unwrap_or(name).to_owned();
+        let part = |start: &str| parts.clone().find_map(|part| part.strip_prefix(start));
+        let parent = |text: &str| {
+            let (id, rest) = text.split_once('-')?;
+            let (index, time) = rest.split_once('-')?;
+            Some(Parent { id: id.to_owned(), index: number(index)?, time_ms: Time::of_name(time)? })
+        };
+        Self {
+            cluster: cluster.to_owned(),
+            created_ms,
+            id,
+            since_ms: part("since-").and_then(Time::of_name),
+            parent: part("after-").and_then(parent),
+            is_skewed: part("skewed").is_some(),
+        }
+    }
+
+    pub(super) const fn has_format_1(&self) -> bool {
+        self.since_ms.is_none()
+    }
+
+    /// The earliest time at which the cluster is known to have stored a backup.
+    pub(super) fn cluster_since_ms(&self) -> u64 {
+        self.since_ms.unwrap_or(self.created_ms)
+    }
+}
+
+/// Shows the path in the target.
+impl fmt::Display for Folder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}_{}", self.cluster, Time(self.created_ms).in_name(), self.id)?;
+        if let Some(since_ms) = self.since_ms {
+            write!(f, "_since-{}", Time(since_ms).in_name())?;
+        }
+        if let Some(Parent { id, index, time_ms }) = &self.parent {
+            write!(f, "_after-{id}-{index}-{}", Time(*time_ms).in_name())?;
+        }
+        f.write_str(if self.is_skewed { "_skewed" } else { "" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_names_stay_as_they_are_stored() {
+        let first = "c/1970-01-01T000001.000Z_0000000a";
+        let second = "c/1970-01-01T000003.000Z_0000000b_since-1970-01-01T000001.000Z_after-0000000a-7-1970-01-01T000002.000Z_skewed";
+        for path in [first, second] {
+            assert_eq!(Folder::parse(path).to_string(), path);
+        }
+        assert_eq!(
+            Folder::parse(second).parent,
+            Some(Parent { id: "0000000a".into(), index: 7, time_ms: 2000 })
+        );
+        for (name, kind) in [
+            ("00000000000000000007_r3_1970-01-01T000002.000Z.kvd", Kind::Full),
+            (
+                "00000000000000000005-00000000000000000007_r3_1970-01-01T000002.000Z.entries",
+                Kind::Entries { first: 5 },
+            ),
+            ("00000000000000000007_r3_1970-01-01T000002.000Z_c900.mark", Kind::Mark { cluster_ms: 900 }),
+        ] {
+            let object = Object::parse(&format!("{first}/{name}"), 0).unwrap();
+            assert_eq!((object.kind, object.end), (kind, Moment { index: 7, revision: 3, time_ms: 2000 }));
+        }
+    }
+}

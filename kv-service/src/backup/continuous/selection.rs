@@ -1,0 +1,134 @@
+//! Decides which histories a restore must consider.
+//!
+//! A target can have several: one for each cluster, one after each gap, and one for each copy of a cluster's disks that has
+//! run. Invariant (no silent choice): a history is left out only if the names prove that it is not meant.
+
+use std::collections::BTreeSet;
+
+use super::catalog::History;
+use super::names::{INTERVAL, Object};
+use crate::store::LEAST_SKIPPED;
+use crate::wall_clock::TOLERANCE_MS;
+
+/// A running leader stores an object within this time.
+pub(super) const SILENCE_MS: u64 = INTERVAL.as_millis() as u64 + TOLERANCE_MS;
+
+/// A history that has ended this long before a time no longer competes for it.
+const FORGOTTEN_MS: u64 = 3 * 24 * 3_600_000;
+
+/// The first full backup of a cluster has at most this distance from the start of its backup.
+const FIRST_FULL_MS: u64 = 10_000;
+
+/// The moment that the operator wants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wanted {
+    Newest,
+    Revision(u64),
+    /// In milliseconds since 1970.
+    Time(u64),
+}
+
+/// Whether the names of a history include the moment.
+pub(super) fn covers(history: &History, wanted: Wanted) -> bool {
+    let times = || history.objects.iter().map(|object| object.end.time_ms);
+    match wanted {
+        Wanted::Newest => true,
+        Wanted::Revision(revision) => (history.start().revision..=history.end().revision).contains(&revision),
+        Wanted::Time(time_ms) => times().min() <= Some(time_ms) && Some(time_ms) <= times().max(),
+    }
+}
+
+/// Whether `other` follows `history` after a gap, or comes before it.
+pub(super) fn is_same_line(history: &History, other: &History) -> bool {
+    let is_in_order = (history.end() < other.end()) == (history.end().time_ms <= other.end().time_ms);
+    history.folder.cluster == other.folder.cluster && !history.overlaps(other) && is_in_order
+}
+
+/// Whether the operator may mean `other`, although only `chosen` can restore the moment. `all` has both.
+pub(super) fn competes(
+    other: &History,
+    chosen: &History,
+    all: &[History],
+    wanted: Wanted,
+    now_ms: u64,
+) -> bool {
+    let is_same_cluster = other.folder.cluster == chosen.folder.cluster;
+    match wanted {
+        Wanted::Newest if is_same_cluster => {
+            let lives = Life::of(other, chosen, all, now_ms).zip(Life::of(chosen, other, all, now_ms));
+            other.end().time_ms > chosen.end().time_ms
+                || lives.is_some_and(|(other, chosen)| other.has_outlived(chosen))
+        }
+        Wanted::Newest => true,
+        // The other cluster had this revision before its retention, or in a gap. A restore skips more revisions.
+        Wanted::Revision(revision) => {
+            let first = of_cluster(all, other).map(History::start).min().unwrap_or_default();
+            let has_lost_start = first.time_ms > other.folder.cluster_since_ms() + FIRST_FULL_MS;
+            let is_expired = has_lost_start && first.revision.saturating_sub(revision) < LEAST_SKIPPED;
+            !is_same_cluster && revision <= other.end().revision && (revision >= first.revision || is_expired)
+        }
+        Wanted::Time(time_ms) => {
+            let lives = Life::of(other, chosen, all, now_ms).zip(Life::of(chosen, other, all, now_ms));
+            lives.is_some_and(|(other, chosen)| other.may_include(time_ms, chosen))
+        }
+    }
+}
+
+fn of_cluster<'a>(all: &'a [History], one: &'a History) -> impl Iterator<Item = &'a History> {
+    all.iter().filter(|history| history.folder.cluster == one.folder.cluster)
+}
+
+/// The time in which a cluster, or one copy of it, has written to the target.
+#[derive(Clone, Copy, Debug)]
+struct Life {
+    first_ms: u64,
+    last_ms: u64,
+    /// A cluster without marks leaves no trace while it is quiet.
+    is_end_certain: bool,
+    /// Of two copies that continue the same objects, neither is known to be the original.
+    is_age_certain: bool,
+}
+
+impl Life {
+    /// Only the objects that `history` does not share with `rival` count, and no times from the future.
+    fn of(history: &History, rival: &History, all: &[History], now_ms: u64) -> Option<Self> {
+        let time_of =
+            |object: &Object| Some(object.end.time_ms).filter(|time| *time <= now_ms + TOLERANCE_MS);
+        if history.folder.cluster != rival.folder.cluster {
+            let objects = of_cluster(all, history).flat_map(|history| &history.objects);
+            return Some(Self {
+                first_ms: of_cluster(all, history).map(|history| history.folder.cluster_since_ms()).min()?,
+                last_ms: objects.filter_map(|object| time_of(object)).max()?,
+                is_end_certain: of_cluster(all, history).any(|history| !history.folder.has_format_1()),
+                is_age_certain: true,
+            });
+        }
+        let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
+        let own = || history.objects.iter().filter(|object| !shared.contains(&object.key));
+        Some(Self {
+            first_ms: own().filter_map(|object| time_of(object)).min()?,
+            last_ms: own().filter_map(|object| time_of(object)).max()?,
+            // A later history of the same cluster is far more often a gap than a copy.
+            is_end_certain: true,
+            is_age_certain: own().count() == history.objects.len(),
+        })
+    }
+
+    /// Whether it has still written after the start of `other`.
+    const fn has_outlived(self, other: Self) -> bool {
+        self.last_ms > other.first_ms + TOLERANCE_MS / 4
+    }
+
+    /// Whether it may have run at that time, or may be the original of which `chosen` is a copy.
+    const fn may_include(self, time_ms: u64, chosen: Self) -> bool {
+        if time_ms < self.first_ms || time_ms > self.last_ms + FORGOTTEN_MS {
+            return false;
+        }
+        if !self.is_end_certain {
+            return true;
+        }
+        let is_short_copy =
+            self.is_age_certain && self.first_ms > chosen.first_ms && time_ms > self.last_ms + SILENCE_MS;
+        self.has_outlived(chosen) && !is_short_copy
+    }
+}

@@ -1,0 +1,172 @@
+//! What the loops of a node's continuous backup have in common.
+//!
+//! The loops are async, and use the timers of their runtime. Each access to the target is a blocking job, so a target
+//! that hangs delays nothing else.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use raft_core::RoleName;
+use raft_core::node::{Consistency, NodeHandle};
+use raft_core::types::Term;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::catalog::Catalog;
+use super::entries::Mark;
+use super::health::{Concern, Health};
+use super::host::{OpenTarget, Settings};
+use super::shipping::Writer;
+use super::target::Target;
+use crate::store::Store;
+use crate::store::journal::Journal;
+use crate::tasks::clock::ClusterClock;
+use crate::wall_clock::{TOLERANCE_MS, WallClock};
+
+/// The time between two looks at the role of the node and at the journal.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The time for a read of the store.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Shared {
+    pub(super) settings: Settings,
+    pub(super) node: NodeHandle<Store>,
+    pub(super) journal: Journal,
+    pub(super) clock: WallClock,
+    pub(super) cluster_clock: ClusterClock,
+    pub(super) health: Health,
+    pub(super) open: OpenTarget,
+    pub(super) target: OnceLock<Arc<dyn Target>>,
+    /// The seed of the next random number.
+    pub(super) seed: AtomicU64,
+    pub(super) is_stopping: watch::Sender<bool>,
+    pub(super) current: Mutex<Option<Arc<Current>>>,
+    /// The mark that a stopping leader has taken while it still had its quorum.
+    pub(super) last_mark: Mutex<Option<Mark>>,
+}
+
+/// The history that this leader extends. The shipper replaces this value when it takes another position.
+#[derive(Default)]
+pub(super) struct Current {
+    pub(super) shipped: Mutex<Shipped>,
+    /// Whether a full backup leads to the end of the history.
+    pub(super) has_full: AtomicBool,
+    /// Whether the keeper waits for the entries up to a new full backup.
+    pub(super) is_awaited: AtomicBool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Shipped {
+    /// The path of the folder with the last object.
+    pub(super) folder: String,
+    pub(super) index: u64,
+    pub(super) time_ms: u64,
+    /// The size of the entries that were stored at this position.
+    pub(super) bytes: u64,
+}
+
+/// The term in which this node leads, and the folder of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Leadership {
+    pub(super) term: Term,
+    pub(super) cluster: String,
+}
+
+/// No code panics while it holds one of these locks.
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Shared {
+    /// Waits until `time` has passed, or `is_due` holds. Returns `false` if the node stops.
+    pub(super) async fn wait(&self, time: Duration, is_due: impl Fn() -> bool) -> bool {
+        let start = Instant::now();
+        let mut stopping = self.is_stopping.subscribe();
+        let due = async {
+            while start.elapsed() < time && !is_due() {
+                sleep(POLL_INTERVAL.min(time.saturating_sub(start.elapsed()))).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = stopping.wait_for(|is_stopping| *is_stopping) => false,
+            () = due => true,
+        }
+    }
+
+    pub(super) fn cluster(&self) -> Option<String> {
+        self.node.observe().borrow().cluster_id.map(|id| id.to_string())
+    }
+
+    pub(super) fn leadership(&self) -> Option<Leadership> {
+        let observed = self.node.observe();
+        let seen = observed.borrow();
+        let cluster = seen.cluster_id.filter(|_| seen.role == RoleName::Leader && seen.own_term_committed)?;
+        Some(Leadership { term: seen.term, cluster: cluster.to_string() })
+    }
+
+    pub(super) fn current(&self) -> Option<Arc<Current>> {
+        locked(&self.current).clone()
+    }
+
+    /// Returns `None` if the node does not answer, for example because it no longer leads.
+    pub(super) async fn read<R: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        look: fn(&Store) -> R,
+    ) -> Option<R> {
+        timeout(READ_TIMEOUT, self.node.read(consistency, look)).await.ok()?.ok()
+    }
+
+    /// Runs a job that uses the target, on a blocking thread.
+    pub(super) async fn with_target<R: Send + 'static>(
+        self: &Arc<Self>,
+        job: impl FnOnce(&Self, Writer<'_>) -> io::Result<R> + Send + 'static,
+    ) -> io::Result<R> {
+        let shared = Arc::clone(self);
+        let run = move || {
+            let target = match shared.target.get() {
+                Some(target) => target,
+                None => {
+                    let opened = (shared.open)()?;
+                    shared.target.get_or_init(|| opened)
+                }
+            };
+            let random = || xxh3_64_with_seed(&[], shared.seed.fetch_add(1, Ordering::Relaxed)) as u32;
+            job(
+                &shared,
+                Writer { target: &**target, journal: &shared.journal, clock: &shared.clock, random: &random },
+            )
+        };
+        spawn_blocking(run).await?
+    }
+
+    /// Compares the clock of the node with that of the target. `was_skewed` comes from [`was_skewed`].
+    pub(super) fn compare_clocks(&self, target: &dyn Target, was_skewed: bool) -> io::Result<()> {
+        let before = self.clock.unchecked_ms();
+        let theirs = target.now_ms()?;
+        let after = self.clock.unchecked_ms();
+        let difference =
+            theirs.map_or(0, |theirs| before.saturating_sub(theirs).max(theirs.saturating_sub(after)));
+        self.clock.compare(difference <= TOLERANCE_MS, was_skewed);
+        let concern = (difference > TOLERANCE_MS).then(|| {
+            format!(
+                "has a clock that differs from that of this node by {} s, so --to-time can fail or warn: synchronise both \
+                 clocks",
+                difference / 1000
+            )
+        });
+        self.health.set_concern(Concern::Clock, concern);
+        Ok(())
+    }
+}
+
+/// Whether the clock of the target did not confirm that of the cluster's last leader.
+pub(super) fn was_skewed(catalog: &Catalog, cluster: &str) -> bool {
+    catalog.folders(cluster).next_back().is_none_or(|folder| folder.is_skewed || folder.has_format_1())
+}

@@ -1,0 +1,271 @@
+//! The loop in which a leader stores its entries, and a mark if it has none.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raft_core::node::Consistency;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::catalog::Catalog;
+use super::entries::{self, Mark};
+use super::full::{self, Checks};
+use super::health::Work;
+use super::names::INTERVAL;
+use super::retention;
+use super::shared::{Current, Leadership, Shared, Shipped, locked, was_skewed};
+use super::shipping::{Lost, Position, Writer};
+use crate::store::journal::Moment;
+use crate::store::{Store, VERSION_5};
+
+/// The time after the first failure. It doubles up to [`INTERVAL`].
+const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The time for the confirmation of a mark.
+const MARK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// If the target refuses the entries for this long, the leader tries whether it takes a full backup instead.
+const RESCUE_AFTER: Duration = Duration::from_secs(20);
+
+pub(super) async fn run(shared: Arc<Shared>) {
+    while shared.wait(Duration::MAX, || shared.leadership().is_some()).await {
+        let Some(leadership) = shared.leadership() else { continue };
+        let mut shipper =
+            Shipper { shared: &shared, leadership, position: None, current: Arc::default(), rescue_at: None };
+        shipper.lead().await;
+        *locked(&shared.current) = None;
+    }
+}
+
+/// Returns a mark if no entry is in progress, and a quorum confirms that no other node has led since. `[Ongaro §6.4]`
+pub(super) async fn take_mark(shared: &Shared, leadership: &Leadership) -> Option<Mark> {
+    let index = shared.journal.last();
+    let time_ms = shared.clock.now_ms()?;
+    let cluster_ms = shared.cluster_clock.micros(leadership.term) / 1000;
+    // Each entry after the confirmation then has a later time than the mark.
+    sleep(Duration::from_millis(2)).await;
+    let look = |store: &Store| (store.stats().revision, store.cluster_version());
+    let (revision, cluster_version) = shared.read(Consistency::Linearizable, look).await?;
+    let raft = shared.node.status().await?.raft;
+    let is_quiet = raft.last.index.0 == index && raft.hard_state.current_term == leadership.term;
+    (is_quiet && cluster_version >= VERSION_5)
+        .then_some(Mark { at: Moment { index, revision, time_ms }, cluster_ms })
+}
+
+/// The work of one term.
+struct Shipper<'a> {
+    shared: &'a Arc<Shared>,
+    leadership: Leadership,
+    position: Option<Position>,
+    current: Arc<Current>,
+    /// While the target refuses entries: when the leader tries a full backup.
+    rescue_at: Option<Instant>,
+}
+
+impl Shipper<'_> {
+    /// Stores entries until the leadership ends, and then those that this node has applied by that time.
+    async fn lead(&mut self) {
+        let shared = self.shared;
+        shared.health.set_leading(true);
+        let mut backoff = FAILURE_BACKOFF;
+        loop {
+            let began = Instant::now();
+            let had_full = self.current.has_full.load(Ordering::Relaxed);
+            let result = self.round().await;
+            let pause = match &result {
+                Ok(()) if self.position.is_none() => FAILURE_BACKOFF,
+                Ok(()) => INTERVAL.saturating_sub(began.elapsed()),
+                Err(_) => backoff,
+            };
+            backoff = if result.is_ok() { FAILURE_BACKOFF } else { INTERVAL.min(2 * backoff) };
+            let has_ended = || shared.leadership().as_ref() != Some(&self.leadership);
+            let has_work = || {
+                self.position.as_ref().is_some_and(|position| shared.journal.is_full(position.next))
+                    || self.current.is_awaited.load(Ordering::Relaxed)
+                    || self.current.has_full.load(Ordering::Relaxed) != had_full
+            };
+            let is_running = shared.wait(pause, || has_ended() || (result.is_ok() && has_work())).await;
+            if !is_running || has_ended() {
+                break;
+            }
+        }
+        let result = self.last_round().await;
+        shared.health.record(Work::Entries, result.err().map(|error| error.to_string()));
+    }
+
+    async fn round(&mut self) -> io::Result<()> {
+        let mut result = self.try_round().await;
+        if result.is_ok() || self.position.is_none() {
+            self.rescue_at = None;
+        } else if *self.rescue_at.get_or_insert(Instant::now() + RESCUE_AFTER) <= Instant::now() {
+            let began = Instant::now();
+            if self.rescue().await.is_ok() {
+                result = self.try_round().await;
+            }
+            // Failed attempts take at most a quarter of the time, because each can encode the whole store.
+            self.rescue_at = Some(Instant::now() + RESCUE_AFTER.max(3 * began.elapsed()));
+        }
+        self.shared.health.record(Work::Entries, result.as_ref().err().map(ToString::to_string));
+        result
+    }
+
+    async fn try_round(&mut self) -> io::Result<()> {
+        if self.position.is_none() {
+            let catalog = self.list().await?;
+            if self.shared.read(Consistency::Linearizable, |_| ()).await.is_none() {
+                return Ok(());
+            }
+            self.take_position(catalog, true).await?;
+        }
+        let mark = timeout(MARK_TIMEOUT, take_mark(self.shared, &self.leadership)).await;
+        self.ship(mark.ok().flatten()).await
+    }
+
+    /// The node cannot confirm its journal any more, so it starts no new history.
+    async fn last_round(&mut self) -> io::Result<()> {
+        if self.position.is_none() {
+            let catalog = self.list().await?;
+            self.take_position(catalog, false).await?;
+        }
+        let mark = locked(&self.shared.last_mark).take();
+        self.ship(mark).await
+    }
+
+    async fn list(&self) -> io::Result<Catalog> {
+        let cluster = self.leadership.cluster.clone();
+        let job = move |shared: &Shared, writer: Writer<'_>| {
+            let catalog = Catalog::list(writer.target, &cluster)?;
+            shared.compare_clocks(writer.target, was_skewed(&catalog, &cluster))?;
+            Ok(catalog)
+        };
+        self.shared.with_target(job).await
+    }
+
+    async fn take_position(&mut self, catalog: Catalog, may_start: bool) -> io::Result<()> {
+        let cluster = self.leadership.cluster.clone();
+        let job = move |_: &Shared, writer: Writer<'_>| {
+            let found = Position::find(writer, &cluster, &catalog)?;
+            if !may_start {
+                return Ok(found);
+            }
+            writer.target.remove_unfinished(&cluster)?;
+            let stored = catalog.objects().map(|object| object.end).max();
+            if let Some(stored) = stored.filter(|_| found.is_none()) {
+                report_gap(stored.revision);
+            }
+            Ok(found.or_else(|| Some(Position::start(writer, &cluster, &catalog))))
+        };
+        self.position = self.shared.with_target(job).await?;
+        self.current = Arc::default();
+        Ok(())
+    }
+
+    async fn ship(&mut self, mark: Option<Mark>) -> io::Result<()> {
+        let Some(mut position) = self.position.take() else { return Ok(()) };
+        let began = Instant::now();
+        self.current.is_awaited.store(false, Ordering::Relaxed);
+        let job = move |_: &Shared, writer: Writer<'_>| {
+            let shipped = position.ship(writer, writer.journal.last(), mark);
+            Ok((position, shipped))
+        };
+        let (position, shipped) = self.shared.with_target(job).await?;
+        if shipped.as_ref().is_err_and(Lost::is_cause_of) {
+            *locked(&self.shared.current) = None;
+            return shipped.map(drop);
+        }
+        let position = self.position.insert(position);
+        let bytes = shipped? + locked(&self.current.shipped).bytes;
+        let index = position.next - 1;
+        *locked(&self.current.shipped) =
+            Shipped { folder: position.path.clone(), index, time_ms: position.time_ms, bytes };
+        *locked(&self.shared.current) = Some(Arc::clone(&self.current));
+        if self.current.has_full.load(Ordering::Relaxed) {
+            self.shared.health.stored(index, began);
+        }
+        Ok(())
+    }
+
+    /// Starts a new history with a full backup, for a target that has no space for the entries. The newest state matters
+    /// more than the moments before it, and the retention frees space only after a newer full backup.
+    async fn rescue(&mut self) -> io::Result<()> {
+        let catalog = self.list().await?;
+        let Some(mut old) = self.position.clone() else { return Ok(()) };
+        let cluster = self.leadership.cluster.clone();
+        let start =
+            move |_: &Shared, writer: Writer<'_>| Ok((Position::start(writer, &cluster, &catalog), catalog));
+        let (mut new, catalog) = self.shared.with_target(start).await?;
+        let store = self.shared.read(Consistency::Linearizable, Store::clone).await;
+        let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
+        new.next = store.stats().applied_index.0;
+        let cutoff = retention::cutoff(self.shared, &self.leadership);
+        let job = move |shared: &Shared, writer: Writer<'_>| {
+            let stored = store_start(shared, writer, &mut new, store);
+            // If the target has recovered meanwhile, the old history continues without a gap.
+            if stored.is_ok() && old.ship(writer, old.next, None).is_err() {
+                return Ok(new);
+            }
+            if !new.path.is_empty() {
+                let listed = writer.target.list(&new.path, "")?;
+                writer.target.remove(&listed.iter().map(|(key, _)| key.as_str()).collect::<Vec<_>>())?;
+            }
+            if stored.as_ref().is_err_and(raft_core::fs::is_full) {
+                remove_expired_end(writer, &catalog, &old, cutoff)?;
+            }
+            stored.map(|()| old)
+        };
+        let position = self.shared.with_target(job).await?;
+        if self.position.as_ref().is_some_and(|old| old.next + 1 < position.next && old.path != position.path)
+        {
+            tracing::warn!(
+                "the target has no space for the entries, so the backup continues with a full backup"
+            );
+            self.current = Arc::default();
+        }
+        self.position = Some(position);
+        Ok(())
+    }
+}
+
+/// Stores the first objects of a new history.
+fn store_start(shared: &Shared, writer: Writer<'_>, position: &mut Position, store: Store) -> io::Result<()> {
+    position.ship(writer, position.next, None)?;
+    let time_ms = writer.clock.steady_ms().unwrap_or(position.time_ms);
+    let folder = &shared.settings.data_folder;
+    full::store_checked(writer.target, &mut Checks::default(), &position.path, store, time_ms, folder)
+        .map(drop)
+}
+
+/// Frees a target that is too full for any backup. If all moments of the history are past the retention, only its newest
+/// full backup stays.
+fn remove_expired_end(
+    writer: Writer<'_>,
+    catalog: &Catalog,
+    position: &Position,
+    cutoff: Option<u64>,
+) -> io::Result<()> {
+    let Some(history) = catalog.history(&position.path) else { return Ok(()) };
+    let Some((full, last)) = history.fulls().next_back().zip(history.entries().next_back()) else {
+        return Ok(());
+    };
+    let records = entries::load(writer.target, last)?.records;
+    let stamps =
+        records.iter().flat_map(|record| record.block.entries()).map(|entry| crate::store::stamps_of(&entry));
+    let newest = stamps.map(|stamps| stamps.cluster_micros).max();
+    if newest > cutoff || !Checks::default().is_intact(writer.target, full)? {
+        return Ok(());
+    }
+    let later = history
+        .objects
+        .iter()
+        .rev()
+        .filter(|object| object.first().unwrap_or(object.end.index) > full.end.index);
+    writer.target.remove(&later.map(|object| object.key.as_str()).collect::<Vec<_>>())
+}
+
+fn report_gap(revision: u64) {
+    tracing::warn!(
+        "this node cannot continue the backup after revision {revision}, so it starts with a new full backup; the moments \
+         in between cannot be restored"
+    );
+}

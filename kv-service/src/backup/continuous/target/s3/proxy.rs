@@ -1,0 +1,47 @@
+//! Opens a connection through an HTTP proxy. `[RFC 9110 §9.3.6]`
+
+use std::io;
+
+use async_trait::async_trait;
+use hyper_util::client::proxy::matcher::Intercept;
+use raft_net::connector::{BoxStream, Connector, TcpConnector};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+const MAX_HEAD_BYTES: usize = 16 << 10;
+
+/// Connects through a proxy if it has one, and otherwise directly.
+#[derive(Clone)]
+pub(super) struct Route(pub(super) Option<Intercept>);
+
+#[async_trait]
+impl Connector for Route {
+    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        let Some(proxy) = &self.0 else { return TcpConnector.connect(address).await };
+        let own =
+            format!("{}:{}", proxy.uri().host().unwrap_or_default(), proxy.uri().port_u16().unwrap_or(80));
+        let failed = |error: io::Error| {
+            io::Error::new(error.kind(), format!("the proxy {own} of HTTPS_PROXY: {error}"))
+        };
+        tunnel(proxy, &own, address).await.map_err(failed)
+    }
+}
+
+async fn tunnel(proxy: &Intercept, own: &str, address: &str) -> io::Result<BoxStream> {
+    let mut stream = TcpConnector.connect(own).await?;
+    let login = proxy.basic_auth().and_then(|login| login.to_str().ok());
+    let login = login.map(|login| format!("Proxy-Authorization: {login}\r\n")).unwrap_or_default();
+    stream
+        .write_all(format!("CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{login}\r\n").as_bytes())
+        .await?;
+    stream.flush().await?;
+    // The bytes after the head belong to the tunnel, so the loop reads one at a time.
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") && head.len() < MAX_HEAD_BYTES {
+        head.push(stream.read_u8().await?);
+    }
+    match String::from_utf8_lossy(&head).split_whitespace().nth(1).and_then(|code| code.parse::<u16>().ok()) {
+        Some(200..300) => Ok(stream),
+        Some(code) => Err(io::Error::other(format!("it refuses the connection with the status {code}"))),
+        None => Err(io::Error::other("its answer is not HTTP")),
+    }
+}

@@ -1,0 +1,230 @@
+//! Reads the settings of a bucket from the environment. Each variable that has no effect gets a warning.
+
+use std::collections::BTreeMap;
+use std::env;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+
+use hyper::Uri;
+use hyper_util::client::proxy::matcher::Matcher;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+
+const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
+const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
+const NO_METADATA: &str = "AWS_EC2_METADATA_DISABLED";
+const TOKEN_FILE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
+const CONTAINER_URI: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
+const CONTAINER_TOKEN_FILE: &str = "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
+
+/// These variables concern only other programs, or ask for what the node does anyway.
+const HARMLESS: [&str; 6] = [
+    "AWS_ALLOW_HTTP",
+    "AWS_DEFAULT_OUTPUT",
+    "AWS_EXECUTION_ENV",
+    "AWS_PAGER",
+    "AWS_STS_REGIONAL_ENDPOINTS",
+    NO_METADATA,
+];
+
+/// The first variable has an effect only with the second.
+const NEEDS: [(&str, &str); 7] = [
+    ("AWS_ROLE_ARN", TOKEN_FILE),
+    (TOKEN_FILE, "AWS_ROLE_ARN"),
+    (CONTAINER_URI, CONTAINER_TOKEN_FILE),
+    ("AWS_SESSION_TOKEN", KEY_ID),
+    ("AWS_SSE_KMS_KEY_ID", "AWS_SERVER_SIDE_ENCRYPTION"),
+    ("AWS_SSE_BUCKET_KEY_ENABLED", "AWS_SERVER_SIDE_ENCRYPTION"),
+    ("AWS_SSE_CUSTOMER_KEY_BASE64", "AWS_SERVER_SIDE_ENCRYPTION"),
+];
+
+/// The variables that are set and not empty.
+pub(super) struct Variables(BTreeMap<String, String>);
+
+/// Returns the setting of `object_store` for a variable.
+fn setting(name: &str) -> Option<AmazonS3ConfigKey> {
+    match name {
+        "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(AmazonS3ConfigKey::MetadataEndpoint),
+        // The node has its own HTTP client, and takes the bucket from the target.
+        _ if name.starts_with("AWS_") => {
+            let setting = name.to_ascii_lowercase().parse().ok();
+            setting.filter(|setting| {
+                !matches!(setting, AmazonS3ConfigKey::Client(_) | AmazonS3ConfigKey::Bucket)
+            })
+        }
+        _ => None,
+    }
+}
+
+impl Variables {
+    pub(super) fn of_process() -> Self {
+        Self::of(
+            env::vars_os()
+                .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into())),
+        )
+    }
+
+    fn of(all: impl Iterator<Item = (String, String)>) -> Self {
+        // A value from a file often ends with a line break.
+        let trimmed = all.map(|(name, value)| (name, value.trim().to_owned()));
+        Self(trimmed.filter(|(_, value)| !value.is_empty()).collect())
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// Returns a variable with its name, which can also be in lower case.
+    fn in_any_case(&self, name: &str) -> Option<(&String, &String)> {
+        self.0.get_key_value(name).or_else(|| self.0.get_key_value(&name.to_ascii_lowercase()))
+    }
+
+    pub(super) fn builder(&self) -> io::Result<AmazonS3Builder> {
+        let has_identity = [
+            KEY_ID,
+            TOKEN_FILE,
+            CONTAINER_URI,
+            "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+            "AWS_SKIP_SIGNATURE",
+        ];
+        let forbids_metadata =
+            self.0.get(NO_METADATA).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        if forbids_metadata && !has_identity.iter().any(|name| self.has(name)) {
+            let text = format!(
+                "{NO_METADATA} forbids the identity of the machine: set {KEY_ID} and AWS_SECRET_ACCESS_KEY"
+            );
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        let mut builder = AmazonS3Builder::new();
+        for (name, value) in &self.0 {
+            if let Some(setting) = setting(name) {
+                check(name, value)?;
+                builder = builder.with_config(setting, value);
+            }
+        }
+        Ok(builder)
+    }
+
+    pub(super) fn authorities(&self) -> Option<PathBuf> {
+        self.0.get(CA_BUNDLE).map(PathBuf::from).filter(|path| path.is_file())
+    }
+
+    /// Only requests with TLS use a proxy. So those for the identity of a machine never do.
+    pub(super) fn proxies(&self) -> Matcher {
+        let value = |name| self.in_any_case(name).map_or("", |(_, value)| value.as_str());
+        Matcher::builder().https(value("HTTPS_PROXY")).no(value("NO_PROXY")).build()
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let mut ignore = |name: &str, reason: &str| {
+            warnings.push(format!("the backup ignores the variable {name}: {reason}"))
+        };
+        for name in
+            self.0.keys().filter(|name| name.starts_with("AWS_") && !HARMLESS.contains(&name.as_str()))
+        {
+            match name.as_str() {
+                CA_BUNDLE if self.authorities().is_none() => ignore(name, "it names no file"),
+                CA_BUNDLE => {}
+                "AWS_PROFILE" | "AWS_DEFAULT_PROFILE" | "AWS_SHARED_CREDENTIALS_FILE" | "AWS_CONFIG_FILE" => {
+                    ignore(
+                        name,
+                        "it reads no profiles, so set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION",
+                    );
+                }
+                _ if setting(name).is_none() => ignore(name, "it has no such setting"),
+                _ => {}
+            }
+        }
+        for (name, needed) in NEEDS.into_iter().filter(|(name, needed)| self.has(name) && !self.has(needed)) {
+            ignore(name, &format!("it needs {needed} too"));
+        }
+        let endpoint = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]
+            .iter()
+            .find_map(|name| self.0.get(*name));
+        let is_plain = endpoint.is_some_and(|url| url.starts_with("http:"));
+        let any =
+            ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"].into_iter().filter_map(|name| self.in_any_case(name));
+        match self.in_any_case("HTTPS_PROXY") {
+            _ if is_plain => {
+                any.for_each(|(name, _)| ignore(name, "it uses a proxy only for an endpoint with https"))
+            }
+            None => any.for_each(|(name, _)| ignore(name, "it uses only HTTPS_PROXY")),
+            Some((name, url)) => {
+                let proxy = Matcher::builder()
+                    .https(url.as_str())
+                    .build()
+                    .intercept(&Uri::from_static("https://host"));
+                if proxy.is_none_or(|proxy| proxy.uri().scheme_str() != Some("http")) {
+                    ignore(name, "expected http://HOST:PORT");
+                }
+            }
+        }
+        warnings
+    }
+}
+
+/// Refuses a value that cannot be a part of a request. The error never quotes the value, which can be a key.
+fn check(variable: &str, value: &str) -> io::Result<()> {
+    let is_url = |url: Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none();
+    let expected = match variable.contains("ENDPOINT") && !variable.contains("DUALSTACK") {
+        true if !value.parse().is_ok_and(is_url) || value.contains('@') => "https://HOST or http://HOST:PORT",
+        _ if !value.bytes().all(|byte| matches!(byte, b' '..=b'~')) => "printable ASCII",
+        _ => return Ok(()),
+    };
+    Err(io::Error::new(
+        ErrorKind::InvalidInput,
+        format!("the variable {variable} is unusable (expected {expected})"),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn variables(text: &str) -> Variables {
+        Variables::of(
+            text.split(' ')
+                .filter_map(|pair| pair.split_once('='))
+                .map(|(name, value)| (name.into(), value.into())),
+        )
+    }
+
+    #[test]
+    fn each_variable_has_an_effect_or_a_warning_with_its_name() {
+        for quiet in [
+            "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b AWS_SESSION_TOKEN=c AWS_DEFAULT_REGION=d AWS_PROFILE=",
+            "AWS_ROLE_ARN=a AWS_WEB_IDENTITY_TOKEN_FILE=b AWS_STS_REGIONAL_ENDPOINTS=regional",
+            "https_proxy=user:secret@proxy:3128 HTTP_PROXY=proxy NO_PROXY=a AWS_ENDPOINT_URL_S3=https://a",
+        ] {
+            assert_eq!(variables(quiet).warnings(), [""; 0], "{quiet}");
+        }
+        for ignored in [
+            "AWS_PROFILE=secret",
+            "AWS_S3_FORCE_PATH_STYLE=secret",
+            "AWS_PROXY_URL=secret",
+            "AWS_CA_BUNDLE=/secret/absent",
+            "AWS_ROLE_ARN=secret",
+            "AWS_SSE_KMS_KEY_ID=secret",
+            "ALL_PROXY=secret",
+            "HTTPS_PROXY=socks5://user:secret@proxy",
+            "HTTPS_PROXY=proxy AWS_ENDPOINT_URL=http://a",
+        ] {
+            let name = ignored.split('=').next().unwrap();
+            let warnings = variables(ignored).warnings();
+            assert!(
+                matches!(&warnings[..], [text] if text.contains(name) && !text.contains("secret")),
+                "{warnings:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_proxy_serves_only_requests_with_tls_to_other_hosts_than_the_excluded_ones() {
+        let proxies = variables("HTTPS_PROXY=proxy:3128 no_proxy=.internal").proxies();
+        let is_proxied = |url| proxies.intercept(&Uri::from_static(url)).is_some();
+        assert_eq!(
+            ["https://s3.example", "http://s3.example", "https://a.internal"].map(is_proxied),
+            [true, false, false]
+        );
+    }
+}

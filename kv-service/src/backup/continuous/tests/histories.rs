@@ -1,0 +1,130 @@
+//! Tests gaps, copies of a cluster's disks, and several clusters in one target.
+
+use super::*;
+
+#[test]
+fn a_leader_that_lacks_the_end_of_the_history_starts_a_new_one() {
+    let place = Place::new();
+    let mut node = Node::leading(&place, 5);
+    node.grow(&place, 1);
+    // The journal drops entries while the target is away.
+    let large = vec![7; 1 << 20];
+    (0..10).for_each(|_| _ = node.put(7, &large));
+    assert!(node.try_ship(&place, false).unwrap_err().to_string().contains("slower"));
+    node.position = None;
+    node.put(7, b"small");
+    node.ship(&place);
+    let unfinished = place.newest().unwrap_err().to_string();
+    assert!(
+        unfinished.contains("not finished") && unfinished.contains("use --to-revision 12"),
+        "{unfinished}"
+    );
+    node.full(&place);
+    assert_eq!(place.ranges(), (vec![(2, 12), (89, 89)], Vec::new()));
+    assert!(place.revision(50).unwrap_err().to_string().contains("use --to-revision 12"));
+    assert_eq!(place.newest().unwrap().warnings, [""; 0]);
+    let listed = ContinuousBackup::open(place.folder.path()).unwrap().unwrap().verify(&|_| {});
+    assert!(listed.1 && listed.0.contains("gap between"), "{listed:?}");
+}
+
+#[test]
+fn a_node_that_starts_from_a_snapshot_of_the_last_stored_entry_leaves_no_gap() {
+    let place = Place::new();
+    let mut restarted = Node::from(&Node::leading(&place, 5).store);
+    restarted.grow(&place, 1);
+    assert_eq!(place.ranges(), (vec![(2, 12)], Vec::new()));
+}
+
+/// Restores revision 7 from each choice in the error, and returns the values of a key.
+fn choices(place: &Place) -> Vec<Vec<u8>> {
+    let error = place.revision(7).unwrap_err().to_string();
+    let root = format!("{}/", place.location);
+    let paths = error.split(' ').filter_map(|word| word.strip_prefix(&root));
+    let moment = MomentArgs { to_revision: Some(7), ..MomentArgs::default() };
+    let value = |path| place.read_from(path, &moment).unwrap().store.get(b"6").unwrap().value.to_vec();
+    let mut values: Vec<_> = paths.map(value).collect();
+    values.sort();
+    values
+}
+
+#[test]
+fn the_two_sides_of_a_rollback_are_choices() {
+    for cluster_version in [4, 5] {
+        let place = Place::new();
+        let mut old = Node::leading(&place, cluster_version);
+        let mut new = Node::from(&old.store);
+        old.grow(&place, 2);
+        new.put(1, b"again");
+        new.ship(&place);
+        new.full(&place);
+        new.put(9, b"again");
+        new.ship(&place);
+        assert_eq!(choices(&place), [b"again", b"value"]);
+        assert!(place.newest().unwrap_err().to_string().contains("several histories"));
+        // Only one side has these revisions.
+        assert!(place.revision(20).unwrap().warnings[0].contains("also has"));
+    }
+}
+
+#[test]
+fn two_copies_that_continue_the_same_entry_keep_their_entries_apart() {
+    let place = Place::new();
+    let mut original = Node::leading(&place, 5);
+    let mut copy = Node::from(&original.store);
+    for _ in 0..2 {
+        copy.put(4, b"other");
+        copy.ship(&place);
+        original.put(3, b"value");
+        original.ship(&place);
+    }
+    assert_eq!(choices(&place), [b"other", b"value"]);
+    assert_eq!(place.ranges(), (vec![(2, 8), (2, 10)], Vec::new()));
+    assert_eq!(place.revision(2).unwrap().store.stats().revision, 2);
+}
+
+#[test]
+fn clusters_with_the_same_revision_are_choices() {
+    let place = Place::new();
+    Node::leading(&place, 5).grow(&place, 1);
+    let mut staging = Node { cluster: "c2", ..Node::from(&empty_store(5)) };
+    staging.put(1, b"other");
+    staging.ship(&place);
+    staging.full(&place);
+    staging.put(6, b"other");
+    staging.ship(&place);
+    assert_eq!(choices(&place), [b"other", b"value"]);
+    assert!(place.newest().unwrap_err().to_string().contains("several clusters"));
+    let restored = place.read_from("c2", &MomentArgs::default()).unwrap();
+    assert!(restored.to_string().contains("of the cluster c2"), "{restored}");
+    assert_eq!(restored.origin.unwrap().unused.after, 12);
+}
+
+#[test]
+fn a_cluster_competes_for_a_time_only_if_it_may_be_the_original() {
+    const DAY: u64 = 86_400;
+    let history = |cluster: &str, [first, last]: [u64; 2], has_marks: bool| {
+        let since = crate::backup::time::Time(first * 1000).in_name();
+        let folder = format!(
+            "{cluster}/{since}_1{}",
+            if has_marks { format!("_since-{since}") } else { String::new() }
+        );
+        let end = |index, second| Moment { index, revision: 1, time_ms: second * 1000 };
+        let objects = [(Kind::Full, end(1, first)), (Kind::Entries { first: 2 }, end(2, last))];
+        Catalog::of(objects.into_iter().map(|(kind, end)| Object::new(&folder, kind, end, 0)))
+            .ends()
+            .remove(0)
+    };
+    for (case, other, has_marks, second, competes) in [
+        ("it was lost, and then restored", [10, 99], true, 200, false),
+        ("the same, but it may only have been quiet", [10, 99], false, 200, true),
+        ("it has run beside a drill", [10, 150], true, 900, true),
+        ("the same, long ago", [10, 150], true, 4 * DAY, false),
+        ("it is a drill that has ended", [120, 150], true, 200, false),
+        ("it is a drill that may still run", [120, 198], true, 200, true),
+        ("it has begun later", [300, 400], true, 200, false),
+    ] {
+        let all = [history("a", [100, 5 * DAY], true), history("b", other, has_marks)];
+        let wanted = selection::Wanted::Time(second * 1000);
+        assert_eq!(selection::competes(&all[1], &all[0], &all, wanted, 5 * DAY * 1000), competes, "{case}");
+    }
+}

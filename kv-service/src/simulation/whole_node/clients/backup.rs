@@ -1,0 +1,54 @@
+//! The clients of a cluster with a continuous backup.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_client::Options;
+use kv_client::etcd::etcdserverpb::request_op::Request;
+
+use super::Client;
+use crate::simulation::testkit::etcd_client::requests::{self, delete, transaction};
+use crate::simulation::whole_node::network::client_address;
+
+impl Client {
+    /// Writes for a moment, and is then quiet. Each revision has a value of its own, which tells when it was sent.
+    pub(super) async fn write_burst(&mut self) {
+        for _ in 0..self.dice.pick(&[1, 3, 12]) {
+            let value = self.value();
+            let now = self.now();
+            self.ledger.borrow_mut().sent_at.insert(value.clone(), now);
+            let key = format!("k/a{}", self.dice.below(4));
+            let mut writes: Vec<Request> = vec![requests::put(key.into(), value, 0, true)];
+            if self.dice.chance(300) {
+                writes.push(delete("k/b".into(), Bytes::new(), true));
+            } else {
+                writes.push(self.put("k/b".into(), 0));
+            }
+            let node = self.any_node();
+            _ = self.transact(node, &transaction(writes)).await;
+            self.pause(200).await;
+        }
+        let quiet_ms = self.dice.pick(&[100, 100, 2000, 2000, 14_000]);
+        self.pause(quiet_ms).await;
+    }
+
+    /// Returns when no node has a note in its status.
+    pub(super) async fn audit_backup(&mut self) {
+        let nodes = self.ledger.borrow().loads.len();
+        for address in (0..nodes).map(client_address) {
+            let client = kv_client::Client::with_connector(
+                [&address],
+                Options::default(),
+                Arc::clone(&self.connector),
+            );
+            let client = client.unwrap();
+            loop {
+                match client.status(&address).await.map(|status| status.note) {
+                    Ok(None) => break,
+                    other => tracing::info!(address, ?other, "the audit waits"),
+                }
+                self.pause(1000).await;
+            }
+        }
+    }
+}

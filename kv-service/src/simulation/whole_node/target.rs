@@ -1,0 +1,183 @@
+//! The target of the continuous backup and the wall clocks, with their faults.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind, Read};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use crate::backup::continuous::target::{Contents, Target};
+
+/// The true time at which a run begins, in milliseconds since 1970.
+const START_MS: u64 = 1_800_000_000_000;
+
+pub(super) const fn true_ms(now: Duration) -> u64 {
+    START_MS + now.as_millis() as u64
+}
+
+/// A clock that shows the true time plus an error. Clones show the same.
+#[derive(Clone, Default)]
+pub(super) struct SimClock {
+    now_ms: Arc<AtomicU64>,
+    error_ms: Arc<AtomicI64>,
+}
+
+impl SimClock {
+    /// Returns a clock with the same true time, and its own error.
+    pub(super) fn another(&self) -> Self {
+        Self { now_ms: Arc::clone(&self.now_ms), error_ms: Arc::default() }
+    }
+
+    pub(super) fn set_true_time(&self, now: Duration) {
+        self.now_ms.store(true_ms(now), Ordering::Relaxed);
+    }
+
+    pub(super) fn set_error(&self, error_ms: i64) {
+        self.error_ms.store(error_ms, Ordering::Relaxed);
+    }
+
+    pub(super) fn error_ms(&self) -> i64 {
+        self.error_ms.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn read(&self) -> u64 {
+        self.now_ms.load(Ordering::Relaxed).saturating_add_signed(self.error_ms())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trouble {
+    /// Each call fails.
+    Away,
+    /// The objects may have this many bytes.
+    Full(u64),
+    RefusesWrites,
+    RefusesRemovals,
+    /// A new object appears, but its writer gets an error.
+    LosesAnswers,
+}
+
+#[derive(Clone)]
+pub(super) struct Stored {
+    pub(super) bytes: Arc<[u8]>,
+    pub(super) is_of_copy: bool,
+    /// The true time of its creation.
+    pub(super) created_ms: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Bucket {
+    pub(super) objects: BTreeMap<String, Stored>,
+    pub(super) trouble: Option<Trouble>,
+    pub(super) removed: u64,
+}
+
+/// The access of one process to the bucket.
+#[derive(Clone, Default)]
+pub(super) struct SimTarget {
+    bucket: Arc<Mutex<Bucket>>,
+    pub(super) clock: SimClock,
+    is_of_copy: bool,
+    /// The queued jobs of a killed process still run, and must have no effect.
+    is_killed: Arc<AtomicBool>,
+}
+
+impl SimTarget {
+    pub(super) fn bucket(&self) -> MutexGuard<'_, Bucket> {
+        self.bucket.lock().unwrap()
+    }
+
+    pub(super) fn for_node(&self) -> Self {
+        Self { is_killed: Arc::default(), ..self.clone() }
+    }
+
+    pub(super) fn for_copy(&self) -> Self {
+        Self { is_of_copy: true, ..self.for_node() }
+    }
+
+    /// Ends the access of the current process, and gives the next one its own.
+    pub(super) fn kill(&mut self) {
+        std::mem::take(&mut self.is_killed).store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the current objects in a target without faults.
+    pub(super) fn frozen(&self) -> Self {
+        let bucket = Bucket { objects: self.bucket().objects.clone(), ..Bucket::default() };
+        Self { bucket: Arc::new(Mutex::new(bucket)), ..Self::default() }
+    }
+
+    /// Lists the objects, for the report of a violation.
+    pub(super) fn names(&self) -> String {
+        let line = |(key, object): (&String, &Stored)| {
+            format!("{} {key}\n", if object.is_of_copy { '2' } else { '1' })
+        };
+        self.bucket()
+            .objects
+            .iter()
+            .map(line)
+            .collect::<String>()
+            .replace("000000000000000", "")
+            .replace("2027-01-15T080", "")
+    }
+
+    fn reach(&self) -> io::Result<MutexGuard<'_, Bucket>> {
+        let bucket = self.bucket();
+        match self.is_killed.load(Ordering::Relaxed) || bucket.trouble == Some(Trouble::Away) {
+            true => Err(ErrorKind::ConnectionRefused.into()),
+            false => Ok(bucket),
+        }
+    }
+}
+
+impl Target for SimTarget {
+    fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+        let bucket = self.reach()?;
+        let found = bucket.objects.iter().filter(|(key, _)| key.starts_with(folder) && key.as_str() > after);
+        Ok(found.map(|(key, object)| (key.clone(), object.bytes.len() as u64)).collect())
+    }
+
+    fn exists(&self, key: &str) -> io::Result<bool> {
+        Ok(self.reach()?.objects.contains_key(key))
+    }
+
+    fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>> {
+        let object = self.reach()?.objects.get(key).cloned().ok_or(ErrorKind::NotFound)?;
+        Ok(Box::new(io::Cursor::new(object.bytes)))
+    }
+
+    fn create(&self, key: &str, length: u64, contents: Contents<'_>) -> io::Result<()> {
+        let mut bucket = self.reach()?;
+        let used: u64 = bucket.objects.values().map(|object| object.bytes.len() as u64).sum();
+        match bucket.trouble {
+            Some(Trouble::Full(most)) if used + length > most => return Err(ErrorKind::StorageFull.into()),
+            Some(Trouble::RefusesWrites) => return Err(ErrorKind::PermissionDenied.into()),
+            _ => {}
+        }
+        let mut bytes = Vec::new();
+        contents(&mut bytes)?;
+        assert_eq!(bytes.len() as u64, length);
+        let created_ms = self.clock.another().read();
+        bucket
+            .objects
+            .insert(key.to_owned(), Stored { bytes: bytes.into(), is_of_copy: self.is_of_copy, created_ms });
+        if bucket.trouble == Some(Trouble::LosesAnswers) { Err(ErrorKind::TimedOut.into()) } else { Ok(()) }
+    }
+
+    fn remove(&self, keys: &[&str]) -> io::Result<()> {
+        let mut bucket = self.reach()?;
+        for key in keys {
+            if bucket.trouble == Some(Trouble::RefusesRemovals) {
+                return Err(ErrorKind::PermissionDenied.into());
+            }
+            bucket.removed += u64::from(bucket.objects.remove(*key).is_some() && key.ends_with(".kvd"));
+        }
+        Ok(())
+    }
+
+    fn now_ms(&self) -> io::Result<Option<u64>> {
+        self.reach().map(|_| Some(self.clock.read()))
+    }
+
+    /// The simulated time stands still during a restore.
+    fn pause(&self, _time: Duration) {}
+}

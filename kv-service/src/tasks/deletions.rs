@@ -1,0 +1,136 @@
+//! Lets the values of a large deletion stay in the history, beyond its size limit.
+//!
+//! The *allowance* is the largest fall of the store's size in the recent past. It never exceeds what the store has held
+//! before, and writes and deletes that balance each other add nothing to it. The quota and full disks have priority.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// With the default limit of the history, an operator has this time to notice and undo a wrong deletion.
+pub(crate) const UNDO_STAY: Duration = Duration::from_secs(3600);
+
+/// With an operator's own limit, the values stay only for this time. Otherwise, one large deletion would cause a
+/// compaction that aborts all watches and scans.
+pub(crate) const WATCH_STAY: Duration = Duration::from_secs(30);
+
+/// The same after a compaction at the deletion, which keeps the changes of its own revision for the watches.
+const COMPACTED_STAY: Duration = Duration::from_secs(10);
+
+/// The shortest time between two samples of a store that shrinks.
+const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Instant,
+    revision: u64,
+    bytes: u64,
+}
+
+/// Each list has only the samples that are larger than all later ones.
+#[derive(Debug)]
+pub(super) struct Deletions {
+    stay: Duration,
+    started_at: Instant,
+    sizes: VecDeque<Sample>,
+    /// The distance of a later size from a sample in `sizes`, with the time and the revision of that sample.
+    falls: VecDeque<Sample>,
+    inherited: Option<u64>,
+}
+
+impl Deletions {
+    pub(super) const fn new(stay: Duration, now: Instant) -> Self {
+        Self { stay, started_at: now, sizes: VecDeque::new(), falls: VecDeque::new(), inherited: None }
+    }
+
+    /// `live` is the size of the keys and values.
+    pub(super) fn measured(&mut self, now: Instant, live: u64, revision: u64, oldest_revision: u64) {
+        let stay = self.stay;
+        let is_over = |sample: &mut Sample| {
+            sample.at + if sample.revision < oldest_revision { COMPACTED_STAY } else { stay } < now
+        };
+        while self.sizes.pop_front_if(is_over).is_some() {}
+        while self.falls.pop_front_if(is_over).is_some() {}
+        while self.sizes.pop_back_if(|sample| sample.bytes <= live).is_some() {}
+        if self.sizes.back().is_none_or(|last| now >= last.at + SAMPLE_EVERY) {
+            self.sizes.push_back(Sample { at: now, revision, bytes: live });
+        }
+        let fall = Sample { bytes: self.sizes[0].bytes - live, ..self.sizes[0] };
+        while self.falls.pop_back_if(|sample| sample.bytes <= fall.bytes).is_some() {}
+        if self.falls.back().is_none_or(|last| last.at < fall.at) {
+            self.falls.push_back(fall);
+        }
+    }
+
+    /// Whether the history can have a deletion that should stay, and that this process has not seen.
+    pub(super) fn may_inherit(&self) -> bool {
+        self.stay == UNDO_STAY && self.inherited.is_none() && self.started_at.elapsed() < self.stay
+    }
+
+    /// Takes over a fall from before the start of this process. Its time is unknown, so it counts from that start.
+    pub(super) const fn inherit(&mut self, fall: u64) {
+        self.inherited = Some(fall);
+    }
+
+    /// The bytes by which the history may exceed its limit.
+    pub(super) fn allowance(&self, now: Instant) -> u64 {
+        let seen = self.falls.front().map(|fall| fall.bytes);
+        let inherited = self.inherited.filter(|_| now < self.started_at + self.stay);
+        // A key takes up to a third more memory in the history than it did before its deletion.
+        seen.max(inherited).unwrap_or(0) / 3 * 4
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Measures the size at each second, and returns the allowances. `compacted_at` is a second, and so is a revision.
+    fn allowances(stay: Duration, seconds: u64, compacted_at: u64, live: impl Fn(u64) -> u64) -> Vec<u64> {
+        let start = Instant::now();
+        let mut deletions = Deletions::new(stay, start);
+        let measure = |second| {
+            let now = start + Duration::from_secs(second);
+            deletions.measured(
+                now,
+                live(second),
+                second,
+                if second >= compacted_at { compacted_at } else { 0 },
+            );
+            deletions.allowance(now)
+        };
+        (0..seconds).map(measure).collect()
+    }
+
+    #[test]
+    fn a_large_deletion_stays_for_an_hour_even_if_the_store_grows_again() {
+        let found =
+            allowances(UNDO_STAY, 4000, u64::MAX, |second| if (10..20).contains(&second) { 0 } else { 3000 });
+        assert_eq!([9, 10, 3609, 3610].map(|second| found[second]), [0, 4000, 4000, 0]);
+    }
+
+    #[test]
+    fn an_own_limit_or_a_compaction_shortens_the_stay() {
+        let live = |second| if second < 10 { 3000 } else { 0 };
+        let limited = allowances(WATCH_STAY, 100, u64::MAX, live);
+        let compacted = allowances(UNDO_STAY, 100, 10, live);
+        assert_eq!([limited[39], limited[40], compacted[19], compacted[20]], [4000, 0, 4000, 0]);
+    }
+
+    #[test]
+    fn steady_churn_adds_nothing() {
+        let found = allowances(UNDO_STAY, 20_000, u64::MAX, |second| 1_000_000 + second % 7 * 50);
+        assert_eq!(found.into_iter().max(), Some(400));
+    }
+
+    #[test]
+    fn a_restart_keeps_what_the_earlier_leader_has_kept() {
+        let start = Instant::now();
+        assert!(!Deletions::new(WATCH_STAY, start).may_inherit());
+        let mut deletions = Deletions::new(UNDO_STAY, start);
+        deletions.inherit(300);
+        assert!(!deletions.may_inherit());
+        assert_eq!([start, start + UNDO_STAY].map(|now| deletions.allowance(now)), [400, 0]);
+    }
+}

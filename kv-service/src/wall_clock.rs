@@ -1,0 +1,242 @@
+//! The date and time for the continuous backup, from a system clock that can be wrong.
+//!
+//! The node compares the system clock with two others: the elapsed time of its process, and the clock of the backup's
+//! target. While one of them contradicts the system clock, the node gives no time. A restore then fails for those
+//! seconds, instead of choosing a wrong state. A difference that lasts for [`LASTING`] becomes the new normal.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use raft_core::node::Clock;
+use raft_core::time::Time;
+
+/// Two clocks that differ by at most this count as equal. The clock of a bucket has whole seconds.
+pub(crate) const TOLERANCE_MS: u64 = 2000;
+
+/// A larger change of the system clock against the elapsed time is a step.
+const STEP_MS: u64 = 500;
+
+/// The time after which the node accepts a step, or a difference to the target.
+const LASTING: Duration = Duration::from_secs(60);
+
+/// Returns milliseconds since 1970.
+pub(crate) type SystemClock = Arc<dyn Fn() -> u64 + Send + Sync>;
+
+pub(crate) fn system_ms() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}
+
+/// Clones share the same state.
+#[derive(Clone)]
+pub(crate) struct WallClock {
+    system: SystemClock,
+    steady: Clock,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The system clock minus the elapsed time, as the node has accepted it.
+    offset: i64,
+    /// Another offset that the system clock has now, and since when.
+    step: Option<(i64, Time)>,
+    verdict: Verdict,
+    /// The last reading. A small correction of the system clock does not take it back.
+    last_ms: u64,
+}
+
+/// What the clock of the target says about the accepted offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Unchecked,
+    Confirmed,
+    Contradicted {
+        since: Time,
+    },
+    /// The clocks differ permanently, and the node uses its own.
+    Skewed,
+}
+
+impl fmt::Debug for WallClock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.state.fmt(f)
+    }
+}
+
+fn millis(time: Time) -> i64 {
+    time.saturating_since(Time::ZERO).as_millis() as i64
+}
+
+impl WallClock {
+    pub(crate) fn new(system: SystemClock, steady: Clock) -> Self {
+        let offset = system().cast_signed() - millis(steady.now());
+        let state = State { offset, step: None, verdict: Verdict::Unchecked, last_ms: 0 };
+        Self { system, steady, state: Arc::new(Mutex::new(state)) }
+    }
+
+    /// The reading of the system clock. It must decide nothing that cannot be taken back.
+    pub(crate) fn unchecked_ms(&self) -> u64 {
+        (self.system)()
+    }
+
+    /// The current time, or `None` while the clocks contradict each other.
+    pub(crate) fn now_ms(&self) -> Option<u64> {
+        let (mut state, now) = self.read();
+        if state.step.is_some() {
+            return None;
+        }
+        state.last_ms = state.last_ms.max(state.accepted_ms(now)?);
+        Some(state.last_ms)
+    }
+
+    /// Like [`now_ms`](Self::now_ms), but ignores a step that has not lasted yet.
+    pub(crate) fn steady_ms(&self) -> Option<u64> {
+        let (state, now) = self.read();
+        state.accepted_ms(now)
+    }
+
+    pub(crate) fn is_confirmed(&self) -> bool {
+        let (state, _) = self.read();
+        state.verdict == Verdict::Confirmed && state.step.is_none()
+    }
+
+    /// Whether the node uses its clock although that of the target differs.
+    pub(crate) fn is_skewed(&self) -> bool {
+        self.read().0.verdict == Verdict::Skewed
+    }
+
+    /// Records whether the clock of the target agrees with the system clock. `is_known` states that a difference is
+    /// no news, because the clocks have differed before this process, or were never compared.
+    pub(crate) fn compare(&self, agrees: bool, is_known: bool) {
+        let (mut state, now) = self.read();
+        match (state.step, agrees, state.verdict) {
+            // The step has corrected the clock. In other cases, agreement proves nothing: a folder on a local disk has
+            // the same clock as the node.
+            (Some((offset, _)), true, Verdict::Contradicted { .. } | Verdict::Skewed) => {
+                state.accept(offset, Verdict::Confirmed);
+            }
+            (Some(_), _, _) => {}
+            (None, true, _) => state.verdict = Verdict::Confirmed,
+            (None, false, Verdict::Unchecked) if is_known => state.verdict = Verdict::Skewed,
+            (None, false, Verdict::Unchecked) => state.verdict = Verdict::Contradicted { since: now },
+            // The system clock has not moved, so that of the target has.
+            (None, false, _) => {}
+        }
+    }
+
+    /// Reads both clocks of the machine, and brings the state up to date.
+    fn read(&self) -> (MutexGuard<'_, State>, Time) {
+        // A panic leaves no incomplete state, so a poisoned lock is safe to use.
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        loop {
+            let before = self.steady.now();
+            let system = (self.system)().cast_signed();
+            let now = self.steady.now();
+            // A suspension between the readings would look like a step.
+            if millis(now).abs_diff(millis(before)) <= STEP_MS / 10 {
+                state.follow(system - millis(now), now);
+                return (state, now);
+            }
+        }
+    }
+}
+
+impl State {
+    fn follow(&mut self, offset: i64, now: Time) {
+        let is_near = |other: i64| offset.abs_diff(other) <= STEP_MS;
+        let has_lasted = |since: Time| now.saturating_since(since) >= LASTING;
+        match self.step {
+            _ if is_near(self.offset) => {
+                self.offset = offset;
+                self.step = None;
+            }
+            Some((step, since)) if is_near(step) && has_lasted(since) => self.accept(offset, Verdict::Skewed),
+            Some((step, _)) if is_near(step) => {}
+            _ => self.step = Some((offset, now)),
+        }
+        if matches!(self.verdict, Verdict::Contradicted { since } if has_lasted(since)) {
+            self.verdict = Verdict::Skewed;
+        }
+    }
+
+    const fn accept(&mut self, offset: i64, verdict: Verdict) {
+        *self = Self { offset, step: None, verdict, last_ms: 0 };
+    }
+
+    fn accepted_ms(&self, now: Time) -> Option<u64> {
+        if matches!(self.verdict, Verdict::Contradicted { .. }) {
+            return None;
+        }
+        u64::try_from(self.offset + millis(now)).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use tokio::time::{Instant, advance};
+
+    use super::*;
+
+    const HOUR: u64 = 3_600_000;
+
+    /// Returns a clock, and the value that its system clock had at the start.
+    fn clock(start_ms: u64) -> (WallClock, Arc<AtomicU64>) {
+        let start = Arc::new(AtomicU64::new(start_ms));
+        let shared = Arc::clone(&start);
+        let began = Instant::now();
+        let system = move || shared.load(Ordering::Relaxed) + began.elapsed().as_millis() as u64;
+        (WallClock::new(Arc::new(system), Clock::of_runtime()), start)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_step_gives_no_time_until_it_ends_or_has_lasted() {
+        let (clock, start) = clock(HOUR);
+        start.store(2 * HOUR, Ordering::Relaxed);
+        // A local folder agrees with each step.
+        clock.compare(true, false);
+        assert_eq!((clock.now_ms(), clock.steady_ms()), (None, Some(HOUR)));
+        start.store(HOUR, Ordering::Relaxed);
+        assert_eq!(clock.now_ms(), Some(HOUR));
+
+        start.store(0, Ordering::Relaxed);
+        assert_eq!(clock.now_ms(), None);
+        advance(LASTING).await;
+        assert_eq!(clock.now_ms(), Some(60_000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_small_correction_never_takes_the_time_back() {
+        let (clock, start) = clock(HOUR);
+        assert_eq!(clock.now_ms(), Some(HOUR));
+        start.store(HOUR - 300, Ordering::Relaxed);
+        assert_eq!(clock.now_ms(), Some(HOUR));
+        advance(Duration::from_secs(1)).await;
+        assert_eq!(clock.now_ms(), Some(HOUR + 700));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clock_that_is_wrong_from_the_start_counts_when_it_is_corrected() {
+        let (clock, start) = clock(9 * HOUR);
+        clock.compare(false, false);
+        assert_eq!((clock.now_ms(), clock.steady_ms()), (None, None));
+        start.store(HOUR, Ordering::Relaxed);
+        clock.compare(true, false);
+        assert_eq!(clock.now_ms(), Some(HOUR));
+        assert!(clock.is_confirmed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_target_with_a_wrong_clock_stops_the_times_for_at_most_a_minute() {
+        let [new, known, running] = [0; 3].map(|_| clock(HOUR).0);
+        running.compare(true, false);
+        running.compare(false, false);
+        known.compare(false, true);
+        new.compare(false, false);
+        assert_eq!([&new, &known, &running].map(WallClock::now_ms), [None, Some(HOUR), Some(HOUR)]);
+        advance(LASTING).await;
+        assert_eq!([&new, &known, &running].map(WallClock::is_skewed), [true, true, false]);
+    }
+}

@@ -1,0 +1,150 @@
+//! A small server for S3 that misbehaves on request, and a proxy. Each request of a node has its own connection.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::Command;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread;
+
+pub(super) struct Request {
+    pub(super) method: String,
+    pub(super) key: String,
+    /// The whole head, in lower case.
+    pub(super) head: String,
+}
+
+pub(super) enum Answer {
+    Usual,
+    /// A status and a body.
+    Refusal(u16, String),
+    /// The connection ends after the first byte of the body.
+    Break,
+}
+
+type Rule = Box<dyn FnMut(&Request) -> Answer + Send>;
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) objects: BTreeMap<String, Vec<u8>>,
+    /// The method and the key of each request.
+    pub(super) requests: Vec<(String, String)>,
+    rule: Option<Rule>,
+}
+
+pub(super) struct MockBucket {
+    address: String,
+    state: Arc<Mutex<State>>,
+}
+
+/// Serves each connection on its own thread. Returns the address.
+fn listen(serve: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("it is bound").to_string();
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let serve = serve.clone();
+            thread::spawn(move || serve(stream));
+        }
+    });
+    address
+}
+
+fn read_head(reader: &mut impl BufRead) -> io::Result<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") && reader.read_line(&mut head)? > 0 {}
+    Ok(head)
+}
+
+/// Starts a proxy. Returns its address, and the heads of its requests.
+pub(super) fn proxy() -> (String, Arc<Mutex<Vec<String>>>) {
+    let heads = Arc::<Mutex<Vec<String>>>::default();
+    let seen = Arc::clone(&heads);
+    let address = listen(move |mut client| {
+        let head = read_head(&mut BufReader::new(&client))?;
+        let mut server = TcpStream::connect(head.split(' ').nth(1).unwrap_or_default())?;
+        seen.lock().expect("no panic").push(head);
+        client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
+        let mut back = (server.try_clone()?, client.try_clone()?);
+        thread::spawn(move || io::copy(&mut back.0, &mut back.1));
+        io::copy(&mut client, &mut server).map(drop)
+    });
+    (address, heads)
+}
+
+impl MockBucket {
+    pub(super) fn start() -> Self {
+        let state = Arc::<Mutex<State>>::default();
+        let shared = Arc::clone(&state);
+        Self { address: listen(move |stream| serve(&shared, &stream)), state }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no panic")
+    }
+
+    pub(super) fn set_rule(&self, rule: impl FnMut(&Request) -> Answer + Send + 'static) {
+        self.state().rule = Some(Box::new(rule));
+    }
+
+    pub(super) fn admit(&self, program: &mut Command) {
+        super::s3_server::set_account(program, &format!("http://{}", self.address));
+    }
+}
+
+fn serve(state: &Mutex<State>, mut stream: &TcpStream) -> io::Result<()> {
+    let mut reader = BufReader::new(stream);
+    let head = read_head(&mut reader)?;
+    let words: Vec<_> = head.split(' ').take(2).collect();
+    let [method, target] = words[..] else { return Ok(()) };
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let key = path.strip_prefix("/bucket/").unwrap_or_default().to_owned();
+    let request = Request { method: method.to_owned(), key, head: head.to_ascii_lowercase() };
+    let number = |start: &str| {
+        let digits =
+            request.head.split_once(start)?.1.split(|letter: char| !letter.is_ascii_digit()).next()?;
+        digits.parse::<usize>().ok()
+    };
+    let mut sent = vec![0; number("content-length: ").unwrap_or(0)];
+    reader.read_exact(&mut sent)?;
+    let mut state = state.lock().expect("no panic");
+    state.requests.push((request.method.clone(), request.key.clone()));
+    let answer = state.rule.as_mut().map_or(Answer::Usual, |rule| rule(&request));
+    let mut headers = "etag: \"1\"\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n".to_owned();
+    let (status, body) = match (&answer, method) {
+        (Answer::Refusal(status, body), _) => (*status, body.clone().into_bytes()),
+        (_, "PUT") => {
+            (200, state.objects.insert(request.key.clone(), sent).map_or(Vec::new(), |_| Vec::new()))
+        }
+        (_, "DELETE") => (204, state.objects.remove(&request.key).map_or(Vec::new(), |_| Vec::new())),
+        _ if request.key.is_empty() => (200, list(&state.objects, query).into_bytes()),
+        _ => match (state.objects.get(&request.key), number("range: bytes=")) {
+            (None, _) => (404, Vec::new()),
+            (Some(object), None) => (200, object.clone()),
+            (Some(object), Some(first)) => {
+                headers += &format!("content-range: bytes {first}-{}/{}\r\n", object.len() - 1, object.len());
+                (206, object[first..].to_vec())
+            }
+        },
+    };
+    drop(state);
+    write!(stream, "HTTP/1.1 {status} X\r\n{headers}content-length: {}\r\n\r\n", body.len())?;
+    match answer {
+        _ if method == "HEAD" => Ok(()),
+        Answer::Break => stream.write_all(&body[..1]),
+        _ => stream.write_all(&body),
+    }
+}
+
+fn list(objects: &BTreeMap<String, Vec<u8>>, query: &str) -> String {
+    let value = |name: &str| {
+        query.split('&').find_map(|pair| pair.strip_prefix(name)).unwrap_or_default().replace("%2F", "/")
+    };
+    let found =
+        objects.iter().filter(|(key, _)| key.starts_with(&value("prefix=")) && **key > value("start-after="));
+    let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
+    let contents = found.map(|(key, object)| {
+        format!("<Contents><Key>{key}</Key><Size>{}</Size>{time}</Contents>", object.len())
+    });
+    format!("<ListBucketResult>{}</ListBucketResult>", contents.collect::<String>())
+}

@@ -1,0 +1,99 @@
+//! Tests that a backup which only seems to work is reported, and that a restore refuses what it cannot repeat.
+
+use std::fs;
+
+use super::{fails, has_revision, objects, restore, snapshot, text, with_folder};
+use crate::cluster::{Cluster, Node, eventually, kvd};
+use crate::metrics::scrape;
+
+#[tokio::test]
+async fn a_follower_with_another_folder_reports_it_also_after_a_restart() {
+    let mut cluster = Cluster::plan(2, &["--backup-to", "my-bucket"]);
+    for at in 0..2 {
+        let machine = cluster.scratch().join(format!("machine-{at}"));
+        fs::create_dir(&machine).unwrap();
+        cluster.nodes[at].program.current_dir(machine);
+        cluster.nodes[at].start();
+    }
+    let leader = cluster.leader().await;
+    cluster.nodes[leader].says("for a bucket, write s3://my-bucket").await;
+    assert!(fails(&cluster.nodes[1 - leader], true).await.contains("it writes to another place"));
+    cluster.nodes[1 - leader].says("s behind").await;
+    let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
+    assert!(doctor.code == Some(1) && doctor.out.contains("the backup to my-bucket"), "{doctor:?}");
+
+    // Alone, the node does not lead.
+    cluster.nodes[leader].kill();
+    let follower = &mut cluster.nodes[1 - leader];
+    follower.restart_with(&[]);
+    fails(follower, true).await;
+    let metrics = scrape(&follower.client).await;
+    assert!(metrics["kv_backup_lag_seconds"] > follower.serves().await.uptime_ms as f64 / 1000.0 + 20.0);
+}
+
+#[tokio::test]
+async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_one_is_not() {
+    let (mut cluster, target) = with_folder(1, &[]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].says("stored a full backup").await;
+    cluster.client().put("key", "value").await.unwrap();
+    assert!(cluster.nodes[0].terminate().await.success());
+    let (mut restored, said) = restore(&cluster, text(&target), &[]);
+    said.succeeds();
+    restored.start_with(&["--backup-to", text(&target)]);
+    restored.says("stored a full backup").await;
+    assert_eq!(restored.serves().await.note, None);
+
+    cluster.nodes[0].wipe();
+    cluster.nodes[0].start();
+    cluster.nodes[0].says("but this cluster has started empty").await;
+    let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
+    assert!(doctor.code == Some(1) && doctor.out.contains("also has the earlier cluster"), "{doctor:?}");
+}
+
+#[tokio::test]
+async fn a_stop_that_cannot_store_the_last_writes_says_so_and_the_backup_gets_too_old() {
+    let (mut cluster, target) = with_folder(1, &[]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].says("stored a full backup").await;
+    let away = target.with_file_name("away");
+    fs::rename(&target, &away).unwrap();
+    cluster.client().put("key", "value").await.unwrap();
+    assert!(cluster.nodes[0].terminate().await.success());
+    assert!(cluster.nodes[0].log().contains("may lack the last writes"));
+    for command in ["verify", "list"] {
+        snapshot(&kvd(), &[command, text(&away), "--max-age", "1h"]).succeeds();
+        let said = snapshot(&kvd(), &[command, text(&away), "--max-age", "1ms"]);
+        assert!(said.code == Some(9) && said.out.contains("expected at most 1ms"), "{said:?}");
+    }
+    snapshot(&kvd(), &["verify", text(&objects(&away, ".kvd")[0]), "--max-age", "1h"])
+        .fails(1, &["no continuous backup"]);
+}
+
+#[tokio::test]
+async fn members_get_no_moment_that_could_differ_between_them() {
+    let (mut cluster, target) = with_folder(1, &[]);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    has_revision(&kvd(), text(&target), 1).await;
+    let dir = cluster.scratch().join("member");
+    let members = "a=http://a.invalid:1,b=http://b.invalid:1";
+    let run = |more: &[&str]| {
+        let own = ["--data-dir", text(&dir), "--name=a", "--initial-advertise-peer-urls=http://a.invalid:1"];
+        snapshot(
+            &kvd(),
+            &[&["restore", text(&target), "--initial-cluster", members], &own[..], more].concat(),
+        )
+    };
+    run(&["--to-time", "1s ago"]).fails(2, &["counts from now", "use --to-time 2"]);
+    let refused = eventually("a refusal", async || {
+        _ = fs::remove_dir_all(&dir);
+        Some(run(&[])).filter(|said| said.code != Some(0))
+    })
+    .await;
+    let advice =
+        refused.err.split_once("still writes").and_then(|(_, rest)| rest.split_once("use --to-time "));
+    let time = advice.and_then(|(_, rest)| rest.split(' ').next()).unwrap();
+    assert!(
+        run(&["--to-time", time]).succeeds().out.contains(&format!("revision 1 at {time} of the cluster"))
+    );
+}
