@@ -50,7 +50,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 20] = [
+const CLIENTS: [Client; 21] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -59,6 +59,7 @@ const CLIENTS: [Client; 20] = [
     Client { name: "proxy", program: "proxy_test.py", needs: &["grpc", "proxies"] },
     Client { name: "patroni", program: "patroni.py", needs: &["python", "postgresql"] },
     Client { name: "kubernetes", program: "kubernetes.py", needs: &["kubernetes"] },
+    Client { name: "kubernetes-undo", program: "kubernetes_undo_test.py", needs: &["kubernetes"] },
     Client { name: "kubeadm", program: "kubeadm_test.py", needs: &["etcd-3.5", "kubernetes"] },
     Client { name: "debian", program: "debian_test.py", needs: &["etcd-3.5", "etcd-3.4-server"] },
     Client { name: "certificates", program: "certificates_test.py", needs: &["etcd-3.5"] },
