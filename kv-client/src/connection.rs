@@ -39,7 +39,7 @@ use raft_net::connector::BoxStream;
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 
-/// From this version of the protocol on, a reply to a read can have [`LONG_REPLY_LIMITS`].
+/// From this version of the protocol on, a reply to a read can have [`LONG_REPLY_LIMITS`], and so can the head of a request.
 pub const LONG_REPLIES: u16 = 2;
 
 /// These limits have space for the longest key, and for a change with two of the longest values.
@@ -109,7 +109,7 @@ impl Connection {
         let began = Instant::now();
         let (welcome, incoming) = handshake::greet(&mut stream, hello).await?;
         let (calls, queue) = mpsc::unbounded_channel();
-        tokio::spawn(driver::Driver::new(stream, incoming, queue, began.elapsed()).run());
+        tokio::spawn(driver::Driver::new(stream, incoming, queue, began.elapsed(), welcome.protocol).run());
         let slots = Arc::new(Semaphore::new(SLOTS));
         Ok(Self { welcome, slots, calls, is_logged_out: AtomicBool::new(false) })
     }

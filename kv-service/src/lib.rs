@@ -78,7 +78,7 @@ pub mod logging {
 /// A cluster of [`replica`]s stays at version 3 while its application has version 1.
 pub const CLUSTER_VERSION: u32 = 5;
 
-/// The released cluster version before the newest one. A restored cluster starts with it, and so does a new cluster
-/// on trial. The reports of the members then raise the version, unless `--upgrade-trial` holds it.
+/// A restored cluster starts with this version, and so does a new cluster on trial. Each release with trials can
+/// return from it. The reports of the members then raise the version, unless `--upgrade-trial` holds it.
 #[cfg(feature = "server")]
-const PREVIOUS_CLUSTER_VERSION: u32 = 4;
+const INITIAL_CLUSTER_VERSION: u32 = 3;

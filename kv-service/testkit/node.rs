@@ -160,6 +160,9 @@ fn copy(command: &Command) -> Command {
 
 fn extend(mut command: Command, other: &Command) -> Command {
     command.args(other.get_args());
+    if let Some(folder) = other.get_current_dir() {
+        command.current_dir(folder);
+    }
     for (name, value) in other.get_envs() {
         match value {
             Some(value) => command.env(name, value),

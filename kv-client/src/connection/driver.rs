@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Answered, Call, Caller, FRAME_LIMITS, Failed, SLOTS};
+use super::{Answered, Call, Caller, FRAME_LIMITS, Failed, LONG_REPLIES, LONG_REPLY_LIMITS, SLOTS};
 use crate::command::Limits;
 use crate::error::Problem;
 use crate::protocol::{Reply, Request, SIGN_OF_LIFE, decode_head};
@@ -91,16 +91,15 @@ impl Driver {
         incoming: Incoming,
         queue: mpsc::UnboundedReceiver<Call>,
         round_trip: Duration,
+        protocol: u16,
     ) -> Self {
+        let limits = if protocol >= LONG_REPLIES { LONG_REPLY_LIMITS } else { FRAME_LIMITS };
         let (reader, writer) = split(stream);
         Self {
             reader,
             writer,
             incoming,
-            out: WriteBuffer::new(FrameLimits {
-                tail_bytes: Limits::WIDE.command_bytes as u32,
-                ..FRAME_LIMITS
-            }),
+            out: WriteBuffer::new(FrameLimits { tail_bytes: Limits::WIDE.command_bytes as u32, ..limits }),
             unflushed: false,
             head: Vec::new(),
             queue,

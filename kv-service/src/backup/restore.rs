@@ -20,7 +20,7 @@ use raft_log::LogOptions;
 
 use super::unused::Unused;
 use super::{Backup, BackupError, RestoreOptions};
-use crate::PREVIOUS_CLUSTER_VERSION;
+use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
 use crate::replica::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
 use crate::store::{LEAST_SKIPPED, Stats, Store};
@@ -148,7 +148,7 @@ const fn keeps_revisions(backup: &Backup, options: &RestoreOptions) -> bool {
 /// Returns the state with which the new cluster starts.
 fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
     let mut store = if keeps_revisions(&backup, options) {
-        backup.store.continue_in_new_cluster(PREVIOUS_CLUSTER_VERSION, options.bump_revision);
+        backup.store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, options.bump_revision);
         backup.store
     } else {
         start_new(backup)
@@ -160,7 +160,7 @@ fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
 /// Returns the state with a revision that no other cluster has used.
 fn start_new(Backup { mut store, origin, .. }: Backup) -> Store {
     let bump = origin.map(|origin| origin.unused.unique - store.stats().revision);
-    store.start_new_cluster(PREVIOUS_CLUSTER_VERSION, bump);
+    store.start_new_cluster(INITIAL_CLUSTER_VERSION, bump);
     store
 }
 
@@ -211,7 +211,7 @@ fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restored, BackupEr
     let member = Member {
         id: opened.node_id,
         role: MemberRole::Voter,
-        newest_version: PREVIOUS_CLUSTER_VERSION,
+        newest_version: INITIAL_CLUSTER_VERSION,
         name: node.name.clone(),
         peer_address: node.peer_address.clone(),
         client_address: node.client_address.clone(),
@@ -221,7 +221,7 @@ fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restored, BackupEr
     opened.write(Write { id: WriteId::default().next(), hard_state: Some(hard_state), ..Write::default() });
     check()?;
     let alone =
-        Configuration::new(PREVIOUS_CLUSTER_VERSION, vec![member.clone()]).expect("one voter is valid");
+        Configuration::new(INITIAL_CLUSTER_VERSION, vec![member.clone()]).expect("one voter is valid");
     let last = EntryId::new(TERM, stats.applied_index);
     let (configuration_index, configuration) = (last.index, Some(Arc::new(alone)));
     open()?.save(SnapshotMeta { last, configuration_index, configuration }, store.freeze());

@@ -5,7 +5,7 @@ use raft_net::Local;
 use super::roster::{Applicant, Port};
 use crate::replica::bootstrap::Statement;
 use crate::replica::remedies::Mode;
-use crate::{CLUSTER_VERSION, PREVIOUS_CLUSTER_VERSION};
+use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
 
 /// The token of etcd's nodes that have none of their own.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
@@ -42,7 +42,7 @@ impl Profile {
 
     /// The newest version that the node allows for a cluster that it creates.
     pub(crate) const fn founding_version(&self) -> u32 {
-        if self.is_on_trial { PREVIOUS_CLUSTER_VERSION } else { CLUSTER_VERSION }
+        if self.is_on_trial { INITIAL_CLUSTER_VERSION } else { CLUSTER_VERSION }
     }
 
     /// Whether the node joins only under a reserved id, and publishes its name and its client address at each start.

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::newcomer::Start;
 use super::profile::token_statement;
-use crate::PREVIOUS_CLUSTER_VERSION;
+use crate::INITIAL_CLUSTER_VERSION;
 use crate::replica::StartError;
 use crate::replica::bootstrap::{Contacts, Decision, Folder, Introduction, Statement};
 use crate::replica::data_folder::{DataFolder, FolderError, Peers, error_sinks};
@@ -55,12 +55,12 @@ pub(crate) fn write_state<F: Fs>(
     let absent = Member {
         id: NodeId::new(u64::MAX).expect("not zero"),
         role: MemberRole::Voter,
-        newest_version: PREVIOUS_CLUSTER_VERSION,
+        newest_version: INITIAL_CLUSTER_VERSION,
         name: "(restored snapshot)".to_owned(),
         peer_address: String::new(),
         client_address: String::new(),
     };
-    let configuration = Some(Configuration::new(PREVIOUS_CLUSTER_VERSION, vec![absent])?.into());
+    let configuration = Some(Configuration::new(INITIAL_CLUSTER_VERSION, vec![absent])?.into());
     open()?.save(
         SnapshotMeta { last: EntryId::new(TERM, index), configuration_index: index, configuration },
         state,
@@ -95,7 +95,7 @@ impl Seed {
         let last = opened.recovered.last;
         if last == opened.newest_snapshot().last && opened.recovered.hard_state.current_term == TERM {
             let version =
-                opened.configuration().map_or(PREVIOUS_CLUSTER_VERSION, Configuration::cluster_version);
+                opened.configuration().map_or(INITIAL_CLUSTER_VERSION, Configuration::cluster_version);
             let Self { digest, token, peer_address, join } = self;
             let mut local = Local { peer_address, join, ..local };
             let snapshot = Statement::Snapshot(format!("{digest} of version {version}"));

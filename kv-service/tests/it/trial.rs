@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, Node, eventually, kvd};
 use crate::lost_quorum::recover;
 
 const TRIAL: &str = "--upgrade-trial";
-const HELD: u32 = 4;
+const HELD: u32 = 3;
 
 impl Cluster {
     /// Waits until all running nodes have this cluster version, and these versions of the members by name.

@@ -85,8 +85,10 @@ struct Life {
     last_ms: u64,
     /// A cluster without marks leaves no trace while it is quiet.
     is_end_certain: bool,
-    /// Of two copies that continue the same objects, neither is known to be the original.
+    /// Of two copies of one cluster, neither is known to be the original.
     is_age_certain: bool,
+    /// A history that begins after a gap has also run before its first object.
+    may_follow_gap: bool,
 }
 
 impl Life {
@@ -101,6 +103,7 @@ impl Life {
                 last_ms: objects.filter_map(|object| time_of(object)).max()?,
                 is_end_certain: of_cluster(all, history).any(|history| !history.folder.has_format_1()),
                 is_age_certain: true,
+                may_follow_gap: false,
             });
         }
         let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
@@ -110,7 +113,8 @@ impl Life {
             last_ms: own().filter_map(|object| time_of(object)).max()?,
             // A later history of the same cluster is far more often a gap than a copy.
             is_end_certain: true,
-            is_age_certain: own().count() == history.objects.len(),
+            is_age_certain: false,
+            may_follow_gap: own().count() == history.objects.len(),
         })
     }
 
@@ -121,7 +125,8 @@ impl Life {
 
     /// Whether it may have run at that time, or may be the original of which `chosen` is a copy.
     const fn may_include(self, time_ms: u64, chosen: Self) -> bool {
-        if time_ms < self.first_ms || time_ms > self.last_ms + FORGOTTEN_MS {
+        let has_begun = time_ms >= self.first_ms || (self.may_follow_gap && chosen.has_outlived(self));
+        if !has_begun || time_ms > self.last_ms + FORGOTTEN_MS {
             return false;
         }
         if !self.is_end_certain {

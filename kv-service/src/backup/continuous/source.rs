@@ -307,12 +307,13 @@ impl ContinuousBackup {
         let mut found: Option<Found<'_>> = None;
         let mut failure = None;
         for &history in candidates.iter().rev() {
+            let is_in_line = history.path == last.path
+                || (selection::is_same_line(history, last)
+                    && !selection::competes(history, last, &self.histories, wanted, (self.clock)()));
             match (self.restore(reader, history, wanted), &found) {
                 (Err(error @ BackupError::Read { .. }), _) => return Err(error),
-                (Err(error), _) if history.path == last.path || !history.overlaps(last) => {
-                    failure = failure.or(Some(error))
-                }
-                (Ok(replayed), None) if history.path == last.path || !history.overlaps(last) => {
+                (Err(error), _) if is_in_line => failure = failure.or(Some(error)),
+                (Ok(replayed), None) if is_in_line => {
                     found = Some(Found { history, replayed });
                 }
                 (Ok(replayed), Some(first)) if is_same_state(first, history, &replayed) => {}

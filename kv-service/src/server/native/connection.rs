@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use kv_client::LONG_REPLY_LIMITS;
 use kv_client::command::UserId;
 use kv_client::protocol::SIGN_OF_LIFE;
+use kv_client::{LONG_REPLIES, LONG_REPLY_LIMITS};
 use raft_net::connector::{BoxStream, write_some};
-use raft_net::frame::{FrameDecoder, FrameLimits, WriteBuffer};
+use raft_net::frame::{FrameDecoder, FrameLimits, HEADER_BYTES, WriteBuffer};
 use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -82,7 +82,7 @@ impl Connection {
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
         let arriving = if context.service.needs_login(caller.user) { Use::Anonymous } else { Use::Arriving };
-        let (limits, largest_frame) = request_frames(context.service.parts().request_limits);
+        let (limits, largest_frame) = request_frames(context.service.parts().request_limits, protocol);
         decoder.set_limits(limits);
         let admission = Admission::new(Arc::clone(&client.memory), arriving, largest_frame);
         Self {
@@ -281,10 +281,10 @@ impl View {
 }
 
 /// Returns the limits for request frames and the length of the longest one, with room for `--max-request-bytes`.
-fn request_frames(limits: RequestLimits) -> (FrameLimits, usize) {
+fn request_frames(limits: RequestLimits, protocol: u16) -> (FrameLimits, usize) {
     let more = limits.message_bytes().saturating_sub(MAX_REQUEST_FRAME_BYTES);
-    (
-        FrameLimits { tail_bytes: REQUEST_FRAME_LIMITS.tail_bytes + more as u32, ..REQUEST_FRAME_LIMITS },
-        MAX_REQUEST_FRAME_BYTES + more,
-    )
+    let head_bytes =
+        if protocol >= LONG_REPLIES { LONG_REPLY_LIMITS.head_bytes } else { REQUEST_FRAME_LIMITS.head_bytes };
+    let tail_bytes = REQUEST_FRAME_LIMITS.tail_bytes + more as u32;
+    (FrameLimits { head_bytes, tail_bytes }, HEADER_BYTES + head_bytes as usize + tail_bytes as usize)
 }

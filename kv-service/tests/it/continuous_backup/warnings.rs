@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::{fails, has_revision, objects, restore, snapshot, text, with_folder};
-use crate::cluster::{Cluster, Node, eventually, kvd};
+use crate::cluster::{Cluster, Node, PATIENCE, eventually, kvd};
 use crate::metrics::scrape;
 
 #[tokio::test]
@@ -17,6 +17,8 @@ async fn a_follower_with_another_folder_reports_it_also_after_a_restart() {
     }
     let leader = cluster.leader().await;
     cluster.nodes[leader].says("for a bucket, write s3://my-bucket").await;
+    // The limit of the lag is as long as the time for which a test waits.
+    tokio::time::sleep(PATIENCE).await;
     assert!(fails(&cluster.nodes[1 - leader], true).await.contains("it writes to another place"));
     cluster.nodes[1 - leader].says("s behind").await;
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
@@ -44,7 +46,7 @@ async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_on
     restored.says("stored a full backup").await;
     assert_eq!(restored.serves().await.note, None);
 
-    cluster.nodes[0].wipe();
+    fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
     cluster.nodes[0].start();
     cluster.nodes[0].says("but this cluster has started empty").await;
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;

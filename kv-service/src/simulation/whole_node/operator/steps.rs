@@ -7,7 +7,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 
 use super::{Done, Operator, name};
-use crate::PREVIOUS_CLUSTER_VERSION;
+use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
 use crate::replica::data_folder::{DataFolder, FORMAT};
 use crate::simulation::whole_node::ledger::require;
@@ -347,7 +347,7 @@ impl Operator<'_> {
         let address = |machine: &usize| self.world.nodes[*machine].config.peer_address.to_string();
         let (members, join): (_, Vec<_>) = (self.members.clone(), self.members.iter().map(address).collect());
         let mut store = Store::new();
-        store.continue_in_new_cluster(PREVIOUS_CLUSTER_VERSION, 0);
+        store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, 0);
         members.iter().for_each(|machine| self.wipe(*machine));
         for &machine in &members {
             let node = &self.world.nodes[machine];
