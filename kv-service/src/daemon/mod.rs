@@ -38,7 +38,7 @@ pub use crate::replica::data_folder::FolderError;
 pub use certificates::CertificateFindings;
 pub use error::RunError;
 
-use crate::backup::continuous::{Archiver, BackupHost};
+use crate::backup::continuous::{self, Archiver, BackupHost};
 use crate::config::{Config, ExtraSettings, port_zero};
 use crate::limits::{FAILED_STEP_BACKOFF, QUIET_START_TIME};
 use crate::replica::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
@@ -148,6 +148,29 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     folder: DataFolder<F>,
 }
 
+fn shared_state(
+    host: &impl BackupHost,
+    config: &Config,
+    journal: Option<&Journal>,
+    workers: Workers,
+) -> Shared {
+    let clock = ClusterClock::on(host.clock(), journal.map(|journal| journal.clock().clone()));
+    let quota = Quota::new(config.limits.quota);
+    Shared { clock, quota, workers, ..Shared::default() }
+}
+
+fn start_archiver<H: BackupHost>(
+    host: &H,
+    folder: &DataFolder<H::Fs>,
+    archive: Option<(continuous::Settings, Journal)>,
+    node: &NodeHandle<Store>,
+    Shared { clock, workers, .. }: &Shared,
+) -> Option<Archiver> {
+    let (settings, journal) = archive?;
+    let fs = folder.fs().clone();
+    Some(Archiver::start(host, fs, settings, node.clone(), journal, clock.clone(), workers))
+}
+
 impl<F: Fs> Daemon<F> {
     pub(crate) async fn start(
         host: &impl BackupHost<Fs = F>,
@@ -165,11 +188,9 @@ impl<F: Fs> Daemon<F> {
         let shared_settings = config.shared_settings(extra);
         let limits = Connections::of_process(config.max_clients, &extra.listen);
         let archive = extra.archive(&config.dir);
-        let wall_clock = archive.as_ref().map(|_| WallClock::new(host.system_clock(), host.clock()));
-        let journal = wall_clock.clone().map(Journal::new);
-        let clock = ClusterClock::on(host.clock(), wall_clock);
-        let quota = Quota::new(config.limits.quota);
-        let shared = Shared { clock, quota, workers, ..Shared::default() };
+        let journal =
+            archive.as_ref().map(|_| Journal::new(WallClock::new(host.system_clock(), host.clock())));
+        let shared = shared_state(host, &config, journal.as_ref(), workers);
         let connected = Connected {
             opened,
             local: local.clone(),
@@ -184,18 +205,7 @@ impl<F: Fs> Daemon<F> {
         let store = shared_store(&shared).with_journal(journal.clone());
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(host, store, node::ExtraParts::default())?;
-        let archiver = archive.zip(journal).map(|(settings, journal)| {
-            let Shared { clock, workers, .. } = &shared;
-            Archiver::start(
-                host,
-                folder.fs().clone(),
-                settings,
-                node.clone(),
-                journal,
-                clock.clone(),
-                workers,
-            )
-        });
+        let archiver = start_archiver(host, &folder, archive.zip(journal), &node, &shared);
 
         let (stopping, stop) = watch::channel(false);
         let service = Arc::new(Service::new(service::Parts {

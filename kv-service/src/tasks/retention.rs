@@ -203,14 +203,8 @@ pub(crate) async fn run(
             // until the memory is free.
             let repeated = (stats.compacted_bytes > 0 && !lacks_room).then_some(stats.oldest_revision);
             let by_age = history.expired(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
-            compact(
-                &node,
-                &clock,
-                term,
-                shrinks_to(&limits, &stats, deletions.allowance(now)),
-                by_age.max(by_count).max(repeated),
-            )
-            .await;
+            let bytes = shrinks_to(&limits, &stats, deletions.allowance(now));
+            compact(&node, &clock, term, bytes, by_age.max(by_count).max(repeated)).await;
         }
         if leads && checked_at.elapsed() >= CHECK_SESSIONS_EVERY {
             checked_at = Instant::now();

@@ -119,10 +119,17 @@ pub(super) fn store(
         }
     }
     let records = journal::decode(segment.records.clone()).map_err(io::Error::other)?;
+    let has_format_1 = dates.is_none();
     let entries = Entries { records, dates: dates.unwrap_or(Dates::ANY), hash: segment.hash() };
+    // The first entry of a term has no time of its own, so it does not extend the times that can be restored.
+    let counts = |(entry, date): &(EntryRef<'_>, Date)| {
+        has_format_1 || date.is_exact() || entry.kind == EntryKind::Normal
+    };
     let time_ms = match entries.dates.mark {
         Some(mark) => mark.at.time_ms,
-        None => entries.dated().filter_map(|(_, date)| date.time_ms()).last().unwrap_or(before_ms),
+        None => {
+            entries.dated().filter(counts).filter_map(|(_, date)| date.time_ms()).last().unwrap_or(before_ms)
+        }
     };
     let end = Moment { index: segment.last, revision: segment.revision, time_ms };
     let bytes = (head.len() + segment.records.len() + 2 * HASH_BYTES) as u64;

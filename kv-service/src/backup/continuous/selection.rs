@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::catalog::History;
-use super::names::{INTERVAL, Object};
+use super::names::{Folder, INTERVAL, Object};
 use crate::store::LEAST_SKIPPED;
 use crate::wall_clock::TOLERANCE_MS;
 
@@ -108,8 +108,12 @@ impl Life {
         }
         let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
         let own = || history.objects.iter().filter(|object| !shared.contains(&object.key));
+        // The retention removes the first objects of a folder, but its name still shows when it has begun.
+        let folder = own().next()?.folder();
+        let is_own_folder = rival.objects.iter().all(|object| object.folder() != folder);
+        let created_ms = is_own_folder.then(|| Folder::parse(folder).created_ms);
         Some(Self {
-            first_ms: own().filter_map(|object| time_of(object)).min()?,
+            first_ms: own().filter_map(|object| time_of(object)).chain(created_ms).min()?,
             last_ms: own().filter_map(|object| time_of(object)).max()?,
             // A later history of the same cluster is far more often a gap than a copy.
             is_end_certain: true,

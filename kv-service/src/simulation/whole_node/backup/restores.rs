@@ -131,6 +131,19 @@ impl Restores {
             }
         }
 
+        self.check_again(now_ms, is_alone, &list, restore, ledger);
+    }
+
+    /// Restores a time for the second time.
+    fn check_again(
+        &mut self,
+        now_ms: u64,
+        is_alone: bool,
+        list: &str,
+        restore: impl Fn(Asked, &mut Ledger) -> Result<Option<u64>, String>,
+        ledger: &mut Ledger,
+    ) {
+        let has_true_times = is_alone && self.surroundings != Surroundings::WrongClocks;
         let Some(&(time_ms, before)) = self.restored.iter().rev().nth(self.dice.place(8)) else { return };
         let is_retained = now_ms - time_ms + self.bound_ms < RETENTION.as_millis() as u64 && is_alone;
         let is_retained = is_retained && self.surroundings != Surroundings::SecondCluster;
