@@ -113,7 +113,10 @@ impl Service {
             self.was_full.fetch_or(has_changed || is_full || automatic.is_some(), Relaxed);
             let command = match automatic {
                 Some(alarm) if is_measured && !is_full => ExtraCommand::ClearAlarm(alarm),
-                None if self.unreported.exists.load(Relaxed) => ExtraCommand::RaiseAlarm(self.own_alarm()),
+                // While the node applies its log again, the store can exceed a quota that has not followed it yet.
+                None if is_measured && self.unreported.exists.load(Relaxed) => {
+                    ExtraCommand::RaiseAlarm(self.own_alarm())
+                }
                 _ => continue,
             };
             if leads && self.replicates_alarms() {

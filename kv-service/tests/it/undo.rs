@@ -253,3 +253,35 @@ async fn the_continuous_backup_undoes_what_the_history_no_longer_has() {
         .fails(1, &["oldest moment", "nothing was changed"]);
     undo(&cluster, "a/ --prefix --to-time yesterday").await.fails(2, &["a time with its zone"]);
 }
+
+#[tokio::test]
+async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_the_delete() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let target = cluster.scratch().join("target").to_string_lossy().into_owned();
+    let older = cluster.scratch().join("older");
+    let dir = cluster.nodes[0].dir.clone();
+    cluster.nodes[0].start_with(&["--backup-to", &target]);
+    cluster.nodes[0].says("stored a full backup").await;
+    put(&cluster.client(), "a/key", "first", 0).await;
+    assert!(cluster.nodes[0].terminate().await.success());
+    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &older]).status().unwrap().success());
+    cluster.nodes[0].start();
+    for _ in 0..9 {
+        put(&cluster.client(), "a/key", "abandoned", 0).await;
+    }
+    assert!(cluster.nodes[0].terminate().await.success());
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(&older, &dir).unwrap();
+
+    cluster.nodes[0].start();
+    cluster.nodes[0].says("another history of this cluster").await;
+    let client = cluster.client();
+    let moment = put(&client, "b", "", 0).await;
+    put(&client, "a/key", "last", 0).await;
+    let expected = state(&client).await;
+    let created = put(&client, "a/new", "", 0).await;
+    delete_prefix(&client).await;
+    let done = undo(&cluster, &format!("a/ --prefix --to-revision {moment} --yes")).await.succeeds();
+    assert_eq!(state(&client).await, expected);
+    assert!(done.err.contains(&format!("--to-revision {created} includes those")), "{done:?}");
+}

@@ -1,11 +1,11 @@
 //! Arranges the objects of a target in histories. Their names are enough to plan a restore or a removal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
 use super::entries::{self, Fingerprints};
-use super::names::{Folder, Object, Parent};
+use super::names::{DIVERGED, Folder, Object, Parent};
 use super::target::Target;
 use crate::store::journal::Moment;
 use crate::wall_clock::TOLERANCE_MS;
@@ -15,6 +15,8 @@ use crate::wall_clock::TOLERANCE_MS;
 pub(super) struct Catalog {
     /// By their paths. Each folder has objects.
     folders: BTreeMap<String, (Folder, Vec<Arc<Object>>)>,
+    /// The paths of the folders with the flag [`DIVERGED`].
+    pub(super) flagged: BTreeSet<String>,
 }
 
 /// The objects of a folder, and of the folders that it continues. They belong to one log.
@@ -25,13 +27,18 @@ pub(super) struct History {
     pub(super) folder: Folder,
     /// Not empty, and in ascending order of their last indexes.
     pub(super) objects: Vec<Arc<Object>>,
+    /// Whether one of its folders has the flag [`DIVERGED`].
+    pub(super) is_flagged: bool,
 }
 
 impl Catalog {
     /// Lists the objects below a folder of the target.
     pub(super) fn list(target: &dyn Target, folder: &str) -> io::Result<Self> {
         let listed = target.list(folder, "")?;
-        Ok(Self::of(listed.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes))))
+        let flags =
+            listed.iter().filter_map(|(key, _)| key.rsplit_once('/')).filter(|(_, name)| *name == DIVERGED);
+        let flagged = flags.map(|(folder, _)| folder.to_owned()).collect();
+        Ok(Self { flagged, ..Self::of(listed.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes))) })
     }
 
     pub(super) fn of(objects: impl Iterator<Item = Object>) -> Self {
@@ -41,7 +48,7 @@ impl Catalog {
             let folder = folders.entry(path.to_owned()).or_insert_with(|| (Folder::parse(path), Vec::new()));
             folder.1.push(Arc::new(object));
         }
-        Self { folders }
+        Self { folders, flagged: BTreeSet::new() }
     }
 
     pub(super) fn objects(&self) -> impl Iterator<Item = &Arc<Object>> {
@@ -56,7 +63,12 @@ impl Catalog {
     /// The history that ends with this folder.
     pub(super) fn history(&self, path: &str) -> Option<History> {
         let (last, objects) = self.folders.get(path)?;
-        let mut history = History { path: path.to_owned(), folder: last.clone(), objects: objects.clone() };
+        let mut history = History {
+            path: path.to_owned(),
+            folder: last.clone(),
+            objects: objects.clone(),
+            is_flagged: self.flagged.contains(path),
+        };
         let mut child = last;
         // The bound matters only for names that form a circle.
         for _ in 0..self.folders.len() {
@@ -65,6 +77,7 @@ impl Catalog {
                 |(folder, _): &&(Folder, _)| folder.id == parent.id && folder.cluster == last.cluster;
             let Some((folder, objects)) = self.folders.values().find(is_parent) else { break };
             history.objects.extend(objects.iter().filter(|object| is_inherited(object, parent)).cloned());
+            history.is_flagged |= self.flagged.contains(objects[0].folder());
             child = folder;
         }
         history.sort();
@@ -165,16 +178,23 @@ impl History {
         self.fulls().next_back().map(|full| self.reach(full.end.index))
     }
 
+    fn first_index(&self) -> u64 {
+        self.entries().filter_map(Object::first).min().unwrap_or(self.start().index)
+    }
+
     /// Whether both have used one of the same indexes.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
-        let first = |history: &Self| {
-            history.entries().filter_map(Object::first).min().unwrap_or(history.start().index)
-        };
-        first(self) <= other.end().index && first(other) <= self.end().index
+        self.first_index() <= other.end().index && other.first_index() <= self.end().index
+    }
+
+    /// The index of the last object that both have.
+    pub(super) fn last_shared(&self, other: &Self) -> Option<u64> {
+        let keys: BTreeSet<_> = other.objects.iter().map(|object| &object.key).collect();
+        self.objects.iter().rfind(|object| keys.contains(&object.key)).map(|object| object.end.index)
     }
 
     /// Whether `shorter` is the start of this history.
-    fn continues(&self, shorter: &Self, target: &dyn Target) -> io::Result<bool> {
+    pub(super) fn continues(&self, shorter: &Self, target: &dyn Target) -> io::Result<bool> {
         if self.folder.cluster != shorter.folder.cluster {
             return Ok(false);
         }

@@ -29,6 +29,7 @@ pub(super) enum Work {
 /// What the operator should know, although the target has all writes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Concern {
+    Divergence,
     OtherCluster,
     Clock,
     Removal,
@@ -43,7 +44,7 @@ struct State {
     target: String,
     /// The error of the last attempt of each kind of work.
     errors: [Option<String>; 3],
-    concerns: [Option<String>; 3],
+    concerns: [Option<String>; 4],
     /// The last entry that the target can restore, and the start of the check that has shown it.
     stored: u64,
     checked_at: Instant,
@@ -137,6 +138,7 @@ impl Health {
             self.record(Work::Entries, None);
             self.record(Work::FullBackups, None);
             self.set_concern(Concern::Removal, None);
+            self.set_concern(Concern::Divergence, None);
         }
     }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use raft_core::node::Consistency;
 use tokio::time::Instant;
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, History};
+use super::divergence;
 use super::full::{self, Checks, Need};
 use super::health::{Concern, Work};
 use super::retention;
@@ -78,12 +79,27 @@ impl Keeper<'_> {
         let cutoff = retention::cutoff(self.shared, leadership);
         let folder = current.as_ref().map(|current| locked(&current.shipped).folder.clone());
         let cluster = leadership.cluster.clone();
+        let list = move |_: &Shared, Writer { target, .. }: Writer<'_>| {
+            let catalog = Catalog::list(target, &cluster)?;
+            let own = folder.and_then(|folder| catalog.history(&folder));
+            let diverged = own.as_ref().map(|own| divergence::find(target, &catalog, own)).transpose()?;
+            Ok((catalog, own, diverged))
+        };
+        let (catalog, own, mut diverged) = self.shared.with_target(list).await?;
+        if let Some(found) = &diverged
+            && !self.report(leadership, found).await
+        {
+            diverged = None;
+        }
         let listed = current.clone();
         let checks = Arc::clone(&self.checks);
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
             let checks = &mut *locked(&checks);
-            let catalog = Catalog::list(target, &cluster)?;
-            let own = folder.and_then(|folder| catalog.history(&folder));
+            if let Some(diverged) =
+                diverged.filter(|_| own.as_ref().is_some_and(|own| !own.folder.has_format_1()))
+            {
+                divergence::update_flags(target, &catalog, &diverged);
+            }
             // A target that forbids the removal still gets its full backups.
             let refusal = retention::apply(target, checks, &catalog, own.as_ref(), cutoff).err();
             shared.health.set_concern(Concern::Removal, refusal.map(|error| {
@@ -111,6 +127,17 @@ impl Keeper<'_> {
             Need::After(bytes) => Ok(bytes),
             Need::First | Need::Next => self.store(&current).await,
         }
+    }
+
+    /// Returns `false` if this node no longer leads, so that the other history can be that of its successor.
+    async fn report(&self, leadership: &Leadership, diverged: &[History]) -> bool {
+        let is_leading = || self.shared.leadership().is_some_and(|now| now.term == leadership.term);
+        let is_certain = diverged.is_empty()
+            || (self.shared.read(Consistency::Linearizable, |_| ()).await.is_some() && is_leading());
+        if is_certain {
+            self.shared.health.set_concern(Concern::Divergence, divergence::describe(diverged));
+        }
+        is_certain
     }
 
     async fn store(&mut self, current: &Arc<Current>) -> io::Result<u64> {

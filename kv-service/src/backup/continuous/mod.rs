@@ -3,7 +3,8 @@
 //!
 //! * The formats: [`names`] of objects, objects with [`entries`], and the [`catalog`] that arranges them in histories.
 //! * A node: [`archiver`] starts three loops. [`shipper`] stores the entries at the position in [`shipping`]. [`keeper`]
-//!   stores [`full`] backups and applies the [`retention`]. [`monitor`] compares the target with the node, for [`health`].
+//!   stores [`full`] backups and applies the [`retention`], which spares each [`divergence`]. [`monitor`] compares the
+//!   target with the node, for [`health`].
 //! * A restore: [`source`] lists a target, [`selection`] chooses the history, [`timeline`] turns a time into an entry,
 //!   and [`replay`] rebuilds the store. [`undo`] compares two moments, and [`report`] lists what can be restored.
 //!
@@ -18,6 +19,7 @@
 
 mod archiver;
 mod catalog;
+mod divergence;
 mod entries;
 mod full;
 #[cfg(any(test, fuzzing))]

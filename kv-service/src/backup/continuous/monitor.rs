@@ -132,7 +132,6 @@ impl Known {
         self.was_skewed = was_skewed(&catalog, cluster);
 
         let concern = stats.and_then(|stats| predecessor(&others, &catalog, cluster, &stats));
-        let concern = concern.or_else(|| twin(&own, shared.clock.unchecked_ms()));
         self.has_concern = concern.is_some();
         shared.health.set_concern(Concern::OtherCluster, concern);
         let restorable = own
@@ -184,23 +183,6 @@ fn predecessor(others: &[History], catalog: &Catalog, cluster: &str, stats: &Sta
          backup with kvd snapshot restore. Otherwise move that folder away, or give this cluster its own target",
         other.folder.cluster,
         crate::backup::time::shown(other.end())
-    ))
-}
-
-/// Describes a second cluster with the same id that writes now.
-fn twin(own: &[History], now_ms: u64) -> Option<String> {
-    let mut running = own.iter().filter(|history| history.end().time_ms.abs_diff(now_ms) <= ALIVE_MS);
-    let has_outlasted = |first: &History, second: &History| {
-        first.folder.created_ms < second.folder.created_ms
-            && first.end().time_ms > second.folder.created_ms + ALIVE_MS / 3
-    };
-    let others = running.clone();
-    let (first, second) = running
-        .find_map(|first| Some((first, others.clone().find(|second| has_outlasted(first, second))?)))?;
-    Some(format!(
-        "gets entries from two clusters with the same id, in {} and {}. One is a copy of the other's data folders: stop the \
-         copy, or give it its own target",
-        first.path, second.path
     ))
 }
 

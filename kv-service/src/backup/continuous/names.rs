@@ -4,6 +4,7 @@
 //! TARGET/CLUSTER/FOLDER/INDEX_rREVISION_TIME.kvd                a full backup, as kvctl snapshot save creates it
 //! TARGET/CLUSTER/FOLDER/FIRST-LAST_rREVISION_TIME.entries       the entries FIRST to LAST
 //! TARGET/CLUSTER/FOLDER/INDEX_rREVISION_TIME_cCLUSTERTIME.mark  empty: at that time, INDEX was the last entry
+//! TARGET/CLUSTER/FOLDER/diverged                                empty: the log of another folder lacks these entries
 //!
 //! FOLDER, format 1   TIME_ID
 //! FOLDER, format 2   TIME_ID_since-TIME[_after-ID-INDEX-TIME][_skewed]
@@ -19,6 +20,9 @@ use crate::store::journal::Moment;
 
 /// The time between two objects of a leader, unless a segment of its journal is full sooner.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The name of the flag in a folder that the retention of other copies of the cluster keeps.
+pub(super) const DIVERGED: &str = "diverged";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {

@@ -62,11 +62,30 @@ impl Observer for Survey {
 }
 
 impl Survey {
-    pub(super) fn of(reader: &Reader<'_>, history: &History, listing: Listing) -> io::Result<Self> {
+    /// `all` has each history in the target.
+    pub(super) fn of(
+        reader: &Reader<'_>,
+        history: &History,
+        all: &[History],
+        listing: Listing,
+    ) -> io::Result<Self> {
+        let others = all.iter().filter(|other| other.path != history.path);
+        let forks: Vec<_> = others.filter_map(|other| history.last_shared(other)).collect();
         let mut survey = Self { problems: Vec::from_iter(reader.missing_full(history)), ..Self::default() };
         let mut until = history.end().index;
         let mut has_later = false;
         for full in history.fulls().rev() {
+            // The retention keeps the objects that another history shares, and removes the own ones after them.
+            let reach = history.reach(full.end.index);
+            let is_base = |object: &Object| object.end.index >= until;
+            if has_later
+                && reach < until
+                && forks.contains(&reach)
+                && history.entries_between(reach + 1, until).all(is_base)
+            {
+                until = reach;
+                has_later = false;
+            }
             let reached = match listing {
                 Listing::Names => Some(survey.follow_names(reader, history, full, until)),
                 Listing::Contents => survey.replay(reader, history, full, until)?,
@@ -131,7 +150,7 @@ pub(super) fn report(
         clusters
             .entry(&history.folder.cluster)
             .or_default()
-            .push((history, Survey::of(reader, history, listing)?));
+            .push((history, Survey::of(reader, history, histories, listing)?));
     }
     let mut findings = Findings { text: String::new(), is_intact: true, is_recent: true };
     for (cluster, surveys) in &clusters {

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use super::catalog::{Catalog, History};
+use super::divergence;
 use super::full::Checks;
 use super::names::Object;
 use super::shared::{Leadership, Shared};
@@ -39,6 +40,8 @@ pub(super) fn apply(
     let mut newest_base = base(target, checks, own, cutoff)?;
     let own_base = newest_base;
     keep(&mut needed, own, own_base);
+    let diverged = divergence::find(target, catalog, own)?;
+    diverged.iter().for_each(|other| keep(&mut needed, other, None));
     for other in ends.iter().rev().filter(|other| other.path != own.path) {
         let end = other.end();
         let is_earlier = end.index <= own.start().index && end.time_ms <= own.start().time_ms;
@@ -46,7 +49,6 @@ pub(super) fn apply(
         if base_for_other.is_some_and(|base| end.time_ms < base.end.time_ms) {
             continue;
         }
-        // Another cluster with the same id can still write to its history, and has its own retention.
         let base = if is_earlier { base(target, checks, other, cutoff)? } else { None };
         newest_base = newest_base.or(base);
         keep(&mut needed, other, base.or_else(|| shared_base(other, own)));

@@ -60,12 +60,19 @@ pub(super) fn competes(
                 || lives.is_some_and(|(other, chosen)| other.has_outlived(chosen))
         }
         Wanted::Newest => true,
+        // The other copy has passed this revision in a gap.
+        Wanted::Revision(revision) if is_same_cluster => {
+            (other.is_flagged || chosen.is_flagged)
+                && revision < other.start().revision
+                && !is_same_line(other, chosen)
+                && other.last_shared(chosen).is_none()
+        }
         // The other cluster had this revision before its retention, or in a gap. A restore skips more revisions.
         Wanted::Revision(revision) => {
             let first = of_cluster(all, other).map(History::start).min().unwrap_or_default();
             let has_lost_start = first.time_ms > other.folder.cluster_since_ms() + FIRST_FULL_MS;
             let is_expired = has_lost_start && first.revision.saturating_sub(revision) < LEAST_SKIPPED;
-            !is_same_cluster && revision <= other.end().revision && (revision >= first.revision || is_expired)
+            revision <= other.end().revision && (revision >= first.revision || is_expired)
         }
         Wanted::Time(time_ms) => {
             let lives = Life::of(other, chosen, all, now_ms).zip(Life::of(chosen, other, all, now_ms));
@@ -89,6 +96,8 @@ struct Life {
     is_age_certain: bool,
     /// A history that begins after a gap has also run before its first object.
     may_follow_gap: bool,
+    /// The leader of another copy has found it.
+    is_flagged: bool,
 }
 
 impl Life {
@@ -104,6 +113,7 @@ impl Life {
                 is_end_certain: of_cluster(all, history).any(|history| !history.folder.has_format_1()),
                 is_age_certain: true,
                 may_follow_gap: false,
+                is_flagged: false,
             });
         }
         let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
@@ -112,13 +122,19 @@ impl Life {
         let folder = own().next()?.folder();
         let is_own_folder = rival.objects.iter().all(|object| object.folder() != folder);
         let created_ms = is_own_folder.then(|| Folder::parse(folder).created_ms);
+        // After a gap, the names do not show which of two copies has continued.
+        let may_continue = |later: &&History| {
+            later.end() > history.end() && is_same_line(history, later) && !is_same_line(history, rival)
+        };
+        let sequels = all.iter().filter(may_continue).filter_map(|later| later.objects.last());
         Some(Self {
             first_ms: own().filter_map(|object| time_of(object)).chain(created_ms).min()?,
-            last_ms: own().filter_map(|object| time_of(object)).max()?,
+            last_ms: own().chain(sequels).filter_map(|object| time_of(object)).max()?,
             // A later history of the same cluster is far more often a gap than a copy.
             is_end_certain: true,
             is_age_certain: false,
             may_follow_gap: own().count() == history.objects.len(),
+            is_flagged: history.is_flagged,
         })
     }
 
@@ -129,7 +145,8 @@ impl Life {
 
     /// Whether it may have run at that time, or may be the original of which `chosen` is a copy.
     const fn may_include(self, time_ms: u64, chosen: Self) -> bool {
-        let has_begun = time_ms >= self.first_ms || (self.may_follow_gap && chosen.has_outlived(self));
+        let is_concurrent = self.is_flagged || chosen.is_flagged || chosen.has_outlived(self);
+        let has_begun = time_ms >= self.first_ms || (self.may_follow_gap && is_concurrent);
         if !has_begun || time_ms > self.last_ms + FORGOTTEN_MS {
             return false;
         }

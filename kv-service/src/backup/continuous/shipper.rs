@@ -9,11 +9,10 @@ use raft_core::node::Consistency;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::catalog::Catalog;
-use super::entries::{self, Mark};
+use super::entries::Mark;
 use super::full::{self, Checks};
 use super::health::Work;
 use super::names::INTERVAL;
-use super::retention;
 use super::shared::{Current, Leadership, Shared, Shipped, locked, was_skewed};
 use super::shipping::{Lost, Position, Writer};
 use crate::store::journal::Moment;
@@ -29,8 +28,14 @@ const MARK_TIMEOUT: Duration = Duration::from_secs(1);
 const RESCUE_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) async fn run(shared: Arc<Shared>) {
-    while shared.wait(Duration::MAX, || shared.leadership().is_some()).await {
-        let Some(leadership) = shared.leadership() else { continue };
+    let mut last_term = None;
+    let mut is_running = true;
+    while is_running {
+        is_running = shared.wait(Duration::MAX, || shared.leadership().is_some()).await;
+        // A node can stop before this loop has seen its term begin.
+        let is_due = |leadership: &Leadership| is_running || last_term != Some(leadership.term);
+        let Some(leadership) = shared.leadership().filter(is_due) else { continue };
+        last_term = Some(leadership.term);
         let mut shipper =
             Shipper { shared: &shared, leadership, position: None, current: Arc::default(), rescue_at: None };
         shipper.lead().await;
@@ -192,13 +197,11 @@ impl Shipper<'_> {
         let catalog = self.list().await?;
         let Some(mut old) = self.position.clone() else { return Ok(()) };
         let cluster = self.leadership.cluster.clone();
-        let start =
-            move |_: &Shared, writer: Writer<'_>| Ok((Position::start(writer, &cluster, &catalog), catalog));
-        let (mut new, catalog) = self.shared.with_target(start).await?;
+        let start = move |_: &Shared, writer: Writer<'_>| Ok(Position::start(writer, &cluster, &catalog));
+        let mut new = self.shared.with_target(start).await?;
         let store = self.shared.read(Consistency::Linearizable, Store::clone).await;
         let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
         new.next = store.stats().applied_index.0;
-        let cutoff = retention::cutoff(self.shared, &self.leadership);
         let job = move |shared: &Shared, writer: Writer<'_>| {
             let stored = store_start(shared, writer, &mut new, store);
             // If the target has recovered meanwhile, the old history continues without a gap.
@@ -208,9 +211,6 @@ impl Shipper<'_> {
             if !new.path.is_empty() {
                 let listed = writer.target.list(&new.path, "")?;
                 writer.target.remove(&listed.iter().map(|(key, _)| key.as_str()).collect::<Vec<_>>())?;
-            }
-            if stored.as_ref().is_err_and(raft_core::fs::is_full) {
-                remove_expired_end(writer, &catalog, &old, cutoff)?;
             }
             stored.map(|()| old)
         };
@@ -234,33 +234,6 @@ fn store_start(shared: &Shared, writer: Writer<'_>, position: &mut Position, sto
     let folder = &shared.settings.data_folder;
     full::store_checked(writer.target, &mut Checks::default(), &position.path, store, time_ms, folder)
         .map(drop)
-}
-
-/// Frees a target that is too full for any backup. If all moments of the history are past the retention, only its newest
-/// full backup stays.
-fn remove_expired_end(
-    writer: Writer<'_>,
-    catalog: &Catalog,
-    position: &Position,
-    cutoff: Option<u64>,
-) -> io::Result<()> {
-    let Some(history) = catalog.history(&position.path) else { return Ok(()) };
-    let Some((full, last)) = history.fulls().next_back().zip(history.entries().next_back()) else {
-        return Ok(());
-    };
-    let records = entries::load(writer.target, last)?.records;
-    let stamps =
-        records.iter().flat_map(|record| record.block.entries()).map(|entry| crate::store::stamps_of(&entry));
-    let newest = stamps.map(|stamps| stamps.cluster_micros).max();
-    if newest > cutoff || !Checks::default().is_intact(writer.target, full)? {
-        return Ok(());
-    }
-    let later = history
-        .objects
-        .iter()
-        .rev()
-        .filter(|object| object.first().unwrap_or(object.end.index) > full.end.index);
-    writer.target.remove(&later.map(|object| object.key.as_str()).collect::<Vec<_>>())
 }
 
 fn report_gap(revision: u64) {

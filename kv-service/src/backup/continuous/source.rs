@@ -425,7 +425,7 @@ impl ContinuousBackup {
         choices.join(separator)
     }
 
-    fn ambiguous(&self, histories: &[&History]) -> BackupError {
+    pub(super) fn ambiguous(&self, histories: &[&History]) -> BackupError {
         let kind = match histories.iter().all(|history| history.folder.cluster == histories[0].folder.cluster)
         {
             true => {

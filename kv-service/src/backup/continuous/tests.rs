@@ -84,7 +84,7 @@ impl Place {
         let mut found = (Vec::new(), Vec::new());
         for history in self.histories() {
             let Survey { ranges, problems, .. } =
-                Survey::of(&reader, &history, listing).expect("the folder exists");
+                Survey::of(&reader, &history, &self.histories(), listing).expect("the folder exists");
             found.0.extend(ranges.iter().map(|(first, last)| (first.revision, last.revision)));
             found.1.extend(problems);
         }

@@ -11,7 +11,7 @@ use kv_client::undo::{Action, Plan, Step};
 
 use super::catalog::History;
 use super::replay::{Goal, Observer, Reader, Replayed};
-use super::selection::{SILENCE_MS, Wanted};
+use super::selection::{self, SILENCE_MS, Wanted};
 use super::source::{ContinuousBackup, Found};
 use crate::backup::BackupError;
 use crate::backup::moment::{MomentArgs, parse_time};
@@ -21,6 +21,8 @@ use crate::store::export::Record;
 
 /// The time between two lists of a target that lacks the newest revision.
 const PAUSE: Duration = Duration::from_secs(1);
+
+const SILENCE: Duration = Duration::from_millis(SILENCE_MS);
 
 /// The options of `kvd snapshot plan-undo`.
 #[derive(Clone, Debug, Args)]
@@ -63,9 +65,12 @@ struct Changes<'a> {
     keys: BTreeMap<Vec<u8>, Trace>,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 struct Trace {
-    was_deleted: bool,
+    /// The revision of the first deletion.
+    deleted_at: Option<u64>,
+    /// The value and the lease of the last write before it.
+    last_write: Option<(Bytes, u64)>,
     /// Whether a client has written the key after a deletion.
     was_written_again: bool,
 }
@@ -79,11 +84,30 @@ impl Observer for Changes<'_> {
         for record in store.newest_changes().filter(|record| self.args.contains(record.key())) {
             let trace = self.keys.entry(record.key().to_vec()).or_default();
             match record {
-                Record::Put(_) => trace.was_written_again |= trace.was_deleted,
-                Record::Delete { .. } => trace.was_deleted = true,
+                Record::Put(_) if trace.deleted_at.is_some() => trace.was_written_again = true,
+                Record::Put(pair) => {
+                    trace.last_write = store.get(pair.key).map(|found| (found.value, found.meta.lease));
+                }
+                Record::Delete { revision, .. } => trace.deleted_at = trace.deleted_at.or(Some(revision)),
             }
         }
     }
+}
+
+fn is_one_line(histories: &[History]) -> bool {
+    histories.iter().all(|history| !history.is_flagged)
+        && histories.windows(2).all(|pair| selection::is_same_line(&pair[0], &pair[1]))
+}
+
+/// Describes the keys that did not exist at the moment, and were deleted. `deletions` has their number for each revision.
+fn describe_younger(deletions: &BTreeMap<u64, u64>) -> Option<String> {
+    let (revision, most) = deletions.iter().max_by_key(|(_, count)| **count)?;
+    Some(format!(
+        "{} keys were created after this moment and then deleted, and do not come back. Revision {revision} has deleted \
+         {most} of them: --to-revision {} includes those",
+        deletions.values().sum::<u64>(),
+        revision - 1
+    ))
 }
 
 impl ContinuousBackup {
@@ -92,38 +116,15 @@ impl ContinuousBackup {
     /// # Errors
     /// The errors of [`read`](Self::read), or the backup does not have the end of the mistake.
     pub fn plan_undo(
-        mut self,
+        self,
         moment: &MomentArgs,
         args: &UndoArgs,
         progress: &dyn Fn(&str),
         out: &mut dyn Write,
     ) -> Result<(), BackupError> {
         let as_of_ms = args.as_of_time.map(|time| Time::of(time).0);
-        for waited in 0.. {
-            let own: Vec<_> =
-                self.histories.iter().map(|history| self.cluster_of(history) == args.cluster).collect();
-            let mut is_own = own.into_iter();
-            self.histories.retain(|_| is_own.next() == Some(true));
-            let is_complete = |history: &History| {
-                history.end().revision >= args.revision
-                    && as_of_ms.is_none_or(|time| history.end().time_ms >= time)
-            };
-            if self.histories.iter().any(is_complete)
-                || PAUSE * waited > Duration::from_millis(2 * SILENCE_MS)
-            {
-                break;
-            }
-            self = self.after(PAUSE)?;
-        }
-        if self.histories.is_empty() {
-            let reason = format!(
-                "the target has no backup of the cluster {}: give its target with --from",
-                args.cluster
-            );
-            return Err(BackupError::Options { reason });
-        }
-        let (plan, steps) =
-            self.reading(progress, |reader| self.compare(reader, Wanted::of(moment), args))?;
+        let own = self.of_running_cluster(args, as_of_ms)?;
+        let (plan, steps) = own.reading(progress, |reader| own.compare(reader, Wanted::of(moment), args))?;
         let mut write = || -> io::Result<()> {
             serde_json::to_writer(&mut *out, &plan)?;
             for step in &steps {
@@ -136,6 +137,67 @@ impl ContinuousBackup {
         write().map_err(|source| BackupError::Output { path: "standard output".into(), source })
     }
 
+    /// Waits until the target has the newest revision, and leaves only the histories that lead to it.
+    fn of_running_cluster(mut self, args: &UndoArgs, as_of_ms: Option<u64>) -> Result<Self, BackupError> {
+        self = self.of_cluster(&args.cluster)?;
+        let is_complete = |history: &History| {
+            history.end().revision >= args.revision
+                && as_of_ms.is_none_or(|time| history.end().time_ms >= time)
+        };
+        let mut waited = Duration::ZERO;
+        while is_one_line(&self.histories) && !self.histories.iter().any(is_complete) && waited <= 2 * SILENCE
+        {
+            self = self.after(PAUSE)?.of_cluster(&args.cluster)?;
+            waited += PAUSE;
+        }
+        if is_one_line(&self.histories) {
+            return Ok(self);
+        }
+        // A copy of the disks has the same id and the same revisions. Only the history of a running cluster grows.
+        let ends: Vec<_> = self.histories.iter().map(History::end).collect();
+        self = self.after(SILENCE)?.of_cluster(&args.cluster)?;
+        let growing: Vec<_> =
+            self.histories.iter().filter(|history| !ends.contains(&history.end())).collect();
+        let [running] = growing[..] else { return Err(self.ambiguous(&Vec::from_iter(&self.histories))) };
+        let running = running.clone();
+        self.histories.retain(|other| other.path == running.path || selection::is_same_line(&running, other));
+        Ok(self)
+    }
+
+    fn of_cluster(mut self, cluster: &str) -> Result<Self, BackupError> {
+        let all = std::mem::take(&mut self.histories);
+        self.histories = all.into_iter().filter(|history| self.cluster_of(history) == cluster).collect();
+        if self.histories.is_empty() {
+            let reason = format!(
+                "the target has no folder of the running cluster {cluster}. An undo needs the backup of this cluster, \
+                 under that name. For the keys of another one, restore its backup beside this one, and use kvctl export"
+            );
+            return Err(BackupError::Options { reason });
+        }
+        Ok(self)
+    }
+
+    /// Explains that `history` lacks the end of the mistake.
+    fn ends_early(&self, history: &History, args: &UndoArgs) -> String {
+        let end = shown(history.end());
+        match (self.histories.iter().find(|later| later.end() > history.end()), args.as_of) {
+            (_, Some(as_of)) if as_of > args.revision => format!(
+                "--as-of {as_of} is after the revision {} of the cluster: for seconds since 1970, write @{as_of}",
+                args.revision
+            ),
+            (Some(later), _) => format!(
+                "the backup has a gap after {end}. For a mistake after the gap, choose a moment from {} on. For one \
+                 before it, give its end with --as-of",
+                shown(later.start())
+            ),
+            (None, _) => format!(
+                "the backup ends with {end}, and the cluster has revision {}: kvctl doctor shows why. For a mistake \
+                 before that moment, give its end with --as-of",
+                args.revision
+            ),
+        }
+    }
+
     fn compare(
         &self,
         reader: &Reader<'_>,
@@ -144,18 +206,14 @@ impl ContinuousBackup {
     ) -> Result<(Plan, Vec<Step>), BackupError> {
         let Found { history, replayed: earlier } = self.find(reader, wanted)?;
         let as_of = match (args.as_of, args.as_of_time) {
+            (_, Some(time)) if Time::of(time).0 > history.end().time_ms => Goal::Index(u64::MAX),
             (_, Some(time)) => Goal::Index(self.cut(reader, history, Time::of(time).0)?.index),
             (revision, None) => Goal::Revision(revision.unwrap_or(args.revision)),
         };
         let refusal = if as_of.locate(earlier.moment).is_gt() {
             Some(format!("--as-of is before {} (expected the end of the mistake)", shown(earlier.moment)))
         } else if as_of.locate(history.end()).is_lt() {
-            Some(format!(
-                "the backup of this moment ends with {}, and the cluster has revision {}: give an earlier --as-of. If the \
-                 backup fails, kvctl doctor shows why",
-                shown(history.end()),
-                args.revision
-            ))
+            Some(self.ends_early(history, args))
         } else {
             None
         };
@@ -166,9 +224,17 @@ impl ContinuousBackup {
         let later: BTreeSet<_> = later.into_keys().collect();
         let has_as_of = args.as_of.is_some() || args.as_of_time.is_some();
         let mut steps = Vec::new();
+        let mut younger = BTreeMap::new();
         for (key, trace) in mistakes {
-            let old = earlier.store.get(&key).map(|found| (found.value, found.meta.lease));
+            let mut old = earlier.store.get(&key).map(|found| (found.value, found.meta.lease));
             let new = mistaken.store.get(&key);
+            // If only the deletion is the mistake, the writes before it stay.
+            if let Some(revision) = trace.deleted_at.filter(|_| !has_as_of && new.is_none()) {
+                match old {
+                    Some(_) => old = trace.last_write.or(old),
+                    None => *younger.entry(revision).or_default() += 1,
+                }
+            }
             let mod_revision = new.as_ref().map_or(0, |found| found.meta.mod_revision);
             let Some(mut step) =
                 Step::between(&key, old, new.map(|found| (found.value, found.meta.lease)), mod_revision)
@@ -189,6 +255,7 @@ impl ContinuousBackup {
         plan.checked_through = last.moment.revision;
         plan.steps = steps.len() as u64;
         plan.warnings = earlier.problems;
+        plan.warnings.extend(describe_younger(&younger));
         Ok((plan, steps))
     }
 

@@ -125,8 +125,7 @@ async fn a_value_of_10_mib_passes_through_a_follower_a_watch_and_a_restart() {
     );
 
     let client = cluster.client();
-    let error = client.get("a").await.map(drop).unwrap_err().to_string();
-    assert!(error.contains("value is 10485660 bytes"), "{error}");
+    assert!(client.get("a").await.unwrap().value.unwrap().bytes == value);
     let replaced = send(PutRequest { prev_kv: true, ..put_request("a", "short") }).await.unwrap();
     assert!(replaced.prev_kv.unwrap().value == value);
 

@@ -128,3 +128,47 @@ fn a_cluster_competes_for_a_time_only_if_it_may_be_the_original() {
         assert_eq!(selection::competes(&all[1], &all[0], &all, wanted, 5 * DAY * 1000), competes, "{case}");
     }
 }
+
+/// Lets the retention of a leader remove all that it can, as its review does.
+fn review(place: &Place, node: &Node) -> Vec<History> {
+    let target = &*place.target;
+    let catalog = place.catalog();
+    let own = catalog.history(&node.position.as_ref().unwrap().path).unwrap();
+    let diverged = divergence::find(target, &catalog, &own).unwrap();
+    divergence::update_flags(target, &catalog, &diverged);
+    retention::apply(target, &mut Checks::default(), &catalog, Some(&own), Some(u64::MAX)).unwrap();
+    diverged
+}
+
+#[test]
+fn the_retention_keeps_the_history_of_a_copy_and_that_from_before_a_rollback() {
+    for is_rollback in [false, true] {
+        let place = Place::new();
+        let mut original = Node::leading(&place, 5);
+        let mut copy = Node::from(&original.store);
+        original.put(4, b"value");
+        if is_rollback {
+            original.ship(&place);
+        }
+        copy.put(1, b"other");
+        copy.ship(&place);
+        original.ship(&place);
+        let path = original.position.unwrap().path;
+        for _ in 0..4 {
+            copy.put(9, b"other");
+            copy.ship(&place);
+            copy.full(&place);
+            let diverged = review(&place, &copy);
+            assert!(divergence::describe(&diverged).unwrap().contains(&path));
+        }
+        let kept = place.read_from(&path, &MomentArgs::default()).unwrap();
+        assert_eq!(kept.store.get(b"5").unwrap().value, &b"value"[..]);
+        for listing in [Listing::Names, Listing::Contents] {
+            let (ranges, problems) = place.survey(listing);
+            assert_eq!((ranges[0], ranges.last(), problems), ((2, 6), Some(&(39, 39)), Vec::new()));
+        }
+
+        fs::remove_dir_all(place.folder.path().join(path)).unwrap();
+        assert!(review(&place, &copy).is_empty());
+    }
+}

@@ -8,6 +8,7 @@
 //! | `Restorable` | Each revision that the list shows can be restored. With correct clocks, so can each time. |
 //! | `Retention` | A moment stays restorable for the time of the retention. |
 //! | `OneHistory` | A restore never takes the data of a second cluster that has run beside the first one. |
+//! | `NoFalseAlarm` | Without a second cluster, no leader reports a diverged history. |
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +25,8 @@ use crate::simulation::whole_node::target::{SimTarget, true_ms};
 
 /// The error of a clock that counts as no step.
 const DRIFT_MS: u64 = 500;
+
+const FLAG: &str = "/diverged";
 
 #[derive(Clone, Copy, Debug)]
 enum Asked {
@@ -89,6 +92,13 @@ impl Restores {
         self.newest = ranges.last().map_or((0, 0), |(_, last)| *last);
         let is_alone = target.bucket().objects.values().all(|object| !object.is_of_copy);
         let has_true_times = is_alone && self.surroundings != Surroundings::WrongClocks;
+        let has_flag = target.bucket().objects.keys().any(|key| key.ends_with(FLAG));
+        require!(
+            ledger,
+            !has_flag || self.surroundings == Surroundings::SecondCluster,
+            "NoFalseAlarm",
+            "{list}"
+        );
         let restore = |asked, ledger: &mut Ledger| restore(&backup, target, asked, ledger);
 
         let revision = ledger.revision().cast_unsigned().saturating_sub(self.dice.below(60)).max(1);
@@ -239,7 +249,8 @@ fn restore(
 /// Whether the names in the target show that the first cluster could be meant.
 fn was_contradicted(target: &SimTarget, asked: Asked) -> bool {
     let bucket = target.bucket();
-    let of = |is_of_copy| bucket.objects.iter().filter(move |(_, object)| object.is_of_copy == is_of_copy);
+    let objects = || bucket.objects.iter().filter(|(key, _)| !key.ends_with(FLAG));
+    let of = |is_of_copy| objects().filter(move |(_, object)| object.is_of_copy == is_of_copy);
     let field = |key: &str, at: usize| key.rsplit('/').next().unwrap().split('_').nth(at).unwrap().to_owned();
     let revision_of = |key: &str| field(key, 1)[1..].parse::<u64>().unwrap();
     match asked {

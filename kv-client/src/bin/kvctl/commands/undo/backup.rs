@@ -26,7 +26,8 @@ pub(super) async fn plan(
     range: &RangeQuery,
 ) -> Result<(Plan, Vec<Step>)> {
     // This read also checks the permissions, before the long work begins.
-    let revision = client.range(RangeQuery { limit: 1, keys_only: true, ..range.clone() }).await?.revision;
+    let newest = || client.range(RangeQuery { limit: 1, keys_only: true, ..range.clone() });
+    let revision = newest().await?.revision;
     let asked = ask_all(client, &global.endpoints).await;
     check_login(&asked)?;
     let statuses = || asked.iter().flat_map(|node| &node.status);
@@ -75,6 +76,11 @@ pub(super) async fn plan(
     let plan: Plan = serde_json::from_str(&head.unwrap_or_default()).context(unreadable)?;
     let steps: Vec<Step> = steps.into_iter().collect::<Result<_, _>>().context(unreadable)?;
     ensure!(steps.len() as u64 == plan.steps, unreadable);
+    ensure!(
+        plan.checked_through <= newest().await?.revision,
+        "the backup has revision {}, which this cluster has not reached, so it belongs to other disks; nothing was changed",
+        plan.checked_through
+    );
     Ok((plan, steps))
 }
 
