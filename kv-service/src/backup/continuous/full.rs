@@ -137,6 +137,11 @@ pub(super) fn store_checked(
     Ok(object)
 }
 
+/// The size of a full backup of this store.
+pub(super) fn length(store: &Store) -> io::Result<u64> {
+    Ok(Contents::of(store.clone().without_secret().freeze())?.length())
+}
+
 /// If the target is slow, the rest can wait in `data_folder`.
 fn store(
     target: &dyn Target,

@@ -1,7 +1,8 @@
 //! Removes the objects that no moment in the time of the retention needs.
 //!
 //! The *base* of a history is its newest full backup from before that time. Only objects from before a base are removed,
-//! and only after the base was read back. So the newest intact full backup, and all entries after it, stay.
+//! and only after the base was read back. So the newest intact full backup, and all entries after it, stay until a newer
+//! one replaces them.
 //!
 //! Invariant (elapsed time): the age of a full backup is measured in cluster time, which no wall clock influences. That
 //! time stands still without a leader, so the objects can stay longer than the retention, but never shorter.
@@ -11,10 +12,12 @@ use std::io;
 
 use super::catalog::{Catalog, History};
 use super::divergence;
+use super::entries;
 use super::full::Checks;
 use super::names::Object;
 use super::shared::{Leadership, Shared};
 use super::target::Target;
+use crate::store::stamps_of;
 
 /// The cluster time at which the retention starts, in microseconds. `None` if the cluster is younger.
 pub(super) fn cutoff(shared: &Shared, leadership: &Leadership) -> Option<u64> {
@@ -109,4 +112,39 @@ fn superseded_marks(history: &History) -> Vec<&str> {
         three.iter().all(|object| object.is_mark() && is_alike(object))
     };
     history.objects.windows(3).filter(is_inner).map(|three| three[1].key.as_str()).collect()
+}
+
+/// Makes space for a full backup of `bytes` in a target that is full, but accepts short objects. Removes the newest entries
+/// of the history, if all of them are past the retention, and only if that frees enough. Returns whether it has.
+pub(super) fn make_space(
+    target: &dyn Target,
+    history: &History,
+    bytes: u64,
+    cutoff: Option<u64>,
+) -> io::Result<bool> {
+    let Some((full, last)) = history.fulls().next_back().zip(history.entries().next_back()) else {
+        return Ok(false);
+    };
+    let mut removed = Vec::new();
+    let mut freed = 0;
+    for object in history.objects.iter().rev() {
+        if freed >= bytes || object.first().unwrap_or(object.end.index) <= full.end.index {
+            break;
+        }
+        removed.push(object.key.as_str());
+        freed += object.bytes;
+    }
+    if freed < bytes {
+        return Ok(false);
+    }
+    let records = entries::load(target, last)?.records;
+    let stamps = records.iter().flat_map(|record| record.block.entries()).map(|entry| stamps_of(&entry));
+    if stamps.map(|stamps| stamps.cluster_micros).max() > cutoff {
+        return Ok(false);
+    }
+    tracing::warn!(
+        freed,
+        "the target is full, so the leader replaces expired entries with a new full backup"
+    );
+    target.remove(&removed).map(|()| true)
 }

@@ -38,6 +38,13 @@ pub(super) fn covers(history: &History, wanted: Wanted) -> bool {
     }
 }
 
+/// The history with the next name after a time. A name has only the last time of its object, so it can still have that time.
+pub(super) fn begins_next(all: &[History], wanted: Wanted) -> Option<&History> {
+    let Wanted::Time(time_ms) = wanted else { return None };
+    let first_ms = |history: &&History| history.objects[0].end.time_ms;
+    all.iter().filter(|history| first_ms(history) > time_ms).min_by_key(first_ms)
+}
+
 /// Whether `other` follows `history` after a gap, or comes before it.
 pub(super) fn is_same_line(history: &History, other: &History) -> bool {
     let is_in_order = (history.end() < other.end()) == (history.end().time_ms <= other.end().time_ms);

@@ -13,6 +13,7 @@ use super::entries::Mark;
 use super::full::{self, Checks};
 use super::health::Work;
 use super::names::INTERVAL;
+use super::retention;
 use super::shared::{Current, Leadership, Shared, Shipped, locked, was_skewed};
 use super::shipping::{Lost, Position, Writer};
 use crate::store::journal::Moment;
@@ -197,13 +198,19 @@ impl Shipper<'_> {
         let catalog = self.list().await?;
         let Some(mut old) = self.position.clone() else { return Ok(()) };
         let cluster = self.leadership.cluster.clone();
-        let start = move |_: &Shared, writer: Writer<'_>| Ok(Position::start(writer, &cluster, &catalog));
-        let mut new = self.shared.with_target(start).await?;
+        let start =
+            move |_: &Shared, writer: Writer<'_>| Ok((Position::start(writer, &cluster, &catalog), catalog));
+        let (mut new, catalog) = self.shared.with_target(start).await?;
         let store = self.shared.read(Consistency::Linearizable, Store::clone).await;
         let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
+        let cutoff = retention::cutoff(self.shared, &self.leadership);
         new.next = store.stats().applied_index.0;
         let job = move |shared: &Shared, writer: Writer<'_>| {
-            let stored = store_start(shared, writer, &mut new, store);
+            let make_space = |bytes| match catalog.history(&old.path) {
+                Some(history) => retention::make_space(writer.target, &history, bytes, cutoff),
+                None => Ok(false),
+            };
+            let stored = store_start(shared, writer, &mut new, store, make_space);
             // If the target has recovered meanwhile, the old history continues without a gap.
             if stored.is_ok() && old.ship(writer, old.next, None).is_err() {
                 return Ok(new);
@@ -228,12 +235,31 @@ impl Shipper<'_> {
 }
 
 /// Stores the first objects of a new history.
-fn store_start(shared: &Shared, writer: Writer<'_>, position: &mut Position, store: Store) -> io::Result<()> {
+fn store_start(
+    shared: &Shared,
+    writer: Writer<'_>,
+    position: &mut Position,
+    store: Store,
+    make_space: impl FnOnce(u64) -> io::Result<bool>,
+) -> io::Result<()> {
     position.ship(writer, position.next, None)?;
     let time_ms = writer.clock.steady_ms().unwrap_or(position.time_ms);
     let folder = &shared.settings.data_folder;
-    full::store_checked(writer.target, &mut Checks::default(), &position.path, store, time_ms, folder)
+    let attempt = || {
+        full::store_checked(
+            writer.target,
+            &mut Checks::default(),
+            &position.path,
+            store.clone(),
+            time_ms,
+            folder,
+        )
         .map(drop)
+    };
+    match attempt() {
+        Err(error) if raft_core::fs::is_full(&error) && make_space(full::length(&store)?)? => attempt(),
+        result => result,
+    }
 }
 
 fn report_gap(revision: u64) {

@@ -287,6 +287,10 @@ impl ContinuousBackup {
     pub(super) fn find(&self, reader: &Reader<'_>, wanted: Wanted) -> Result<Found<'_>, BackupError> {
         let mut candidates: Vec<_> =
             self.histories.iter().filter(|history| selection::covers(history, wanted)).collect();
+        let is_covered = !candidates.is_empty();
+        if !is_covered {
+            candidates.extend(selection::begins_next(&self.histories, wanted));
+        }
         let Some(&last) = candidates.last() else { return Err(self.outside(wanted)) };
         if wanted == Wanted::Newest {
             candidates = vec![last];
@@ -320,7 +324,7 @@ impl ContinuousBackup {
                 _ => return Err(self.ambiguous(&meant)),
             }
         }
-        found.ok_or_else(|| failure.unwrap_or_else(|| self.outside(wanted)))
+        found.ok_or_else(|| failure.filter(|_| is_covered).unwrap_or_else(|| self.outside(wanted)))
     }
 
     fn restore(

@@ -172,3 +172,19 @@ fn the_retention_keeps_the_history_of_a_copy_and_that_from_before_a_rollback() {
         assert!(review(&place, &copy).is_empty());
     }
 }
+
+#[test]
+fn a_full_target_loses_entries_only_if_they_have_expired_and_make_space_for_a_full_backup() {
+    let place = Place::new();
+    let mut node = Node::leading(&place, 5);
+    for _ in 0..3 {
+        node.put(1, &[0; 10_000]);
+        node.ship(&place);
+    }
+    let history = &place.histories()[0];
+    let make_space = |bytes, cutoff| retention::make_space(&*place.target, history, bytes, cutoff).unwrap();
+    assert!(!make_space(40_000, Some(u64::MAX)) && !make_space(15_000, Some(4)) && !make_space(15_000, None));
+    assert_eq!(place.ranges().0, [(2, 5)]);
+    assert!(make_space(15_000, Some(5)));
+    assert_eq!(place.ranges(), (vec![(2, 3)], Vec::new()));
+}
