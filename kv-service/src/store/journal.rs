@@ -261,11 +261,11 @@ impl Journal {
         start.filter(|(before, _)| before + 1 == index).map(|(_, hash)| hash.get())
     }
 
-    /// Whether the entries from `index` on fill a segment.
-    pub(crate) fn is_full(&self, index: u64) -> bool {
+    /// If the entries from `index` on fill a segment, returns the index of its last entry.
+    pub(crate) fn full_until(&self, index: u64) -> Option<u64> {
         let segments = self.segments();
         let is_full = |segment: &Segment| index <= segment.last && segment.records.len() >= MAX_SEGMENT_BYTES;
-        segments.closed.back().is_some_and(|(segment, _)| is_full(segment))
+        segments.closed.back().filter(|(segment, _)| is_full(segment)).map(|(segment, _)| segment.last)
     }
 
     /// Returns the entries from `index` to the end of their segment, and closes it. Returns `None` if the entry is not

@@ -37,8 +37,14 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let is_due = |leadership: &Leadership| is_running || last_term != Some(leadership.term);
         let Some(leadership) = shared.leadership().filter(is_due) else { continue };
         last_term = Some(leadership.term);
-        let mut shipper =
-            Shipper { shared: &shared, leadership, position: None, current: Arc::default(), rescue_at: None };
+        let mut shipper = Shipper {
+            shared: &shared,
+            leadership,
+            position: None,
+            current: Arc::default(),
+            rescue_at: None,
+            due_at: Instant::now(),
+        };
         shipper.lead().await;
         *locked(&shared.current) = None;
     }
@@ -67,6 +73,8 @@ struct Shipper<'a> {
     current: Arc<Current>,
     /// While the target refuses entries: when the leader tries a full backup.
     rescue_at: Option<Instant>,
+    /// When the leader stores all its entries. Before that time, it stores only full segments.
+    due_at: Instant,
 }
 
 impl Shipper<'_> {
@@ -76,18 +84,17 @@ impl Shipper<'_> {
         shared.health.set_leading(true);
         let mut backoff = FAILURE_BACKOFF;
         loop {
-            let began = Instant::now();
             let had_full = self.current.has_full.load(Ordering::Relaxed);
             let result = self.round().await;
             let pause = match &result {
                 Ok(()) if self.position.is_none() => FAILURE_BACKOFF,
-                Ok(()) => INTERVAL.saturating_sub(began.elapsed()),
+                Ok(()) => self.due_at.saturating_duration_since(Instant::now()),
                 Err(_) => backoff,
             };
             backoff = if result.is_ok() { FAILURE_BACKOFF } else { INTERVAL.min(2 * backoff) };
             let has_ended = || shared.leadership().as_ref() != Some(&self.leadership);
             let has_work = || {
-                self.position.as_ref().is_some_and(|position| shared.journal.is_full(position.next))
+                self.full_until().is_some()
                     || self.current.is_awaited.load(Ordering::Relaxed)
                     || self.current.has_full.load(Ordering::Relaxed) != had_full
             };
@@ -116,7 +123,16 @@ impl Shipper<'_> {
         result
     }
 
+    fn full_until(&self) -> Option<u64> {
+        self.shared.journal.full_until(self.position.as_ref()?.next)
+    }
+
     async fn try_round(&mut self) -> io::Result<()> {
+        let is_due = self.due_at <= Instant::now() || self.current.is_awaited.load(Ordering::Relaxed);
+        if let Some(index) = self.full_until().filter(|_| !is_due) {
+            return self.ship(index, None).await;
+        }
+        self.due_at = Instant::now() + INTERVAL;
         if self.position.is_none() {
             let catalog = self.list().await?;
             if self.shared.read(Consistency::Linearizable, |_| ()).await.is_none() {
@@ -125,7 +141,7 @@ impl Shipper<'_> {
             self.take_position(catalog, true).await?;
         }
         let mark = timeout(MARK_TIMEOUT, take_mark(self.shared, &self.leadership)).await;
-        self.ship(mark.ok().flatten()).await
+        self.ship_all(mark.ok().flatten()).await
     }
 
     /// The node cannot confirm its journal any more, so it starts no new history.
@@ -135,7 +151,7 @@ impl Shipper<'_> {
             self.take_position(catalog, false).await?;
         }
         let mark = locked(&self.shared.last_mark).take();
-        self.ship(mark).await
+        self.ship_all(mark).await
     }
 
     async fn list(&self) -> io::Result<Catalog> {
@@ -167,12 +183,16 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    async fn ship(&mut self, mark: Option<Mark>) -> io::Result<()> {
+    async fn ship_all(&mut self, mark: Option<Mark>) -> io::Result<()> {
+        self.current.is_awaited.store(false, Ordering::Relaxed);
+        self.ship(self.shared.journal.last(), mark).await
+    }
+
+    async fn ship(&mut self, index: u64, mark: Option<Mark>) -> io::Result<()> {
         let Some(mut position) = self.position.take() else { return Ok(()) };
         let began = Instant::now();
-        self.current.is_awaited.store(false, Ordering::Relaxed);
         let job = move |_: &Shared, writer: Writer<'_>| {
-            let shipped = position.ship(writer, writer.journal.last(), mark);
+            let shipped = position.ship(writer, index, mark);
             Ok((position, shipped))
         };
         let (position, shipped) = self.shared.with_target(job).await?;
