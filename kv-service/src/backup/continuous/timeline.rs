@@ -131,7 +131,8 @@ impl Timeline<'_> {
 
     /// Returns the points of some consecutive objects. If several objects have an entry, its best time counts.
     fn points(&self, window: &[&Object], time_ms: u64) -> io::Result<Vec<Point>> {
-        let first = window[0].first().unwrap_or(window[0].end.index + 1);
+        // An object with entries can begin before a mark that precedes it.
+        let first = window.iter().filter_map(|object| object.first()).fold(window[0].end.index + 1, u64::min);
         let last = window[window.len() - 1].end.index;
         let mut by_index = BTreeMap::<u64, Point>::new();
         let mut marks: Vec<_> = window.iter().filter_map(|object| named_mark(object)).collect();
