@@ -49,13 +49,22 @@ def undo_after_a_compaction(plane, kvctl, store):
 def main():
     store, peer = free_address(), free_address()
     with tempfile.TemporaryDirectory() as root:
-        command = ["kvd", "etcd", f"--data-dir={root}/data", f"--backup-to={root}/target",
-                   f"--listen-client-urls=http://{store}", f"--advertise-client-urls=http://{store}",
-                   f"--listen-peer-urls=http://{peer}", f"--initial-advertise-peer-urls=http://{peer}",
-                   f"--initial-cluster=default=http://{peer}"]
+        command = [
+            "kvd",
+            "etcd",
+            f"--data-dir={root}/data",
+            f"--backup-to={root}/target",
+            f"--listen-client-urls=http://{store}",
+            f"--advertise-client-urls=http://{store}",
+            f"--listen-peer-urls=http://{peer}",
+            f"--initial-advertise-peer-urls=http://{peer}",
+            f"--initial-cluster=default=http://{peer}",
+        ]
         with subprocess.Popen(command) as node:
             try:
-                plane = ControlPlane(root, [store], controllers=False, flags=["--etcd-compaction-interval=2s"])
+                plane = ControlPlane(
+                    root, [store], controllers=False, flags=["--etcd-compaction-interval=2s"]
+                )
                 try:
                     undo_after_a_compaction(plane, ["kvctl", "-e", store], store)
                 finally:
