@@ -39,8 +39,11 @@ use raft_net::connector::BoxStream;
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 
-/// From this version of the protocol on, a reply to a read can have [`LONG_REPLY_LIMITS`], and so can the head of a request.
-pub const LONG_REPLIES: u16 = 2;
+/// The limits of a reply to a read in this version of the protocol. The head of a request has the same limit.
+#[must_use]
+pub const fn frame_limits(protocol: u16) -> FrameLimits {
+    if protocol >= 2 { LONG_REPLY_LIMITS } else { FRAME_LIMITS }
+}
 
 /// These limits have space for the longest key, and for a change with two of the longest values.
 pub const LONG_REPLY_LIMITS: FrameLimits = FrameLimits {

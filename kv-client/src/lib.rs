@@ -60,7 +60,7 @@ pub use command::expect::Expect;
 pub use command::records::{Page, Record};
 pub use connection::FRAME_LIMITS;
 #[doc(hidden)]
-pub use connection::{LONG_REPLIES, LONG_REPLY_LIMITS};
+pub use connection::{LONG_REPLY_LIMITS, frame_limits};
 pub use error::{Cause, Error, NoEndpoints, NodeError, Problem, Rejection};
 #[cfg(feature = "testing")]
 pub use jitter::disable_jitter;

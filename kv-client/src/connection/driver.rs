@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Answered, Call, Caller, FRAME_LIMITS, Failed, LONG_REPLIES, LONG_REPLY_LIMITS, SLOTS};
+use super::{Answered, Call, Caller, Failed, SLOTS, frame_limits};
 use crate::command::Limits;
 use crate::error::Problem;
 use crate::protocol::{Reply, Request, SIGN_OF_LIFE, decode_head};
@@ -93,7 +93,7 @@ impl Driver {
         round_trip: Duration,
         protocol: u16,
     ) -> Self {
-        let limits = if protocol >= LONG_REPLIES { LONG_REPLY_LIMITS } else { FRAME_LIMITS };
+        let limits = frame_limits(protocol);
         let (reader, writer) = split(stream);
         Self {
             reader,

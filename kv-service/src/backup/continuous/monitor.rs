@@ -63,8 +63,8 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         if !is_leading && result.is_ok() {
             shared.health.stored(known.index, began);
         }
-        let is_usual = result.is_ok() && shared.clock.is_confirmed() || shared.clock.is_skewed();
-        pause = if is_usual && result.is_ok() { CHECK_INTERVAL } else { FAILURE_BACKOFF };
+        let is_usual = result.is_ok() && (shared.clock.is_confirmed() || shared.clock.is_skewed());
+        pause = if is_usual { CHECK_INTERVAL } else { FAILURE_BACKOFF };
         // The shipper of a leader reports the same errors sooner.
         shared
             .health

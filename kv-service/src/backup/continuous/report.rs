@@ -180,8 +180,7 @@ pub(super) fn report(
             })
         };
         for (history, _) in all().filter(|(history, _)| counts(history)) {
-            let line = all()
-                .filter(|(other, _)| other.path == history.path || selection::is_same_line(history, other));
+            let line = all().filter(|(other, _)| selection::is_in_line(history, other));
             let last = line.filter_map(|(_, survey)| Some(survey.ranges.last()?.1)).max();
             if let Some(complaint) = complain_of_age(last, max_age, now_ms) {
                 findings.is_recent = false;
@@ -198,7 +197,7 @@ pub(super) fn report(
 }
 
 fn describe(text: &mut String, reader: &Reader<'_>, surveys: &[(&History, Survey)]) {
-    let is_one_line = surveys.windows(2).all(|pair| selection::is_same_line(pair[0].0, pair[1].0));
+    let is_one_line = selection::is_one_line(surveys.iter().map(|(history, _)| *history));
     let mut previous: Option<Moment> = None;
     for (history, Survey { ranges, undated, problems }) in surveys {
         if !is_one_line {

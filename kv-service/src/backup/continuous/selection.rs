@@ -51,6 +51,16 @@ pub(super) fn is_same_line(history: &History, other: &History) -> bool {
     history.folder.cluster == other.folder.cluster && !history.overlaps(other) && is_in_order
 }
 
+/// Like [`is_same_line`], but also holds for the history itself.
+pub(super) fn is_in_line(history: &History, other: &History) -> bool {
+    history.path == other.path || is_same_line(history, other)
+}
+
+/// Whether only gaps separate these histories, which come in ascending order.
+pub(super) fn is_one_line<'a>(histories: impl Iterator<Item = &'a History> + Clone) -> bool {
+    histories.clone().zip(histories.skip(1)).all(|(history, next)| is_same_line(history, next))
+}
+
 /// Whether the operator may mean `other`, although only `chosen` can restore the moment. `all` has both.
 pub(super) fn competes(
     other: &History,

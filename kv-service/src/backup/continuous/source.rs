@@ -213,8 +213,7 @@ impl ContinuousBackup {
         }
         let cluster = source.cluster_of(history);
         progress(&format!("reached {} of the cluster {cluster}", shown(moment)));
-        let is_other =
-            |other: &&History| other.path != history.path && !selection::is_same_line(history, other);
+        let is_other = |other: &&History| !selection::is_in_line(history, other);
         let others: Vec<_> = source.histories.iter().filter(is_other).collect();
         if !others.is_empty() {
             warnings.push(format!("the target also has {}", source.choices(&others, " and ")));
@@ -411,8 +410,7 @@ impl ContinuousBackup {
         for history in histories {
             let cluster =
                 || self.histories.iter().filter(|other| other.folder.cluster == history.folder.cluster);
-            let is_one_line =
-                cluster().all(|other| other.path == history.path || selection::is_same_line(history, other));
+            let is_one_line = cluster().all(|other| selection::is_in_line(history, other));
             let choice = match is_one_line && self.histories.len() > cluster().count() {
                 true => (
                     &history.folder.cluster,
@@ -447,7 +445,7 @@ impl ContinuousBackup {
     fn outside(&self, wanted: Wanted) -> BackupError {
         let restorable: Vec<_> =
             self.histories.iter().filter(|history| history.fulls().next().is_some()).collect();
-        let is_one_line = restorable.windows(2).all(|pair| selection::is_same_line(pair[0], pair[1]));
+        let is_one_line = selection::is_one_line(restorable.iter().copied());
         let is_before = |moment: &Moment| match wanted {
             Wanted::Newest => true,
             Wanted::Revision(revision) => moment.revision <= revision,

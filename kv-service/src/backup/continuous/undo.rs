@@ -94,9 +94,8 @@ impl Observer for Changes<'_> {
     }
 }
 
-fn is_one_line(histories: &[History]) -> bool {
-    histories.iter().all(|history| !history.is_flagged)
-        && histories.windows(2).all(|pair| selection::is_same_line(&pair[0], &pair[1]))
+fn is_undisputed(histories: &[History]) -> bool {
+    histories.iter().all(|history| !history.is_flagged) && selection::is_one_line(histories.iter())
 }
 
 /// Describes the keys that did not exist at the moment, and were deleted. `deletions` has their number for each revision.
@@ -145,12 +144,14 @@ impl ContinuousBackup {
                 && as_of_ms.is_none_or(|time| history.end().time_ms >= time)
         };
         let mut waited = Duration::ZERO;
-        while is_one_line(&self.histories) && !self.histories.iter().any(is_complete) && waited <= 2 * SILENCE
+        while is_undisputed(&self.histories)
+            && !self.histories.iter().any(is_complete)
+            && waited <= 2 * SILENCE
         {
             self = self.after(PAUSE)?.of_cluster(&args.cluster)?;
             waited += PAUSE;
         }
-        if is_one_line(&self.histories) {
+        if is_undisputed(&self.histories) {
             return Ok(self);
         }
         // A copy of the disks has the same id and the same revisions. Only the history of a running cluster grows.
@@ -160,7 +161,7 @@ impl ContinuousBackup {
             self.histories.iter().filter(|history| !ends.contains(&history.end())).collect();
         let [running] = growing[..] else { return Err(self.ambiguous(&Vec::from_iter(&self.histories))) };
         let running = running.clone();
-        self.histories.retain(|other| other.path == running.path || selection::is_same_line(&running, other));
+        self.histories.retain(|other| selection::is_in_line(&running, other));
         Ok(self)
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use kv_client::command::UserId;
 use kv_client::protocol::SIGN_OF_LIFE;
-use kv_client::{LONG_REPLIES, LONG_REPLY_LIMITS};
+use kv_client::{LONG_REPLY_LIMITS, frame_limits};
 use raft_net::connector::{BoxStream, write_some};
 use raft_net::frame::{FrameDecoder, FrameLimits, HEADER_BYTES, WriteBuffer};
 use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
@@ -283,8 +283,7 @@ impl View {
 /// Returns the limits for request frames and the length of the longest one, with room for `--max-request-bytes`.
 fn request_frames(limits: RequestLimits, protocol: u16) -> (FrameLimits, usize) {
     let more = limits.message_bytes().saturating_sub(MAX_REQUEST_FRAME_BYTES);
-    let head_bytes =
-        if protocol >= LONG_REPLIES { LONG_REPLY_LIMITS.head_bytes } else { REQUEST_FRAME_LIMITS.head_bytes };
+    let head_bytes = frame_limits(protocol).head_bytes;
     let tail_bytes = REQUEST_FRAME_LIMITS.tail_bytes + more as u32;
     (FrameLimits { head_bytes, tail_bytes }, HEADER_BYTES + head_bytes as usize + tail_bytes as usize)
 }

@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
 use kv_client::command::{CommandError, Field};
+use kv_client::frame_limits;
 use kv_client::protocol::{Answer, BadRequest, Refusal, Reply};
-use kv_client::{FRAME_LIMITS, LONG_REPLIES, LONG_REPLY_LIMITS};
 use raft_net::frame::FrameLimits;
 use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
@@ -59,7 +59,7 @@ pub(crate) struct View {
 impl Outbox {
     pub(crate) fn new(client: Arc<Client>, protocol: u16) -> Self {
         let memory = client.memory.charge(Use::Answers, 0);
-        let limits = if protocol >= LONG_REPLIES { LONG_REPLY_LIMITS } else { FRAME_LIMITS };
+        let limits = frame_limits(protocol);
         let frames = WriteBuffer::new(limits);
         let state =
             State { waiting: Waiting::default(), frames, limits, memory, head: Vec::new(), broken: false };
@@ -115,7 +115,7 @@ impl Outbox {
     pub(crate) fn close(&self) {
         let mut state = self.state();
         state.waiting.clear();
-        state.frames = WriteBuffer::new(FRAME_LIMITS);
+        state.frames = WriteBuffer::new(state.limits);
         state.memory.resize(0);
     }
 }
@@ -191,6 +191,7 @@ fn excess(answer: &Answer, data: &[u8], limits: FrameLimits) -> Option<CommandEr
 mod tests {
     use std::time::Duration;
 
+    use kv_client::FRAME_LIMITS;
     use kv_client::protocol::Reason;
 
     use super::*;

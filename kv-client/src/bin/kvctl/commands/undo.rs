@@ -148,6 +148,11 @@ async fn plan(
     })
 }
 
+/// Reads at most one key of the range, and returns the revision of the store.
+async fn newest_revision(client: &Client, range: &RangeQuery) -> Result<u64, kv_client::Error> {
+    Ok(client.range(RangeQuery { limit: 1, keys_only: true, ..range.clone() }).await?.revision)
+}
+
 /// The options with which a later run has the same plan.
 fn same_plan(args: &UndoArgs, plan: &Plan) -> String {
     match (args.revision, &args.as_of) {

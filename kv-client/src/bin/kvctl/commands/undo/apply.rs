@@ -16,6 +16,8 @@ use kv_client::command::{
 use kv_client::undo::{Action, Step};
 use kv_client::{Cause, Client, Error, Rejection, Watch};
 
+use super::newest_revision;
+
 /// The results of this many steps are short enough for the session, which needs them after a lost answer.
 const STEPS_PER_TRANSACTION: usize = 100;
 
@@ -45,7 +47,7 @@ impl<'a> Undo<'a> {
         if steps.is_empty() {
             return Ok(undo);
         }
-        let newest = client.range(RangeQuery { limit: 1, keys_only: true, ..range.clone() }).await?.revision;
+        let newest = newest_revision(client, &range).await?;
         let mut scan = client.scan(RangeQuery { keys_only: true, revision: newest, ..range });
         while let Some(record) = scan.next().await? {
             if let Ok(at) = steps.binary_search_by(|step| step.key.cmp(&record.key))

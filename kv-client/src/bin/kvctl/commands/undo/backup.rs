@@ -14,7 +14,7 @@ use kv_client::undo::{Plan, Step};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use super::{AsOf, UndoArgs};
+use super::{AsOf, UndoArgs, newest_revision};
 use crate::diagnosis::{ask_all, check_login};
 use crate::exit::{Kind, NoPlan};
 use crate::options::Global;
@@ -26,8 +26,7 @@ pub(super) async fn plan(
     range: &RangeQuery,
 ) -> Result<(Plan, Vec<Step>)> {
     // This read also checks the permissions, before the long work begins.
-    let newest = || client.range(RangeQuery { limit: 1, keys_only: true, ..range.clone() });
-    let revision = newest().await?.revision;
+    let revision = newest_revision(client, range).await?;
     let asked = ask_all(client, &global.endpoints).await;
     check_login(&asked)?;
     let statuses = || asked.iter().flat_map(|node| &node.status);
@@ -77,7 +76,7 @@ pub(super) async fn plan(
     let steps: Vec<Step> = steps.into_iter().collect::<Result<_, _>>().context(unreadable)?;
     ensure!(steps.len() as u64 == plan.steps, unreadable);
     ensure!(
-        plan.checked_through <= newest().await?.revision,
+        plan.checked_through <= newest_revision(client, range).await?,
         "the backup has revision {}, which this cluster has not reached, so it belongs to other disks; nothing was changed",
         plan.checked_through
     );

@@ -7,6 +7,8 @@ use kv_client::command::RangeQuery;
 use kv_client::undo::{Plan, Step};
 use kv_client::{Client, Error, Record};
 
+use super::newest_revision;
+
 /// Compares the keys of `earlier` with those at `as_of`. The steps contain their values, so they outlast a compaction.
 pub(super) async fn plan(
     client: &Client,
@@ -14,7 +16,7 @@ pub(super) async fn plan(
     as_of: Option<u64>,
 ) -> Result<(Plan, Vec<Step>), Error> {
     // This read also fails if the earlier revision does not exist yet.
-    let newest = client.range(RangeQuery { limit: 1, keys_only: true, ..earlier.clone() }).await?.revision;
+    let newest = newest_revision(client, &earlier).await?;
     let mut plan = Plan::default();
     plan.revision = earlier.revision;
     plan.as_of = as_of.unwrap_or(newest);
