@@ -31,6 +31,7 @@ pub mod fuzz;
 mod limits;
 #[cfg(feature = "server")]
 mod membership;
+mod node;
 pub mod replica;
 #[cfg(feature = "server")]
 mod server;

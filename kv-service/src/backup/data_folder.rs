@@ -18,7 +18,7 @@ use raft_core::types::EntryId;
 use raft_log::{Inspection, OpenError};
 
 use super::BackupError;
-use crate::replica::data_folder::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
+use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
 use crate::store::Store;
 
 /// Returns the store after the last entry of the log, and warnings.
@@ -138,7 +138,7 @@ mod tests {
     use raft_log::LogOptions;
 
     use super::*;
-    use crate::replica::data_folder::{DataFolder, Peers, error_sinks};
+    use crate::node::data_folder::{DataFolder, Peers, error_sinks};
     use crate::store::tests::next_block;
 
     /// Creates a folder with three puts of term 1 in its log, and with a snapshot of entry 2 of this term.

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 
 use raft_core::storage::StoreError;
 
-use crate::replica::data_folder::FolderError;
+use crate::node::data_folder::FolderError;
 
 #[doc(hidden)]
 pub use continuous::{ContinuousBackup, Findings, Listing, UndoArgs};

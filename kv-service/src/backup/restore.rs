@@ -22,7 +22,7 @@ use super::unused::Unused;
 use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
-use crate::replica::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
+use crate::node::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
 use crate::store::{LEAST_SKIPPED, Stats, Store};
 
 /// The folder that contains the new files until they are complete.

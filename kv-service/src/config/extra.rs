@@ -8,7 +8,6 @@ use clap::Args;
 use super::{Address, ByteSize, ListenSettings, Url};
 use crate::backup::continuous::{self, Location};
 use crate::membership::Profile;
-use crate::replica::remedies::Mode;
 use crate::service::RequestLimits;
 use crate::store::bcrypt::{LEAST_COST, MOST_COST, nearest_cost};
 use crate::tasks::memory::Memory;
@@ -131,7 +130,7 @@ impl ExtraSettings {
 
     pub(crate) fn profile(&self) -> Profile {
         Profile {
-            mode: if self.etcd_membership { Mode::Etcd } else { Mode::Kvd },
+            is_like_etcd: self.etcd_membership,
             creates_at_once: self.create_at_once,
             has_moved: false,
             is_on_trial: self.upgrade_trial,

@@ -7,7 +7,7 @@ use raft_net::tls::{Callers, Identity, Servers, TlsOptions, TlsVersion};
 
 use super::Config;
 use crate::membership::url::{Advertised, Dials, Url, Urls};
-use crate::replica::address::Address;
+use crate::node::address::Address;
 
 /// The settings for ports with several URLs, or with certificates of their own.
 #[derive(Clone, Debug, Default, Args)]

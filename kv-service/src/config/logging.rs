@@ -97,17 +97,22 @@ const fn etcd_level(level: Level) -> &'static str {
 }
 
 /// The targets of released programs, after `kv_service::`, with the modules that write their messages.
-const MOVED_TARGETS: [(&str, &str); 20] = [
+const MOVED_TARGETS: &[(&str, &str)] = &[
     ("archive", "backup::continuous"),
-    ("bootstrap", "replica::bootstrap"),
+    ("bootstrap", "node::bootstrap"),
     ("clock", "tasks::clock"),
-    ("data_folder", "replica::data_folder"),
+    ("data_folder", "node::data_folder"),
     ("embedded", "daemon::embedded"),
     ("etcd", "server"),
     ("leases", "tasks::lease_expiry"),
     ("recover", "tools::recover"),
+    ("replica::bootstrap", "node::bootstrap"),
+    ("replica::calls", "node::calls"),
+    ("replica::data_folder", "node::data_folder"),
+    ("replica::disk_space", "node::disk_space"),
+    ("replica::wiring", "node::wiring"),
     ("retention", "tasks::retention"),
-    ("room", "replica::disk_space"),
+    ("room", "node::disk_space"),
     ("server::connection", "server::native::connection"),
     ("server::hello", "server::handshake"),
     ("service::admin", "service::members"),
@@ -191,7 +196,7 @@ mod tests {
     fn a_filter_with_released_targets_selects_the_moved_modules() {
         let filter = "info,kv_service::room=debug,kv_service::etcd::watch,kv_service::service::watch=off";
         let current =
-            "info,kv_service::replica::disk_space=debug,kv_service::server,kv_service::service::watch=off";
+            "info,kv_service::node::disk_space=debug,kv_service::server,kv_service::service::watch=off";
         assert_eq!(with_current_targets(filter), current);
     }
 }

@@ -38,8 +38,8 @@ use raft_net::tls::{Callers, TlsFiles};
 
 pub use crate::backup::moment::MomentArgs;
 pub use crate::membership::url::{Url, UrlError};
-pub use crate::replica::address::{Address, AddressError};
-pub use crate::replica::network::Encryption;
+pub use crate::node::address::{Address, AddressError};
+pub use crate::node::network::Encryption;
 pub use cli::{
     Cli, Command, ExtraRecoverArgs, FileArg, InspectArgs, InspectCommand, RecoverArgs, RunArgs,
     SnapshotCommand,

@@ -25,7 +25,7 @@ use super::{
     RestoreArgs, Settings, SnapshotCommand, VerifyArgs, plausibility, values,
 };
 use crate::backup::time::{self, Time};
-use crate::replica::data_folder::LOG;
+use crate::node::data_folder::LOG;
 
 /// The column at which [`Invocation::effective`] prints where each value comes from.
 const ORIGIN_COLUMN: usize = 40;

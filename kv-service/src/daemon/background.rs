@@ -7,9 +7,9 @@ use std::sync::Arc;
 use raft_core::fs::Fs;
 use raft_log::Reserve;
 
-use crate::replica::bootstrap::{Ended, Newcomer, Note, find_survivor, join_cluster};
-use crate::replica::data_folder::format::follow_cluster_version;
-use crate::replica::disk_space;
+use crate::node::bootstrap::{Ended, Newcomer, Note, find_survivor, join_cluster};
+use crate::node::data_folder::format::follow_cluster_version;
+use crate::node::disk_space;
 use crate::service::{Parts, Service, Shared, removal, upgrade};
 use crate::tasks::workers::Workers;
 use crate::tasks::{clock, retention};
@@ -50,7 +50,8 @@ async fn tasks(
     let membership = async {
         if local.cluster_id.is_none() {
             let newcomer = Newcomer {
-                mode: profile.mode,
+                rules: profile.rules(),
+                words: profile.words(),
                 local: local.clone(),
                 connector: Arc::clone(connector),
                 peers: forwarder.calls.peers().clone(),

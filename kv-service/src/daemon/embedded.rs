@@ -16,8 +16,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Daemon, Ports, RunError, StartError, threads};
 use crate::config::{Address, Config, ExtraSettings, ListenSettings};
-use crate::replica::Os;
-use crate::replica::network::Network;
+use crate::node::Os;
+use crate::node::network::Network;
 
 /// The name of a node that [`Node::alone`] starts.
 const ALONE: &str = "embedded";

@@ -4,7 +4,7 @@ use raft_core::error::Halt;
 use tokio::task::JoinError;
 
 use crate::config::ListenError;
-use crate::replica::StartError;
+use crate::node::StartError;
 
 /// The reason why a node failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]

@@ -12,8 +12,8 @@ mod tests;
 use raft_core::block::{Block, EntryKind};
 use raft_core::fs::Fs;
 
-use crate::replica::data_folder::format::FORMAT_AT_START;
-use crate::replica::data_folder::{DataFolder, FolderError, LOG, SNAPSHOTS};
+use crate::node::data_folder::format::FORMAT_AT_START;
+use crate::node::data_folder::{DataFolder, FolderError, LOG, SNAPSHOTS};
 use crate::store::format_0;
 
 /// The oldest peer protocol whose programs all read both format 0 and today's format.

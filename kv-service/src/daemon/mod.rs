@@ -32,8 +32,8 @@ use raft_net::connector::Listener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-pub use crate::replica::StartError;
-pub use crate::replica::data_folder::FolderError;
+pub use crate::node::StartError;
+pub use crate::node::data_folder::FolderError;
 #[doc(hidden)]
 pub use certificates::CertificateFindings;
 pub use error::RunError;
@@ -41,10 +41,10 @@ pub use error::RunError;
 use crate::backup::continuous::{self, Archiver, BackupHost};
 use crate::config::{Config, ExtraSettings, port_zero};
 use crate::limits::{FAILED_STEP_BACKOFF, QUIET_START_TIME};
-use crate::replica::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
-use crate::replica::data_folder::DataFolder;
-use crate::replica::wiring::{Connected, Wired, transfer_leadership};
-use crate::replica::{Os, calls};
+use crate::node::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
+use crate::node::data_folder::DataFolder;
+use crate::node::wiring::{Connected, Wired, transfer_leadership};
+use crate::node::{Os, calls};
 use crate::server::{Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::Store;
@@ -252,7 +252,7 @@ impl<F: Fs> Daemon<F> {
         tokio::select! {
             _ = timeout(LONE_FOUNDER_WAIT + QUIET_START_TIME, observed.wait_for(|seen| seen.own_term_committed)) => Ok(()),
             ended = &mut self.background => {
-                Err(StartError::Superseded { dir: self.folder.path().to_owned(), reason: ended.record(&self.folder, profile.mode) })
+                Err(StartError::Superseded { dir: self.folder.path().to_owned(), reason: ended.record(&self.folder, profile.words()) })
             }
         }
     }
@@ -266,7 +266,7 @@ impl<F: Fs> Daemon<F> {
             ended = self.background => {
                 // The node must neither vote nor acknowledge, because other old members may lack the evidence.
                 self.task.abort();
-                return Err(RunError::Superseded { reason: ended.record(&self.folder, self.service.parts().profile.mode) });
+                return Err(RunError::Superseded { reason: ended.record(&self.folder, self.service.parts().profile.words()) });
             }
         }
         if let Some(archiver) = &self.archiver {

@@ -18,10 +18,9 @@ use crate::config::{Config, ExtraSettings, Url};
 use crate::membership::Profile;
 use crate::membership::newcomer::Start;
 use crate::membership::roster::Details;
-use crate::replica::Host;
-use crate::replica::bootstrap::{self, Note};
-use crate::replica::data_folder::{DataFolder, Opened, Peers};
-use crate::replica::remedies::Mode;
+use crate::node::Host;
+use crate::node::bootstrap::{self, Note};
+use crate::node::data_folder::{DataFolder, Opened, Peers};
 use crate::server::waiting;
 
 /// A node whose identity is settled, with its open folder.
@@ -62,10 +61,17 @@ impl<F: Fs> Opening<F> {
             never = monitors => match never {},
         }
 
-        if profile.mode == Mode::Kvd
+        if profile.rules().list_names_cluster
             && let Some((id, cluster_id)) = DataFolder::identify(folder.fs(), folder.path())?
         {
-            bootstrap::look_ahead(&folder, local(config, id, cluster_id), profile.mode, &connector).await?;
+            bootstrap::look_ahead(
+                &folder,
+                local(config, id, cluster_id),
+                profile.rules(),
+                profile.words(),
+                &connector,
+            )
+            .await?;
         }
         let (migration, peers) =
             (Migration::examine(&folder)?, Peers::among(&config.join, config.peer_address.as_str()));
@@ -78,8 +84,15 @@ impl<F: Fs> Opening<F> {
         if let Some((connectors, members)) = connectors.as_ref().zip(members.as_ref()) {
             connectors.follow(&Arc::new(Configuration::clone(members)));
         }
-        let ancestors =
-            bootstrap::resume(&folder, members.as_ref(), &mut local, profile.mode, &connector).await?;
+        let ancestors = bootstrap::resume(
+            &folder,
+            members.as_ref(),
+            &mut local,
+            profile.rules(),
+            profile.words(),
+            &connector,
+        )
+        .await?;
         migration.complete(&folder)?;
         if !folder.recoveries()?.is_empty() {
             drop(opened);
@@ -101,7 +114,7 @@ fn has_moved(opened: &Opened<impl Fs>, local: &Local, profile: &Profile) -> bool
     let own = opened.configuration().and_then(|members| members.member(local.node_id));
     // The log of a new member can end before the entry with its client address.
     let Some(own) = own.filter(|own| !own.client_address.is_empty()) else { return false };
-    if own.peer_address != local.peer_address && profile.is_like_etcd() {
+    if own.peer_address != local.peer_address && profile.is_like_etcd {
         tracing::warn!(
             "the cluster has the peer address {} for this node, but its flags have {}: if the node has moved, run etcdctl \
              member update, so that new members find it",

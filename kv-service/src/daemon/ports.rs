@@ -18,8 +18,8 @@ use crate::config::listen::{Plan, Port};
 use crate::config::port_zero::Socket;
 use crate::membership::schemes::Schemes;
 use crate::membership::url::Dials;
-use crate::replica::address::Address;
-use crate::replica::network::Network;
+use crate::node::address::Address;
+use crate::node::network::Network;
 
 /// The sockets on which the node listens.
 pub(crate) struct Ports {

@@ -21,8 +21,8 @@ use raft_net::connector::Connector;
 use raft_net::tls::TlsError;
 
 use crate::config::Config;
-use crate::replica::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, superseded_file};
-use crate::replica::{Address, StartError};
+use crate::node::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, superseded_file};
+use crate::node::{Address, StartError};
 use crate::store::LEAST_SKIPPED;
 pub(super) use advance::complete;
 pub use others::Alive;

@@ -6,8 +6,8 @@ use raft_net::connector::Connector;
 use raft_net::{Dialer, Local};
 
 use super::roster::{Applicant, CLAIM_TAG, ClaimAnswer, Denial};
-use crate::replica::bootstrap::{GREETING_TIMEOUT, Reservation};
-use crate::replica::calls::{Message, call_once};
+use crate::node::bootstrap::{GREETING_TIMEOUT, Reservation};
+use crate::node::calls::{Message, call_once};
 
 /// Returns `None` if the node at `address` gives no answer, or knows no members.
 pub(super) async fn claim(

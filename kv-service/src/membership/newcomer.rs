@@ -12,9 +12,9 @@ use raft_net::{Local, answer_greetings};
 use super::Profile;
 use super::claim::claim;
 use super::restored::Seed;
-use crate::replica::StartError;
-use crate::replica::bootstrap::{Contacts, Decision, Facts, Folder, Herald, Introduction, Note, decide};
-use crate::replica::data_folder::{DataFolder, Peers, error_sinks};
+use crate::node::StartError;
+use crate::node::bootstrap::{Contacts, Decision, Facts, Folder, Herald, Introduction, Note, decide};
+use crate::node::data_folder::{DataFolder, Peers, error_sinks};
 
 /// A starting node, with its peer port.
 pub(crate) struct Start<'a, F: Fs> {
@@ -74,14 +74,17 @@ impl<F: Fs> Start<'_, F> {
         folder: Folder<'_>,
         mut contacts: Contacts,
     ) -> Result<Decision, StartError> {
-        let (mode, own, dir) = (self.profile.mode, &Introduction::of(local), self.folder.path());
-        let mut herald = Herald::new(self.note, mode, matches!(folder, Folder::Restored { .. }));
+        let rules = self.profile.rules();
+        let words = self.profile.words();
+        let own = &Introduction::of(local);
+        let dir = self.folder.path();
+        let mut herald = Herald::new(self.note, words, matches!(folder, Folder::Restored { .. }));
         let decided = async {
             loop {
-                match decide(Facts { mode, own, folder, answers: &contacts.answers, waited: Duration::ZERO })
+                match decide(Facts { rules, own, folder, answers: &contacts.answers, waited: Duration::ZERO })
                 {
                     Decision::Wait(reason) => herald.tell(reason),
-                    Decision::Refuse(objection) => return Err(objection.into_error(dir, mode)),
+                    Decision::Refuse(objection) => return Err(objection.into_error(dir, words)),
                     decision => return Ok(decision),
                 }
                 contacts.update().await;

@@ -3,8 +3,8 @@
 use raft_net::Local;
 
 use super::roster::{Applicant, Port};
-use crate::replica::bootstrap::Statement;
-use crate::replica::remedies::Mode;
+use crate::node::bootstrap::{Rules, Statement};
+use crate::node::remedies::Words;
 use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
 
 /// The token of etcd's nodes that have none of their own.
@@ -13,7 +13,8 @@ const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// How a node joins its cluster, and what it publishes there.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Profile {
-    pub(crate) mode: Mode,
+    /// Whether the node joins only under a reserved id, and publishes its name and its client address at each start.
+    pub(crate) is_like_etcd: bool,
     /// Only nodes with the same token create a cluster together.
     pub(crate) token: Option<String>,
     /// The advertised URLs, if the settings contain any.
@@ -45,9 +46,12 @@ impl Profile {
         if self.is_on_trial { INITIAL_CLUSTER_VERSION } else { CLUSTER_VERSION }
     }
 
-    /// Whether the node joins only under a reserved id, and publishes its name and its client address at each start.
-    pub(crate) fn is_like_etcd(&self) -> bool {
-        self.mode == Mode::Etcd
+    pub(crate) const fn rules(&self) -> Rules {
+        if self.is_like_etcd { Rules::ETCD } else { Rules::KVD }
+    }
+
+    pub(crate) const fn words(&self) -> &'static Words {
+        if self.is_like_etcd { Words::ETCD } else { Words::KVD }
     }
 
     /// Adds the token to the greetings of a node.

@@ -1,7 +1,7 @@
 //! Makes one cluster of nodes that were restored separately from the same file.
 //!
 //! Each folder has the same snapshot, a random node id, and no cluster. The nodes create their cluster by the rule
-//! of [`decide`](crate::replica::bootstrap::decide), with the digest of the file as a statement. The first configuration is the
+//! of [`decide`](crate::node::bootstrap::decide), with the digest of the file as a statement. The first configuration is the
 //! entry after the snapshot. A node that is restored again has another id, so that configuration does not list it.
 //!
 //! Invariant (same past): the consensus module starts only after the node knows its cluster. Otherwise any cluster
@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 use super::newcomer::Start;
 use super::profile::token_statement;
 use crate::INITIAL_CLUSTER_VERSION;
-use crate::replica::StartError;
-use crate::replica::bootstrap::{Contacts, Decision, Folder, Introduction, Statement};
-use crate::replica::data_folder::{DataFolder, FolderError, Peers, error_sinks};
+use crate::node::StartError;
+use crate::node::bootstrap::{Contacts, Decision, Folder, Introduction, Statement};
+use crate::node::data_folder::{DataFolder, FolderError, Peers, error_sinks};
 
 /// The term of the snapshot and of the first configuration. No node leads in it.
 const TERM: Term = Term(1);

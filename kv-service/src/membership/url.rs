@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use raft_net::connector::UNIX_PREFIX;
 
-use crate::replica::Address;
+use crate::node::Address;
 
 /// `http://HOST:PORT` or `unix://PATH`. The schemes `https` and `unixs` add TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]

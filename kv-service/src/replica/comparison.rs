@@ -8,7 +8,6 @@
 //! leader's next comparison.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -22,9 +21,9 @@ use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::calls::forward::Forwarder;
-use super::requests::Request;
+use super::protocol::{Difference, Question, Request};
 use super::versions;
+use crate::node::calls::forward::Forwarder;
 
 /// A member waits this long for the entry.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,38 +39,6 @@ const FIRST_ATTEMPTS: u32 = 3;
 
 /// The pause after a comparison is at least this multiple of the time that the slowest digest took.
 const PAUSE_FACTOR: u32 = 100;
-
-/// Replicas that have applied the same entries have different states. See
-/// [`Replica::difference`](super::Replica::difference).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Difference {
-    // The order of the fields is part of the protocol.
-    /// The entry after which the replicas have compared their states. The cause can be any earlier one.
-    pub index: LogIndex,
-    /// The names of the members that have answered. Those in one group have the same state. The largest group is first.
-    pub groups: Vec<Vec<String>>,
-}
-
-impl fmt::Display for Difference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let groups: Vec<_> = self.groups.iter().map(|names| names.join(", ")).collect();
-        write!(
-            f,
-            "the replicas have different states after entry {} (one at {}): `apply` is not deterministic, or has changed \
-             without a check of the version. Correct the program as \"Different states\" in docs/library.md describes",
-            self.index,
-            groups.join("; another at ")
-        )
-    }
-}
-
-/// The order of the fields is part of the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Question {
-    at: LogIndex,
-    version: u32,
-}
 
 /// The order of the fields is part of the protocol.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

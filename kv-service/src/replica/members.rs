@@ -11,13 +11,12 @@ use raft_core::types::NodeId;
 use raft_net::{Dialer, Local};
 use tokio::time::{Instant, timeout_at};
 
-use super::bootstrap::{GREETING_TIMEOUT, Introduction};
-use super::calls::call_once;
-use super::calls::forward::{Forwarded, Repeat};
-use super::reconfiguration::{Change, NewMember};
-use super::requests::Request;
-use super::versions::{self, Program};
+use super::protocol::{Change, NewMember, Program, Request};
+use super::versions;
 use super::{Address, Replica};
+use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction};
+use crate::node::calls::call_once;
+use crate::node::calls::forward::{Forwarded, Repeat};
 
 /// Why a change of the members is not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -30,31 +30,18 @@
 //! # }
 //! ```
 
-#![cfg_attr(
-    not(feature = "server"),
-    allow(dead_code, unused_imports, reason = "only the server uses some parts")
-)]
-
-pub(crate) mod address;
 mod application;
-pub(crate) mod bootstrap;
-pub(crate) mod calls;
+mod changes;
 mod comparison;
 mod copies;
-pub(crate) mod data_folder;
 mod digest;
-pub(crate) mod disk_space;
 mod encoding;
 mod ending;
-mod error;
-mod host;
 mod members;
-pub(crate) mod network;
 mod old_version;
 mod options;
 mod proposals;
-pub(crate) mod reconfiguration;
-pub(crate) mod remedies;
+mod protocol;
 mod replies;
 mod requests;
 #[cfg(any(test, feature = "testing"))]
@@ -63,7 +50,6 @@ mod state_stream;
 mod streams;
 mod tags;
 mod versions;
-pub(crate) mod wiring;
 
 use std::sync::{Arc, Weak};
 
@@ -76,17 +62,16 @@ use raft_net::{Local, Statistics};
 use tokio::sync::{broadcast, oneshot, watch};
 use tokio::task::JoinSet;
 
-pub use address::{Address, AddressError};
+pub use crate::node::StartError;
+pub use crate::node::address::{Address, AddressError};
+pub use crate::node::data_folder::FolderError;
 pub use application::{Application, Simple};
-pub use comparison::Difference;
-pub use data_folder::FolderError;
 pub use digest::digest_of;
 pub use ending::Stopped;
-pub use error::StartError;
-pub(crate) use host::{Host, Os};
 pub use members::MemberError;
 pub use old_version::OldVersion;
 pub use options::{ExtraOptions, Options};
+pub use protocol::Difference;
 pub use raft_core::block::{Block, EntryKind};
 pub use raft_core::configuration::{Member, MemberRole};
 pub use raft_core::driver::Applied;
@@ -99,19 +84,21 @@ pub use raft_core::types::{EntryId, LogIndex, Term};
 pub use raft_net::tls::TlsFiles;
 pub use streams::{Event, Events, Leaders, Leadership};
 
-use bootstrap::Newcomer;
-use calls::forward::Forwarder;
+use crate::node::bootstrap::{self, Newcomer, Rules};
+use crate::node::calls::forward::Forwarder;
+use crate::node::data_folder::{DataFolder, FORMAT, Peers};
+use crate::node::network::Network;
+use crate::node::remedies::Words;
+use crate::node::wiring::{self, Connected, Wired};
+use crate::node::{Host, Os, calls, disk_space};
 use comparison::Comparison;
-use data_folder::{DataFolder, FORMAT, Peers};
 use ending::Ending;
-use network::Network;
 use proposals::Proposer;
-use remedies::Mode;
+use protocol::Program;
 use replies::Replies;
 use requests::Requests;
 use tags::{Admissions, Tags};
-use versions::{Program, Versions};
-use wiring::{Connected, Wired};
+use versions::Versions;
 
 /// A running replica. Its methods take `&self`, so tasks can share it in an `Arc`.
 ///
@@ -259,7 +246,8 @@ impl<M: StateMachine> Replica<M> {
         let callers = calls::Server::start(streams, Arc::new(requests));
         let ((note, waiting), folder) = (watch::channel(None), Arc::new(folder));
         let newcomer = Newcomer {
-            mode: Mode::Library,
+            rules: Rules::LIBRARY,
+            words: Words::LIBRARY,
             local: local.clone(),
             connector: Arc::clone(&connector),
             peers: forwarder.calls.peers().clone(),
@@ -468,7 +456,7 @@ async fn follow_cluster<M: StateMachine>(
         bootstrap::join_cluster(newcomer, node.clone(), &note).await;
     }
     note.send_replace(tokio::select! {
-        ended = survivor => folder.upgrade().map(|folder| ended.record(&folder, Mode::Library)),
+        ended = survivor => folder.upgrade().map(|folder| ended.record(&folder, Words::LIBRARY)),
         reason = program.follow(&node, &forwarder) => reason,
     });
     node.shutdown().await;
@@ -505,7 +493,8 @@ async fn connect(
     if let Some(reason) = members.as_ref().and_then(|members| program.too_old_for(members)) {
         return Err(StartError::OldApplication { dir, reason });
     }
-    bootstrap::resume(&folder, members.as_ref(), &mut local, Mode::Library, &connector).await?;
+    bootstrap::resume(&folder, members.as_ref(), &mut local, Rules::LIBRARY, Words::LIBRARY, &connector)
+        .await?;
     folder.add_format(FORMAT)?;
     Ok((
         Connected {

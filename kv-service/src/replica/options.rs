@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft_core::driver::SnapshotPolicy;
 use raft_log::LogOptions;
 
-use super::address::Address;
+use crate::node::address::Address;
 
 /// The options of a [`Replica`](super::Replica). [`ExtraOptions`] has further ones.
 #[derive(Clone, Debug)]

@@ -16,11 +16,11 @@ use raft_core::types::{EntryId, LogIndex, Term};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::calls::forward::{Forwarded, Forwarder, Repeat};
 use super::encoding::{TRAILER_BYTES, seal_entry};
+use super::protocol::Request;
 use super::replies::Replies;
-use super::requests::Request;
 use super::tags::{TAG_BYTES, Tag, Tags};
+use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
 
 /// The longest pause between two attempts. A change of the leader ends the pause.
 const PAUSE: Duration = Duration::from_millis(20);

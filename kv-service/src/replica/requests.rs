@@ -1,4 +1,4 @@
-//! The requests that a replica forwards to its leader, and the leader's answers.
+//! Answers the requests of other replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,37 +8,12 @@ use raft_core::driver::Applied;
 use raft_core::error::ProposeError;
 use raft_core::node::{NodeHandle, Submitted};
 use raft_core::state_machine::StateMachine;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::calls::{Handler, Message, Origin, Responder, Verdict};
-use super::comparison::{Comparison, Difference, Question};
-use super::reconfiguration::Change;
-use super::tags::{Admissions, Attempt};
-use super::versions::Program;
-
-/// The head of a request. The order of the variants is part of the protocol.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
-    /// The tail is the command.
-    Propose(Option<Attempt>),
-    /// The head of a final answer is empty, or the text of a refusal.
-    ChangeMembers(Change),
-    /// The head of the answer is a [`Program`]. A replica that is no member yet answers it too.
-    Version,
-    /// The head of the answer is empty, or a `comparison::Answer`.
-    Digest(Question),
-    /// The result of a comparison of the digests.
-    Compared(Option<Difference>),
-}
-
-impl Request {
-    pub(super) fn encode(&self, tail: Bytes) -> Message {
-        Message {
-            head: postcard::to_stdvec(self).expect("plain data written to memory cannot fail").into(),
-            tail,
-        }
-    }
-}
+use super::comparison::Comparison;
+use super::protocol::{Program, Request};
+use super::tags::Admissions;
+use crate::node::calls::{Handler, Message, Origin, Responder, Verdict};
 
 /// Executes the requests of other replicas.
 pub(super) struct Requests<M: StateMachine> {

@@ -21,11 +21,11 @@ use raft_core::types::NodeId;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::calls::Message;
-use super::calls::forward::Forwarder;
 use super::proposals::Proposer;
-use super::reconfiguration::change_members;
-use super::requests::Request;
+use super::protocol::{Program, Request};
+use crate::node::calls::Message;
+use crate::node::calls::forward::Forwarder;
+use crate::node::reconfiguration::change_members;
 
 /// The cluster version of replicas whose application has version 1.
 pub(super) const FIRST_CLUSTER_VERSION: u32 = 3;
@@ -55,15 +55,6 @@ pub(super) fn notes(version: u32, members: impl Iterator<Item = NodeId>) -> BTre
 
 fn committed(seen: &Observation) -> Option<&Configuration> {
     seen.configuration.as_deref().filter(|_| seen.configuration_committed)
-}
-
-/// What a replica answers when it is asked for its version. The order of the fields is part of the protocol.
-#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
-pub(super) struct Program {
-    /// The version of its application.
-    pub(super) newest: u32,
-    /// The version to which the cluster may rise.
-    pub(super) allowed: u32,
 }
 
 impl Program {

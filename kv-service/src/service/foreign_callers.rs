@@ -22,7 +22,7 @@ impl Service {
             "this node serves cluster {own}, but {caller} of cluster {cluster_id} expects its member {expected} at this \
              address. If this node was that member and has lost its data folder, its clients now use a second cluster: \
              stop it, and {}. Otherwise, stop the other cluster, or correct its members",
-            self.parts.profile.mode.words().replace
+            self.parts.profile.words().replace
         ))
     }
 

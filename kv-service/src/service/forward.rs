@@ -26,8 +26,8 @@ use super::reply::{Answered, Reply};
 use super::request::{Caller, Request};
 use super::{AFTER_ALL_KEYS, Service, Stage, Work};
 use crate::limits::MAX_FORWARD_MARGIN_TIME;
-use crate::replica::calls::Message;
-use crate::replica::calls::forward::{Forwarded, Repeat};
+use crate::node::calls::Message;
+use crate::node::calls::forward::{Forwarded, Repeat};
 use crate::tasks::workers::spawn;
 
 /// Who can answer a request.

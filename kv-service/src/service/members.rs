@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Service;
 use super::reply::{Answered, Reply};
 use super::upgrade::without_raise;
-use crate::replica::reconfiguration::{self, Unchanged};
+use crate::node::reconfiguration::{self, Unchanged};
 use crate::store::Rights;
 use crate::tasks::workers::spawn;
 

@@ -89,7 +89,7 @@ use crate::backup::continuous;
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::membership::Profile;
 use crate::membership::url::Advertised;
-use crate::replica::calls::forward::Forwarder;
+use crate::node::calls::forward::Forwarder;
 use crate::store::{self, SharedAccess, SharedAlarms, Store, VERSION_2};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;

@@ -23,8 +23,8 @@ use super::{Caller, Request, RequestContext, Service, Use, own_credentials};
 use crate::limits::top::PEER_COUNTS_TIMEOUT;
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
-use crate::replica::bootstrap::GREETING_TIMEOUT;
-use crate::replica::calls::{CallError, Handler, Message, Origin, Responder, Verdict, call_once};
+use crate::node::bootstrap::GREETING_TIMEOUT;
+use crate::node::calls::{CallError, Handler, Message, Origin, Responder, Verdict, call_once};
 use crate::tasks::workers::spawn;
 
 // The claiming node must still wait when the answer arrives.

@@ -25,8 +25,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Service;
 use crate::limits::{MAX_SILENT_ELECTION_TIMEOUTS, REMOVAL_CHECK_INTERVAL};
-use crate::replica::bootstrap::Note;
-use crate::replica::remedies::Mode;
+use crate::node::bootstrap::Note;
 use crate::store::Store;
 
 /// Why this node is not a member.
@@ -46,18 +45,6 @@ enum Removal {
 enum Verdict {
     Member,
     Removal(Removal),
-}
-
-/// The remedy for the operator of a node that is not a member.
-const fn remedy(mode: Mode) -> &'static str {
-    match mode {
-        Mode::Etcd => {
-            "run etcdctl member add, and start it with the printed variables and an empty data folder"
-        }
-        Mode::Kvd | Mode::Library => {
-            "add it again with kvctl member add (its data folder may stay or be emptied)"
-        }
-    }
 }
 
 /// Checks the membership of this node at intervals. Logs each change of the result, and adds the
@@ -83,13 +70,14 @@ pub(crate) async fn run(
         }
         let found = detector.look(&observation, removal.clone()).await;
         if found != removal {
-            let mode = detector.service.parts.profile.mode;
+            let profile = &detector.service.parts.profile;
+            let remedy = profile.words().add_again;
             let text = found
                 .as_ref()
-                .map(|why| format!("{why}. It does not vote or answer reads. Stop it, or {}", remedy(mode)));
+                .map(|why| format!("{why}. It does not vote or answer reads. Stop it, or {remedy}"));
             match &text {
                 // The start script of Bitnami's image waits for the words in parentheses.
-                Some(text) if mode == Mode::Etcd && matches!(found, Some(Removal::Told { .. })) => {
+                Some(text) if profile.is_like_etcd && matches!(found, Some(Removal::Told { .. })) => {
                     tracing::warn!(
                         "{text} (for scripts: the member has been permanently removed from the cluster)"
                     );
@@ -147,7 +135,7 @@ impl Detector {
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
             (true, None, Some(_)) => so_far,
             // Scripts empty the folder of a removed member, so another node must confirm the removal.
-            (false, None, _) => match configuration.filter(|_| self.service.parts.profile.is_like_etcd()) {
+            (false, None, _) => match configuration.filter(|_| self.service.parts.profile.is_like_etcd) {
                 Some(configuration) => match self.inquire(configuration, observation).await {
                     Some(Verdict::Removal(removal)) => Some(removal),
                     Some(Verdict::Member) | None => so_far.or(Some(Removal::Unlisted)),

@@ -22,7 +22,7 @@ use super::peers::{PeerRequest, is_temporary};
 use super::reply::{Answered, Reply};
 use super::{Service, Shared};
 use crate::limits::RENEWAL_BACKOFF;
-use crate::replica::calls::forward::Repeat;
+use crate::node::calls::forward::Repeat;
 use crate::service::metrics::Kind;
 use crate::store::Store;
 use crate::tasks::lease_expiry::Renewal;

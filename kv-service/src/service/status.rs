@@ -23,7 +23,7 @@ use super::Service;
 use super::reply::Answered;
 use crate::CLUSTER_VERSION;
 use crate::limits::STORE_STATUS_TIMEOUT;
-use crate::replica::remedies::{AWAIT_SNAPSHOT, REPLACE};
+use crate::node::remedies::{AWAIT_SNAPSHOT, REPLACE};
 use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
 use crate::tasks::retention::{live_bytes, used_bytes};

@@ -39,7 +39,7 @@ pub(super) use stored::LastScan;
 use super::peers::{PeerRequest, decode_answer};
 use super::{Answered, Client, Request, Service, Work};
 use crate::limits::top::{PEER_COUNTS_TIMEOUT, SCAN_TIMEOUT};
-use crate::replica::calls::CallError;
+use crate::node::calls::CallError;
 
 impl Service {
     /// Counts the keys of a client's request, unless the client must send the request to the leader instead.

@@ -17,7 +17,7 @@ use kv_client::protocol::MemberStatus;
 use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 
-use crate::replica::data_folder::{DataFolder, FolderError, stated_formats};
+use crate::node::data_folder::{DataFolder, FolderError, stated_formats};
 use crate::service::member_status;
 
 pub use log::{entries, segments};

@@ -28,8 +28,8 @@ use crate::config::{Address, Config, Encryption, ExtraSettings};
 use crate::daemon::Ports;
 use crate::daemon::recovery::Examined;
 pub use crate::daemon::recovery::{Alive, RecoverError};
-use crate::replica::data_folder::{DataFolder, mint_cluster_id};
-use crate::replica::network::Network;
+use crate::node::data_folder::{DataFolder, mint_cluster_id};
+use crate::node::network::Network;
 use crate::store::MOST_COUNTED;
 
 /// A node that can continue as the only member of a new cluster, with its locked data folder.

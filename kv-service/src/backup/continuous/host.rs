@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::target::{Location, Target};
-use crate::replica::{Host, Os};
+use crate::node::{Host, Os};
 use crate::wall_clock::{SystemClock, system_ms};
 
 #[derive(Clone, Debug)]

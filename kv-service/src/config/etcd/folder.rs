@@ -4,7 +4,7 @@ use std::path::Path;
 
 use raft_core::fs::StdFs;
 
-use crate::replica::data_folder::{DataFolder, SNAPSHOTS};
+use crate::node::data_folder::{DataFolder, SNAPSHOTS};
 
 /// Fails for a data folder of etcd, and for the folder `member` in it. A node would start there with an
 /// empty store.

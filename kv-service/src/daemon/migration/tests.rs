@@ -10,7 +10,7 @@ use raft_log::LogOptions;
 use tempfile::TempDir;
 
 use super::*;
-use crate::replica::data_folder::Peers;
+use crate::node::data_folder::Peers;
 use crate::store::{Checkpoint, Store};
 
 const DIR: &str = "/data";

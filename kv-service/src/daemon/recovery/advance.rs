@@ -14,8 +14,8 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::EntryId;
 use raft_log::LogOptions;
 
-use crate::replica::StartError;
-use crate::replica::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, error_sinks};
+use crate::node::StartError;
+use crate::node::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, error_sinks};
 use crate::store::Store;
 
 /// Advances the store if the node was recovered since its last start.

@@ -14,7 +14,7 @@ use raft_net::connector::Connector;
 use raft_net::{ConnectionError, Dialer, Local};
 use tokio::task::JoinSet;
 
-use crate::replica::Address;
+use crate::node::Address;
 use crate::service::ask_status;
 
 /// The time limit for each member's answer.

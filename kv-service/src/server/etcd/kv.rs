@@ -83,7 +83,7 @@ async fn range_in_transaction(mut call: Call, request: RangeRequest) -> Result<R
 async fn transaction(mut call: Call, request: parts::Received) -> Result<TxnResponse, Status> {
     let (mut request, _memory): (TxnRequest, _) = request.unpack(&call.api.client.memory).await?;
     let service = &call.api.service;
-    if !service.parts().profile.is_like_etcd() {
+    if !service.parts().profile.is_like_etcd {
         operation::sort_before_cutting(&mut request);
     }
     let transaction = operation::transaction(&request, service.parts().request_limits.txn_ops())?;

@@ -39,8 +39,8 @@ use crate::limits::{
     HELLO_TIMEOUT, MAX_REQUEST_FRAME_BYTES, MAX_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEOUT,
     REQUEST_FRAME_LIMITS, STALL_TIMEOUT,
 };
-use crate::replica::calls::Calls;
-use crate::replica::calls::forward::{Forwarded, Forwarder, Repeat};
+use crate::node::calls::Calls;
+use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
 use crate::server::*;
 use crate::service::upgrade::report;
 use crate::service::{Budget, Parts, Shared};
@@ -488,7 +488,7 @@ async fn a_stopped_node_forwards_nothing_to_its_last_leader() {
     last.leader = NodeId::new(2);
     let forwarder = forwarder(id, watch::channel(last).1);
     let (request, deadline) = (
-        crate::replica::calls::Message { head: Bytes::new(), tail: Bytes::new() },
+        crate::node::calls::Message { head: Bytes::new(), tail: Bytes::new() },
         Instant::now() + Duration::from_secs(20),
     );
     let forwarded = forwarder.forward(request, Repeat::IsHarmless, deadline).await;

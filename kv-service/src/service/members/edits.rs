@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::limits::{MEMBER_CHANGE_BACKOFF, PROFILE_PUBLISH_BACKOFF};
 use crate::membership::roster::{Applicant, ClaimAnswer, Denial, Details, Edit, Edited, HAS_NOTES};
-use crate::replica::calls::forward::Repeat;
-use crate::replica::reconfiguration::{Unchanged, change_members, is_early};
+use crate::node::calls::forward::Repeat;
+use crate::node::reconfiguration::{Unchanged, change_members, is_early};
 use crate::service::forward::{Route, margin_before, millis_until};
 use crate::service::peers::{PeerRequest, is_temporary};
 use crate::service::upgrade::without_raise;
@@ -157,7 +157,7 @@ impl Service {
     /// etcd's flags, the peer address of a restart can be unset or outdated, so only an operator changes it.
     pub(crate) async fn publish_profile(&self) {
         let profile = &self.parts.profile;
-        let (node, overwrites) = (profile.applicant(self.local()), profile.is_like_etcd());
+        let (node, overwrites) = (profile.applicant(self.local()), profile.is_like_etcd);
         if profile.has_moved && !overwrites && self.publish(Edit::Relocate(node.clone())).await {
             tracing::info!("the cluster has recorded the new addresses of this node");
         }

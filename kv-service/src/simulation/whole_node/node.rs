@@ -31,8 +31,8 @@ use super::target::{SimClock, SimTarget};
 use crate::backup::continuous::{BackupHost, OpenTarget, Settings};
 use crate::config::{Config, ExtraSettings};
 use crate::daemon::{Daemon, Ports, RunError, StartError};
-use crate::replica::Host;
-use crate::replica::data_folder::{DataFolder, FolderError, LOG};
+use crate::node::Host;
+use crate::node::data_folder::{DataFolder, FolderError, LOG};
 use crate::store::Store;
 use crate::wall_clock::SystemClock;
 
@@ -217,7 +217,7 @@ impl Node {
         let ports = Ports {
             client: network.listen(self.number, config.client_listen.to_string()),
             peer: network.listen(self.number, config.peer_listen.to_string()),
-            network: crate::replica::network::Network::over(network.connector(self.number)),
+            network: crate::node::network::Network::over(network.connector(self.number)),
         };
         self.started_at = now;
         let machine = Machine::new(seed, now);

@@ -14,7 +14,7 @@ use raft_snapshot::{Inspected, Options};
 use serde_json::{Value, json};
 
 use super::{InspectError, member_table, members, readable};
-use crate::replica::data_folder::SNAPSHOTS;
+use crate::node::data_folder::SNAPSHOTS;
 use crate::store::Store;
 
 /// A snapshot with its restored state, or with the reason why the snapshot is damaged.

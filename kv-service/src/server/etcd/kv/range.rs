@@ -97,7 +97,7 @@ fn chunk(response: RangeResponse) -> Vec<u8> {
 }
 
 async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
-    if call.api.service.parts().profile.is_like_etcd() && operation::cuts_before_sorting(&request) {
+    if call.api.service.parts().profile.is_like_etcd && operation::cuts_before_sorting(&request) {
         return Box::pin(super::range_in_transaction(call, request)).await.map(Found::Whole);
     }
     let query = operation::query(&request)?;

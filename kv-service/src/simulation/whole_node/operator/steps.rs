@@ -9,7 +9,7 @@ use raft_core::types::NodeId;
 use super::{Done, Operator, name};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
-use crate::replica::data_folder::{DataFolder, FORMAT};
+use crate::node::data_folder::{DataFolder, FORMAT};
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::network::NODES;
 use crate::store::Store;

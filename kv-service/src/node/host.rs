@@ -9,7 +9,7 @@ use raft_core::storage::{LogStore, SnapshotStore};
 use raft_log::{LogThread, SegmentedLog};
 use raft_snapshot::{SnapshotFiles, SnapshotThread};
 
-use crate::replica::data_folder::{DataFolder, FolderError};
+use crate::node::data_folder::{DataFolder, FolderError};
 
 /// The disk, the threads, the clock and the random numbers of a node.
 pub(crate) trait Host {

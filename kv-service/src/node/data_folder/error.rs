@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use raft_core::types::EntryId;
 use raft_snapshot::FileError;
 
-use crate::replica::remedies::{PUT_BACK, REPLACE};
+use crate::node::remedies::{PUT_BACK, REPLACE};
 
 /// The reason why a data folder cannot be used. The program may have created the folder and its
 /// lock file, but has changed nothing else.

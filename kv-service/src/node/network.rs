@@ -91,7 +91,7 @@ impl Network {
     }
 
     /// The network of a node without a client port.
-    pub(super) fn for_peers(files: Option<TlsFiles>) -> Result<Self, TlsError> {
+    pub(crate) fn for_peers(files: Option<TlsFiles>) -> Result<Self, TlsError> {
         Self::new(files.map(|files| Encryption { files, clients: Callers::Nodes }).as_ref())
     }
 }

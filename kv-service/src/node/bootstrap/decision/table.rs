@@ -4,7 +4,7 @@ use std::{env, fs};
 
 use super::tests::{met, node, silent};
 use super::*;
-use crate::replica::bootstrap::Statement;
+use crate::node::bootstrap::Statement;
 
 const OLD: ClusterId = ClusterId(7);
 const NEW: ClusterId = ClusterId(8);
@@ -114,14 +114,14 @@ fn members() -> Vec<(&'static str, &'static str, Case)> {
     ]
 }
 
-fn outcome(case: &Case, mode: Mode) -> &'static str {
+fn outcome(case: &Case, rules: Rules) -> &'static str {
     let Case { stored, own, others, reservation, is_called } = case;
     let addresses = || node(1).others().cloned().collect::<Vec<_>>().into_iter();
     let reservations = addresses().filter_map(|address| Some((address, reservation.clone()?))).collect();
     let answers = &Answers { contacts: addresses().zip(others.clone()).collect(), reservations };
     let members =
         Configuration::new(crate::CLUSTER_VERSION, (1..=3).map(|n| node(n).member()).collect()).unwrap();
-    let decide = |folder| decide(Facts { mode, own, folder, answers, waited: LONE_FOUNDER_WAIT });
+    let decide = |folder| decide(Facts { rules, own, folder, answers, waited: LONE_FOUNDER_WAIT });
     let (label, expected) = (node(2).label(), node(3).id);
     let decision = match stored {
         Stored::Nothing => match decide(Folder::Empty) {
@@ -131,7 +131,7 @@ fn outcome(case: &Case, mode: Mode) -> &'static str {
             }
             decision => decision,
         },
-        Stored::Snapshot if mode == Mode::Library => return "",
+        Stored::Snapshot if matches!(rules.reserved_id, ReservedId::Never) => return "",
         Stored::Snapshot => decide(Folder::Restored { version: own.newest_version }),
         _ => decide(Folder::Member { members: Some(&members), is_superseded: *stored == Stored::Superseded }),
     };
@@ -151,7 +151,8 @@ fn the_manual_has_the_decision_for_each_kind_of_start() {
         "| data folder and flags | other nodes | `kvd run` | `kvd etcd` | `Replica` |\n".to_owned();
     table += "|---|---|---|---|---|\n";
     for (folder, others, case) in new_nodes().into_iter().chain(members()) {
-        let [kvd, etcd, library] = [Mode::Kvd, Mode::Etcd, Mode::Library].map(|mode| outcome(&case, mode));
+        let [kvd, etcd, library] =
+            [Rules::KVD, Rules::ETCD, Rules::LIBRARY].map(|rules| outcome(&case, rules));
         table += &format!("| {folder} | {others} | {kvd} | {etcd} | {library} |\n");
     }
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/members.md");

@@ -25,7 +25,7 @@ use raft_net::handshake::{NodeLabel, Refusal};
 use super::contacts::{Answers, Contact, Reservation};
 use super::introduction::Introduction;
 use super::reason::{Objection, Reason, Survivor};
-use crate::replica::remedies::Mode;
+use super::rules::{Renaming, ReservedId, Rules};
 
 /// How long a node that lists only itself waits for callers. Members dial a lost peer once a second, plus the lookup.
 pub(crate) const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(1200);
@@ -54,7 +54,7 @@ pub(crate) enum Folder<'a> {
 /// Everything on which the decision depends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Facts<'a> {
-    pub(crate) mode: Mode,
+    pub(crate) rules: Rules,
     pub(crate) own: &'a Introduction,
     pub(crate) folder: Folder<'a>,
     pub(crate) answers: &'a Answers,
@@ -78,68 +78,102 @@ pub(crate) fn decide(facts: Facts<'_>) -> Decision {
     match facts.folder {
         Folder::Empty => claim(facts),
         Folder::Identified { creates_at_once, caller } => {
-            let callers = || match caller {
-                _ if creates_at_once || !own.lists_only_itself() => None,
-                Some((caller, cluster_id, expected)) => {
-                    Some(Reason::Called { caller: caller.clone(), cluster_id, expected })
-                }
-                None => (waited < LONE_FOUNDER_WAIT).then_some(Reason::Listening),
-            };
-            cluster_there(own, answers)
-                .or_else(callers)
-                .map_or_else(|| found(own, answers, None), Decision::Wait)
+            if let Some(reason) = cluster_there(own, answers) {
+                return Decision::Wait(reason);
+            }
+            if creates_at_once || !own.lists_only_itself() {
+                return found(own, answers, None);
+            }
+            if let Some((caller, cluster_id, expected)) = caller {
+                return Decision::Wait(Reason::Called { caller: caller.clone(), cluster_id, expected });
+            }
+            if waited < LONE_FOUNDER_WAIT {
+                return Decision::Wait(Reason::Listening);
+            }
+            found(own, answers, None)
         }
         Folder::Restored { version } => {
             restored_cluster(answers).unwrap_or_else(|| found(own, answers, Some(version)))
         }
         Folder::Member { members, is_superseded } => match own.cluster_id {
+            None => Decision::Run(own.id),
             Some(own) if is_superseded => Decision::Refuse(Objection::Superseded { own, by: None }),
-            _ => resume(facts, members),
+            Some(cluster_id) => resume(facts, cluster_id, members),
         },
     }
 }
 
 /// Decides the id of a node with an empty folder.
-fn claim(Facts { mode, own, answers, .. }: Facts<'_>) -> Decision {
-    let is_etcd = mode == Mode::Etcd;
-    if mode == Mode::Library || !is_etcd && own.lists_itself() {
-        return Decision::Run(own.id);
+fn claim(Facts { rules, own, answers, .. }: Facts<'_>) -> Decision {
+    match rules.reserved_id {
+        ReservedId::Never => Decision::Run(own.id),
+        ReservedId::IfOffered if own.lists_itself() => Decision::Run(own.id),
+        ReservedId::IfOffered => adopt_offered_id(own, answers),
+        ReservedId::Required => require_reserved_id(own, answers),
     }
-    let decided = answers.reservations.values().find_map(|reservation| match reservation.clone() {
-        Reservation::Granted(id) => Some(Decision::Run(id)),
-        // The operator of `kvd run` adds a node after its start.
-        Reservation::Missing | Reservation::Taken { .. } if !is_etcd => Some(Decision::Run(own.id)),
-        Reservation::Missing => {
-            Some(Decision::Refuse(Objection::NotAdded { address: own.peer_address.clone() }))
+}
+
+fn adopt_offered_id(own: &Introduction, answers: &Answers) -> Decision {
+    for reservation in answers.reservations.values() {
+        match reservation {
+            Reservation::Granted(id) => return Decision::Run(*id),
+            Reservation::Missing | Reservation::Taken { .. } => return Decision::Run(own.id),
+            Reservation::Denied(denial) => return Decision::Refuse(Objection::Denied(denial.clone())),
+            Reservation::Open { .. } => {}
         }
-        Reservation::Taken { id, name } => Some(Decision::Refuse(Objection::Bootstrapped { id, name })),
-        Reservation::Denied(denial) => Some(Decision::Refuse(Objection::Denied(denial))),
-        Reservation::Open { .. } => None,
-    });
-    let is_awaited =
-        |(_, open): &(_, &Reservation)| is_etcd || **open == Reservation::Open { is_reserved: true };
-    let open = answers.reservations.iter().find(is_awaited).map(|(address, _)| address);
-    let needed = open.or_else(|| own.others().next().filter(|_| is_etcd && !own.lists_itself()));
-    decided.unwrap_or_else(|| match (answers.pending(), needed) {
-        (_, Some(address)) => {
-            let why = match answers.contacts.get(address) {
-                Some(Contact::Silent { why }) => why.clone(),
-                Some(Contact::Met { .. }) => "it has no leader, or an older program".to_owned(),
-                Some(Contact::Dialing) | None => {
-                    return Decision::Wait(Reason::Asking { address: address.clone() });
-                }
-            };
-            Decision::Wait(Reason::NoReservation { address: address.clone(), why })
+    }
+    for (address, reservation) in &answers.reservations {
+        if *reservation == (Reservation::Open { is_reserved: true }) {
+            return await_reservation(answers, address);
         }
-        (Some(address), None) => Decision::Wait(Reason::Asking { address: address.clone() }),
-        (None, None) => Decision::Run(own.id),
-    })
+    }
+    run_after_first_answers(own, answers)
+}
+
+fn require_reserved_id(own: &Introduction, answers: &Answers) -> Decision {
+    for reservation in answers.reservations.values() {
+        let objection = match reservation.clone() {
+            Reservation::Granted(id) => return Decision::Run(id),
+            Reservation::Missing => Objection::NotAdded { address: own.peer_address.clone() },
+            Reservation::Taken { id, name } => Objection::Bootstrapped { id, name },
+            Reservation::Denied(denial) => Objection::Denied(denial),
+            Reservation::Open { .. } => continue,
+        };
+        return Decision::Refuse(objection);
+    }
+    if let Some(address) = answers.reservations.keys().next() {
+        return await_reservation(answers, address);
+    }
+    if !own.lists_itself()
+        && let Some(address) = own.others().next()
+    {
+        return await_reservation(answers, address);
+    }
+    run_after_first_answers(own, answers)
+}
+
+fn await_reservation(answers: &Answers, address: &str) -> Decision {
+    let why = match answers.contacts.get(address) {
+        Some(Contact::Silent { why }) => why.clone(),
+        Some(Contact::Met { .. }) => "it has no leader, or an older program".to_owned(),
+        Some(Contact::Dialing) | None => {
+            return Decision::Wait(Reason::Asking { address: address.to_owned() });
+        }
+    };
+    Decision::Wait(Reason::NoReservation { address: address.to_owned(), why })
+}
+
+fn run_after_first_answers(own: &Introduction, answers: &Answers) -> Decision {
+    match answers.pending() {
+        Some(address) => Decision::Wait(Reason::Asking { address: address.clone() }),
+        None => Decision::Run(own.id),
+    }
 }
 
 /// Decides whether a member runs.
-fn resume(Facts { mode, own, answers, waited, .. }: Facts<'_>, members: Option<&Configuration>) -> Decision {
-    let Some(cluster_id) = own.cluster_id else { return Decision::Run(own.id) };
-    if let Some(objection) = members.and_then(|members| unfit(mode, own, members)) {
+fn resume(facts: Facts<'_>, cluster_id: ClusterId, members: Option<&Configuration>) -> Decision {
+    let Facts { rules, own, answers, waited, .. } = facts;
+    if let Some(objection) = members.and_then(|members| unfit(rules, own, members)) {
         return Decision::Refuse(objection);
     }
     let members = members.map_or(&[][..], Configuration::members);
@@ -153,41 +187,62 @@ fn resume(Facts { mode, own, answers, waited, .. }: Facts<'_>, members: Option<&
     if let Some(address) = answers.pending().filter(|_| waited < MEMBER_WAIT) {
         return Decision::Wait(Reason::Asking { address: address.clone() });
     }
-    // The list of `kvd run` names the cluster that the operator means. One reused address does not outvote it.
-    let listed = answers.met().filter(|(address, peer, _)| {
-        mode == Mode::Kvd && own.join.contains(address) && !peer.has_left(cluster_id)
-    });
-    let foreign: Vec<_> = listed
-        .filter_map(|(address, peer, _)| {
-            Some((address, peer, peer.cluster_id.filter(|id| !own.has_left(*id))?))
-        })
-        .collect();
+    if rules.list_names_cluster
+        && let Some(objection) = other_cluster_listed(own, cluster_id, members, answers)
+    {
+        return Decision::Refuse(objection);
+    }
+    Decision::Run(own.id)
+}
+
+/// Whether most listed addresses have the same other cluster. One reused address does not outvote the list.
+fn other_cluster_listed(
+    own: &Introduction,
+    cluster_id: ClusterId,
+    members: &[Member],
+    answers: &Answers,
+) -> Option<Objection> {
+    let mut foreign = Vec::new();
+    for (address, peer, _) in answers.met() {
+        let Some(theirs) = peer.cluster_id else { continue };
+        let is_related = peer.has_left(cluster_id) || own.has_left(theirs);
+        if own.join.contains(address) && !is_related {
+            foreign.push((address, peer, theirs));
+        }
+    }
     // Without a list of members, one answer is too few.
     let others = own.others().count().max(members.len().checked_sub(1).unwrap_or(2));
-    let is_meant =
-        |(.., id): &&(_, _, ClusterId)| 2 * foreign.iter().filter(|(.., other)| other == id).count() > others;
-    foreign.iter().find(is_meant).map_or(Decision::Run(own.id), |&(address, peer, expected)| {
-        let (peer, address) = (peer.label(), address.clone());
-        Decision::Refuse(Objection::OtherCluster { found: cluster_id, peer, address, expected })
-    })
+    for &(address, peer, expected) in &foreign {
+        let count = foreign.iter().filter(|(.., theirs)| *theirs == expected).count();
+        if 2 * count > others {
+            let address = address.clone();
+            return Some(Objection::OtherCluster {
+                found: cluster_id,
+                peer: peer.label(),
+                address,
+                expected,
+            });
+        }
+    }
+    None
 }
 
 /// Whether the cluster needs a newer program, or the folder belongs to another member.
-fn unfit(mode: Mode, own: &Introduction, members: &Configuration) -> Option<Objection> {
-    let (found, needed) = (crate::CLUSTER_VERSION, members.cluster_version());
-    if needed > found {
-        return Some(Objection::TooOld { found, needed });
+fn unfit(rules: Rules, own: &Introduction, members: &Configuration) -> Option<Objection> {
+    if members.cluster_version() > crate::CLUSTER_VERSION {
+        return Some(Objection::TooOld { found: crate::CLUSTER_VERSION, needed: members.cluster_version() });
     }
     // The log of a new member can end before the entry with its name and its client address.
     let member = members.member(own.id).filter(|member| !member.client_address.is_empty())?;
-    let may_rename = match mode {
-        Mode::Kvd => false,
-        Mode::Etcd => members.member_named(&own.name).is_none(),
-        // The default name of a replica is its address.
-        Mode::Library => true,
+    let may_rename = match rules.renaming {
+        Renaming::Refused => false,
+        Renaming::ToUnusedName => members.member_named(&own.name).is_none(),
+        Renaming::Allowed => true,
     };
-    let (found, expected) = (member.name.clone(), own.name.clone());
-    (found != expected && !may_rename).then_some(Objection::OtherMember { id: own.id, found, expected })
+    if member.name == own.name || may_rename {
+        return None;
+    }
+    Some(Objection::OtherMember { id: own.id, found: member.name.clone(), expected: own.name.clone() })
 }
 
 /// Whether the node that has answered at `address` is evidence that the cluster `own` has ended.

@@ -153,7 +153,7 @@ pub(crate) fn lock_shared(path: &Path) -> Result<Option<File>, TryLockError> {
     }
 }
 
-pub(super) fn is_locked(path: &Path) -> io::Result<bool> {
+pub(crate) fn is_locked(path: &Path) -> io::Result<bool> {
     match lock_shared(path) {
         // A starting child process can have a copy of the file, so closing it does not always unlock it.
         Ok(file) => file.map_or(Ok(()), |file| file.unlock()).map(|()| false),

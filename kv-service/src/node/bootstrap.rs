@@ -9,6 +9,7 @@ mod decision;
 mod introduction;
 mod member;
 mod reason;
+mod rules;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,12 +23,13 @@ use raft_net::{Local, Peers};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::remedies::Mode;
+use super::remedies::Words;
 pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, Reservation};
 pub(crate) use decision::{Decision, Facts, Folder, LONE_FOUNDER_WAIT, decide};
 pub(crate) use introduction::{Introduction, Statement};
 pub(crate) use member::{Ended, find_survivor, look_ahead, resume};
 use reason::Reason;
+pub(crate) use rules::Rules;
 
 /// The interval at which a node logs again why it still waits.
 const REMINDER: Duration = Duration::from_secs(5);
@@ -38,7 +40,8 @@ pub(crate) type Note = watch::Sender<Option<String>>;
 
 /// A running node without a cluster.
 pub(crate) struct Newcomer {
-    pub(crate) mode: Mode,
+    pub(crate) rules: Rules,
+    pub(crate) words: &'static Words,
     pub(crate) local: Local,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) peers: Peers,
@@ -51,17 +54,19 @@ pub(crate) struct Newcomer {
 /// Contacts the listed nodes, and creates a cluster if the decision says so. Returns when this node has created a
 /// cluster, has been contacted by one that lists it, or has stopped.
 pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: NodeHandle<M>, note: &Note) {
-    let Newcomer { mode, local, connector, peers, creates_at_once, newest_version } = newcomer;
-    let (own, began) = (&Introduction { newest_version, ..Introduction::of(&local) }, Instant::now());
+    let Newcomer { rules, words, local, connector, peers, creates_at_once, newest_version } = newcomer;
+    let own = &Introduction { newest_version, ..Introduction::of(&local) };
+    let began = Instant::now();
     let mut contacts = Contacts::new(&connector, &local, own.others().cloned().collect());
-    let (mut observed, mut herald) = (node.observe(), Herald::new(note, mode, false));
+    let mut observed = node.observe();
+    let mut herald = Herald::new(note, words, false);
     let mut first_caller = None;
     loop {
         // A caller counts even after its calls have ended, because they also end when its cluster removes the member.
         first_caller = first_caller.or_else(|| peers.foreign_caller());
         let caller = first_caller.as_ref().map(|first| (&first.caller, first.cluster_id, first.expected));
         let folder = Folder::Identified { creates_at_once, caller };
-        match decide(Facts { mode, own, folder, answers: &contacts.answers, waited: began.elapsed() }) {
+        match decide(Facts { rules, own, folder, answers: &contacts.answers, waited: began.elapsed() }) {
             Decision::Wait(reason) => herald.tell(reason),
             Decision::Found(configuration) => found(&node, configuration).await,
             Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {
@@ -99,14 +104,14 @@ async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configurati
 /// Logs why this node waits: each time the reason changes, and again at intervals. Dropping it clears the note.
 pub(crate) struct Herald<'a> {
     note: &'a Note,
-    mode: Mode,
+    words: &'a Words,
     is_restored: bool,
     last: Option<(Reason, Instant)>,
 }
 
 impl<'a> Herald<'a> {
-    pub(crate) const fn new(note: &'a Note, mode: Mode, is_restored: bool) -> Self {
-        Self { note, mode, is_restored, last: None }
+    pub(crate) const fn new(note: &'a Note, words: &'a Words, is_restored: bool) -> Self {
+        Self { note, words, is_restored, last: None }
     }
 
     pub(crate) fn tell(&mut self, reason: Reason) {
@@ -114,7 +119,7 @@ impl<'a> Herald<'a> {
             Some((last, at)) if *last == reason && at.elapsed() < REMINDER => return,
             last => last.as_ref().is_some_and(|(last, _)| *last == reason),
         };
-        let text = reason.explain(self.mode, self.is_restored);
+        let text = reason.explain(self.words, self.is_restored);
         let still = if is_repeated { "still " } else { "" };
         // A silent node is usual at first, because the nodes do not start at the same moment.
         match reason.is_usual() || !is_repeated && matches!(reason, Reason::Silent { .. }) {

@@ -7,9 +7,9 @@ use raft_core::types::{ClusterId, NodeId};
 use raft_net::handshake::NodeLabel;
 
 use super::introduction::Statement;
-use crate::replica::StartError;
-use crate::replica::data_folder::superseded_file;
-use crate::replica::remedies::{Mode, PUT_BACK};
+use crate::node::StartError;
+use crate::node::data_folder::superseded_file;
+use crate::node::remedies::{PUT_BACK, Words};
 
 /// Why a node does not serve yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,8 +90,7 @@ impl Reason {
     }
 
     /// A restored node has its list from the restore, and not from the flags of its start.
-    pub(super) fn explain(&self, mode: Mode, is_restored: bool) -> String {
-        let words = mode.words();
+    pub(super) fn explain(&self, words: &Words, is_restored: bool) -> String {
         let correct = match is_restored {
             true => "empty the folders, and restore all members again with a corrected --initial-cluster"
                 .to_owned(),
@@ -132,12 +131,11 @@ impl Reason {
             Self::Founder { founder } => format!(
                 "the node at {founder} creates the cluster, because its address is the first in sorted order"
             ),
-            other => other.explain_existing_cluster(mode),
+            other => other.explain_existing_cluster(words),
         }
     }
 
-    fn explain_existing_cluster(&self, mode: Mode) -> String {
-        let words = mode.words();
+    fn explain_existing_cluster(&self, words: &Words) -> String {
         match self {
             Self::Called { caller, cluster_id, expected } => format!(
                 "{caller} of cluster {cluster_id} expects its member {expected} at the address of this node, so this \
@@ -228,8 +226,8 @@ pub(crate) enum Objection {
 }
 
 impl Objection {
-    pub(crate) fn into_error(self, dir: &Path, mode: Mode) -> StartError {
-        let (dir, words) = (dir.to_owned(), mode.words());
+    pub(crate) fn into_error(self, dir: &Path, words: &Words) -> StartError {
+        let dir = dir.to_owned();
         let reason = match self {
             Self::TooOld { found, needed } => return StartError::TooOld { dir, found, needed },
             Self::OtherMember { id, found, expected } => {
@@ -239,7 +237,7 @@ impl Objection {
                 return StartError::OtherCluster { dir, found, peer: peer.to_string(), address, expected };
             }
             Self::Superseded { own, by } => {
-                return StartError::Superseded { reason: superseded(&dir, mode, own, by.as_ref()), dir };
+                return StartError::Superseded { reason: superseded(&dir, words, own, by.as_ref()), dir };
             }
             Self::NotAdded { address } => format!(
                 "the cluster has no member with the peer address {address}: run etcdctl member add first, and start \
@@ -264,7 +262,7 @@ impl Objection {
 }
 
 /// Tells the operator of a node that its cluster `own` has ended.
-pub(super) fn superseded(dir: &Path, mode: Mode, own: ClusterId, by: Option<&Survivor>) -> String {
+pub(super) fn superseded(dir: &Path, words: &Words, own: ClusterId, by: Option<&Survivor>) -> String {
     let recovered = by.map_or_else(
         || "another member was recovered as a new cluster".to_owned(),
         |Survivor { peer, address, cluster_id }| {
@@ -275,7 +273,7 @@ pub(super) fn superseded(dir: &Path, mode: Mode, own: ClusterId, by: Option<&Sur
         "this node's cluster has ended: {recovered}, so cluster {own} must not serve. The folder keeps its data. To \
          join the new cluster, {}. To continue the old cluster instead, stop the recovered node, and remove the file {} \
          on each old member",
-        mode.words().rejoin,
+        words.rejoin,
         dir.join(superseded_file(own)).display()
     )
 }

@@ -18,9 +18,10 @@ use super::contacts::{Answers, Contacts, GREETING_TIMEOUT};
 use super::decision::{Decision, Facts, Folder, decide, survivor};
 use super::introduction::{Introduction, Statement};
 use super::reason::{Objection, Survivor, superseded};
-use crate::replica::StartError;
-use crate::replica::data_folder::DataFolder;
-use crate::replica::remedies::Mode;
+use super::rules::Rules;
+use crate::node::StartError;
+use crate::node::data_folder::DataFolder;
+use crate::node::remedies::Words;
 
 /// The interval at which a node greets the members to which it has no connection.
 const SURVIVOR_CHECK: Duration = Duration::from_secs(1);
@@ -33,10 +34,11 @@ const LOOK_AHEAD: Duration = Duration::from_millis(500);
 pub(crate) async fn look_ahead<F: Fs>(
     folder: &DataFolder<F>,
     mut local: Local,
-    mode: Mode,
+    rules: Rules,
+    words: &Words,
     connector: &Arc<dyn Connector>,
 ) -> Result<(), StartError> {
-    let judged = timeout(LOOK_AHEAD, judge(folder, None, &mut local, mode, connector)).await;
+    let judged = timeout(LOOK_AHEAD, judge(folder, None, &mut local, rules, words, connector)).await;
     judged.map_or(Ok(()), |judged| judged.map(drop))
 }
 
@@ -45,15 +47,16 @@ pub(crate) async fn resume<F: Fs>(
     folder: &DataFolder<F>,
     members: Option<&Configuration>,
     local: &mut Local,
-    mode: Mode,
+    rules: Rules,
+    words: &Words,
     connector: &Arc<dyn Connector>,
 ) -> Result<Vec<ClusterId>, StartError> {
-    let (ancestors, answers) = judge(folder, members, local, mode, connector).await?;
+    let (ancestors, answers) = judge(folder, members, local, rules, words, connector).await?;
     for (address, peer, _) in answers.met() {
         if let Some(cluster_id) = peer.cluster_id.filter(|id| ancestors.contains(id)) {
             tracing::warn!(
                 peer = %peer.label(), %address, %cluster_id,
-                "the peer still belongs to the old cluster, from before the recovery. To add it, {}", mode.words().rejoin
+                "the peer still belongs to the old cluster, from before the recovery. To add it, {}", words.rejoin
             );
         }
     }
@@ -64,7 +67,8 @@ async fn judge<F: Fs>(
     folder: &DataFolder<F>,
     members: Option<&Configuration>,
     local: &mut Local,
-    mode: Mode,
+    rules: Rules,
+    words: &Words,
     connector: &Arc<dyn Connector>,
 ) -> Result<(Vec<ClusterId>, Answers), StartError> {
     let Some(cluster_id) = local.cluster_id else { return Ok(Default::default()) };
@@ -80,14 +84,19 @@ async fn judge<F: Fs>(
     let mut contacts = Contacts::new(connector, local, addresses);
     let stored = Folder::Member { members, is_superseded: folder.is_superseded(cluster_id)? };
     loop {
-        match decide(Facts { mode, own, folder: stored, answers: &contacts.answers, waited: began.elapsed() })
-        {
+        match decide(Facts {
+            rules,
+            own,
+            folder: stored,
+            answers: &contacts.answers,
+            waited: began.elapsed(),
+        }) {
             Decision::Wait(_) => contacts.update().await,
             Decision::Refuse(objection) => {
                 if matches!(objection, Objection::Superseded { .. }) {
                     remember(folder, cluster_id);
                 }
-                return Err(objection.into_error(folder.path(), mode));
+                return Err(objection.into_error(folder.path(), words));
             }
             Decision::Run(_) | Decision::Found(_) | Decision::Join(_) => {
                 return Ok((ancestors, contacts.answers));
@@ -104,9 +113,9 @@ pub(crate) struct Ended {
 
 impl Ended {
     /// Keeps the node from starting again with this cluster. Returns the text for the operator.
-    pub(crate) fn record(&self, folder: &DataFolder<impl Fs>, mode: Mode) -> String {
+    pub(crate) fn record(&self, folder: &DataFolder<impl Fs>, words: &Words) -> String {
         remember(folder, self.own);
-        superseded(folder.path(), mode, self.own, Some(&self.by))
+        superseded(folder.path(), words, self.own, Some(&self.by))
     }
 }
 

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use raft_core::types::{ClusterId, NodeId};
 
 use super::address::Address;
-use crate::replica::data_folder::FolderError;
-use crate::replica::remedies::LEFT_BEHIND;
+use crate::node::data_folder::FolderError;
+use crate::node::remedies::LEFT_BEHIND;
 
 /// The reason why a node cannot start. A failed start can create or repair the data folder, but
 /// changes nothing else in it.

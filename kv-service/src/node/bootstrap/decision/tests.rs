@@ -31,7 +31,7 @@ pub(super) fn silent() -> Contact {
 fn decide(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
     let answers = &Answers { contacts: contacts.clone(), ..Answers::default() };
     let folder = Folder::Identified { creates_at_once: false, caller: None };
-    super::decide(Facts { mode: Mode::Kvd, own, folder, answers, waited: LONE_FOUNDER_WAIT })
+    super::decide(Facts { rules: Rules::KVD, own, folder, answers, waited: LONE_FOUNDER_WAIT })
 }
 
 /// Returns the decision of node `own`. `others` holds the state of its connections to the other
@@ -178,6 +178,6 @@ fn one_reused_address_in_a_short_list_does_not_keep_a_member_from_starting() {
     let members = Configuration::new(CLUSTER_VERSION, (1..=3).map(|n| node(n).member()).collect()).unwrap();
     let folder = Folder::Member { members: Some(&members), is_superseded: false };
     let answers = &Answers { contacts, ..Answers::default() };
-    let facts = Facts { mode: Mode::Kvd, own, folder, answers, waited: MEMBER_WAIT };
+    let facts = Facts { rules: Rules::KVD, own, folder, answers, waited: MEMBER_WAIT };
     assert_eq!(super::decide(facts), Decision::Run(own.id));
 }

@@ -1,0 +1,41 @@
+//! The rules of the start in which `kvd run`, `kvd etcd` and `Replica` differ.
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rules {
+    pub(super) reserved_id: ReservedId,
+    pub(super) renaming: Renaming,
+    /// Whether the list of a member names the cluster that its operator means.
+    pub(crate) list_names_cluster: bool,
+}
+
+/// Whether a new node joins under an id that its cluster has reserved for it.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ReservedId {
+    Never,
+    /// The operator can also add the node after its start, under its own id.
+    IfOffered,
+    Required,
+}
+
+/// Whether a member may start under another name than its cluster has recorded.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Renaming {
+    Refused,
+    ToUnusedName,
+    Allowed,
+}
+
+impl Rules {
+    pub(crate) const KVD: Self =
+        Self { reserved_id: ReservedId::IfOffered, renaming: Renaming::Refused, list_names_cluster: true };
+
+    pub(crate) const ETCD: Self = Self {
+        reserved_id: ReservedId::Required,
+        renaming: Renaming::ToUnusedName,
+        list_names_cluster: false,
+    };
+
+    /// The default name of a replica is its address, so it changes with each move.
+    pub(crate) const LIBRARY: Self =
+        Self { reserved_id: ReservedId::Never, renaming: Renaming::Allowed, list_names_cluster: false };
+}

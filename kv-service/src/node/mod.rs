@@ -1,0 +1,23 @@
+//! What each node of a cluster needs, whatever its state machine is: the data folder, the decision at the start, the
+//! calls between nodes, and the changes of the members. `kvd` and the library in `replica` both build on it.
+
+#![cfg_attr(
+    not(feature = "server"),
+    allow(dead_code, unused_imports, reason = "only the server uses some parts")
+)]
+
+pub(crate) mod address;
+pub(crate) mod bootstrap;
+pub(crate) mod calls;
+pub(crate) mod data_folder;
+pub(crate) mod disk_space;
+mod error;
+mod host;
+pub(crate) mod network;
+pub(crate) mod reconfiguration;
+pub(crate) mod remedies;
+pub(crate) mod wiring;
+
+pub(crate) use address::Address;
+pub use error::StartError;
+pub(crate) use host::{Host, Os};

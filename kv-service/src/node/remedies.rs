@@ -1,0 +1,94 @@
+//! Remedies for the operator of a node. Several error messages contain these texts.
+
+/// The remedy for a missing data folder. Restoring an older copy of the folder is dangerous: the
+/// node could vote twice in one term, and would lack entries that it has acknowledged. The error
+/// messages of `raft-log` contain the same warning for a damaged log.
+pub(crate) const PUT_BACK: &str = "\
+    put back this folder in its latest state, never an older copy: an older copy lacks votes and acknowledged writes. \
+    Otherwise,";
+
+/// The remedy for a data folder that cannot be restored.
+pub(crate) const REPLACE: &str = "\
+    if a majority of the members is up, empty the folder, start this node with the same options and --join-existing, \
+    and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
+
+/// The remedy for a running node that has lost its snapshot.
+pub(crate) const AWAIT_SNAPSHOT: &str = "\
+    the node serves no data until the leader has sent a new snapshot. If no other member exists or can lead, put back \
+    the snapshot file, or see kvd snapshot restore --help";
+
+/// The remedy for a node of the old cluster after `kvd recover` has created a new cluster from another node.
+/// Error messages append this text to their description of the problem.
+pub(crate) const LEFT_BEHIND: &str = "\
+    a node of the old cluster can return: empty its data folder, start it with --join-existing and with the recovered \
+    node in --join, and add it with kvctl member add";
+
+/// The settings and the commands that an operator uses.
+pub(crate) struct Words {
+    pub(crate) list: &'static str,
+    pub(crate) list_noun: &'static str,
+    pub(crate) address: &'static str,
+    pub(crate) name: &'static str,
+    pub(crate) only_joins: &'static str,
+    pub(crate) add: &'static str,
+    /// The steps for a new node.
+    pub(crate) add_new: &'static str,
+    /// The steps for a member that has lost its folder.
+    pub(crate) replace: &'static str,
+    /// The steps for a member of a cluster that was recovered without it.
+    pub(crate) rejoin: &'static str,
+    /// The steps for a node that was removed.
+    pub(crate) add_again: &'static str,
+    pub(crate) create_at_once: &'static str,
+}
+
+impl Words {
+    /// `kvd run` and `kvctl`.
+    pub(crate) const KVD: &Self = &Self {
+        list: "--join",
+        list_noun: "--join list",
+        address: "--peer or --advertise-peer",
+        name: "--name",
+        only_joins: "was started with --join-existing",
+        add: "kvctl member add",
+        add_new: "run kvctl member add",
+        replace: REPLACE,
+        rejoin: "empty the data folder, start the node with --join-existing and with the recovered node in \
+                 --join, and add it with kvctl member add",
+        add_again: "add it again with kvctl member add (its data folder may stay or be emptied)",
+        create_at_once: "start this node once with --create-at-once",
+    };
+
+    /// The flags and the tools of etcd.
+    pub(crate) const ETCD: &Self = &Self {
+        list: "--initial-cluster",
+        list_noun: "--initial-cluster",
+        address: "--initial-advertise-peer-urls",
+        name: "--name",
+        only_joins: "was started with --initial-cluster-state existing",
+        add: "etcdctl member add",
+        add_new: "run etcdctl member add, and start this node again with the printed variables",
+        replace: "run etcdctl member remove and etcdctl member add, and start this node with the printed \
+                  variables and an empty data folder",
+        rejoin: "run etcdctl member add at the recovered node, and start the node with the printed variables \
+                 and an empty data folder",
+        add_again: "run etcdctl member add, and start it with the printed variables and an empty data folder",
+        create_at_once: "start this node once with the variable KV_CREATE_AT_ONCE=true",
+    };
+
+    /// The functions of `Replica`.
+    pub(crate) const LIBRARY: &Self = &Self {
+        list: "the list of replicas",
+        list_noun: "list of replicas",
+        address: "address",
+        name: "names",
+        only_joins: "is not in its own list of replicas",
+        add: "add_member",
+        add_new: "call add_member",
+        replace: "call replace_member on a member",
+        rejoin: "start the replica with an empty folder and with only the recovered replica in its list, and \
+                 call add_member",
+        add_again: "call add_member on a member",
+        create_at_once: "set ExtraOptions::create_at_once",
+    };
+}
