@@ -14,6 +14,7 @@ mod accepting;
 mod algorithms;
 mod authorities;
 mod caller_address;
+mod expiries;
 mod files;
 mod flaw;
 #[cfg(any(test, fuzzing))]
@@ -39,8 +40,10 @@ use async_trait::async_trait;
 use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector as Handshake;
 
+pub use expiries::Expiry;
 pub use files::{Tls, TlsError, TlsFiles};
 pub use options::{Identity, Servers, TlsOptions, TlsVersion};
+pub use paths::unusual_paths;
 #[doc(hidden)]
 pub use pem::read_pem;
 

@@ -172,7 +172,7 @@ impl Tls {
     pub fn expires_at(&self) -> Option<SystemTime> {
         let current = self.current();
         let chains = current.own.iter().chain(&current.dialling).filter_map(|own| own.value.chain().ok());
-        chains.map(|chain| chain[0].validity()[1].into()).min()
+        chains.map(|chain| chain[0].end()).min()
     }
 
     /// The configuration of one outgoing connection. It resumes no session, so that it verifies the server again.

@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 use std::ptr;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use certval::{
     CertificationPath, CertificationPathResults, CertificationPathSettings, PDVCertificate,
@@ -29,6 +30,13 @@ use super::{hosts, signatures};
 
 /// The most intermediate certificates of a path. webpki has the same limit.
 const MOST_INTERMEDIATES: usize = 6;
+
+static UNUSUAL_PATHS: AtomicU64 = AtomicU64::new(0);
+
+/// How many paths of certificates this process has given to certval, the library for the forms that webpki refuses.
+pub fn unusual_paths() -> u64 {
+    UNUSUAL_PATHS.load(Ordering::Relaxed)
+}
 
 /// Gets the issuers of a path, with the trusted authority as the last one.
 type CheckIssuers<'a> = &'a dyn Fn(&[&Certificate]) -> Result<(), Flaw>;
@@ -130,6 +138,7 @@ impl Search<'_> {
         }) {
             return Err(certval::Error::PathValidation(PathValidationStatus::NameConstraintsViolation));
         }
+        UNUSUAL_PATHS.fetch_add(1, Ordering::Relaxed);
         let mut environment = PkiEnvironment::new();
         environment.add_verify_signature_message_callback(Signatures);
         let mut settings = CertificationPathSettings::new();

@@ -57,6 +57,13 @@ pub(super) fn is_valid(
     algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
 }
 
+/// Whether the key of `issuer` has signed `certificate`.
+pub(super) fn has_signed(issuer: &Certificate, certificate: &Certificate) -> bool {
+    let Some((message, signature)) = certificate.signed() else { return false };
+    id_of(certificate.fields.signature())
+        .is_ok_and(|id| is_valid(&issuer.public_key, &id, message, signature))
+}
+
 /// Fails if no algorithm verifies the signatures of this certificate's key.
 pub(super) fn check_key(certificate: &Certificate) -> Result<(), Flaw> {
     let id = id_of(&certificate.fields.subject_public_key_info().algorithm).unwrap_or_default();

@@ -1,17 +1,19 @@
 //! Answers questions about one certificate or revocation list. Verifies no signature.
 
 use std::net::IpAddr;
+use std::time::SystemTime;
 
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use x509_cert::certificate::{CertificateInner, Raw, TbsCertificateInner};
-use x509_cert::der::asn1::{Any, AnyRef, BmpString, ObjectIdentifier};
+use x509_cert::der::asn1::{Any, AnyRef, BitStringRef, BmpString, ObjectIdentifier};
 use x509_cert::der::oid::AssociatedOid;
 use x509_cert::der::oid::db::{rfc4519, rfc5280};
-use x509_cert::der::{self, DateTime, Decode, DecodeOwned, Encode, Reader, Tag, Tagged};
+use x509_cert::der::{self, DateTime, Decode, DecodeOwned, Encode, Reader, SliceReader, Tag, Tagged};
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{KeyUsage, NameConstraints, PolicyMappings};
 use x509_cert::name::Name;
+use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use super::flaw::{Flaw, Reason};
 
@@ -103,6 +105,19 @@ impl Certificate {
         self.fields.issuer() == other.fields.subject()
     }
 
+    pub(super) fn has_subject_and_key_of(&self, other: &Self) -> bool {
+        self.public_key == other.public_key && self.fields.subject() == other.fields.subject()
+    }
+
+    /// The bytes that the issuer has signed, and its signature. `None` if the certificate names two different algorithms.
+    pub(super) fn signed(&self) -> Option<(&[u8], &[u8])> {
+        let mut parts = SliceReader::new(AnyRef::from_der(&self.der).ok()?.value()).ok()?;
+        let message = parts.tlv_bytes().ok()?;
+        let algorithm: AlgorithmIdentifierOwned = parts.decode().ok()?;
+        let signature: BitStringRef<'_> = parts.decode().ok()?;
+        (algorithm == *self.fields.signature()).then_some((message, signature.as_bytes()?))
+    }
+
     pub(super) fn serial(&self) -> &[u8] {
         self.fields.serial_number().as_bytes()
     }
@@ -119,6 +134,14 @@ impl Certificate {
     pub(super) fn validity(&self) -> [DateTime; 2] {
         let validity = self.fields.validity();
         [validity.not_before.to_date_time(), validity.not_after.to_date_time()]
+    }
+
+    pub(super) fn start(&self) -> SystemTime {
+        self.validity()[0].into()
+    }
+
+    pub(super) fn end(&self) -> SystemTime {
+        self.validity()[1].into()
     }
 
     pub(super) fn extensions(&self) -> &[Extension] {

@@ -1,0 +1,105 @@
+//! Lists when the certificates expire on which connections depend.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use super::x509::Certificate;
+use super::{Tls, signatures};
+
+/// The end of a certificate on which connections depend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Expiry {
+    /// The file that contains the certificate.
+    pub path: PathBuf,
+    /// The subject of the certificate, such as `CN=node`.
+    pub subject: String,
+    /// The last second in which the certificate is valid.
+    pub at: SystemTime,
+}
+
+impl Tls {
+    /// Returns the ends of the local certificates, of the intermediate certificates above them, and of the authorities in
+    /// the configured file. The list follows the files when they change.
+    ///
+    /// An issuer is left out if its file also has a renewed one, with the same subject and key. An expired authority is
+    /// listed only if a local certificate leads to it and to no valid one, or if the file has no valid authority.
+    pub fn expiries(&self) -> Vec<Expiry> {
+        let current = self.current();
+        let authorities = current.authorities().unwrap_or_default();
+        let owns = [current.own(), current.dialling()].into_iter().flatten();
+        let files: Vec<_> =
+            owns.filter_map(|own| Some((own.path.clone(), own.chain().ok()?.to_vec()))).collect();
+        // Handshakes need the lock, so they do not wait for the checks of signatures below.
+        drop(current);
+
+        let trusted = &authorities.certificates;
+        let mut expiries = Vec::new();
+        let mut chains = Vec::new();
+        for (path, sent) in &files {
+            let chain = with_issuers(sent);
+            // The first certificate is the one that the other end verifies, whatever follows it.
+            add(&mut expiries, path, chain[0]);
+            for issuer in &chain[1..] {
+                if !is_renewed(issuer, sent) && !is_copy_of_root(issuer, trusted) {
+                    add(&mut expiries, path, issuer);
+                }
+            }
+            chains.push(chain);
+        }
+        if let Some(path) = &self.options.authority {
+            for authority in needed_authorities(trusted, &chains, SystemTime::now()) {
+                add(&mut expiries, path, authority);
+            }
+        }
+        expiries
+    }
+}
+
+fn add(expiries: &mut Vec<Expiry>, path: &Path, certificate: &Certificate) {
+    let expiry = Expiry { path: path.to_owned(), subject: certificate.subject(), at: certificate.end() };
+    if !expiries.contains(&expiry) {
+        expiries.push(expiry);
+    }
+}
+
+/// The first certificate of `sent`, followed by the others that have signed it or one of its issuers.
+fn with_issuers(sent: &[Certificate]) -> Vec<&Certificate> {
+    let mut chain = vec![&sent[0]];
+    let mut unused: Vec<_> = sent[1..].iter().collect();
+    while let Some(at) = unused.iter().position(|issuer| leads_to(&chain, issuer)) {
+        chain.push(unused.remove(at));
+    }
+    chain
+}
+
+fn leads_to(chain: &[&Certificate], issuer: &Certificate) -> bool {
+    chain.iter().any(|below| below.names_as_issuer(issuer) && signatures::has_signed(issuer, below))
+}
+
+fn is_renewed(certificate: &Certificate, file: &[Certificate]) -> bool {
+    file.iter().any(|other| other.has_subject_and_key_of(certificate) && other.end() > certificate.end())
+}
+
+/// The other end uses the root in its file of authorities, and ignores a copy that it receives.
+fn is_copy_of_root(sent: &Certificate, trusted: &[Certificate]) -> bool {
+    sent.names_as_issuer(sent) && trusted.iter().any(|root| root.has_subject_and_key_of(sent))
+}
+
+fn needed_authorities<'a>(
+    trusted: &'a [Certificate],
+    chains: &[Vec<&Certificate>],
+    now: SystemTime,
+) -> Vec<&'a Certificate> {
+    let is_valid = |authority: &&Certificate| authority.start() <= now && now <= authority.end();
+    let valid: Vec<_> = trusted.iter().filter(is_valid).collect();
+    let is_needed = |authority: &Certificate| {
+        if now <= authority.end() || valid.is_empty() {
+            return true;
+        }
+        chains
+            .iter()
+            .any(|chain| leads_to(chain, authority) && !valid.iter().any(|other| leads_to(chain, other)))
+    };
+    trusted.iter().filter(|authority| !is_renewed(authority, trusted) && is_needed(authority)).collect()
+}
