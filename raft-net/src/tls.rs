@@ -20,6 +20,7 @@ mod flaw;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod hosts;
+mod ids;
 mod loaded;
 mod options;
 mod own_chains;
@@ -27,6 +28,7 @@ mod paths;
 mod pem;
 mod reverse_names;
 mod rules;
+mod search;
 mod signatures;
 mod verifier;
 mod watched;

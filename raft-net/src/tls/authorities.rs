@@ -1,22 +1,25 @@
 //! Decides whether the trusted authorities stand behind a chain of certificates, with the rules of Go's `crypto/x509`.
 //!
-//! `paths` validates the path to an authority. Its libraries take a trusted authority as a name and a key. So this
-//! file checks what each certificate of the path says about itself, including that of the authority.
+//! `search` finds the paths to an authority, and `paths` validates them. Its libraries take a trusted authority as a name
+//! and a key. So this file checks what each certificate of a path says about itself, including that of the authority.
 //!
 //! Invariant (only authorities sign): a certificate in the file that is no authority admits only itself.
 
 use std::time::Duration;
 
 use rustls::DistinguishedName;
-use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::der::oid::db::rfc5280;
 use x509_cert::ext::pkix::name::GeneralName;
 
 use super::flaw::{Flaw, Reason};
-use super::paths::Search;
+use super::search::{Search, SignedPath};
 use super::signatures;
 use super::x509::{Certificate, Purpose};
+
+/// The most paths of one chain that the libraries validate.
+const MOST_VALIDATIONS: usize = 8;
 
 /// The extensions that may be critical, because the checks observe them or because they restrict nothing.
 const UNDERSTOOD: [ObjectIdentifier; 10] = [
@@ -36,8 +39,6 @@ const UNDERSTOOD: [ObjectIdentifier; 10] = [
 #[derive(Debug, Default)]
 pub(super) struct Authorities {
     pub(super) certificates: Vec<Certificate>,
-    /// One for each of `certificates`, in the same order.
-    anchors: Vec<TrustAnchor<'static>>,
     /// The names by which a caller selects its certificate.
     pub(super) subjects: Vec<DistinguishedName>,
     /// Why further certificates of the file are left out.
@@ -47,12 +48,11 @@ pub(super) struct Authorities {
 impl Authorities {
     /// Fails if `der` is no certificate at all.
     pub(super) fn add(&mut self, der: &CertificateDer<'_>) -> Result<(), webpki::Error> {
-        let anchor = webpki::anchor_from_trusted_cert(der)?.to_owned();
+        let anchor = webpki::anchor_from_trusted_cert(der)?;
         match Certificate::parse(der) {
             Ok(certificate) => {
                 self.subjects.push(DistinguishedName::in_sequence(&anchor.subject));
                 self.certificates.push(certificate);
-                self.anchors.push(anchor);
             }
             Err(flaw) => self.undecodable.push(flaw),
         }
@@ -65,25 +65,54 @@ impl Authorities {
 
     /// `chain` starts with the certificate of the other end, and is not empty.
     pub(super) fn verify(&self, chain: &[Certificate], purpose: Purpose, now: UnixTime) -> Result<(), Flaw> {
-        let check_use = |certificate: &Certificate| {
-            check_certificate(certificate, now)?;
-            require(certificate.has_purpose(purpose), certificate, Reason::Purpose(purpose))
-        };
-        check_use(&chain[0])?;
+        check_use(&chain[0], purpose, now)?;
         if self.contains(&chain[0]) {
             return Ok(());
         }
-        let check_issuers = |issuers: &[&Certificate]| {
-            let mut issuers = issuers.iter().enumerate();
-            issuers
-                .try_for_each(|(below, issuer)| check_use(issuer).and_then(|()| check_issuer(issuer, below)))
-        };
-        let (authorities, anchors) = (&self.certificates[..], &self.anchors[..]);
-        let search = Search { chain, authorities, anchors, now, check_issuers: &check_issuers };
-        search.run().map_err(|flaw| self.unsupported_algorithm(chain).unwrap_or(flaw))
+        self.find_path(chain, purpose, now).map_err(|flaw| self.unsupported_algorithm(chain).unwrap_or(flaw))
     }
 
-    /// The libraries report a key that is too short as a wrong signature, and do not name the certificate.
+    /// Tries each path whose signatures lead to an authority. If none is valid, returns the flaw of the first one.
+    fn find_path(&self, chain: &[Certificate], purpose: Purpose, now: UnixTime) -> Result<(), Flaw> {
+        let own = &chain[0];
+        let mut search = Search::new(chain, &self.certificates);
+        let mut first_flaw = None;
+        let mut validations = 0;
+        for path in &mut search {
+            if let Err(flaw) = check_path(&path, purpose, now) {
+                first_flaw.get_or_insert(flaw);
+                continue;
+            }
+            require(validations < MOST_VALIDATIONS, own, Reason::TooManyIssuers)?;
+            validations += 1;
+            let Err(flaw) = path.validate(now) else { return Ok(()) };
+            first_flaw.get_or_insert(flaw);
+        }
+        require(!search.is_cut_short(), own, Reason::TooManyIssuers)?;
+        Err(first_flaw.unwrap_or_else(|| self.why_no_path(own, &search.named_issuers(), purpose, now)))
+    }
+
+    /// A flaw of an issuer comes first, because it also counts for a program that trusts other authorities.
+    fn why_no_path(
+        &self,
+        own: &Certificate,
+        issuers: &[&Certificate],
+        purpose: Purpose,
+        now: UnixTime,
+    ) -> Flaw {
+        if let Err(flaw) = check_issuers(issuers.iter().copied(), purpose, now) {
+            return flaw;
+        }
+        let names_authority =
+            |sent: &&Certificate| self.certificates.iter().any(|authority| sent.names_as_issuer(authority));
+        if issuers.iter().chain([&own]).any(names_authority) {
+            return own.flaw(Reason::Signature(own.issuer()));
+        }
+        let last = issuers.last().unwrap_or(&own);
+        last.flaw(Reason::UnknownIssuer(last.issuer()))
+    }
+
+    /// The search takes a signature with an unsupported key or algorithm for a wrong one.
     fn unsupported_algorithm(&self, chain: &[Certificate]) -> Option<Flaw> {
         let signed = chain.iter().filter(|certificate| !self.contains(certificate));
         let is_issuer = |issuer: &&Certificate| signed.clone().any(|below| below.names_as_issuer(issuer));
@@ -98,6 +127,32 @@ impl Authorities {
     }
 }
 
+fn check_path(path: &SignedPath<'_>, purpose: Purpose, now: UnixTime) -> Result<(), Flaw> {
+    // Only version 3 has extensions, so the flag of an earlier version means nothing. `[RFC 5280 §6.1.4]`
+    for intermediate in &path.intermediates {
+        require(intermediate.is_version_3(), intermediate, Reason::OldIntermediate)?;
+    }
+    check_issuers(path.issuers(), purpose, now)
+}
+
+/// `issuers` starts with the one that has signed the certificate of the other end.
+fn check_issuers<'a>(
+    issuers: impl Iterator<Item = &'a Certificate>,
+    purpose: Purpose,
+    now: UnixTime,
+) -> Result<(), Flaw> {
+    for (below, issuer) in issuers.enumerate() {
+        check_use(issuer, purpose, now)?;
+        check_issuer(issuer, below)?;
+    }
+    Ok(())
+}
+
+fn check_use(certificate: &Certificate, purpose: Purpose, now: UnixTime) -> Result<(), Flaw> {
+    check_certificate(certificate, now)?;
+    require(certificate.has_purpose(purpose), certificate, Reason::Purpose(purpose))
+}
+
 fn check_certificate(certificate: &Certificate, now: UnixTime) -> Result<(), Flaw> {
     let ([from, through], now) = (certificate.validity(), Duration::from_secs(now.as_secs()));
     require(from.unix_duration() <= now, certificate, Reason::Early(from))?;
@@ -105,14 +160,18 @@ fn check_certificate(certificate: &Certificate, now: UnixTime) -> Result<(), Fla
     let mut ids: Vec<_> = certificate.extensions().iter().map(|extension| extension.extn_id).collect();
     ids.sort_unstable();
     if let Some(pair) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(certificate.flaw(Reason::RepeatedExtension(pair[0])));
+        return Err(certificate.flaw(Reason::RepeatedExtension(certificate.quoted_id(pair[0]))));
     }
     for extension in certificate.extensions().iter().filter(|extension| extension.critical) {
         let is_understood = match extension.extn_id {
             rfc5280::ID_CE_NAME_CONSTRAINTS => has_usual_name_constraints(certificate),
             id => UNDERSTOOD.contains(&id),
         };
-        require(is_understood, certificate, Reason::CriticalExtension(extension.extn_id))?;
+        require(
+            is_understood,
+            certificate,
+            Reason::CriticalExtension(certificate.quoted_id(extension.extn_id)),
+        )?;
     }
     signatures::check_key(certificate)
 }
@@ -127,8 +186,8 @@ fn has_usual_name_constraints(certificate: &Certificate) -> bool {
 
 /// `below` counts the authorities between `issuer` and the certificate of the other end.
 fn check_issuer(issuer: &Certificate, below: usize) -> Result<(), Flaw> {
-    // Enforces invariant `only authorities sign`. Earlier versions of X.509 have no flag for an authority. The
-    // libraries refuse those as intermediate certificates.
+    // Enforces invariant `only authorities sign`. Earlier versions of X.509 have no flag for an authority.
+    // `check_path` refuses those as intermediate certificates.
     let is_too_old = !issuer.is_version_3() && issuer.constraints.is_none();
     require(issuer.is_authority() || is_too_old, issuer, Reason::NoAuthority)?;
     let may_sign = issuer.key_usage.is_none_or(|usage| usage.0.is_empty() || usage.key_cert_sign());

@@ -3,7 +3,6 @@
 use std::{fmt, io};
 
 use rustls::CertificateError;
-use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::der::{self, DateTime};
 
 use super::NODE_NAME;
@@ -36,6 +35,14 @@ pub(super) enum Reason {
          basicConstraints=critical,CA:TRUE"
     )]
     NoAuthority,
+    #[error(
+        "is an intermediate authority without X.509 version 3: reissue it with basicConstraints=critical,CA:TRUE"
+    )]
+    OldIntermediate,
+    #[error(
+        "comes with too many possible issuers: send only the intermediate certificates of one valid path"
+    )]
+    TooManyIssuers,
     #[error("may not sign certificates: if it should, reissue it with keyUsage=keyCertSign")]
     NoCertificateSigning,
     #[error("has {found} authorities below it (expected at most {most}): reissue it with a larger pathlen")]
@@ -45,9 +52,9 @@ pub(super) enum Reason {
     #[error("lacks the extended key usage {0}: reissue it with extendedKeyUsage=serverAuth,clientAuth")]
     Purpose(Purpose),
     #[error("has the unsupported critical extension {0}: reissue it without that extension")]
-    CriticalExtension(ObjectIdentifier),
+    CriticalExtension(String),
     #[error("has the extension {0} twice: reissue it with each extension once")]
-    RepeatedExtension(ObjectIdentifier),
+    RepeatedExtension(String),
     #[error(
         "has {0} (expected RSA with 2048 to 4096 bits, P-256, P-384, P-521 or Ed25519): reissue it with a key from \
          openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256"
@@ -96,9 +103,10 @@ impl Flaw {
         rustls::Error::InvalidCertificate(match self.reason {
             Reason::Expired(_) => CertificateError::Expired,
             Reason::Early(_) => CertificateError::NotValidYet,
-            Reason::UnknownIssuer(_) | Reason::NoAuthority | Reason::NoCertificateSigning => {
-                CertificateError::UnknownIssuer
-            }
+            Reason::UnknownIssuer(_)
+            | Reason::NoAuthority
+            | Reason::OldIntermediate
+            | Reason::NoCertificateSigning => CertificateError::UnknownIssuer,
             Reason::Signature(_) => CertificateError::BadSignature,
             Reason::Purpose(_) => CertificateError::InvalidPurpose,
             Reason::Host { .. } => CertificateError::NotValidForName,

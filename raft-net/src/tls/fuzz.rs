@@ -84,7 +84,8 @@ fn has_path(signed: &[(u8, Certificate)], path: &[usize]) -> bool {
         let most_below = issuer.constraints.and_then(|constraints| constraints.path_length);
         last.names_as_issuer(issuer)
             && key(*signer).public_key().is_some_and(|key| key == issuer.public_key)
-            && (issuer.is_authority() || (at == 0 && !issuer.is_version_3()))
+            && (at == 0 || issuer.is_version_3())
+            && (issuer.is_authority() || !issuer.is_version_3())
             && most_below.is_none_or(|most| path.len() as u64 - 1 <= most)
             && is_current(issuer)
             && own.hosts().iter().all(|host| permits(issuer, own, host))
@@ -181,14 +182,17 @@ pub fn seeds() -> Vec<Vec<u8>> {
     const POLICIES: &[u8] = b"\x20\x04{0{0{\x06{*\x03\x04}}0{\x06{U\x1d\x20\0}}}}";
     const MAPPINGS: &[u8] = b"\x21\x04{0{0{\x06{*\x03\x04}\x06{*\x03\x05}}}}";
     const EXPLICIT_POLICY: &[u8] = b"\x24\x04{0{\x80{\0}\x81{\x01}}}";
+    const UNUSUAL_POLICY: &[u8] = b"\x20\x04{0{0{\x06{\x88\x37\x01}}}}";
     // The extensions of the authority, the other end and the intermediate. certval decides all but the first chain.
-    let chains: [[&[&[u8]]; 3]; 6] = [
+    let chains: [[&[&[u8]]; 3]; 8] = [
         [&[AUTHORITY, USAGE], &[NAMES, PURPOSES], &[AUTHORITY, TREES]],
         [&[AUTHORITY, TREES], &[NAMES, AUTHORITY], &[AUTHORITY, USAGE]],
         [&[AUTHORITY, PERMITTED], &[NAMES, AUTHORITY], &[AUTHORITY, TREES]],
         [&[AUTHORITY], &[RARE_NAMES], &[AUTHORITY, PERMITTED]],
         [&[AUTHORITY], &[NAMES, POLICIES], &[AUTHORITY, POLICIES, MAPPINGS, EXPLICIT_POLICY]],
+        [&[AUTHORITY], &[NAMES, UNUSUAL_POLICY], &[AUTHORITY, UNUSUAL_POLICY, EXPLICIT_POLICY]],
         [&[], &[], &[AUTHORITY]],
+        [&[AUTHORITY, TREES], &[], &[AUTHORITY, PERMITTED]],
     ];
     let chains = chains.map(|[trusted, own, between]| {
         let all = [

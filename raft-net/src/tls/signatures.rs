@@ -39,7 +39,7 @@ pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::ne
 });
 
 /// The form in which rustls identifies an algorithm.
-pub(super) fn id_of(algorithm: &AlgorithmIdentifierOwned) -> der::Result<Vec<u8>> {
+fn id_of(algorithm: &AlgorithmIdentifierOwned) -> der::Result<Vec<u8>> {
     let mut buffer = vec![0; usize::try_from(algorithm.value_len()?)?];
     algorithm.encode_value(&mut der::SliceWriter::new(&mut buffer))?;
     Ok(buffer)
@@ -78,8 +78,8 @@ fn unsupported_key(certificate: &Certificate) -> Flaw {
     let algorithm = &certificate.fields.subject_public_key_info().algorithm;
     let curve = algorithm.parameters.as_ref().and_then(|parameters| parameters.decode_as().ok());
     certificate.flaw(Reason::Key(match rsa_bits(certificate) {
-        Some(bits) => format!("a key of the kind {} with {bits} bits", name(algorithm.oid)),
-        None => format!("a key of the kind {}", name(curve.unwrap_or(algorithm.oid))),
+        Some(bits) => format!("a key of the kind {} with {bits} bits", name(certificate, algorithm.oid)),
+        None => format!("a key of the kind {}", name(certificate, curve.unwrap_or(algorithm.oid))),
     }))
 }
 
@@ -96,14 +96,14 @@ pub(super) fn check_algorithm(certificate: &Certificate) -> Result<(), Flaw> {
     let id = id_of(algorithm).unwrap_or_default();
     match ALGORITHMS.all.iter().any(|known| known.signature_alg_id().as_ref() == id) {
         true => Ok(()),
-        false => Err(certificate.flaw(Reason::Algorithm(name(algorithm.oid)))),
+        false => Err(certificate.flaw(Reason::Algorithm(name(certificate, algorithm.oid)))),
     }
 }
 
-fn name(id: ObjectIdentifier) -> String {
+fn name(certificate: &Certificate, id: ObjectIdentifier) -> String {
     const ECDSA_WITH_SHA_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.4.1");
     let known = DB.by_oid(&id).or((id == ECDSA_WITH_SHA_1).then_some("ecdsa-with-SHA1"));
-    known.map_or_else(|| id.to_string(), str::to_owned)
+    known.map_or_else(|| certificate.quoted_id(id), str::to_owned)
 }
 
 #[derive(Debug)]

@@ -16,6 +16,7 @@ use x509_cert::name::Name;
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use super::flaw::{Flaw, Reason};
+use super::ids::Decodable;
 
 /// The most characters of a name that a message quotes. The other end chooses the name.
 const QUOTED_CHARACTERS: usize = 200;
@@ -31,11 +32,13 @@ pub(super) enum Purpose {
 #[derive(Clone, Debug)]
 pub(super) struct Certificate {
     pub(super) der: CertificateDer<'static>,
+    pub(super) decodable: Decodable,
+    /// The fields of `decodable`.
     pub(super) fields: TbsCertificateInner<Raw>,
     pub(super) public_key: SubjectPublicKeyInfoDer<'static>,
     pub(super) constraints: Option<Constraints>,
     pub(super) key_usage: Option<KeyUsage>,
-    /// The extended key usages. The type of x509-cert refuses the long ids that Active Directory writes.
+    /// The extended key usages.
     purposes: Vec<Any>,
     /// The alternative names, without those that cannot be decoded, which identify no caller.
     names: Vec<GeneralName>,
@@ -67,7 +70,8 @@ impl<'a> Decode<'a> for Constraints {
 impl Certificate {
     pub(super) fn parse(der: &[u8]) -> Result<Self, Flaw> {
         let decode = || {
-            let fields = CertificateInner::<Raw>::from_der(der)?.tbs_certificate().clone();
+            let decodable = Decodable::new(der);
+            let fields = CertificateInner::<Raw>::from_der(&decodable.der)?.tbs_certificate().clone();
             let listed = items(&fields, rfc5280::ID_CE_SUBJECT_ALT_NAME)?;
             let names: Vec<_> =
                 listed.iter().filter_map(|name| GeneralName::from_der(&name.to_der().ok()?).ok()).collect();
@@ -79,6 +83,7 @@ impl Certificate {
                 purposes: items(&fields, rfc5280::ID_CE_EXT_KEY_USAGE)?,
                 has_undecodable_name: names.len() < listed.len(),
                 names,
+                decodable,
                 fields,
             })
         };
@@ -94,11 +99,25 @@ impl Certificate {
     }
 
     pub(super) fn subject(&self) -> String {
-        quoted(self.fields.subject())
+        self.quoted(self.fields.subject())
     }
 
     pub(super) fn issuer(&self) -> String {
-        quoted(self.fields.issuer())
+        self.quoted(self.fields.issuer())
+    }
+
+    fn quoted(&self, name: &Name) -> String {
+        let text = name.to_string();
+        let parts = text.split_inclusive([',', '+']).flat_map(|part| match part.split_once('=') {
+            Some((id, value)) => [self.decodable.original(id), "=", value],
+            None => [part, "", ""],
+        });
+        parts.flat_map(str::chars).take(QUOTED_CHARACTERS).collect()
+    }
+
+    /// An id of `fields`, as the issuer has written it.
+    pub(super) fn quoted_id(&self, id: ObjectIdentifier) -> String {
+        self.decodable.original(&id.to_string()).chars().take(QUOTED_CHARACTERS).collect()
     }
 
     pub(super) fn names_as_issuer(&self, other: &Self) -> bool {
@@ -233,10 +252,6 @@ where
 fn items(fields: &TbsCertificateInner<Raw>, id: ObjectIdentifier) -> der::Result<Vec<Any>> {
     let found = fields.extensions().into_iter().flatten().find(|extension| extension.extn_id == id);
     found.map_or(Ok(Vec::new()), |extension| Vec::from_der(extension.extn_value.as_bytes()))
-}
-
-fn quoted(name: &Name) -> String {
-    name.to_string().chars().take(QUOTED_CHARACTERS).collect()
 }
 
 /// Returns the serial numbers of a revocation list, or `None` if any part of it is invalid. `[RFC 5280 §5.1]`

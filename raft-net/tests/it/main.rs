@@ -5,6 +5,8 @@
 
 mod addresses;
 mod bad_input;
+#[cfg(feature = "tls")]
+mod certificates;
 mod compat;
 mod conformance;
 mod example;

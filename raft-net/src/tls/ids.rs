@@ -1,0 +1,174 @@
+//! Copies a certificate, with a stand-in for each object identifier that x509-cert cannot decode.
+//!
+//! x509-cert and certval refuse ids that are longer than 39 bytes, that have a number above 32 bits, or that start with
+//! `2.40` or more. No rule depends on the meaning of such an id. So both libraries read the copy, and only the checks of
+//! signatures and webpki read the original.
+//!
+//! Invariant (stand-ins keep equality): two ids of the copies are equal only if their originals are equal.
+
+use std::collections::BTreeMap;
+
+use sha2::{Digest, Sha256};
+use x509_cert::der::asn1::ObjectIdentifier;
+use x509_cert::der::{Decode, Encode, Length, Reader, SliceReader};
+
+const OCTET_STRING: u8 = 0x04;
+const OBJECT_IDENTIFIER: u8 = 0x06;
+/// The tag of an alternative name that is an id.
+const REGISTERED_ID: u8 = 0x88;
+const EXTENSIONS: u8 = 0xa3;
+const CONSTRUCTED: u8 = 0x20;
+/// The bits of a tag that continues in further bytes.
+const LONG_TAG: u8 = 0x1f;
+
+/// The first byte of each stand-in. It means `0.39`, which is not assigned.
+const STAND_IN: u8 = 39;
+
+/// The libraries decode no id below this depth.
+const DEEPEST: usize = 16;
+
+/// The part of a certificate that contains an element.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Fields,
+    Extensions,
+    ExtensionValue,
+}
+
+/// A certificate that x509-cert and certval can decode.
+#[derive(Clone, Debug)]
+pub(super) struct Decodable {
+    pub(super) der: Vec<u8>,
+    /// The original of each stand-in that a message can contain, both in dotted form.
+    originals: BTreeMap<String, String>,
+}
+
+impl Decodable {
+    /// Keeps each malformed part, so that the decoder refuses it.
+    pub(super) fn new(original: &[u8]) -> Self {
+        let mut copy = Self { der: Vec::new(), originals: BTreeMap::new() };
+        copy.der = copy.elements(original, Place::Fields, 0).unwrap_or_else(|| original.to_vec());
+        copy
+    }
+
+    /// Returns the id that the original has where the copy has `id`.
+    pub(super) fn original<'a>(&'a self, id: &'a str) -> &'a str {
+        self.originals.get(id).map_or(id, String::as_str)
+    }
+
+    /// Returns `None` unless `der` is a series of elements.
+    fn elements(&mut self, der: &[u8], place: Place, depth: usize) -> Option<Vec<u8>> {
+        let mut reader = SliceReader::new(der).ok()?;
+        let mut copy = Vec::with_capacity(der.len());
+        while !reader.is_finished() {
+            let tag = reader.read_byte().ok().filter(|tag| tag & LONG_TAG != LONG_TAG)?;
+            let length = Length::decode(&mut reader).ok()?;
+            let original = reader.read_slice(length).ok()?;
+            let changed = self.contents(tag, original, place, depth + 1);
+            let contents = changed.as_deref().unwrap_or(original);
+            copy.push(tag);
+            copy.extend(Length::try_from(contents.len()).ok()?.to_der().ok()?);
+            copy.extend(contents);
+        }
+        Some(copy)
+    }
+
+    /// Returns `None` if the copy keeps the contents of an element.
+    fn contents(&mut self, tag: u8, contents: &[u8], place: Place, depth: usize) -> Option<Vec<u8>> {
+        match (place, tag) {
+            _ if depth > DEEPEST => None,
+            (Place::ExtensionValue, OBJECT_IDENTIFIER | REGISTERED_ID) => stand_in(contents),
+            (_, OBJECT_IDENTIFIER) => {
+                let stand_in = stand_in(contents)?;
+                let key = ObjectIdentifier::from_bytes(&stand_in).ok()?.to_string();
+                self.originals.insert(key, dotted(contents)?);
+                Some(stand_in)
+            }
+            (Place::Fields, EXTENSIONS) => self.elements(contents, Place::Extensions, depth),
+            (Place::Extensions, OCTET_STRING) => self.elements(contents, Place::ExtensionValue, depth),
+            _ if tag & CONSTRUCTED != 0 => self.elements(contents, place, depth),
+            _ => None,
+        }
+    }
+}
+
+/// Returns `None` if `id` needs no stand-in, or is malformed.
+fn stand_in(id: &[u8]) -> Option<Vec<u8>> {
+    // Enforces invariant `stand-ins keep equality`: an original that looks like a stand-in also gets one.
+    let is_usual = ObjectIdentifier::from_bytes(id).is_ok() && id.first() != Some(&STAND_IN);
+    let is_complete = id.last().is_some_and(|last| *last < 0x80);
+    let is_padded = numbers(id).any(|number| number[0] == 0x80);
+    if is_usual || !is_complete || is_padded {
+        return None;
+    }
+    let mut stand_in = vec![STAND_IN];
+    stand_in.extend(Sha256::digest(id).iter().map(|byte| byte & 0x7f));
+    Some(stand_in)
+}
+
+/// Each number has seven bits in a byte. The eighth bit is set in all its bytes but the last. `[X.690 §8.19]`
+fn numbers(id: &[u8]) -> impl Iterator<Item = &[u8]> {
+    id.split_inclusive(|byte| *byte < 0x80)
+}
+
+/// Returns `None` if a number has more than 31 bits. etcd refuses those as the ids of extensions and in names.
+fn dotted(id: &[u8]) -> Option<String> {
+    let mut parts = Vec::new();
+    for bytes in numbers(id) {
+        let append = |number: i32, byte: &u8| Some(number.checked_mul(0x80)? | i32::from(byte & 0x7f));
+        let number = bytes.iter().try_fold(0, append)?;
+        if parts.is_empty() {
+            let first = (number / 40).min(2);
+            parts.push(format!("{first}.{}", number - first * 40));
+        } else {
+            parts.push(number.to_string());
+        }
+    }
+    Some(parts.join("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn copy(der: &[u8]) -> Vec<u8> {
+        Decodable::new(der).der
+    }
+
+    #[test]
+    fn usual_and_malformed_elements_stay_as_they_are() {
+        for der in [
+            &b"\x30\x05\x06\x03\x55\x1d\x13"[..],
+            b"\x06\x00",
+            b"\x06\x02\x88\xb7",
+            b"\x06\x03\x80\x88\x37",
+            b"\x30\x81\x04\x06\x02\x88\x37",
+            b"\x30\x05\x06\x02\x88\x37",
+            b"\x04\x04\x06\x02\x88\x37",
+        ] {
+            assert_eq!(copy(der), der);
+        }
+    }
+
+    #[test]
+    fn a_stand_in_belongs_to_one_id() {
+        let first = copy(b"\x06\x03\x88\x37\x01");
+        assert!(ObjectIdentifier::from_bytes(&first[2..]).is_ok());
+        assert_eq!(first, copy(b"\x06\x03\x88\x37\x01"));
+        assert_ne!(first, copy(b"\x06\x03\x88\x37\x02"));
+        assert_ne!(first, copy(&first));
+    }
+
+    #[test]
+    fn the_depth_of_the_copy_has_a_limit() {
+        let nested = |depth| {
+            let mut der = b"\x06\x02\x88\x37".to_vec();
+            for _ in 1..depth {
+                der = [vec![0x30], Length::try_from(der.len()).unwrap().to_der().unwrap(), der].concat();
+            }
+            der
+        };
+        assert_ne!(copy(&nested(DEEPEST)), nested(DEEPEST));
+        assert_eq!(copy(&nested(10_000)), nested(10_000));
+    }
+}

@@ -1,0 +1,117 @@
+//! Finds the paths whose signatures lead from a trusted authority to the certificate of the other end.
+//!
+//! The search starts at the authorities. So it uses only keys that an authority stands behind, and a stranger cannot
+//! choose a key that is slow to check.
+
+use std::cmp::Reverse;
+use std::ptr;
+
+use super::signatures;
+use super::x509::Certificate;
+
+/// The most intermediate certificates of a path. webpki has the same limit.
+const MOST_INTERMEDIATES: usize = 6;
+
+/// The most signatures that one search checks. Go and webpki have the same limit.
+const MOST_CHECKS: usize = 100;
+
+/// Certificates of which each has signed the previous one.
+pub(super) struct SignedPath<'a> {
+    pub(super) own: &'a Certificate,
+    pub(super) intermediates: Vec<&'a Certificate>,
+    pub(super) authority: &'a Certificate,
+}
+
+/// Yields each path. Certificates that end later come first, so a renewed one usually ends the search.
+pub(super) struct Search<'a> {
+    own: &'a Certificate,
+    /// The sent certificates that can be on a path.
+    candidates: Vec<&'a Certificate>,
+    /// The beginnings of paths, each from an authority downwards. Only the last signature of each is unchecked.
+    pending: Vec<Vec<&'a Certificate>>,
+    checks: usize,
+}
+
+impl<'a> Search<'a> {
+    /// `chain` has the certificate of the other end, followed by the others that it has sent, in any order.
+    pub(super) fn new(chain: &'a [Certificate], authorities: &'a [Certificate]) -> Self {
+        let mut search =
+            Self { own: &chain[0], candidates: candidates(chain), pending: Vec::new(), checks: 0 };
+        for authority in latest_first(authorities.iter().collect()).into_iter().rev() {
+            search.extend_below(&[authority]);
+        }
+        search
+    }
+
+    /// Whether the search has reached its limit before it has seen all paths.
+    pub(super) fn is_cut_short(&self) -> bool {
+        self.checks == MOST_CHECKS && !self.pending.is_empty()
+    }
+
+    /// The issuers that the sent certificates name, from the bottom, without any check. They explain why no path exists.
+    pub(super) fn named_issuers(&self) -> Vec<&'a Certificate> {
+        let mut unused = self.candidates.clone();
+        let mut issuers = Vec::new();
+        let mut last = self.own;
+        while issuers.len() < MOST_INTERMEDIATES
+            && let Some(at) = unused.iter().position(|issuer| last.names_as_issuer(issuer))
+        {
+            last = unused.remove(at);
+            issuers.push(last);
+        }
+        issuers
+    }
+
+    fn extend_below(&mut self, path: &[&'a Certificate]) {
+        let issuer = path[path.len() - 1];
+        if path.len() <= MOST_INTERMEDIATES {
+            for &below in self.candidates.iter().rev().filter(|below| below.names_as_issuer(issuer)) {
+                if !path.iter().any(|above| above.has_subject_and_key_of(below)) {
+                    self.pending.push([path, &[below]].concat());
+                }
+            }
+        }
+        if self.own.names_as_issuer(issuer) {
+            self.pending.push([path, &[self.own]].concat());
+        }
+    }
+}
+
+impl<'a> Iterator for Search<'a> {
+    type Item = SignedPath<'a>;
+
+    fn next(&mut self) -> Option<SignedPath<'a>> {
+        while self.checks < MOST_CHECKS {
+            let path = self.pending.pop()?;
+            let last = path.len() - 1;
+            self.checks += 1;
+            if !signatures::has_signed(path[last - 1], path[last]) {
+                continue;
+            }
+            if ptr::eq(path[last], self.own) {
+                let intermediates = path[1..last].iter().rev().copied().collect();
+                return Some(SignedPath { own: self.own, intermediates, authority: path[0] });
+            }
+            self.extend_below(&path);
+        }
+        None
+    }
+}
+
+/// The sent certificates to which the names of issuers lead. The rest of a large bundle costs no check.
+fn candidates(chain: &[Certificate]) -> Vec<&Certificate> {
+    let mut unused: Vec<_> = chain[1..].iter().collect();
+    let mut level = vec![&chain[0]];
+    let mut named = Vec::new();
+    for _ in 0..MOST_INTERMEDIATES {
+        level =
+            unused.extract_if(.., |issuer| level.iter().any(|below| below.names_as_issuer(issuer))).collect();
+        named.extend(&level);
+    }
+    latest_first(named)
+}
+
+fn latest_first(mut certificates: Vec<&Certificate>) -> Vec<&Certificate> {
+    certificates.sort_by_cached_key(|certificate| Reverse(certificate.end()));
+    certificates
+}

@@ -1,0 +1,67 @@
+//! Tests the search for paths and the list of expiries, with the files of one node.
+
+mod expiries;
+mod search;
+
+use std::fs;
+
+use raft_net::tls::{Identity, Tls, TlsOptions};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+use tempfile::TempDir;
+
+/// The year in which a certificate ends, unless a test chooses another one.
+const END: i32 = 3000;
+
+/// A name and a key, from which a test creates certificates.
+#[derive(Clone)]
+struct Subject {
+    params: CertificateParams,
+    key: String,
+}
+
+impl Subject {
+    fn new(name: &str) -> Self {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = date_time_ymd(END, 1, 1);
+        Self { params, key: KeyPair::generate().unwrap().serialize_pem() }
+    }
+
+    fn with(&self, change: impl FnOnce(&mut CertificateParams)) -> Self {
+        let mut changed = self.clone();
+        change(&mut changed.params);
+        changed
+    }
+
+    fn until(&self, year: i32) -> Self {
+        self.with(|params| params.not_after = date_time_ymd(year, 1, 1))
+    }
+
+    fn signed_by(&self, issuer: &Self) -> String {
+        let issuer = Issuer::from_params(&issuer.params, KeyPair::from_pem(&issuer.key).unwrap());
+        self.params.signed_by(&KeyPair::from_pem(&self.key).unwrap(), &issuer).unwrap().pem()
+    }
+
+    fn root(&self) -> String {
+        self.signed_by(self)
+    }
+}
+
+/// Writes the files `ca`, `own` and `key`, and returns the options that name them.
+fn write(dir: &TempDir, trusted: &[String], own: &Subject, sent: &[String]) -> TlsOptions {
+    let file = |name: &str, text: &str| {
+        let path = dir.path().join(name);
+        fs::write(&path, text).unwrap();
+        path
+    };
+    let mut options = TlsOptions::default();
+    options.authority = Some(file("ca", &trusted.concat()));
+    options.identity = Some(Identity::from_files(file("own", &sent.concat()), file("key", &own.key)));
+    options
+}
+
+fn load(trusted: &[String], own: &Subject, sent: &[String]) -> (Tls, TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    (Tls::load_with(write(&dir, trusted, own, sent)).unwrap(), dir)
+}
