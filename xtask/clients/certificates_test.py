@@ -44,6 +44,13 @@ class Certificate:
     days: tuple = (-1, 1)
     has_name_of_issuer: bool = False
     is_forged: bool = False
+    # Further parts of the subject, such as "/unusual=a".
+    names: str = ""
+    # Whether it has version 1 despite its extensions.
+    lacks_version: bool = False
+    # Flawed certificates with the same subject, which the chain sends before this one.
+    twins: tuple["Certificate", ...] = ()
+    has_former_key: bool = False
 
 
 def with_defaults(defaults, extensions, more):
@@ -67,6 +74,7 @@ POLICY = "certificatePolicies=critical,1.2.3"
 ANY_POLICY = "certificatePolicies=2.5.29.32.0"
 EXPLICIT = "policyConstraints=requireExplicitPolicy:0"
 LONG_ID = "1.3.6.1.4.1.311.21.8" + ".12345678" * 8
+UNUSUAL_IDS = {"id below 2.999": "2.999.1", "long id": LONG_ID}
 WILDCARD = "subjectAltName=IP:127.0.0.1,DNS:*.etcd"
 
 # Each chain starts with the trusted certificate. Another library validates a leaf with CA:TRUE, so each of these
@@ -111,12 +119,75 @@ AUTHORITIES = {
     "intermediate with a critical policy": [CA, ca(POLICY)],
     "intermediate that permits other names": [CA, ca("nameConstraints=permitted;DNS:other.test")],
     "intermediate that requires a policy": [CA, ca(EXPLICIT)],
+    "intermediate of version 1 with CA:TRUE": [CA, ca(lacks_version=True)],
+    "root with an unusual id in its subject": [ca(names="/unusual=a")],
+    "intermediate with an unusual id in its subject": [CA, ca(names="/unusual=a")],
 }
+TWINS = {
+    "an expired one": ca(days=EXPIRED),
+    "one of another authority": ca(days=(-1, 2), is_forged=True),
+    "one with a former key": ca(days=(-1, 2), has_former_key=True),
+    "one for other names": ca("nameConstraints=permitted;DNS:other.test", days=(-1, 2)),
+}
+AUTHORITIES |= {f"intermediate after {name}": [CA, ca(twins=(twin,))] for name, twin in TWINS.items()}
+AUTHORITIES["intermediate after eight others"] = [CA, ca(twins=2 * tuple(TWINS.values()))]
+
+
+def unusual_extensions(oid: str) -> dict[str, tuple[str, ...]]:
+    return {
+        "as an extension": (f"{oid}=DER:0500",),
+        "as a critical extension": (f"{oid}=critical,DER:0500",),
+        "in extensions": (
+            f"certificatePolicies={oid}",
+            f"extendedKeyUsage=serverAuth,clientAuth,{oid}",
+            f"subjectAltName={HOSTS},RID:{oid},otherName:{oid};UTF8:a",
+            f"authorityInfoAccess={oid};URI:http://a.test",
+        ),
+    }
+
+
+UNUSUAL = {
+    f"{name} {place}": extensions
+    for name, oid in UNUSUAL_IDS.items()
+    for place, extensions in unusual_extensions(oid).items()
+}
+PERMITTED = "nameConstraints=permitted;DNS:etcd.test"
+AUTHORITIES |= {f"root with {name}": [ca(PERMITTED, *more)] for name, more in UNUSUAL.items()}
+AUTHORITIES |= {f"intermediate with {name}": [ca(PERMITTED), ca(*more)] for name, more in UNUSUAL.items()}
 KINDS = {name: [*chain, LEAF] for name, chain in AUTHORITIES.items()}
 KINDS |= {
     f"CA:TRUE, {name}": [*chain, leaf("basicConstraints=CA:TRUE")] for name, chain in AUTHORITIES.items()
 }
+for flag in "CA:FALSE", "CA:TRUE":
+    BASIC = f"basicConstraints={flag}"
+    KINDS |= {f"{flag} with {name}": [ca(PERMITTED), leaf(BASIC, *more)] for name, more in UNUSUAL.items()}
+    KINDS[f"{flag} with an unusual id in its subject"] = [CA, leaf(BASIC, names="/unusual=a")]
+    KINDS[f"{flag} with a UUID as an extension"] = [CA, leaf(BASIC, f"2.25.{2**127}=DER:0500")]
+    KINDS[f"{flag} with an unusual policy that is required"] = [
+        CA,
+        ca(EXPLICIT, "certificatePolicies=2.999.1"),
+        leaf(BASIC, "certificatePolicies=2.999.1"),
+    ]
+    KINDS[f"{flag} with another unusual policy than the required one"] = [
+        CA,
+        ca(EXPLICIT, "certificatePolicies=2.999.1"),
+        leaf(BASIC, "certificatePolicies=2.999.2"),
+    ]
+ABOVE_VERSION_1 = {
+    "a root that permits a leading dot": [ca("nameConstraints=critical,permitted;DNS:.etcd.test")],
+    "a root that excludes a leading dot": [ca("nameConstraints=excluded;DNS:.etcd.test")],
+    "a root that excludes all names": [ca("nameConstraints=DER:3006a10430028200")],
+    "a root that permits a directory name": [ca("nameConstraints=permitted;dirName:directory")],
+    "a constrained root with a critical purpose": [ca(PERMITTED, "extendedKeyUsage=critical,clientAuth")],
+    "a constrained root with an unusual policy": [ca(PERMITTED, "certificatePolicies=2.999.1")],
+    "an intermediate that permits a leading dot": [CA, ca("nameConstraints=permitted;DNS:.etcd.test")],
+}
+KINDS |= {f"version 1 below {name}": [*chain, VERSION_1] for name, chain in ABOVE_VERSION_1.items()}
 KINDS |= {
+    "version 1 below critical directory names": [
+        ca("nameConstraints=critical,permitted;dirName:directory"),
+        VERSION_1,
+    ],
     "expired": [CA, leaf(days=EXPIRED)],
     "early": [CA, leaf(days=EARLY)],
     "forged": [CA, leaf(is_forged=True)],
@@ -220,6 +291,7 @@ ONLY_ETCD = {
             "version 1",
             "version 1 with the name of the issuer",
             "version 1 below an intermediate",
+            *(f"version 1 below {name}" for name in ABOVE_VERSION_1),
         ],
         (["peer"], "names no host or is valid only for clients"),
     ),
@@ -233,12 +305,15 @@ def openssl(folder, line):
 
 def issue(folder, certificate, level, issuer):
     """Writes LEVEL.crt. `issuer` has the subject and the key of the level above. Returns those of this level."""
-    subject = issuer[0] if certificate.has_name_of_issuer else f"/CN={folder.name}-{level}"
+    subject = issuer[0] if certificate.has_name_of_issuer else f"/CN={folder.name}-{level}{certificate.names}"
     key = f"../{certificate.key}.{min(level, 1) if 'RSA' in certificate.key else level}"
+    if certificate.has_former_key:
+        key = "../P-256.forger"
     (folder / "index").write_text("")
     (folder / "settings").write_text(
+        "oid_section=ids\n[ids]\nunusual=2.999.2\n"
         "[ca]\ndefault_ca=own\n[own]\ndatabase=index\nnew_certs_dir=.\nrand_serial=yes\ndefault_md=sha256\n"
-        "policy=names\n[names]\ncommonName=supplied\n[directory]\nCN=other\n[extensions]\n"
+        "policy=names\n[names]\ncommonName=supplied\nunusual=optional\n[directory]\nCN=other\n[extensions]\n"
         + "\n".join(certificate.extensions)
     )
     signer = f"-cert {level - 1}.crt -keyfile {issuer[1]}" if issuer else f"-selfsign -keyfile {key}"
@@ -251,17 +326,47 @@ def issue(folder, certificate, level, issuer):
     options = certificate.options + (" -extensions extensions" if certificate.extensions else "")
     request = f"-in {key}.request -subj {subject} -startdate {first} -enddate {last}"
     openssl(folder, f"ca -batch -notext -config settings {signer} {request} {options} -out {level}.crt")
+    if certificate.lacks_version:
+        remove_version(folder, level, issuer[1])
     return subject, key
+
+
+def element(tag: int, contents: bytes) -> bytes:
+    size = len(contents).to_bytes(2, "big").lstrip(b"\0")
+    return bytes([tag]) + (size if len(contents) < 0x80 else bytes([0x80 + len(size)]) + size) + contents
+
+
+def first_element(der: bytes) -> tuple[bytes, bytes]:
+    """Returns the contents of the first element, and the bytes after it."""
+    start = 2 + max(der[1] - 0x80, 0)
+    end = start + (int.from_bytes(der[2:start], "big") or der[1])
+    return der[start:end], der[end:]
+
+
+def remove_version(folder: Path, level: int, signer: str) -> None:
+    """Signs LEVEL.crt again without its first field. openssl creates no version 1 with extensions."""
+    file = folder / f"{level}.crt"
+    fields, rest = first_element(first_element(ssl.PEM_cert_to_DER_cert(file.read_text()))[0])
+    signed = element(0x30, first_element(fields)[1])
+    (folder / "fields").write_bytes(signed)
+    openssl(folder, f"dgst -sha256 -sign {signer} -out signature fields")
+    algorithm = element(0x30, first_element(rest)[0])
+    signature = element(3, b"\0" + (folder / "signature").read_bytes())
+    file.write_text(ssl.DER_cert_to_PEM_cert(element(0x30, signed + algorithm + signature)))
 
 
 def create(folder, chain):
     """Returns the folder with the files `0.crt` (trusted), `chain` and `key`."""
     folder.mkdir()
     issuer = None
+    texts = [""] * len(chain)
     for level, certificate in enumerate(chain):
-        issuer = issue(folder, certificate, level, issuer)
+        for each in (*certificate.twins, certificate):
+            issued = issue(folder, each, level, issuer)
+            texts[level] += (folder / f"{level}.crt").read_text()
+        issuer = issued
     sent = range(len(chain) - 1, 0, -1) or [0]
-    (folder / "chain").write_text("".join((folder / f"{level}.crt").read_text() for level in sent))
+    (folder / "chain").write_text("".join(texts[level] for level in sent))
     (folder / "key").symlink_to(issuer[1])
     return folder
 

@@ -1,6 +1,7 @@
 //! Tests ports with their own certificates and authorities.
 
 mod anchors;
+mod chains;
 mod kinds;
 mod refusals;
 

@@ -1,0 +1,290 @@
+//! Tests which chains of callers a node admits: bundles with several paths, unusual ids, and X.509 version 1.
+//!
+//! Another library validates a caller with `CA:TRUE`, so the tests use both kinds of callers.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use kv_client::tls::Identity;
+
+use crate::cluster::Cluster;
+use crate::listeners::{start, status};
+use crate::pki::{Authority, connector, openssl};
+
+const CA: &str = "basicConstraints=CA:TRUE";
+const LEAF: &str = "basicConstraints=CA:FALSE";
+
+/// x509-cert decodes none of these.
+const IDS: [&str; 3] = [
+    "2.999.1",
+    "2.40.1",
+    "1.3.6.1.4.1.32473.12345678.12345678.12345678.12345678.12345678.12345678.12345678.12345678.12345678",
+];
+
+/// Certificates, and what a node should say to the callers that use them.
+struct Chains {
+    cluster: Cluster,
+    dir: PathBuf,
+    trusted: String,
+    /// The file with the chain of each caller, its key, and whether it gets in.
+    callers: Vec<(String, String, bool)>,
+}
+
+impl Chains {
+    fn new() -> Self {
+        let cluster = Cluster::plan(1, &[]);
+        let dir = cluster.scratch().to_owned();
+        for key in ["top", "middle", "own", "other"] {
+            openssl(&dir, &format!("ecparam -genkey -name prime256v1 -out {key}.key"));
+        }
+        Self { cluster, dir, trusted: String::new(), callers: Vec::new() }
+    }
+
+    /// Writes the file `KEY-NAME`. `issuer` is such a file, or empty. `options` can replace the subject.
+    fn issue(&self, file: &str, issuer: &str, extensions: &str, options: &str) {
+        let names: String = IDS.iter().enumerate().map(|(at, id)| format!("id{at}={id}\n")).collect();
+        let settings = format!(
+            "oid_section=ids\n[ids]\n{names}[req]\ndistinguished_name=directory\n[directory]\nCN=other\n\
+             [own]\n{extensions}"
+        );
+        fs::write(self.dir.join("settings"), settings).unwrap();
+        let signer = match issuer {
+            "" => String::new(),
+            _ => format!("-CA {issuer} -CAkey {}", key_of(issuer)),
+        };
+        let own = format!("-key {} -subj /CN={file} {options} -out {file}", key_of(file));
+        openssl(&self.dir, &format!("req -x509 -config settings -extensions own {signer} {own}"));
+    }
+
+    /// Signs `file` again with X.509 version 1. Keeps its extensions only if `has_extensions`.
+    fn downgrade(&self, file: &str, issuer: &str, has_extensions: bool) {
+        openssl(&self.dir, &format!("x509 -in {file} -outform der -out der"));
+        let der = fs::read(self.dir.join("der")).unwrap();
+        let parts = elements(&elements(&der)[0].1);
+        let mut fields = elements(&parts[0].1);
+        fields.retain(|(tag, _)| *tag != 0xa0 && (has_extensions || *tag != 0xa3));
+        let signed = (0x30, encode(&fields));
+        fs::write(self.dir.join("fields"), encode(std::slice::from_ref(&signed))).unwrap();
+        openssl(&self.dir, &format!("dgst -sha256 -sign {} -out signature fields", key_of(issuer)));
+        let signature = [vec![0], fs::read(self.dir.join("signature")).unwrap()].concat();
+        let der = encode(&[(0x30, encode(&[signed, parts[1].clone(), (3, signature)]))]);
+        fs::write(self.dir.join("der"), der).unwrap();
+        openssl(&self.dir, "base64 -in der -out text");
+        let text = read(&self.dir, "text");
+        fs::write(
+            self.dir.join(file),
+            format!("-----BEGIN CERTIFICATE-----\n{text}-----END CERTIFICATE-----\n"),
+        )
+        .unwrap();
+    }
+
+    fn trust(&mut self, file: &str) {
+        self.trusted += &read(&self.dir, file);
+    }
+
+    fn expect(&mut self, gets_in: bool, sent: &[&str]) {
+        let chain = format!("chain+{}", sent.join("+"));
+        fs::write(self.dir.join(&chain), sent.iter().map(|file| read(&self.dir, file)).collect::<String>())
+            .unwrap();
+        self.callers.push((chain, key_of(sent[0]), gets_in));
+    }
+
+    /// Adds a root and an intermediate authority with further extensions, and both kinds of callers below them.
+    fn add(&mut self, name: &str, gets_in: bool, extensions: [&str; 3], subject: &str) {
+        let [top, middle] = ["top", "middle"].map(|key| format!("{key}-{name}"));
+        self.issue(&top, "", &format!("{CA}\n{}", extensions[0]), &format!("-subj /CN={top}{subject}"));
+        self.issue(
+            &middle,
+            &top,
+            &format!("{CA}\n{}", extensions[1]),
+            &format!("-subj /CN={middle}{subject}"),
+        );
+        self.trust(&top);
+        for (kind, flag) in [("leaf", LEAF), ("ca", CA)] {
+            let own = format!("own-{kind}-{name}");
+            self.issue(
+                &own,
+                &middle,
+                &format!("{flag}\n{}", extensions[2]),
+                &format!("-subj /CN=own{subject}"),
+            );
+            self.expect(gets_in, &[&own, &middle]);
+        }
+    }
+
+    /// Starts a node and tries each caller. Returns the running node.
+    async fn check(mut self) -> Cluster {
+        let servers = Authority::new();
+        fs::write(self.dir.join("trusted"), &self.trusted).unwrap();
+        let own = servers.node(&self.cluster).flags("client");
+        start(&mut self.cluster, &format!("{own} --client-ca {}/trusted", self.dir.display())).await;
+        let mut wrong = Vec::new();
+        for (chain, key, gets_in) in &self.callers {
+            let mut options = servers.options(None);
+            options.identity = Some(Identity::from_files(self.dir.join(chain), self.dir.join(key)));
+            let code = status(&connector(options), &self.cluster.nodes[0].client, "/version", "").await;
+            if (code == 200) != *gets_in {
+                wrong.push(chain);
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}\n{}", self.cluster.nodes[0].log());
+        self.cluster
+    }
+}
+
+fn key_of(file: &str) -> String {
+    format!("{}.key", file.split('-').next().unwrap())
+}
+
+fn read(dir: &Path, file: &str) -> String {
+    fs::read_to_string(dir.join(file)).unwrap()
+}
+
+/// The tag and the contents of each element of DER.
+fn elements(mut der: &[u8]) -> Vec<(u8, Vec<u8>)> {
+    let mut found = Vec::new();
+    while !der.is_empty() {
+        let (start, length) = match der[1] {
+            0x81 => (3, usize::from(der[2])),
+            0x82 => (4, usize::from(u16::from_be_bytes([der[2], der[3]]))),
+            short => (2, usize::from(short)),
+        };
+        found.push((der[0], der[start..start + length].to_vec()));
+        der = &der[start + length..];
+    }
+    found
+}
+
+fn encode(elements: &[(u8, Vec<u8>)]) -> Vec<u8> {
+    let mut der = Vec::new();
+    for (tag, contents) in elements {
+        match u16::try_from(contents.len()).unwrap().to_be_bytes() {
+            [0, low @ ..0x80] => der.extend([*tag, low]),
+            [0, low] => der.extend([*tag, 0x81, low]),
+            [high, low] => der.extend([*tag, 0x82, high, low]),
+        }
+        der.extend(contents);
+    }
+    der
+}
+
+#[tokio::test]
+async fn a_bundle_with_one_valid_path_gets_in_in_any_order() {
+    let mut chains = Chains::new();
+    chains.add("a", true, ["", "", "subjectAltName=DNS:a.test"], "");
+    chains.issue("other-root", "", CA, "");
+    // These end later than the valid one, so the search meets them first.
+    let same = "-subj /CN=middle-a -days 900";
+    chains.issue("other-key", "top-a", CA, same);
+    chains.issue("middle-cross", "other-root", CA, same);
+    chains.issue("middle-leaf", "top-a", LEAF, same);
+    chains.issue("middle-narrow", "top-a", &format!("{CA}\nnameConstraints=permitted;DNS:b.test"), same);
+    fs::write(chains.dir.join("flag"), CA).unwrap();
+    openssl(&chains.dir, "req -new -key middle.key -subj /CN=middle-a -out request");
+    let signer = "-CA top-a -CAkey top.key -set_serial 1";
+    openssl(
+        &chains.dir,
+        &format!("x509 -req -in request {signer} -extfile flag -days -1 -out middle-expired"),
+    );
+    let others =
+        ["other-key", "middle-cross", "other-root", "middle-leaf", "middle-narrow", "middle-expired"];
+    for own in ["own-leaf-a", "own-ca-a"] {
+        for at in 0..=others.len() {
+            chains.expect(true, &[&[own], &others[..at], &["middle-a"], &others[at..]].concat());
+        }
+        chains.expect(false, &[&[own], &others[..]].concat());
+    }
+    chains.check().await;
+}
+
+#[tokio::test]
+async fn an_unusual_id_that_restricts_nothing_is_ignored_in_each_place() {
+    let mut chains = Chains::new();
+    for (at, id) in IDS.iter().enumerate() {
+        let extensions = format!(
+            "{id}=ASN1:NULL\n{id}.1=ASN1:NULL\ncertificatePolicies={id}\nextendedKeyUsage=clientAuth,{id}\n\
+             subjectAltName=DNS:a.test,RID:{id},otherName:{id};UTF8:a\nauthorityInfoAccess={id};URI:http://a.test"
+        );
+        let constrained = format!("{extensions}\nnameConstraints=permitted;DNS:a.test");
+        chains.add(&format!("in-root{at}"), true, [&constrained, "", ""], "");
+        chains.add(&format!("in-middle{at}"), true, ["", &constrained, ""], "");
+        chains.add(
+            &format!("in-own{at}"),
+            true,
+            ["nameConstraints=permitted;DNS:a.test", "", &extensions],
+            "",
+        );
+        chains.add(&format!("in-subjects{at}"), true, ["", "", ""], &format!("/id{at}=a+O=b"));
+    }
+    chains.check().await;
+}
+
+#[tokio::test]
+async fn an_unusual_id_lifts_no_restriction() {
+    let mut chains = Chains::new();
+    for (at, id) in IDS.iter().enumerate() {
+        for level in 0..3 {
+            let critical = format!("{id}=critical,ASN1:NULL");
+            let mut extensions = [""; 3];
+            extensions[level] = &critical;
+            chains.add(&format!("critical{at}{level}"), false, extensions, "");
+        }
+        let required = format!("certificatePolicies={id}\npolicyConstraints=requireExplicitPolicy:0");
+        chains.add(&format!("policy{at}"), true, ["", &required, &format!("certificatePolicies={id}")], "");
+        chains.add(
+            &format!("no-policy{at}"),
+            false,
+            ["", &required, &format!("certificatePolicies={id}.1")],
+            "",
+        );
+        chains.add(&format!("purpose{at}"), false, ["", "", &format!("extendedKeyUsage={id}")], "");
+        let names = format!("subjectAltName=DNS:b.test,RID:{id}");
+        chains.add(&format!("name{at}"), false, ["nameConstraints=permitted;DNS:a.test", "", &names], "");
+    }
+    chains.check().await.nodes[0].says("unsupported critical extension 2.999.1:").await;
+}
+
+#[tokio::test]
+async fn name_constraints_do_not_refuse_a_caller_of_version_1() {
+    let mut chains = Chains::new();
+    for (at, (constraints, gets_in)) in [
+        ("critical,permitted;DNS:.a.test", true),
+        ("excluded;DNS:.a.test", true),
+        ("DER:3006a10430028200", true),
+        ("permitted;dirName:directory", true),
+        ("permitted;IP:10.0.0.0/255.0.0.0\nextendedKeyUsage=critical,clientAuth", true),
+        ("permitted;DNS:a.test\nsubjectAltName=critical,DNS:a.test", true),
+        ("critical,permitted;dirName:directory", false),
+        ("DER:30020500", false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let [top, own] = ["top", "own"].map(|key| format!("{key}-{at}"));
+        chains.issue(&top, "", &format!("{CA}\nnameConstraints={constraints}"), "");
+        chains.trust(&top);
+        chains.issue(&own, &top, LEAF, "");
+        chains.downgrade(&own, &top, false);
+        chains.expect(gets_in, &[&own]);
+    }
+    // Names that a certificate has against its version remain constrained.
+    chains.issue("own-named", "top-5", "subjectAltName=DNS:b.test", "");
+    chains.downgrade("own-named", "top-5", true);
+    chains.expect(false, &["own-named"]);
+    chains.check().await;
+}
+
+#[tokio::test]
+async fn an_intermediate_of_version_1_signs_nothing() {
+    let mut chains = Chains::new();
+    chains.add("a", true, [""; 3], "");
+    for (old, has_extensions) in [("middle-with-flag", true), ("middle-bare", false)] {
+        chains.issue(old, "top-a", CA, "-subj /CN=middle-a -days 900");
+        chains.downgrade(old, "top-a", has_extensions);
+        for own in ["own-leaf-a", "own-ca-a"] {
+            chains.expect(false, &[own, old]);
+            chains.expect(true, &[own, old, "middle-a"]);
+        }
+    }
+    chains.check().await.nodes[0].says("intermediate authority without X.509 version 3").await;
+}
