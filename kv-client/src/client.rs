@@ -9,6 +9,7 @@ pub(crate) mod lock;
 mod members;
 mod perform;
 mod reads;
+mod relay;
 pub(crate) mod scan;
 mod serializable;
 mod session;

@@ -200,7 +200,8 @@ impl Client {
             Problem::Refused(Refusal::NotLeader { leader: Some(leader) })
                 if !self.cluster.options().endpoints_only =>
             {
-                attempts.round.hint(self.cluster.named(leader));
+                let next = self.way_to(leader, node, attempts.limit).await;
+                attempts.round.hint(next);
             }
             problem if problem.is_timeout() => attempts.round.leave(node),
             _ => {}

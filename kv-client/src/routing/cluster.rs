@@ -4,6 +4,7 @@
 //! connection, the client requests the members of the cluster and adds them to the list. The client also adds
 //! any leader to which a follower redirects it. Between these updates, the list can become outdated.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fmt, mem};
 
@@ -27,6 +28,8 @@ pub(crate) struct Cluster {
     view: Mutex<View>,
     /// Notifies the waiting callers when the client has found a node that serves requests.
     found: Notify,
+    /// Whether the client may reach the leader through a follower. See `client::relay`.
+    allows_relays: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -58,7 +61,13 @@ impl Cluster {
     fn of(nodes: Vec<Arc<Node>>, options: Options, connector: Arc<dyn Connector>) -> Self {
         let endpoints = nodes.len();
         let view = View { nodes, endpoints, serving: None, search: Search::default(), cluster_id: None };
-        Self { options, connector, view: Mutex::new(view), found: Notify::new() }
+        Self {
+            options,
+            connector,
+            view: Mutex::new(view),
+            found: Notify::new(),
+            allows_relays: AtomicBool::new(false),
+        }
     }
 
     /// Returns a new `Cluster` with the same endpoints and options, which opens its own connections.
@@ -88,6 +97,14 @@ impl Cluster {
 
     pub(crate) const fn options(&self) -> &Options {
         &self.options
+    }
+
+    pub(crate) fn allow_relays(&self) {
+        self.allows_relays.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn allows_relays(&self) -> bool {
+        self.allows_relays.load(Ordering::Relaxed)
     }
 
     pub(crate) fn connector(&self) -> &dyn Connector {

@@ -1,6 +1,6 @@
 //! The connection to one node. The client opens the connection when a request needs it.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -19,6 +19,9 @@ pub(crate) struct Node {
     /// When the current streak of failed requests began. `None` if no request has failed since the node last
     /// served one.
     in_vain_since: Mutex<Option<Instant>>,
+    /// Whether the connection asks the node to forward requests, even without `Options::endpoints_only`.
+    is_relay: bool,
+    relay: OnceLock<Arc<Self>>,
 }
 
 type Dialed = Result<Arc<Connection>, Problem>;
@@ -35,8 +38,22 @@ enum Link {
 
 impl Node {
     pub(crate) fn new(address: &str) -> Arc<Self> {
-        let address = address.to_owned();
-        Arc::new(Self { address, link: Mutex::new(Link::Idle), in_vain_since: Mutex::new(None) })
+        Self::create(address, false)
+    }
+
+    fn create(address: &str, is_relay: bool) -> Arc<Self> {
+        Arc::new(Self {
+            address: address.to_owned(),
+            link: Mutex::new(Link::Idle),
+            in_vain_since: Mutex::new(None),
+            is_relay,
+            relay: OnceLock::new(),
+        })
+    }
+
+    /// Returns the same node with a second connection, on which the node forwards requests to the leader.
+    pub(crate) fn relay(&self) -> Arc<Self> {
+        Arc::clone(self.relay.get_or_init(|| Self::create(&self.address, true)))
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -125,7 +142,8 @@ async fn connect(node: &Node, cluster: &Cluster) -> Dialed {
     let open = async {
         let stream = cluster.connector().connect(node.address()).await;
         let stream = stream.map_err(|error| Problem::Unreachable(Arc::new(error)))?;
-        let (credentials, forward) = (options.credentials.clone(), options.endpoints_only);
+        let credentials = options.credentials.clone();
+        let forward = options.endpoints_only || node.is_relay;
         let hello = ClientHello { protocol: ProtocolRange::OURS, credentials, forward };
         match Connection::open(stream, &hello).await {
             Err(Problem::Closed) => Err(why_closed(node, cluster).await),

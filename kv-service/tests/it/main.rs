@@ -37,6 +37,7 @@ mod metrics;
 mod operator;
 mod page;
 mod pki;
+mod port_forward;
 mod raw;
 mod reads;
 mod real_input;

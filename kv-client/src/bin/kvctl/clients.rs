@@ -27,7 +27,9 @@ pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
         credentials: global.login.credentials.clone(),
         ..Options::default()
     };
-    Ok(Client::with_connector(&global.endpoints, options, connector(&global.tls)?)?)
+    let client = Client::with_connector(&global.endpoints, options, connector(&global.tls)?)?;
+    client.allow_relays();
+    Ok(client)
 }
 
 /// Returns a TLS connector if the command line has TLS options, and a plain TCP connector otherwise.

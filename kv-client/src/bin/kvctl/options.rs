@@ -27,7 +27,7 @@ pub(crate) struct Global {
         value_parser = endpoint
     )]
     pub(crate) endpoints: Vec<String>,
-    /// Use only the given nodes. A follower then forwards writes to the leader
+    /// Use only the given nodes. A follower then forwards writes to the leader, also if the leader is reachable
     #[arg(long, global = true, env = "KV_ENDPOINTS_ONLY")]
     pub(crate) endpoints_only: bool,
     #[command(flatten)]

@@ -53,6 +53,9 @@ const PROBE: &str = "kvctl doctor";
 const TWO_CLUSTERS: &str = "Clients of these nodes see different data. If the addresses are right, stop the nodes of the \
     wrong cluster, and add them to the other one with empty data folders.";
 
+const OUT_OF_REACH: &str = "The cluster has a leader, and this machine does not reach all running members, as behind a \
+    port-forward. To examine all nodes, run kvctl doctor where the client addresses of the members work.";
+
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
     /// Duration of the measurement. Meanwhile, kvctl deletes a key that does not exist, about 50
@@ -93,10 +96,15 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let after = ask_all(client, &global.endpoints).await;
     let own_clock_ms = asked_at..now();
     let remedy = diagnosis::remedy(&after);
-    let mut findings = unreachable(&after);
+    let has_leader = diagnosis::leading(&after).is_some();
+    let mut findings = unreachable(&after, &global.endpoints);
+    if findings.is_empty() && diagnosis::is_out_of_reach(&after) {
+        let problem = "the client address of a member leads from this machine to another member".to_owned();
+        findings.push(Finding { node: None, problem, remedy: OUT_OF_REACH });
+    }
     let answering = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
     let nodes = pairs(before, after, &own_clock_ms);
-    if !nodes.iter().any(|node| node.after.role == Role::Leader) {
+    if !has_leader {
         println!("The cluster has no leader: {remedy}\n");
     }
     // A trial is the operator's choice, so it is no finding.
@@ -125,15 +133,20 @@ async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding>
     })
 }
 
-fn unreachable(asked: &[Asked]) -> Vec<Finding> {
+fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
+    let is_out_of_reach = diagnosis::is_out_of_reach(asked);
     let failed = asked.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
     let finding = |(address, error): (&String, &NodeError)| {
         let (problem, remedy) = match &error.problem {
+            Problem::WrongCluster { found, .. } if is_out_of_reach && !endpoints.contains(address) => {
+                (format!("leads from this machine to a node of cluster {found:032x}"), OUT_OF_REACH)
+            }
             Problem::WrongCluster { found, expected } => (
                 format!("belongs to cluster {found:032x}, but other nodes belong to cluster {expected:032x}"),
                 TWO_CLUSTERS,
             ),
             Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => (reason.clone(), "See above."),
+            other if is_out_of_reach => (format!("does not answer: {other}"), OUT_OF_REACH),
             other => (
                 format!("does not answer: {other}"),
                 "Start the node. The end of its log shows why it has stopped.",

@@ -42,7 +42,9 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     let asked = ask_all(client, &global.endpoints).await;
     check_login(&asked)?;
     let remedy = diagnosis::remedy(&asked);
-    let rows = rows(asked);
+    let has_leader = diagnosis::leading(&asked).is_some();
+    let is_out_of_reach = diagnosis::is_out_of_reach(&asked);
+    let rows = rows(asked, &global.endpoints);
     let mismatches = mismatches(rows.iter().flat_map(|row| &row.status));
     let mut out = io::stdout().lock();
     match global.output {
@@ -64,11 +66,17 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
         );
         return Ok(Kind::Damaged.into());
     }
-    let leads = |status: &NodeStatus| status.role == Role::Leader;
-    let answers = || rows.iter().flat_map(|row| &row.status);
-    let error = if answers().any(leads) {
-        return Ok(of_one_cluster(&rows));
-    } else if answers().next().is_some() {
+    if is_out_of_reach {
+        eprintln!(
+            "note: the cluster has a leader, but this machine does not reach all running members at their client \
+             addresses, as behind a port-forward"
+        );
+        return Ok(of_one_cluster(rows.iter().filter(|row| global.endpoints.contains(&row.client_address))));
+    }
+    if has_leader {
+        return Ok(of_one_cluster(rows.iter()));
+    }
+    let error = if rows.iter().any(|row| row.status.is_ok()) {
         "no leader: writes and linearizable reads wait until a majority of the voters can reach each other"
     } else {
         "no node answers"
@@ -79,8 +87,8 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
 
 /// Returns the exit code for a cluster with a leader. The code is 0 only if all nodes belong to the
 /// same cluster.
-fn of_one_cluster(rows: &[Row]) -> u8 {
-    let strays: Vec<_> = rows.iter().filter(|row| row.is_stray()).map(Row::name).collect();
+fn of_one_cluster<'a>(rows: impl Iterator<Item = &'a Row>) -> u8 {
+    let strays: Vec<_> = rows.filter(|row| row.is_stray()).map(Row::name).collect();
     if strays.is_empty() {
         return 0;
     }
@@ -90,18 +98,21 @@ fn of_one_cluster(rows: &[Row]) -> u8 {
 
 /// Creates one row for each node, sorted by name. A node with several addresses gets one row. Nodes
 /// without a known name come last.
-fn rows(asked: Vec<Asked>) -> Vec<Row> {
+fn rows(asked: Vec<Asked>, endpoints: &[String]) -> Vec<Row> {
+    let answers = asked.iter().flat_map(|node| &node.status);
+    let answered: BTreeSet<_> = answers.map(|status| status.client_address.clone()).collect();
     let mut names = BTreeMap::new();
     for member in asked.iter().flat_map(|node| &node.status).flat_map(|status| &status.members) {
         names.insert(member.client_address.clone(), member.name.clone());
     }
     let mut ids = BTreeSet::new();
     let mut rows = Vec::new();
-    for Asked { address, status } in asked {
+    for Asked { address, status, .. } in asked {
         let (name, client_address) = match &status {
             Ok(status) if !status.node_id.is_empty() && !ids.insert(status.node_id.clone()) => continue,
             Ok(status) if status.client_address.is_empty() => (Some(status.name.clone()), address),
             Ok(status) => (Some(status.name.clone()), status.client_address.clone()),
+            Err(_) if answered.contains(&address) && !endpoints.contains(&address) => continue,
             Err(_) => (names.get(&address).cloned(), address),
         };
         rows.push(Row { name, client_address, status });

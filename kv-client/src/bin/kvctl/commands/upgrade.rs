@@ -114,13 +114,13 @@ fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, Tria
     let mut versions = Vec::new();
     for MemberStatus { node_id, name, client_address, .. } in &leader.members {
         let node = nodes.iter().find(|node| node.node_id == *node_id).ok_or_else(|| {
-            let problem = match client_address.as_str() {
-                "" => "has not started".to_owned(),
-                address => format!("does not answer at {address}"),
-            };
-            TrialContinues(format!(
-                "{name} {problem}, so its program is unknown: start or remove that member"
-            ))
+            TrialContinues(match client_address.as_str() {
+                "" => format!("{name} has not started, so its program is unknown: start or remove that member"),
+                address => format!(
+                    "{name} does not answer at {address}, so its program is unknown: start that member, or run the \
+                     command on a machine that reaches it"
+                ),
+            })
         })?;
         versions.push((node.newest_version, name.as_str()));
     }

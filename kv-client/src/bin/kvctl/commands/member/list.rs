@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use anyhow::Result;
 use kv_client::Client;
 use kv_client::escape::printable;
-use kv_client::protocol::{MemberStatus, NodeStatus, Role};
+use kv_client::protocol::{MemberStatus, NodeStatus};
 use serde_json::{Value, json};
 
 use crate::diagnosis;
@@ -15,17 +15,16 @@ use crate::options::Global;
 
 const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG", "HEARD", "VERSION"];
 
-/// Prints the leader's list of members. If there is no leader, uses the list of the node with the latest
-/// term.
+/// Prints the list of members of the leader, or of a follower if the leader is out of reach. If there is no leader,
+/// uses the list of the node with the latest term.
 pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     let asked = diagnosis::ask_all(client, &global.endpoints).await;
     diagnosis::check_login(&asked)?;
     let remedy = diagnosis::remedy(&asked);
-    let statuses = asked.into_iter().filter_map(|node| node.status.ok());
-    let best = statuses
-        .filter(|status| !status.members.is_empty())
-        .max_by_key(|status| (status.role == Role::Leader, status.term, status.log.last_index));
-    let Some(mut best) = best else {
+    let leading = diagnosis::leading(&asked);
+    let members = asked.iter().flat_map(|node| &node.status).filter(|status| !status.members.is_empty());
+    let newest = members.max_by_key(|status| (status.term, status.log.last_index));
+    let Some(mut best) = leading.or(newest).cloned() else {
         eprintln!("error: none of the nodes that answer knows the members\nhint: {remedy}");
         return Ok(Kind::Unavailable.into());
     };
@@ -55,7 +54,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
             printable(&member.name)
         );
     }
-    if best.role == Role::Leader {
+    if leading.is_some() {
         return Ok(0);
     }
     eprintln!("error: no leader: the list of {} may be outdated\nhint: {remedy}", printable(&best.name));

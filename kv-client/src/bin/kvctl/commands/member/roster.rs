@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kv_client::Client;
-use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus, Role, WishedMember, WishedRole};
+use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole};
 use tokio::time::{Instant, sleep};
 
 use crate::diagnosis;
@@ -17,7 +17,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The members of the cluster, as reported by the leader.
 #[derive(Debug)]
 pub(crate) struct Roster {
-    /// The status of the leader.
+    /// The status of the leader. If the leader is out of reach, the current status of a follower, which lacks
+    /// the progress of the members.
     pub(crate) leader: NodeStatus,
 }
 
@@ -27,14 +28,14 @@ pub(crate) struct Roster {
 pub(crate) struct NotAnId(String);
 
 impl Roster {
-    /// Polls the status of all nodes until one of them reports that it is the leader.
+    /// Polls the status of all nodes until it shows a working leader.
     pub(crate) async fn of(client: &Client, global: &Global) -> Result<Self> {
         let end = Instant::now() + global.timeout;
         loop {
             let asked = diagnosis::ask_all(client, &global.endpoints).await;
             diagnosis::check_login(&asked)?;
-            if let Some(leader) = leader(asked) {
-                return Ok(Self { leader });
+            if let Some(leader) = diagnosis::leading(&asked) {
+                return Ok(Self { leader: leader.clone() });
             }
             if Instant::now() + PAUSE >= end {
                 return Err(NoLeader { within: global.timeout }.into());
@@ -70,12 +71,6 @@ impl Roster {
 /// Whether the membership change in progress removes this member.
 pub(crate) const fn is_about_to_go(member: &MemberStatus) -> bool {
     matches!(member.role, MemberRole::Outgoing | MemberRole::Leaving)
-}
-
-/// Returns the status of the leader with the latest term.
-fn leader(asked: Vec<diagnosis::Asked>) -> Option<NodeStatus> {
-    let statuses = asked.into_iter().filter_map(|node| node.status.ok());
-    statuses.filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
 }
 
 /// Builds a request that changes a member's role and keeps its other properties.

@@ -1,0 +1,71 @@
+//! Reaches the leader through a follower, if the leader's client address does not lead to the leader. This is
+//! the case behind a port-forward.
+//!
+//! A relay is a second connection to the follower, on which the follower forwards requests. The client changes
+//! to a relay only after a redirect. A redirect means that the attempt had no effect, so the change applies no
+//! write twice.
+//!
+//! A follower also names a leader that has just stopped. A write that it forwards to such a leader can have an
+//! unknown outcome. The client therefore uses a relay only after the leader has confirmed a read of the follower.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Client, decode};
+use crate::connection::deadline::Deadline;
+use crate::protocol::{Body, Leader, NodeStatus};
+use crate::routing::node::Node;
+
+/// The time that the client waits for a connection to the leader before it tries a relay.
+const DIRECT_WITHIN: Duration = Duration::from_millis(300);
+
+impl Client {
+    /// Lets followers forward the requests of this client and its clones while the client cannot reach the leader.
+    #[doc(hidden)]
+    pub fn allow_relays(&self) {
+        self.cluster.allow_relays();
+    }
+
+    /// Returns the status of the node with this client address, after a leader has confirmed a read of that node.
+    /// Returns `None` if the node has no working leader, or does not answer.
+    #[doc(hidden)]
+    pub async fn confirmed_status(&self, address: &str) -> Option<NodeStatus> {
+        self.confirm(&self.cluster.at(address), self.deadline).await
+    }
+
+    /// Returns the node for the next attempt, after `follower` has redirected a call to `leader`.
+    pub(super) async fn way_to(&self, leader: &Leader, follower: &Node, limit: Deadline) -> Arc<Node> {
+        let direct = self.cluster.named(leader);
+        if !self.cluster.allows_relays() {
+            return direct;
+        }
+        let patience = limit.ends_at.min(Instant::now() + DIRECT_WITHIN);
+        // The id shows the result, because another node can answer at the leader's address.
+        drop(timeout_at(patience, direct.connection(&self.cluster)).await);
+        if direct.has_id(leader.id) {
+            return direct;
+        }
+        let relay = follower.relay();
+        let confirmed = timeout_at(limit.ends_at, self.confirm(&relay, limit.length)).await;
+        let working_leader = confirmed.ok().flatten().and_then(|status| status.leader_id);
+        // A slow connection to the leader can have opened meanwhile.
+        if working_leader != Some(format!("{:016x}", leader.id)) || direct.has_id(leader.id) {
+            return direct;
+        }
+        self.cluster.serves(&relay, true);
+        relay
+    }
+
+    /// Sends a linearizable read to `node`, and then requests its status. Each request takes at most `time`.
+    async fn confirm(&self, node: &Arc<Node>, time: Duration) -> Option<NodeStatus> {
+        let time = time.min(self.cluster.options().connect_timeout);
+        // Each user may read its own roles, whereas a read of a key needs a permission.
+        self.send(node, &Body::Access, &Bytes::new(), Deadline::of(time)).await.ok()?;
+        let response = self.send(node, &Body::Status, &Bytes::new(), Deadline::of(time)).await.ok()?;
+        let (answer, tail) = response.value;
+        decode::status(answer, tail).ok()
+    }
+}

@@ -1,0 +1,148 @@
+//! Tests `kvctl` on a machine that reaches one node, but none of the addresses that the members advertise.
+
+use std::net::TcpListener;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::cluster::{Cluster, PATIENCE, eventually, free_addresses, kvctl};
+use crate::operator::Said;
+
+/// Starts three nodes that advertise these client addresses.
+async fn advertising(addresses: &[String]) -> Cluster {
+    let mut cluster = Cluster::plan(3, &[]);
+    for (node, address) in cluster.nodes.iter_mut().zip(addresses) {
+        node.start_with(&["--advertise-client", address.as_str()]);
+    }
+    eventually("a write", async || cluster.client_through(&[0]).put("ready", "1").await.ok()).await;
+    cluster
+}
+
+/// Returns the position of the leader.
+async fn leader(cluster: &Cluster) -> usize {
+    let id = eventually("a leader", async || cluster.nodes[0].status().await?.leader_id).await;
+    for (at, node) in cluster.nodes.iter().enumerate() {
+        if node.serves().await.node_id == id {
+            return at;
+        }
+    }
+    panic!("{id} is no node of the cluster")
+}
+
+fn command(cluster: &Cluster, at: usize, line: &str) -> Command {
+    let mut command = Command::from(kvctl());
+    command.args(["-e", cluster.nodes[at].client.as_str()]).args(line.split(' ')).kill_on_drop(true);
+    command
+}
+
+async fn through(cluster: &Cluster, at: usize, line: &str) -> Said {
+    let output = command(cluster, at, line).stdin(Stdio::null()).output().await.expect("kvctl starts");
+    Said::of(output, Duration::ZERO)
+}
+
+/// Runs each kind of command through the leader and through a follower.
+async fn all_commands_work(cluster: &Cluster) {
+    let leader = leader(cluster).await;
+    for (round, at) in [leader, (leader + 1) % 3].into_iter().enumerate() {
+        let run = async |line: &str| through(cluster, at, &format!("--timeout 20s {line}")).await;
+        run("put key value").await.succeeds();
+        assert_eq!(run("get key").await.succeeds().out, "value");
+        assert_eq!(run("incr count").await.succeeds().out, format!("{}\n", round + 1));
+        let lease = run("lease grant 1m").await.succeeds().out;
+        let lease = lease.trim();
+        run(&format!("lease renew {lease}")).await.succeeds();
+        assert!(run("lease list").await.succeeds().out.contains(lease));
+        run("lock job -- true").await.succeeds();
+        run("txn --then put\tother\t1").await.succeeds();
+        run("role add readers").await.succeeds();
+        run("role del readers").await.succeeds();
+        let ghost = free_addresses(2);
+        let add = format!(
+            "member add ghost --learner --id 00000000000000a{round} --peer {} --client {}",
+            ghost[0], ghost[1]
+        );
+        run(&add).await.succeeds();
+        assert!(run("member list").await.succeeds().out.contains("ghost"));
+        run("member remove ghost").await.succeeds();
+        let status = run("status").await.succeeds();
+        assert!(status.err.contains("port-forward"), "{status:?}");
+        let doctor = run("doctor --seconds 0").await;
+        assert!(doctor.code == Some(1) && doctor.out.contains("port-forward"), "{doctor:?}");
+        for advice in ["recover", "empty data folders", "no leader", "Start the node"] {
+            assert!(!doctor.out.contains(advice) && !status.err.contains(advice), "{doctor:?} {status:?}");
+        }
+        let mut watch =
+            command(cluster, at, "watch key --rev 1").stdout(Stdio::piped()).spawn().expect("it starts");
+        let mut lines = BufReader::new(watch.stdout.take().expect("it is piped")).lines();
+        let line = timeout(PATIENCE, lines.next_line()).await.expect("a change").expect("text");
+        assert_eq!(line.as_deref(), Some("put\tkey\tvalue"));
+    }
+}
+
+#[tokio::test]
+async fn commands_work_if_the_advertised_addresses_refuse_connections() {
+    all_commands_work(&advertising(&free_addresses(3)).await).await;
+}
+
+#[tokio::test]
+async fn commands_work_if_the_advertised_addresses_hang() {
+    let addresses = free_addresses(3);
+    let _silent: Vec<_> = addresses.iter().map(|address| TcpListener::bind(address).unwrap()).collect();
+    all_commands_work(&advertising(&addresses).await).await;
+}
+
+#[tokio::test]
+async fn commands_work_if_the_advertised_addresses_lead_to_another_cluster() {
+    let other = Cluster::start(3);
+    other.leader().await;
+    other.settle().await;
+    let addresses: Vec<_> = other.nodes.iter().map(|node| node.client.clone()).collect();
+    all_commands_work(&advertising(&addresses).await).await;
+    assert!(other.client().get("key").await.unwrap().value.is_none());
+}
+
+#[tokio::test]
+async fn each_write_of_a_shell_applies_once_while_the_leader_moves() {
+    let cluster = advertising(&free_addresses(3)).await;
+    let mut shell = command(&cluster, leader(&cluster).await, "--timeout 20s shell");
+    let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let script = "incr count\nleader move\nincr count\n".repeat(3);
+    shell.stdin.take().unwrap().write_all(script.as_bytes()).await.unwrap();
+    assert!(shell.wait().await.unwrap().success());
+    assert_eq!(through(&cluster, 0, "--timeout 20s get count").await.succeeds().out, "6");
+}
+
+#[tokio::test]
+async fn a_recovery_is_mentioned_only_when_the_node_has_no_leader() {
+    let mut cluster = advertising(&free_addresses(3)).await;
+    let leader = leader(&cluster).await;
+    let survivor = (leader + 1) % 3;
+    // A command that runs out of time is no evidence of a lost majority.
+    let hurried = through(&cluster, survivor, "--timeout 1ms put key value").await;
+    assert!(!hurried.err.contains("recover"), "{hurried:?}");
+    cluster.nodes[leader].kill();
+    cluster.nodes[(leader + 2) % 3].kill();
+    // The survivor can still name the leader that has stopped.
+    through(&cluster, survivor, "status").await.fails(5, &["no leader"]);
+    let node = &cluster.nodes[survivor];
+    eventually("no leader", async || node.status().await?.leader_id.is_none().then_some(())).await;
+    for line in ["status", "member list", "--timeout 1s put key value"] {
+        through(&cluster, survivor, line).await.fails(5, &["kvd recover --help"]);
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_is_down_is_not_blamed_on_a_port_forward() {
+    let mut cluster = Cluster::start(3);
+    let leader = cluster.leader().await;
+    cluster.nodes[(leader + 1) % 3].kill();
+    eventually("the advice to start the node", async || {
+        let doctor = through(&cluster, leader, "doctor --seconds 0").await;
+        doctor.out.contains("Start the node").then_some(())
+    })
+    .await;
+    assert_eq!(through(&cluster, leader, "status").await.succeeds().err, "");
+}
