@@ -16,3 +16,4 @@ mod members;
 mod reads;
 mod sessions;
 mod shell;
+mod txn;

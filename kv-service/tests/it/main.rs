@@ -55,6 +55,7 @@ mod store;
 mod strangers;
 mod supervision;
 mod survival;
+mod terminal;
 #[path = "../../testkit/mod.rs"]
 mod testkit;
 mod top;

@@ -31,7 +31,7 @@ Exit codes:
 #[error("key \"{}\" does not exist", .0.escape_ascii())]
 pub(crate) struct KeyNotFound(pub(crate) Vec<u8>);
 
-/// A condition of `kvctl txn` does not hold, and the user gave no `--else` operations.
+/// A condition of `kvctl txn` does not hold, and the user gave no operations for that case.
 #[derive(Debug, thiserror::Error)]
 #[error("a condition does not hold; nothing was changed")]
 pub(crate) struct ConditionsFailed;
@@ -95,6 +95,14 @@ pub(crate) struct TrialContinues(pub(crate) String);
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read \"{0}\": see kvctl txn --help")]
 pub(crate) struct InvalidStep(pub(crate) String);
+
+/// The transaction on standard input is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("line {line} of standard input: {problem}; nothing was changed, see kvctl txn --help")]
+pub(crate) struct InvalidScript {
+    pub(crate) line: usize,
+    pub(crate) problem: String,
+}
 
 /// `kvd` has printed why it has no plan for an undo.
 #[derive(Debug, thiserror::Error)]
@@ -181,7 +189,10 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     {
         return Kind::ConditionFailed;
     }
-    if find::<Usage>(error).is_some() || find::<InvalidStep>(error).is_some() {
+    if find::<Usage>(error).is_some()
+        || find::<InvalidStep>(error).is_some()
+        || find::<InvalidScript>(error).is_some()
+    {
         return Kind::Usage;
     }
     if find::<NoLeader>(error).is_some() || find::<LockLost>(error).is_some() {

@@ -13,6 +13,7 @@ mod exit;
 mod lines;
 mod new_file;
 mod options;
+mod output;
 mod pages;
 mod parse;
 mod password;
@@ -20,6 +21,7 @@ mod progress;
 mod run;
 mod shell;
 mod signals;
+mod unused;
 mod value;
 mod words;
 

@@ -1,19 +1,23 @@
-//! Parses a command line or a line of the shell, and warns about times that probably have a wrong unit.
+//! Parses a command line or a line of the shell, and warns about times that probably have a wrong unit, and about
+//! options without an effect.
 
 use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgMatches, Parser};
+use kv_client::escape::printable;
 use kv_client::input::arguments::{innermost, lenient, printable_error};
 use kv_client::input::units::time_warning;
+
+use crate::unused;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 pub(crate) fn parse<P: Parser>(words: Vec<OsString>) -> Result<P, clap::Error> {
     let mut command = lenient(P::command());
     let matches = command.try_get_matches_from_mut(words).map_err(printable_error)?;
-    for warning in warnings(&matches) {
-        eprintln!("warning: {warning}");
+    for warning in warnings(&matches).chain(unused::warnings(&matches)) {
+        eprintln!("warning: {}", printable(&warning));
     }
     P::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }

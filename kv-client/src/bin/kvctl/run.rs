@@ -76,7 +76,7 @@ async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, com
         Command::Append(args) => write::append(client, global, args).await?,
         Command::Incr(args) => write::incr(client, global.output, args).await?,
         Command::Cas(args) => write::cas(client, global, args).await?,
-        Command::Txn(args) => txn::txn(client, global.output, args).await?,
+        Command::Txn(args) => txn::txn(client, global, args).await?,
         Command::Watch(args) => watch::watch(client, global.output, args).await?,
         Command::Lease(command) => lease::lease(client, global.output, command).await?,
         Command::Lock(args) => return lock::lock(client, args).await,

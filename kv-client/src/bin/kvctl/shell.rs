@@ -63,7 +63,8 @@ impl Shell {
         loop {
             let Some(text) = editor.read(code)? else { return Ok(0) };
             // Pasted text can contain several commands. If one fails, the shell skips the rest.
-            for words in words::commands(&text).unwrap_or_default() {
+            let mut commands = words::commands(&text).unwrap_or_default().into_iter();
+            for words in commands.by_ref() {
                 match runtime.block_on(self.run(words)) {
                     ControlFlow::Continue(ended) => code = ended,
                     ControlFlow::Break(()) => return Ok(0),
@@ -71,6 +72,9 @@ impl Shell {
                 if code != 0 {
                     break;
                 }
+            }
+            if commands.next().is_some() {
+                eprintln!("warning: the commands after the failed one have not run");
             }
         }
     }

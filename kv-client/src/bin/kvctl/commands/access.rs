@@ -10,6 +10,7 @@ use kv_client::input::arguments::{items, trim};
 use serde_json::json;
 
 use crate::format::{self, Format};
+use crate::output;
 use crate::password;
 use crate::value::Key;
 
@@ -186,7 +187,7 @@ fn list_users(list: &AccessList, output: Option<Format>) -> Result<()> {
     let mut out = io::stdout();
     if Format::or_default(output) == Format::Json {
         for (name, roles) in &list.users {
-            format::json(&mut out, &json!({ "name": name, "roles": roles }))?;
+            output::json(&mut out, &json!({ "name": name, "roles": roles }))?;
         }
         return Ok(());
     }
@@ -207,7 +208,7 @@ fn list_roles(list: &AccessList, output: Option<Format>) -> Result<()> {
                 json!({ "start": format::text(start), "end": format::text(end), "read": read, "write": write })
             };
             let permissions: Vec<_> = permissions.iter().map(permission).collect();
-            format::json(&mut out, &json!({ "name": name, "permissions": permissions }))?;
+            output::json(&mut out, &json!({ "name": name, "permissions": permissions }))?;
         }
         return Ok(());
     }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::clients;
 use crate::format::{self, Format};
 use crate::options::Global;
+use crate::output;
 use background::BackgroundArgs;
 
 /// The warm-up period, whose requests are not measured. During the warm-up, the clients find the leader, and
@@ -255,7 +256,7 @@ fn print(output: Option<Format>, args: &BenchArgs, connections: u32, tally: &Tal
         longest_gap_us: u64::try_from(tally.longest_gap.as_micros()).unwrap_or(u64::MAX),
     };
     if output == Some(Format::Json) {
-        return Ok(format::json(&mut io::stdout().lock(), &report)?);
+        return Ok(output::json(&mut io::stdout().lock(), &report)?);
     }
     let header =
         ["OP", "CALLERS", "CONNECTIONS", "OPS/S", "P50 US", "P99 US", "P99.9 US", "MAX US", "ERRORS"];

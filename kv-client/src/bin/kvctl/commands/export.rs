@@ -12,7 +12,7 @@ use crate::jsonl::Pair;
 use crate::new_file::NewFile;
 use crate::options::{Global, ReadArgs};
 use crate::value::Key;
-use crate::{format, progress};
+use crate::{format, output, progress};
 
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
@@ -35,11 +35,11 @@ pub(crate) async fn export(client: &Client, global: &Global, args: ExportArgs) -
     let total = if prefix.is_empty() { number_of_keys(client, global).await } else { None };
     let scan = client.clone().with_reads(args.read.options(global)).prefix(&prefix);
     if args.file.as_os_str() == "-" {
-        return copy(scan, total, &mut BufWriter::new(io::stdout().lock())).await;
+        return copy(scan, total, &mut BufWriter::new(io::stdout().lock()), true).await;
     }
     let to_file = async {
         let mut file = NewFile::create(&args.file)?;
-        copy(scan, total, &mut file).await?;
+        copy(scan, total, &mut file, false).await?;
         anyhow::Ok(file.finish()?)
     };
     to_file.await.with_context(|| args.file.display().to_string())
@@ -52,13 +52,18 @@ async fn number_of_keys(client: &Client, global: &Global) -> Option<u64> {
     Some(status.store.keys)
 }
 
-async fn copy(mut scan: Scan, total: Option<u64>, out: &mut impl Write) -> Result<()> {
+async fn copy(mut scan: Scan, total: Option<u64>, out: &mut impl Write, is_stdout: bool) -> Result<()> {
     let started = Instant::now();
     let bar = progress::keys(total);
     let (mut keys, mut bytes) = (0_u64, 0);
     while let Some(page) = scan.next_page().await? {
         for record in &page.records {
-            format::json(out, &Pair::new(&record.key, Some(&record.value)))?;
+            let pair = Pair::new(&record.key, Some(&record.value));
+            if is_stdout {
+                output::json(out, &pair)?;
+            } else {
+                format::json(out, &pair)?;
+            }
             bytes += record.key.len() + record.value.len();
         }
         keys += page.records.len() as u64;

@@ -9,8 +9,9 @@ use kv_client::escape::printable;
 use serde_json::json;
 
 use super::member::{Roster, parse_id};
-use crate::format::{self, Format};
+use crate::format::Format;
 use crate::options::Global;
+use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LeaderCommand {
@@ -36,7 +37,7 @@ pub(crate) async fn leader(client: &Client, global: &Global, command: LeaderComm
     let name = roster.member(&leader).map_or(leader.as_str(), |member| &member.name);
     match global.output {
         Some(Format::Json) => {
-            format::json(&mut io::stdout().lock(), &json!({ "leader_id": leader, "name": name }))?;
+            output::json(&mut io::stdout().lock(), &json!({ "leader_id": leader, "name": name }))?;
         }
         _ => println!("{} ({leader}) leads", printable(name)),
     }

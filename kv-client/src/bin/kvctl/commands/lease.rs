@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
+use crate::output;
 
 /// The pause after a failed renewal.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -71,7 +72,7 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
         LeaseCommand::Grant { ttl, id } => {
             let lease = client.grant_lease(id, ttl).await?.value;
             match format {
-                Format::Json => format::json(&mut out, &json!({ "lease": format!("{lease:x}") }))?,
+                Format::Json => output::json(&mut out, &json!({ "lease": format!("{lease:x}") }))?,
                 _ => writeln!(out, "{lease:x}")?,
             }
         }
@@ -81,9 +82,12 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
         LeaseCommand::Keys { lease } => {
             for key in client.show_lease(lease).await?.1 {
                 match format {
-                    Format::Json => format::json(&mut out, &Pair::new(&key, None))?,
+                    Format::Json => output::json(&mut out, &Pair::new(&key, None))?,
                     Format::Table => writeln!(out, "{}", format::cell(&key))?,
-                    Format::Raw => out.write_all(&[&key[..], b"\n"].concat())?,
+                    Format::Raw => {
+                        out.write_all(&output::field(&key))?;
+                        out.write_all(b"\n")?;
+                    }
                 }
             }
         }
@@ -115,7 +119,7 @@ async fn list(client: &Client, format: Format, out: &mut impl Write) -> Result<(
             let id = format!("{:x}", lease.lease);
             let line =
                 json!({ "lease": id, "ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys });
-            format::json(out, &line)?;
+            output::json(out, &line)?;
         }
         return Ok(());
     }

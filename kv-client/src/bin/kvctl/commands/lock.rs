@@ -17,8 +17,9 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::exit::{KeyNotFound, Kind, LockLost, LockTaken};
-use crate::format::{self, Format};
+use crate::format::Format;
 use crate::options::Global;
+use crate::output;
 use crate::signals::Signals;
 use crate::value;
 use job::Job;
@@ -157,11 +158,11 @@ pub(crate) async fn elect(client: &Client, global: &Global, args: ElectArgs) -> 
         match Format::or_default(global.output) {
             Format::Json => {
                 let pair = crate::jsonl::Pair::new(&leader.key, Some(&leader.value));
-                format::json(&mut io::stdout(), &pair)?;
+                output::json(&mut io::stdout(), &pair)?;
             }
             Format::Table => println!("{}", printable_bytes(&leader.value)),
             Format::Raw => {
-                io::stdout().write_all(&leader.value)?;
+                io::stdout().write_all(&output::field(&leader.value))?;
                 println!();
             }
         }

@@ -19,8 +19,9 @@ use kv_client::protocol::{ChangeRefusal, MemberChange, MemberRole, Refusal, Wish
 use kv_client::{Cause, Client, Error, Problem};
 use serde_json::json;
 
-use crate::format::{self, Format};
+use crate::format::Format;
 use crate::options::Global;
+use crate::output;
 
 pub(crate) use roster::{Roster, is_about_to_go, parse_id};
 
@@ -136,7 +137,7 @@ fn tell(global: &Global, name: &str, id: &str, now: &str, index: Option<u64>) ->
     match global.output {
         Some(Format::Json) => {
             let document = json!({ "name": name, "node_id": id, "now": now, "index": index });
-            format::json(&mut io::stdout().lock(), &document)?;
+            output::json(&mut io::stdout().lock(), &document)?;
         }
         _ => {
             let what = match now {

@@ -11,6 +11,7 @@ use crate::exit::KeyNotFound;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
 use crate::options::{Global, ReadArgs};
+use crate::output;
 use crate::value::Key;
 
 #[derive(Debug, Args)]
@@ -87,10 +88,10 @@ async fn one(client: &Client, global: &Global, key: Vec<u8>) -> Result<()> {
     let mut out = io::stdout().lock();
     match Format::or_default(global.output) {
         Format::Json => {
-            format::json(&mut out, &Pair::new(&key, Some(&found.bytes)).with_meta(found.meta))?;
+            output::json(&mut out, &Pair::new(&key, Some(&found.bytes)).with_meta(found.meta))?;
         }
         Format::Table | Format::Raw => {
-            out.write_all(&found.bytes)?;
+            out.write_all(&output::document(&found.bytes))?;
             if out.is_terminal() || global.shell.is_some() {
                 out.write_all(b"\n")?;
             }
@@ -123,7 +124,7 @@ async fn many(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
             Format::Table => rows.push(row(&record)),
             Format::Json => {
                 let value = (!args.keys_only).then_some(&record.value[..]);
-                format::json(&mut out, &Pair::new(&record.key, value).with_meta(record.meta))?;
+                output::json(&mut out, &Pair::new(&record.key, value).with_meta(record.meta))?;
             }
             Format::Raw => raw(&mut out, &record, args.keys_only)?,
         }
@@ -139,12 +140,12 @@ fn row(record: &Record) -> [String; 4] {
     [format::cell(key), format::cell(value), meta.mod_revision.to_string(), meta.version.to_string()]
 }
 
-/// Prints the key, a tab, the value and a line end. Does not escape any bytes.
+/// Prints the key, a tab, the value and a line end.
 fn raw(out: &mut impl Write, record: &Record, keys_only: bool) -> io::Result<()> {
-    out.write_all(&record.key)?;
+    out.write_all(&output::field(&record.key))?;
     if !keys_only {
         out.write_all(b"\t")?;
-        out.write_all(&record.value)?;
+        out.write_all(&output::field(&record.value))?;
     }
     out.write_all(b"\n")
 }

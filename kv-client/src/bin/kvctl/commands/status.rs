@@ -15,6 +15,7 @@ use crate::diagnosis::{self, Asked, ask_all, check_login};
 use crate::exit::Kind;
 use crate::format::{self, Format};
 use crate::options::Global;
+use crate::output;
 
 /// The number of hash digits that the table shows.
 const HASH_DIGITS: usize = 8;
@@ -48,7 +49,7 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     let mismatches = mismatches(rows.iter().flat_map(|row| &row.status));
     let mut out = io::stdout().lock();
     match global.output {
-        Some(Format::Json) => format::json(&mut out, &document(&rows, &mismatches))?,
+        Some(Format::Json) => output::json(&mut out, &document(&rows, &mismatches))?,
         _ => print_table(&mut out, &rows)?,
     }
     for Mismatch { index, hashes } in &mismatches {

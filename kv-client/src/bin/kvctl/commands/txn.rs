@@ -1,9 +1,12 @@
 //! The command `txn`.
 
-use std::ffi::OsString;
-use std::io::{self, Write};
+mod quotes;
+mod script;
 
-use anyhow::Result;
+use std::ffi::OsString;
+use std::io::{self, IsTerminal, Write};
+
+use anyhow::{Context, Result};
 use clap::Args;
 use kv_client::Client;
 use kv_client::command::{
@@ -11,14 +14,23 @@ use kv_client::command::{
     Transaction, TransactionResult, prefix_end,
 };
 use kv_client::escape::printable_bytes;
+use kv_client::input::text::checked;
 use kv_client::{Record, Response};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, BufReader};
 
+use self::script::{LISTS, Script};
 use super::lease;
-use crate::exit::{ConditionsFailed, InvalidStep, MoreKeys};
-use crate::format::{self, Format};
+use crate::exit::{ConditionsFailed, InvalidScript, InvalidStep, MoreKeys, Usage};
+use crate::format::Format;
 use crate::jsonl::Pair;
+use crate::lines::Lines;
+use crate::options::Global;
+use crate::output;
 use crate::words;
+
+/// The maximum length of a transaction on standard input, in bytes.
+const MOST_INPUT_BYTES: u64 = 64 << 20;
 
 const EXAMPLES: &str = "\
 Conditions (PROPERTY is value, version, created, modified or lease; RELATION is =, !=, < or >):
@@ -32,7 +44,18 @@ Words are separated by spaces. Quotes, backslashes and comments (#) work as in a
 Lease ids are hexadecimal. get --prefix shows at most 10,000 keys or 1 MiB, and exits with 9 if there are more.
 
 Example: take a lock only if it is free, and show its holder otherwise
-  kvctl txn --if 'absent lock' --then 'put lock worker-1' --else 'get lock'";
+  kvctl txn --if 'absent lock' --then 'put lock worker-1' --else 'get lock'
+
+Without --if, --then and --else, the command reads standard input in the syntax of etcdctl txn: the comparisons, an
+empty line, the operations for success, an empty line, and the operations for failure:
+  create(\"lock\") = \"0\"
+
+  put lock \"worker 1\"
+
+  get lock
+The properties are value, version, create, mod and lease. The operations are:
+  put KEY VALUE [--lease ID | --ignore-lease], put KEY --ignore-value
+  get KEY [END | --prefix | --from-key] [--rev REVISION], del KEY [END | --prefix | --from-key]";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -48,7 +71,11 @@ pub(crate) struct TxnArgs {
     or_else: Vec<String>,
 }
 
-pub(crate) async fn txn(client: &Client, output: Option<Format>, args: TxnArgs) -> Result<()> {
+pub(crate) async fn txn(client: &Client, global: &Global, args: TxnArgs) -> Result<()> {
+    if args.conditions.is_empty() && args.then.is_empty() && args.or_else.is_empty() {
+        let script = Script::parse(&read_input(global).await?)?;
+        return run(client, global.output, script.transaction()).await;
+    }
     let split = |steps: &[String]| steps.iter().map(|step| words(step)).collect::<Result<Vec<_>, _>>();
     let (conditions, then, or_else) = (split(&args.conditions)?, split(&args.then)?, split(&args.or_else)?);
     // The end key of a `--prefix` range is computed, so an operation cannot borrow it from the
@@ -60,8 +87,49 @@ pub(crate) async fn txn(client: &Client, output: Option<Format>, args: TxnArgs) 
         then: operations(&then, then_ends)?,
         or_else: operations(&or_else, else_ends)?,
     };
+    run(client, global.output, transaction).await
+}
+
+/// Reads standard input to its end. On a terminal, the third empty line also ends the input.
+async fn read_input(global: &Global) -> Result<String> {
+    if global.shell.is_some() {
+        let usage = "the shell reads its commands from standard input: give the transaction with --if, --then or --else";
+        return Err(Usage(usage).into());
+    }
+    let is_terminal = io::stdin().is_terminal();
+    if is_terminal {
+        eprintln!(
+            "Enter the comparisons, the operations for success, and the operations for failure. An empty line ends \
+             each list."
+        );
+    }
+    let mut lines = Lines::new(BufReader::new(tokio::io::stdin().take(MOST_INPUT_BYTES + 1)));
+    let mut text = String::new();
+    let mut empty_lines = 0;
+    for number in 1.. {
+        let line = lines.next(usize::MAX).await.context("standard input")?;
+        if line.is_empty() {
+            break;
+        }
+        let line =
+            checked(line).map_err(|error| InvalidScript { line: number, problem: error.to_string() })?;
+        text.push_str(line);
+        empty_lines += usize::from(line.trim().is_empty());
+        if is_terminal && empty_lines == LISTS {
+            break;
+        }
+    }
+    anyhow::ensure!(
+        lines.bytes <= MOST_INPUT_BYTES,
+        "standard input is too long (at most {MOST_INPUT_BYTES} bytes)"
+    );
+    Ok(text)
+}
+
+async fn run(client: &Client, output: Option<Format>, transaction: Transaction<'_>) -> Result<()> {
+    let has_else = !transaction.or_else.is_empty();
     let response = client.transaction(transaction).await?;
-    if !response.value.succeeded && args.or_else.is_empty() {
+    if !response.value.succeeded && !has_else {
         return Err(ConditionsFailed.into());
     }
     print(Format::or_default(output), &response)?;
@@ -146,7 +214,7 @@ fn print(format: Format, response: &Response<TransactionResult>) -> Result<()> {
     if format == Format::Json {
         let results: Vec<_> = results.iter().map(json_of).collect::<Result<_, _>>()?;
         let done = json!({ "succeeded": succeeded, "results": results, "revision": response.revision });
-        return Ok(format::json(&mut out, &done)?);
+        return Ok(output::json(&mut out, &done)?);
     }
     if format == Format::Table {
         let branch = if *succeeded { "the conditions hold" } else { "a condition does not hold" };
@@ -174,7 +242,10 @@ fn pair(out: &mut impl Write, format: Format, record: &Record) -> io::Result<()>
     if format == Format::Table {
         return writeln!(out, "{}\t{}", printable_bytes(&record.key), printable_bytes(&record.value));
     }
-    out.write_all(&[&record.key[..], b"\t", &record.value, b"\n"].concat())
+    out.write_all(&output::field(&record.key))?;
+    out.write_all(b"\t")?;
+    out.write_all(&output::field(&record.value))?;
+    out.write_all(b"\n")
 }
 
 fn json_of(result: &OperationResult) -> Result<Value, serde_json::Error> {

@@ -19,6 +19,7 @@ use crate::exit::Usage;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
 use crate::options::Global;
+use crate::output;
 use crate::value::Key;
 use apply::Undo;
 
@@ -191,7 +192,7 @@ fn print(output: Format, steps: &[Step]) -> io::Result<()> {
     for Step { key, action, .. } in steps {
         match output {
             Format::Json => {
-                format::json(&mut out, &Line { action: action.name(), key: Pair::new(key, None) })?
+                output::json(&mut out, &Line { action: action.name(), key: Pair::new(key, None) })?
             }
             Format::Table | Format::Raw => writeln!(out, "{:<12} {}", action.name(), format::text(key))?,
         }

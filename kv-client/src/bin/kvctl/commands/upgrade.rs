@@ -13,8 +13,9 @@ use serde_json::json;
 use super::member::{Roster, parse_id};
 use crate::diagnosis::ask_all;
 use crate::exit::TrialContinues;
-use crate::format::{self, Format};
+use crate::format::Format;
 use crate::options::Global;
+use crate::output;
 
 /// The name of the setting in [`NodeStatus::shared_settings`].
 pub(crate) const SETTING: &str = "upgrade-trial";
@@ -95,7 +96,7 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
         }
     }
     match global.output {
-        Some(Format::Json) => format::json(
+        Some(Format::Json) => output::json(
             &mut io::stdout().lock(),
             &json!({ "cluster_version": version, "previous_cluster_version": before }),
         )?,

@@ -16,6 +16,7 @@ use tokio::process::Command;
 use crate::exit::Usage;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
+use crate::output;
 use crate::value::{Key, pass_key};
 
 /// The maximum length of a value in `KV_VALUE`. Linux refuses environment variables of 128 KiB or more.
@@ -107,7 +108,7 @@ fn print(format: Format, revision: u64, change: &Change) -> Result<()> {
     match format {
         Format::Json => {
             let meta = change.new.as_ref().map(|new| new.meta.into());
-            format::json(&mut out, &Event { event, revision, pair: Pair::new(key, value), meta })?;
+            output::json(&mut out, &Event { event, revision, pair: Pair::new(key, value), meta })?;
         }
         Format::Table => {
             let value = value.map(format::cell).unwrap_or_default();
@@ -115,10 +116,10 @@ fn print(format: Format, revision: u64, change: &Change) -> Result<()> {
         }
         Format::Raw => {
             write!(out, "{event}\t")?;
-            out.write_all(key)?;
+            out.write_all(&output::field(key))?;
             if let Some(value) = value {
                 out.write_all(b"\t")?;
-                out.write_all(value)?;
+                out.write_all(&output::field(value))?;
             }
             out.write_all(b"\n")?;
         }

@@ -10,8 +10,9 @@ use kv_client::command::{KeyRange, Keys, Operation, Put, Transaction, prefix_end
 use kv_client::{Client, Expect, Response};
 
 use crate::exit::{KeyNotFound, Usage};
-use crate::format::{self, Format};
+use crate::format::Format;
 use crate::options::Global;
+use crate::output;
 use crate::value::{self, Key};
 
 #[derive(Debug, Args)]
@@ -155,7 +156,7 @@ fn print<T>(
                 [("revision", response.revision), ("term", response.term), ("index", response.index)];
             let numbers = numbers.map(|(name, number)| (name, number.into()));
             let fields: BTreeMap<_, _> = made.into_iter().chain(numbers).collect();
-            format::json(&mut out, &fields)?;
+            output::json(&mut out, &fields)?;
         }
         (_, Some((_, number))) => writeln!(out, "{number}")?,
         (Format::Table, None) => writeln!(out, "revision {}", response.revision)?,

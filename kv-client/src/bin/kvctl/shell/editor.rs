@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
+use kv_client::escape::printable;
 use rustyline::error::ReadlineError;
 use rustyline::history::DefaultHistory;
 use rustyline::{Behavior, CompletionType, Config};
@@ -42,7 +43,7 @@ impl Editor {
     /// Returns an empty text after Ctrl-C, and `None` after Ctrl-D.
     pub(super) fn read(&mut self, code: u8) -> Result<Option<String>> {
         let failure = if code == 0 { String::new() } else { format!(" [{code}]") };
-        let text = match self.editor.readline(&format!("{}{failure}> ", self.prompt)) {
+        let text = match self.editor.readline(&format!("{}{failure}> ", printable(&self.prompt))) {
             Ok(text) => text,
             Err(ReadlineError::Interrupted) => return Ok(Some(String::new())),
             Err(ReadlineError::Eof) => return Ok(None),
@@ -63,7 +64,7 @@ fn unless_failed(path: PathBuf, done: rustyline::Result<()>) -> Option<PathBuf> 
     match done {
         Ok(()) => Some(path),
         Err(error) => {
-            eprintln!("warning: the history is not saved: {}: {error}", path.display());
+            eprintln!("warning: the history is not saved: {}: {error}", printable(&path.to_string_lossy()));
             None
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Command, CommandFactory};
 use kv_client::command::{RangeQuery, prefix_end};
+use kv_client::escape::printable;
 use kv_client::protocol::Consistency;
 use kv_client::{Client, ReadOptions};
 use rustyline::completion::{Completer, Pair};
@@ -47,8 +48,8 @@ impl LineHelper {
         let query = RangeQuery { start, end, limit: MOST_KEYS, keys_only: true, ..RangeQuery::default() };
         let Ok(found) = self.runtime.block_on(self.client.range(query)) else { return (Vec::new(), false) };
         let keys = found.value.records.iter().filter_map(|record| std::str::from_utf8(&record.key).ok());
-        // Keys with control characters are left out, because the user cannot type them.
-        let keys = keys.filter(|key| !key.contains(char::is_control)).map(str::to_owned);
+        // Keys with control characters are left out, because they would act on the terminal.
+        let keys = keys.filter(|key| printable(key) == *key).map(str::to_owned);
         (keys.collect(), found.value.more)
     }
 }

@@ -12,6 +12,7 @@ use crate::diagnosis;
 use crate::exit::Kind;
 use crate::format::{self, Format};
 use crate::options::Global;
+use crate::output;
 
 const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG", "HEARD", "VERSION"];
 
@@ -31,7 +32,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     best.members.sort_by(|a, b| (&a.name, &a.node_id).cmp(&(&b.name, &b.node_id)));
     let mut out = io::stdout().lock();
     match global.output {
-        Some(Format::Json) => format::json(&mut out, &document(&best))?,
+        Some(Format::Json) => output::json(&mut out, &document(&best))?,
         _ => {
             writeln!(
                 out,

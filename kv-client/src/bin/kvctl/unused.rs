@@ -1,0 +1,60 @@
+//! Finds the options of a command line that have no effect. They cause a warning and not an error, because scripts
+//! can contain them.
+
+use std::io::{self, IsTerminal};
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use kv_client::input::arguments::innermost;
+
+use crate::format::Format;
+
+/// Returns a warning for each option without an effect. Variables of the environment cause no warning, because they
+/// apply to many commands.
+pub(crate) fn warnings(matches: &ArgMatches) -> Vec<String> {
+    let arguments = innermost(matches);
+    let source = |id: &str| {
+        let known = arguments.ids().find(|known| known.as_str() == id)?;
+        arguments.value_source(known.as_str())
+    };
+    let has = |id: &str| source(id) == Some(ValueSource::CommandLine);
+    let output = arguments.try_get_one::<Format>("output").ok().flatten().copied();
+    let is_json = output == Some(Format::Json);
+    let mut warnings = Vec::new();
+    let mut warn = |is_unused: bool, option: &str, reason: &str| {
+        if is_unused {
+            warnings.push(format!("{option} has no effect {reason}"));
+        }
+    };
+    warn(has("password_file") && source("user").is_none(), "--password-file", "without --user");
+    let only_text = "on this command, which prints text";
+    match matches.subcommand_name().unwrap_or_default() {
+        "get" => {
+            warn(has("count_only") && has("sort_by"), "--sort-by", "with --count-only");
+            warn(has("count_only") && has("descending"), "--descending", "with --count-only");
+        }
+        "txn" => warn(has("or_else") && !has("conditions"), "--else", "without --if"),
+        "watch" => warn(has("exec") && output.is_some(), "--output", "with --exec"),
+        "elect" => {
+            warn(has("ttl") && !has("value"), "--ttl", "without a value");
+            warn(is_json && has("value"), "--output json", "with a value");
+        }
+        "member" => warn(has("wait") && has("learner"), "--wait", "with --learner"),
+        "import" => {
+            warn(has("window") && has("from_etcd"), "--window", "with --from-etcd");
+            for id in ["from_ca", "from_cert", "from_key", "from_user"] {
+                warn(
+                    has(id) && !has("from_etcd"),
+                    &format!("--{}", id.replace('_', "-")),
+                    "without --from-etcd",
+                );
+            }
+            warn(is_json, "--output json", only_text);
+        }
+        "export" => warn(output == Some(Format::Table), "--output table", "on an export, which is JSON"),
+        "doctor" | "cert" | "lock" | "snapshot" => warn(is_json, "--output json", only_text),
+        "shell" => warn(has("keep_going") && io::stdin().is_terminal(), "--keep-going", "on a terminal"),
+        _ => {}
+    }
+    warnings
+}
