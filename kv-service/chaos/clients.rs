@@ -2,12 +2,14 @@
 //!
 //! Each submodule implements one kind of client: `callers` read and write keys, `owners` renew leases,
 //! `contenders` compete for a lock, and `watchers` watch for changes. These use the native protocol. The
-//! module `grpc` has the same four kinds for etcd's API.
+//! module `grpc` has the same four kinds for etcd's API, and a writer for each node. `probers` poll the pages that
+//! show the health of a node.
 
 mod callers;
 mod contenders;
 mod grpc;
 mod owners;
+mod probers;
 mod watchers;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -22,9 +24,10 @@ use raft_core::rng::Rng;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::record::{Call, Outcome, Protocol, Record, Source, Watched};
+use crate::record::{Call, Outcome, Page, Protocol, Record, Source, Watched};
 use callers::Caller;
 use owners::Owner;
+pub(crate) use probers::metric;
 
 /// The name of the lock that the contenders take.
 pub(crate) const LOCK: &str = "lock";
@@ -49,6 +52,8 @@ pub(crate) struct Shared {
     /// can distinguish reads before a restart from reads after it.
     pub(crate) starts: Vec<AtomicU64>,
     pub(crate) changes: AtomicU64,
+    /// How many writes each node has completed for the client that uses only this node.
+    pub(crate) served: Vec<AtomicU64>,
     /// The highest revision that any client has seen in an answer.
     pub(crate) revision: AtomicU64,
     /// The revision through which each watcher has received all changes. The native watchers come first.
@@ -70,6 +75,7 @@ impl Shared {
         Self {
             began: Instant::now(),
             starts: zeros(addresses.len()),
+            served: zeros(addresses.len()),
             watched: zeros(addresses.len() + grpc::WATCHERS),
             addresses,
             changes: AtomicU64::new(0),
@@ -135,7 +141,7 @@ pub(crate) struct Clients {
 
 impl Clients {
     /// Starts `callers` clients that read and write, and the clients that use leases, the lock and watches.
-    /// Also starts the gRPC clients.
+    /// Also starts the gRPC clients and the probers.
     pub(crate) fn start(runtime: &Handle, callers: usize, seed: u64, shared: &Arc<Shared>) -> Self {
         let rng = |number: usize| Rng::new(seed ^ ((number as u64 + 1) << 32));
         let mut active = Vec::new();
@@ -156,6 +162,11 @@ impl Clients {
         let watchers = (0..shared.addresses.len()).map(watch).collect();
         let mut clients = Self { active, watchers, shared: Arc::clone(shared) };
         clients.start_grpc(runtime, seed);
+        for node in 0..shared.addresses.len() {
+            let probe = |page| runtime.spawn(probers::probe(node, page, Arc::clone(shared)));
+            clients.active.extend(Page::ALL.map(probe));
+            clients.active.push(runtime.spawn(probers::read(node, Arc::clone(shared))));
+        }
         clients
     }
 
@@ -163,10 +174,13 @@ impl Clients {
     pub(crate) async fn stopped(&mut self) -> Result<Record> {
         let mut record = Record::default();
         for client in self.active.drain(..) {
-            let Record { calls, leases, holds, .. } = client.await?;
+            let Record { calls, leases, holds, probes, readings, writes, .. } = client.await?;
             record.calls.extend(calls);
             record.leases.extend(leases);
             record.holds.extend(holds);
+            record.probes.extend(probes);
+            record.readings.extend(readings);
+            record.writes.extend(writes);
         }
         Ok(record)
     }

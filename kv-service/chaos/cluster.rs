@@ -1,23 +1,29 @@
 //! Supervises the nodes in their sandbox. It restarts a node that exits by itself, and records violations.
 
 use std::fs;
+use std::mem;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kv_client::Client;
 use kv_client::protocol::NodeStatus;
+use kv_client::{Client, TcpConnector};
+use prost::Message;
 use rustix::process::{Pid, Signal};
 use tokio::runtime::Handle;
 
-use crate::clients::Shared;
-use crate::nodes::{NODES, name};
+use crate::clients::{self, Shared};
+use crate::launch::{Commands, etcd_command};
+use crate::nodes::{NODES, name, names};
+use crate::output::Output;
 use crate::sandbox;
 use crate::testkit::cluster::{Cluster as Processes, compare_states, latest_leader};
+use crate::testkit::etcd_client::{Endpoint, calls::Attempt};
 use crate::testkit::node::wrap;
 use crate::testkit::waiting::POLL;
 
@@ -36,6 +42,8 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
 /// The time limit for all leases to expire after the clients have stopped renewing them.
 const LEASE_LIMIT: Duration = Duration::from_secs(20);
+/// The time limit for a call of etcd's API.
+const CALL_LIMIT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Cluster {
     processes: Processes,
@@ -46,16 +54,37 @@ pub(crate) struct Cluster {
     pub(crate) shared: Arc<Shared>,
     /// Whether each node joins an existing cluster, because it is a spare node or has lost its data.
     is_new: [bool; NODES],
+    /// Whether each node runs as `kvd etcd`.
+    pub(crate) is_etcd: [bool; NODES],
+    pub(crate) outputs: Vec<Output>,
+    /// The node that the current fault gives a reason to exit. Any other exit is a violation.
+    pub(crate) may_exit: Option<usize>,
+    /// Whether each node has exited without a reason. Only its first exit is reported, because it can repeat.
+    has_failed: [bool; NODES],
     pub(crate) members: Vec<usize>,
     pub(crate) events: Vec<(Duration, String)>,
     pub(crate) violations: Vec<String>,
 }
 
 impl Cluster {
-    /// Starts the initial members, and waits for a leader.
-    pub(crate) fn start_all(dir: PathBuf, network: &str, flags: &[&str], runtime: Handle) -> Result<Self> {
+    /// Starts the initial members, and waits for a leader. `flags` are flags of `kvd run`, each with a value.
+    pub(crate) fn start_all(
+        dir: PathBuf,
+        network: &str,
+        flags: &[&str],
+        commands: Commands,
+        seed: u64,
+        runtime: Handle,
+    ) -> Result<Self> {
         let programs = programs()?;
-        let processes = plan(&programs.join("kvd"), &dir, network, flags);
+        let is_etcd = commands.etcd_nodes(seed);
+        let mut processes = plan(&programs.join("kvd"), &dir, network);
+        fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+        let mut outputs = Vec::new();
+        for (node, is_etcd) in processes.nodes.iter_mut().zip(is_etcd) {
+            commands.configure(node, is_etcd, flags);
+            outputs.push(Output::create(&node.log_file)?);
+        }
         let shared = Arc::new(Shared::new(processes.nodes.iter().map(|node| node.client.clone()).collect()));
         let mut cluster = Self {
             processes,
@@ -64,10 +93,18 @@ impl Cluster {
             runtime,
             shared,
             is_new: std::array::from_fn(|node| node >= FIRST_MEMBERS),
+            is_etcd,
+            outputs,
+            may_exit: None,
+            has_failed: [false; NODES],
             members: (0..FIRST_MEMBERS).collect(),
             events: Vec::new(),
             violations: Vec::new(),
         };
+        let etcd_nodes: Vec<_> = (0..NODES).filter(|node| is_etcd[*node]).collect();
+        if !etcd_nodes.is_empty() {
+            cluster.say(format!("{} run as kvd etcd", names(&etcd_nodes)));
+        }
         (0..FIRST_MEMBERS).try_for_each(|node| cluster.start(node))?;
         cluster.leader()?;
         Ok(cluster)
@@ -107,8 +144,57 @@ impl Cluster {
     pub(crate) fn start(&mut self, node: usize) -> Result<()> {
         fs::create_dir_all(self.folder(node)).context("cannot create the folder of a node")?;
         self.shared.starts[node].fetch_add(1, SeqCst);
-        let mut command = self.processes.nodes[node].command();
-        self.processes.nodes[node].spawn(command.args(self.is_new[node].then_some("--join-existing")))
+        let mut command = self.command(node);
+        let process = &mut self.processes.nodes[node];
+        // The process writes to its output, and this program reads the log file.
+        let log_file = mem::replace(&mut process.log_file, self.outputs[node].target());
+        let spawned = process.spawn(&mut command);
+        process.log_file = log_file;
+        spawned
+    }
+
+    fn command(&self, node: usize) -> Command {
+        let nodes = &self.processes.nodes;
+        if self.is_etcd[node] {
+            let listed: Vec<_> = self.members_and(node).map(|other| &nodes[other]).collect();
+            return etcd_command(&nodes[node], &listed, self.is_new[node]);
+        }
+        let mut command = nodes[node].command();
+        command.args(self.is_new[node].then_some("--join-existing"));
+        command
+    }
+
+    fn members_and(&self, node: usize) -> impl Iterator<Item = usize> {
+        (0..NODES).filter(move |other| *other == node || self.members.contains(other))
+    }
+
+    pub(crate) fn has_data(&self, node: usize) -> bool {
+        self.processes.nodes[node].dir.exists()
+    }
+
+    fn log(&self, node: usize) -> String {
+        self.outputs[node].flush();
+        self.processes.nodes[node].log()
+    }
+
+    /// Records that a node has exited by itself.
+    fn record_exit(&mut self, node: usize, status: ExitStatus) {
+        let log = self.log(node);
+        let last = log.lines().next_back().unwrap_or_default();
+        let what = format!("{} ended by itself, {status}: {last}", name(node));
+        if self.may_exit != Some(node) && !self.has_failed[node] {
+            self.has_failed[node] = true;
+            self.violations
+                .push(format!("false alarm: at {:.3?}, no fault explains why {what}", self.shared.now()));
+        }
+        self.say(what);
+    }
+
+    /// Returns whether a node has exited by itself since the last check, and records that.
+    fn reap(&mut self, node: usize) -> bool {
+        let Some(status) = self.processes.nodes[node].reap() else { return false };
+        self.record_exit(node, status);
+        true
     }
 
     /// Gives stopped members other peer ports. From its next start on, each node lists the members' new addresses.
@@ -119,7 +205,7 @@ impl Cluster {
             self.processes.nodes[node].peer = format!("{host}:{port}");
         }
         for node in 0..NODES {
-            let listed = (0..NODES).filter(|other| *other == node || self.members.contains(other));
+            let listed = self.members_and(node);
             self.processes.nodes[node].join =
                 listed.map(|other| self.peer_address(other)).collect::<Vec<_>>().join(",");
         }
@@ -135,6 +221,9 @@ impl Cluster {
 
     /// Kills all `nodes`, and then waits until they have ended.
     pub(crate) fn kill(&mut self, nodes: &[usize]) {
+        for &node in nodes {
+            self.reap(node);
+        }
         nodes.iter().for_each(|node| self.signal(*node, Signal::KILL));
         nodes.iter().for_each(|node| self.processes.nodes[*node].kill_if_running());
     }
@@ -142,9 +231,15 @@ impl Cluster {
     /// Stops a node with SIGTERM.
     pub(crate) fn stop(&mut self, node: usize) -> Result<()> {
         let began = Instant::now();
+        self.reap(node);
         self.signal(node, Signal::TERM);
         while self.processes.nodes[node].is_running() {
-            if self.processes.nodes[node].reap().is_none() && began.elapsed() > STOP_LIMIT {
+            if let Some(status) = self.processes.nodes[node].reap() {
+                // A process that has just started does not handle the signal yet.
+                if !status.success() && status.signal() != Some(Signal::TERM.as_raw()) {
+                    self.record_exit(node, status);
+                }
+            } else if began.elapsed() > STOP_LIMIT {
                 self.violation(&format!("{} did not end within {STOP_LIMIT:?} of SIGTERM", name(node)))?;
                 self.kill(&[node]);
             }
@@ -170,10 +265,7 @@ impl Cluster {
         let end = Instant::now() + time;
         loop {
             for node in 0..NODES {
-                if let Some(status) = self.processes.nodes[node].reap() {
-                    let log = self.processes.nodes[node].log();
-                    let last = log.lines().next_back().unwrap_or_default();
-                    self.say(format!("{} ended by itself, {status}: {last}", name(node)));
+                if self.reap(node) {
                     self.start(node)?;
                 }
             }
@@ -200,6 +292,22 @@ impl Cluster {
             }
             statuses
         })
+    }
+
+    pub(crate) fn metric(&self, node: usize, name: &str) -> Option<u64> {
+        self.runtime.block_on(clients::metric(&self.client_address(node), name))
+    }
+
+    /// Makes a call of etcd's API at a node.
+    pub(crate) fn call<A: Message + Default>(
+        &self,
+        node: usize,
+        path: &str,
+        request: &impl Message,
+    ) -> Result<A> {
+        let endpoint = Endpoint::new(Arc::new(TcpConnector), self.client_address(node));
+        let attempt = Attempt { endpoint: &endpoint, needs_leader: false, patience: CALL_LIMIT };
+        Ok(self.runtime.block_on(attempt.call(path, request))?)
     }
 
     /// Waits for a leader. If there is no leader within [`SETTLE_LIMIT`], records a violation and
@@ -263,7 +371,7 @@ impl Cluster {
     }
 
     /// Records the output of `kvctl`. Returns its exit code.
-    pub(crate) fn report(&mut self, arguments: &[&str], output: &Output) -> Option<i32> {
+    pub(crate) fn report(&mut self, arguments: &[&str], output: &std::process::Output) -> Option<i32> {
         let text = [&output.stdout[..], &output.stderr].concat();
         let text = String::from_utf8_lossy(&text).trim().replace('\n', "; ");
         self.say(format!("kvctl {}: {text}", arguments.join(" ")));
@@ -274,7 +382,7 @@ impl Cluster {
     pub(crate) fn finish(&mut self) -> Result<()> {
         for node in 0..NODES {
             self.stop(node)?;
-            let log = self.processes.nodes[node].log();
+            let log = self.log(node);
             let panics = log.lines().filter(|line| line.contains("panicked at"));
             self.violations.extend(panics.map(|line| format!("{}: {line}", name(node))));
         }
@@ -283,13 +391,13 @@ impl Cluster {
 }
 
 /// Prepares all nodes, each on its own host of `network`.
-fn plan(kvd: &Path, dir: &Path, network: &str, flags: &[&str]) -> Processes {
+fn plan(kvd: &Path, dir: &Path, network: &str) -> Processes {
     // With `--pdeathsig`, the kernel kills the node when this program ends for any reason.
     let mut program = Command::new("setpriv");
     program.args(["--pdeathsig", "KILL"]).arg(kvd);
     let hosts = |port| (1..=NODES).map(move |host| format!("{network}.{host}:{port}"));
     let addresses: Vec<_> = hosts(CLIENT_PORT).chain(hosts(PEER_PORT)).collect();
-    let mut processes = Processes::new(&program, dir, &addresses, flags);
+    let mut processes = Processes::new(&program, dir, &addresses, &[]);
     for (at, node) in processes.nodes.iter_mut().enumerate() {
         node.dir.push("data");
         node.join = addresses[NODES..][..FIRST_MEMBERS].join(",");
@@ -300,7 +408,7 @@ fn plan(kvd: &Path, dir: &Path, network: &str, flags: &[&str]) -> Processes {
         }
         if at.is_multiple_of(2) {
             // A simulated power cut discards only the page cache, so it cannot lose a direct write.
-            node.add_flags(&["--log-page-cache"]);
+            node.program.env("KV_LOG_PAGE_CACHE", "true");
             // The nodes n1, n3 and n5 serve all connections on worker threads, even on a small machine.
             node.program.env("KV_CLIENT_THREADS", "3");
         }

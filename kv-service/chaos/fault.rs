@@ -18,10 +18,14 @@ struct Group {
 }
 
 const fn fault(name: &'static str, help: &'static str, inject: fn(&mut Nemesis) -> Result<()>) -> Fault {
-    Fault { name, help, inject }
+    Fault { name, help, inject, is_long: false }
 }
 
-static GROUPS: [Group; 5] = [
+const fn long(fault: Fault) -> Fault {
+    Fault { is_long: true, ..fault }
+}
+
+static GROUPS: [Group; 6] = [
     Group {
         title: "processes",
         tools: &[],
@@ -33,6 +37,17 @@ static GROUPS: [Group; 5] = [
             fault("pause-leader", "Freeze the leader for up to 5 s", |all| all.pause(Target::Leader)),
             fault("pause-follower", "Freeze a follower for up to 5 s", |all| all.pause(Target::Follower)),
             fault("flicker", "Freeze a member many times", Nemesis::flicker),
+            fault("calm", "Inject no fault for 5 s", Nemesis::rest),
+        ],
+    },
+    Group {
+        title: "the log's output, each with an election and a restart",
+        tools: &[],
+        faults: &[
+            fault("log-blocked", "A member logs to a full pipe", |all| all.block_logs(false)),
+            fault("log-blocked-all", "All members log to full pipes", |all| all.block_logs(true)),
+            fault("log-full", "A member logs to a device without space", |all| all.fill_logs(false)),
+            fault("log-full-all", "All members log to a device without space", |all| all.fill_logs(true)),
         ],
     },
     Group {
@@ -68,6 +83,7 @@ static GROUPS: [Group; 5] = [
         faults: &[
             fault("fsync", "Syncs of a member fail", Nemesis::fail_syncs),
             fault("slow-disk", "Syncs of a member take up to 1.5 s longer", Nemesis::delay_syncs),
+            long(fault("hang", "Syncs of a majority hang for 14 s", Nemesis::hang_syncs)),
         ],
     },
     Group {

@@ -19,6 +19,7 @@ pub(crate) use kinds::Kind;
 
 use crate::cluster::Cluster;
 use crate::judge::judge_noise;
+use crate::launch::Commands;
 use crate::nodes::name;
 use crate::phase::{MIB, Memory, Phase};
 use crate::testkit::noise::{Noise, raise_descriptor_limit};
@@ -50,7 +51,8 @@ impl Plan {
             let budget = format!("{}MiB", scale.budget_mib());
             let flags = ["--request-memory", &budget];
             let folder = dir.join(format!("noise-{}", number + 1));
-            let cluster = Cluster::start_all(folder, network, &flags, runtime.clone())?;
+            let cluster =
+                Cluster::start_all(folder, network, &flags, Commands::Run, self.seed, runtime.clone())?;
             // Four rounds send the noise to a leader and to a follower, each with and without client threads.
             let target = (self.seed % 2 + number / 2) as usize % 2;
             let leader = if number.is_multiple_of(2) { target } else { 2 };

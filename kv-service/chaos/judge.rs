@@ -6,6 +6,7 @@ mod grpc;
 mod isolation;
 mod leases;
 mod locks;
+mod probes;
 mod restores;
 #[cfg(test)]
 mod tests;
@@ -13,6 +14,7 @@ mod watches;
 
 pub(crate) use grpc::GrpcCounts;
 pub(crate) use isolation::judge_noise;
+pub(crate) use probes::ProbeCounts;
 
 use crate::record::Record;
 
@@ -21,6 +23,15 @@ const MAX_VIOLATIONS: usize = 20;
 
 /// Returns the description of each violation.
 pub(crate) fn judge(record: &Record) -> Vec<String> {
-    let rules = [locks::judge, leases::judge, watches::judge, calls::judge, restores::judge];
+    let rules = [
+        locks::judge,
+        leases::judge,
+        watches::judge,
+        calls::judge,
+        restores::judge,
+        probes::false_greens,
+        probes::false_alarms,
+        probes::false_reports,
+    ];
     rules.iter().flat_map(|judge| judge(record).into_iter().take(MAX_VIOLATIONS)).collect()
 }

@@ -14,8 +14,10 @@ mod fault;
 mod history;
 mod isolation;
 mod judge;
+mod launch;
 mod nemesis;
 mod nodes;
+mod output;
 mod phase;
 mod record;
 mod report;
@@ -39,7 +41,8 @@ use clients::Clients;
 use cluster::Cluster;
 use history::Historian;
 use isolation::{Kind, Plan};
-use judge::GrpcCounts;
+use judge::{GrpcCounts, ProbeCounts};
+use launch::Commands;
 use nemesis::{Fault, Nemesis};
 use nodes::{NODES, name};
 use report::Report;
@@ -47,7 +50,8 @@ use restores::Restorer;
 
 /// Runs a cluster of real processes under faults, while clients read, write, watch, renew leases
 /// and take a lock, over the native protocol and over etcd's gRPC API. Checks that the cluster serves
-/// again after each fault, and that all answers to clients are correct.
+/// again after each fault, that all answers to clients are correct, and that /readyz, /health and /livez
+/// agree with the writes of the clients.
 ///
 /// Before the faults, a noisy client loads a cluster without faults. It must cause no election and no
 /// lost lease, and each node must stay within its memory budget.
@@ -63,6 +67,10 @@ struct Args {
     /// Time during which faults are injected, in seconds. With 0, only the noise runs
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// Whether the nodes run as kvd run or as kvd etcd during the faults. In a mixed cluster, the seed chooses the
+    /// nodes of each kind
+    #[arg(long, value_name = "KIND", default_value = "mixed")]
+    nodes: Commands,
     /// Kinds of noise, separated by commas [default: all]
     #[arg(long, value_name = "KIND,..", value_delimiter = ',')]
     noise: Vec<Kind>,
@@ -135,7 +143,8 @@ fn run(mut args: Args) -> Result<bool> {
         let target = nodes.join("backup");
         let mut flags: Vec<_> = cluster::SMALL_FILES.split(' ').collect();
         flags.extend(["--backup-to", target.to_str().context("--dir is not UTF-8")?]);
-        let cluster = Cluster::start_all(nodes, &network, &flags, runtime.handle().clone())?;
+        let cluster =
+            Cluster::start_all(nodes, &network, &flags, args.nodes, args.seed, runtime.handle().clone())?;
         let began = SystemTime::now() - cluster.shared.now();
         let restorer = Restorer { kvd: cluster.kvd(), target, began };
         report = torment(&args, &runtime, cluster, &restorer, report)?;
@@ -157,12 +166,13 @@ fn torment(
     let mut clients = Clients::start(runtime.handle(), args.callers, args.seed, &shared);
     let historian = runtime.spawn(Historian::new(Arc::clone(&shared)).run());
 
-    let mut nemesis = Nemesis { cluster, rng: Rng::new(args.seed) };
+    let mut nemesis = Nemesis::new(cluster, args.seed);
     nemesis.cluster.wait(Duration::from_secs(1))?;
     let faults = nemesis.run(&args.kinds, Duration::from_secs(args.seconds))?;
     let length = shared.now();
     shared.stop();
     let mut record = runtime.block_on(clients.stopped())?;
+    record.calms = nemesis.calms;
     let historian = runtime.block_on(historian)?;
 
     // The next steps check that the cluster keeps its state after a crash of all nodes.
@@ -187,6 +197,7 @@ fn torment(
     }
     cluster.violations.extend(shared.violations());
     cluster.violations.extend(GrpcCounts::of(&record).violations());
+    cluster.violations.extend(ProbeCounts::of(&record).violations());
     cluster.finish()?;
     report.violations.extend(cluster.violations);
     Ok(Report { length, record, faults, events: cluster.events, ..report })
@@ -213,9 +224,11 @@ impl Args {
         let kinds = list("--kinds", kinds.iter().map(|fault| fault.name.to_owned()).collect());
         let noise = list("--noise", noise.iter().map(|kind| kind.name()).collect());
         format!(
-            "cargo xtask chaos --seconds {seconds} --seed {seed} --disk {disk} --callers {callers}{kinds} \
+            "cargo xtask chaos --seconds {seconds} --seed {seed} --nodes {} --disk {disk} --callers {callers}{kinds} \
              --noise-rounds {} --noise-size {}{noise}",
-            plan.rounds, plan.percent
+            self.nodes.name(),
+            plan.rounds,
+            plan.percent
         )
     }
 }

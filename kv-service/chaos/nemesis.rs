@@ -2,8 +2,10 @@
 //! fault and ends it.
 
 mod disks;
+mod etcd_members;
 mod members;
 mod networks;
+mod outputs;
 mod processes;
 
 use std::ops::Range;
@@ -15,7 +17,8 @@ use raft_core::rng::Rng;
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::nodes::name;
+use crate::nodes::{name, names};
+use crate::record::Calm;
 
 /// The time limit for [`WRITES`] successful writes after the end of a fault.
 const SERVE_LIMIT: Duration = Duration::from_secs(10);
@@ -23,6 +26,8 @@ const SERVE_LIMIT: Duration = Duration::from_secs(10);
 const GIVE_UP: Duration = Duration::from_secs(60);
 /// The number of successful writes after which the cluster counts as available again.
 const WRITES: u64 = 20;
+/// The length of a long fault.
+const LONG: Duration = Duration::from_secs(14);
 
 /// A kind of fault. The module `fault` lists them.
 #[derive(Debug)]
@@ -31,6 +36,8 @@ pub(crate) struct Fault {
     pub(crate) help: &'static str,
     /// The function that starts the fault and ends it.
     pub(crate) inject: fn(&mut Nemesis) -> Result<()>,
+    /// Whether the fault lasts for [`LONG`].
+    pub(crate) is_long: bool,
 }
 
 /// A fault that was injected, with its start and its end.
@@ -41,7 +48,9 @@ pub(crate) struct Injected {
 
 pub(crate) struct Nemesis {
     pub(crate) cluster: Cluster,
-    pub(crate) rng: Rng,
+    rng: Rng,
+    /// The times between the faults.
+    pub(crate) calms: Vec<Calm>,
 }
 
 #[derive(Clone, Copy)]
@@ -53,6 +62,10 @@ pub(crate) enum Target {
 }
 
 impl Nemesis {
+    pub(crate) const fn new(cluster: Cluster, seed: u64) -> Self {
+        Self { cluster, rng: Rng::new(seed), calms: Vec::new() }
+    }
+
     /// Injects each of `faults` once, in random order, and repeats this until `time` has passed.
     pub(crate) fn run(&mut self, faults: &[&'static Fault], time: Duration) -> Result<Vec<Injected>> {
         let (end, mut next, mut injected) = (Instant::now() + time, Vec::new(), Vec::new());
@@ -61,16 +74,41 @@ impl Nemesis {
                 next = faults.to_vec();
             }
             let fault = next.swap_remove(self.below(next.len()));
+            // A long fault near the end would make the run longer.
+            if fault.is_long && Instant::now() + LONG > end && faults.iter().any(|other| !other.is_long) {
+                continue;
+            }
             let (began, first) = (self.cluster.shared.now(), self.cluster.events.len());
             (fault.inject)(self)?;
             let what = self.cluster.events.get(first).map_or_else(String::new, |(_, event)| event.clone());
             injected.push(Injected { what, time: began..self.cluster.shared.now() });
+            let ended = self.cluster.shared.now();
             if !self.wait_for_writes(fault)? {
                 break;
             }
             self.wait_between(500, 2500)?;
+            self.record_calm(ended);
+            self.cluster.may_exit = None;
         }
         Ok(injected)
+    }
+
+    /// Leaves the cluster alone, so that all probes of all members must pass.
+    pub(crate) fn rest(&mut self) -> Result<()> {
+        self.cluster.say("no fault");
+        let began = self.calms.last().map_or(Duration::ZERO, |calm| calm.time.start);
+        self.cluster.wait(Duration::from_secs(5))?;
+        self.record_calm(began);
+        Ok(())
+    }
+
+    /// Records that there was no fault since `began`. Extends the last calm period if it has the same start.
+    fn record_calm(&mut self, began: Duration) {
+        let now = self.cluster.shared.now();
+        match self.calms.last_mut() {
+            Some(last) if last.time.start == began => last.time.end = now,
+            _ => self.calms.push(Calm { time: began..now, members: self.cluster.members.clone() }),
+        }
     }
 
     /// Waits until writes succeed again. Returns `false` if they still fail after [`GIVE_UP`].
@@ -89,6 +127,25 @@ impl Nemesis {
             }
         }
         Ok(true)
+    }
+
+    /// Waits until each of `nodes` has completed a new write. Records a violation and returns `false` if one has not.
+    fn require_service(&mut self, nodes: &[usize], when: &str) -> Result<bool> {
+        let served = |nemesis: &Self, node: usize| nemesis.cluster.shared.served[node].load(SeqCst);
+        // The first answer can belong to a write that began earlier.
+        let mut goals: Vec<_> = nodes.iter().map(|node| (*node, served(self, *node) + 2)).collect();
+        let began = Instant::now();
+        while began.elapsed() < SERVE_LIMIT {
+            self.cluster.wait(Duration::from_millis(20))?;
+            goals.retain(|(node, goal)| served(self, *node) < *goal);
+            if goals.is_empty() {
+                return Ok(true);
+            }
+        }
+        let late: Vec<_> = goals.iter().map(|(node, _)| *node).collect();
+        let what = format!("no write at {} for {SERVE_LIMIT:?} {when}", names(&late));
+        self.cluster.violation(&what)?;
+        Ok(false)
     }
 
     /// Returns a random position in a list of `length` elements.
@@ -126,6 +183,11 @@ impl Nemesis {
         };
         let role = if node == leader { " (leader)" } else { "" };
         Ok((node, format!("{}{role}", name(node))))
+    }
+
+    /// Returns all members, or else one.
+    fn one_or_all(&mut self, all: bool) -> Result<Vec<usize>> {
+        if all { Ok(self.cluster.members.clone()) } else { Ok(vec![self.choose(Target::Any)?.0]) }
     }
 
     fn other_member(&mut self, than: usize) -> usize {

@@ -3,3 +3,7 @@
 pub(crate) use crate::testkit::cluster::name;
 
 pub(crate) const NODES: usize = 5;
+
+pub(crate) fn names(nodes: &[usize]) -> String {
+    nodes.iter().map(|node| name(*node)).collect::<Vec<_>>().join(", ")
+}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,9 +30,71 @@ pub(crate) struct Record {
     pub(crate) holds: Vec<Hold>,
     pub(crate) watched: Vec<Watched>,
     pub(crate) restores: Vec<Restore>,
+    pub(crate) probes: Vec<Probe>,
+    pub(crate) readings: Vec<Reading>,
+    /// The writes of each node are in the order of their times.
+    pub(crate) writes: Vec<Write>,
+    pub(crate) calms: Vec<Calm>,
     pub(crate) history: History,
     /// The oldest revision that the store contains at the end of the run.
     pub(crate) oldest: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Page {
+    Readyz,
+    Health,
+    Livez,
+}
+
+/// A request for a page of a node, with its answer.
+#[derive(Clone, Debug)]
+pub(crate) struct Probe {
+    pub(crate) node: usize,
+    pub(crate) page: Page,
+    pub(crate) time: Range<Duration>,
+    /// The HTTP status, or `None` if the node has not answered.
+    pub(crate) status: Option<u16>,
+    /// The body of the answer, or the error.
+    pub(crate) text: String,
+}
+
+/// What a node reports about itself.
+#[derive(Clone, Debug)]
+pub(crate) struct Reading {
+    pub(crate) node: usize,
+    pub(crate) time: Duration,
+    /// The metric `kv_state_diverged`.
+    pub(crate) diverged: Option<u64>,
+    /// The note in the status.
+    pub(crate) note: Option<String>,
+}
+
+/// A write of the client that uses only `node`. The write is also one of the calls.
+#[derive(Clone, Debug)]
+pub(crate) struct Write {
+    pub(crate) node: usize,
+    pub(crate) time: Range<Duration>,
+    pub(crate) ending: Ending,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// `start` is the number of times that the node has been started.
+    Completed {
+        term: u64,
+        start: u64,
+    },
+    /// The node has refused the write, for example because the store is full.
+    Refused,
+    Unknown,
+}
+
+/// A time without a fault.
+#[derive(Clone, Debug)]
+pub(crate) struct Calm {
+    pub(crate) time: Range<Duration>,
+    pub(crate) members: Vec<usize>,
 }
 
 /// A restore from the continuous backup.
@@ -159,6 +222,30 @@ pub(crate) enum Received {
     Error(String),
 }
 
+impl Page {
+    pub(crate) const ALL: [Self; 3] = [Self::Readyz, Self::Health, Self::Livez];
+
+    pub(crate) const fn path(self) -> &'static str {
+        match self {
+            Self::Readyz => "/readyz",
+            Self::Health => "/health",
+            Self::Livez => "/livez",
+        }
+    }
+}
+
+impl Probe {
+    pub(crate) fn is_green(&self) -> bool {
+        self.status == Some(200)
+    }
+}
+
+impl Write {
+    pub(crate) const fn is_completed(&self) -> bool {
+        matches!(self.ending, Ending::Completed { .. })
+    }
+}
+
 impl Call {
     pub(crate) fn transaction(&self) -> Transaction<'_> {
         match Command::parse(&self.command) {
@@ -255,6 +342,14 @@ impl Display for Call {
             }
             Outcome::NotApplied(error) | Outcome::Unknown(error) => write!(f, " → {error}"),
         }
+    }
+}
+
+impl Display for Probe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { node, page, time, status, text } = self;
+        let status = status.map_or_else(|| "no answer".to_owned(), |status| status.to_string());
+        write!(f, "[{time:.4?}] {} of n{} → {status}: {}", page.path(), node + 1, text.replace('\n', "; "))
     }
 }
 

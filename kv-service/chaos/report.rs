@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use crate::clients::GUARDED;
-use crate::judge::GrpcCounts;
+use crate::judge::{GrpcCounts, ProbeCounts};
 use crate::nemesis::Injected;
 use crate::phase::Phase;
 use crate::record::{Call, Outcome, Received, Record};
@@ -42,16 +42,18 @@ pub(crate) struct Report {
 
 impl Report {
     /// Writes `report.html`, and prints a summary. If there are violations, also writes all calls
-    /// to `calls.txt`.
+    /// to `calls.txt`, and all probes to `probes.txt`.
     pub(crate) fn write(&self, dir: &Path) -> Result<()> {
         let path = dir.join("report.html");
         fs::write(&path, self.page()).with_context(|| path.display().to_string())?;
         if !self.violations.is_empty() {
             let calls: String = self.record.calls.iter().map(|call| format!("{call}\n")).collect();
             fs::write(dir.join("calls.txt"), calls).context("calls.txt")?;
+            let probes: String = self.record.probes.iter().map(|probe| format!("{probe}\n")).collect();
+            fs::write(dir.join("probes.txt"), probes).context("probes.txt")?;
         }
         println!("{}\n{}\n{}", self.verdict(), self.figures(), GrpcCounts::of(&self.record));
-        println!("{}", self.kinds_of_noise());
+        println!("{}\n{}", ProbeCounts::of(&self.record), self.kinds_of_noise());
         for (outage, fault) in self.outages().iter().take(3) {
             println!("  {} ms without a write: {}", outage.as_millis(), fault.what);
         }
@@ -105,9 +107,10 @@ impl Report {
         let mut page = format!(
             "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
              <title>{verdict}</title><style>{STYLE}</style><h1 class=\"{class}\">{verdict}</h1><p>{}</p>\
-             <p>{}</p><p><code>{}</code></p>",
+             <p>{}</p><p>{}</p><p><code>{}</code></p>",
             self.figures(),
             GrpcCounts::of(&self.record),
+            ProbeCounts::of(&self.record),
             self.command
         );
         for violation in &self.violations {

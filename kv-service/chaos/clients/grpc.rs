@@ -1,5 +1,5 @@
 //! The clients that use etcd's gRPC API. They are of the same four kinds as the native clients, and use the
-//! same keys and the same lock.
+//! same keys and the same lock. In addition, each node has one of the `writers`.
 //!
 //! They follow the rules of etcd's Go client. Each call goes to any node, so followers get most calls. A
 //! write with an unknown outcome is not repeated.
@@ -9,6 +9,7 @@ mod contenders;
 mod messages;
 mod owners;
 mod watchers;
+mod writers;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -51,6 +52,17 @@ impl Clients {
         for number in 0..WATCHERS {
             let watcher = watchers::run(number, seeds.next_u64(), Arc::clone(&self.shared));
             self.watchers.push(runtime.spawn(watcher));
+        }
+        for (node, endpoint) in endpoints(&self.shared).into_iter().enumerate() {
+            let client = Client {
+                number: self.active.len(),
+                patience: writers::PATIENCE,
+                endpoints: vec![endpoint],
+                rng: Rng::new(seeds.next_u64()),
+                shared: Arc::clone(&self.shared),
+                calls: Vec::new(),
+            };
+            self.active.push(runtime.spawn(writers::run(client, node)));
         }
     }
 }

@@ -5,6 +5,7 @@ mod grpc;
 mod isolation;
 mod leases;
 mod locks;
+mod probes;
 mod restores;
 mod watches;
 

@@ -1,4 +1,4 @@
-//! Faults of disks: failing and slow syncs, no space, power cuts, flipped bits.
+//! Faults of disks: failing, slow and hanging syncs, no space, power cuts, flipped bits.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Nemesis, Target};
+use super::{LONG, Nemesis, Target};
 use crate::cluster::Cluster;
-use crate::nodes::name;
+use crate::nodes::{name, names};
 use crate::sandbox;
 
 /// The time limit for a restarted node to receive the committed entries that it lacks. After this
@@ -20,6 +20,8 @@ use crate::sandbox;
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
 /// A node counts as caught up if it lags by fewer than this many committed entries.
 const MAX_LAG: u64 = 200;
+/// The time after which `strace` has attached, and the writes that were already durable have their answers.
+const HANG_BEGUN: Duration = Duration::from_secs(4);
 
 impl Nemesis {
     /// Makes fsync fail on one member, either once or on every call from some point on. Unless the error is
@@ -29,6 +31,7 @@ impl Nemesis {
         let when = format!("{}{}", 1 + self.below(60), self.pick(&["", "+"]));
         let error = self.pick(&["EIO", "ENOSPC"]);
         self.cluster.say(format!("syncs of {name} fail with {error}, when={when}"));
+        self.cluster.may_exit = Some(node);
         let starts = |cluster: &Cluster| cluster.shared.starts[node].load(SeqCst);
         let (before, end) = (starts(&self.cluster), Instant::now() + Duration::from_secs(6));
         let strace = self.strace(node, &format!("error={error}:when={when}"))?;
@@ -44,6 +47,29 @@ impl Nemesis {
         let strace = self.strace(node, &format!("delay_enter={delay}000"))?;
         self.wait_between(2000, 7000)?;
         detach(strace)
+    }
+
+    /// Makes the syncs of all members hang, or of all but one. No write may complete then.
+    pub(crate) fn hang_syncs(&mut self) -> Result<()> {
+        let mut nodes = self.cluster.members.clone();
+        let (spared, _) = self.choose(Target::Any)?;
+        if self.rng.below(4) > 0 {
+            nodes.retain(|node| *node != spared);
+        }
+        self.cluster.say(format!("syncs of {} hang", names(&nodes)));
+        // The delay ends early when `strace` detaches.
+        let inject = format!("delay_enter={}", (2 * LONG).as_micros());
+        let straces = nodes.iter().map(|node| self.strace(*node, &inject)).collect::<Result<Vec<_>>>()?;
+        self.cluster.wait(HANG_BEGUN)?;
+        let before = self.cluster.shared.changes.load(SeqCst);
+        self.cluster.wait(LONG - HANG_BEGUN)?;
+        let completed = self.cluster.shared.changes.load(SeqCst) - before;
+        straces.into_iter().try_for_each(detach)?;
+        if completed > 0 {
+            self.cluster
+                .violation(&format!("{completed} writes completed while the syncs of a majority hung"))?;
+        }
+        Ok(())
     }
 
     /// Starts `strace`, which makes the syncs of a node fail or take longer. `inject` describes the fault in
@@ -69,7 +95,7 @@ impl Nemesis {
 
     /// Fills the disk of one member, or the disks of all members.
     pub(crate) fn fill_disks(&mut self, all: bool) -> Result<()> {
-        let nodes = if all { self.cluster.members.clone() } else { vec![self.choose(Target::Any)?.0] };
+        let nodes = self.one_or_all(all)?;
         self.cluster.say(format!("no space on the disk of {}", names(&nodes)));
         let files: Vec<_> = nodes.iter().map(|node| self.cluster.folder(*node).join("ballast")).collect();
         let (end, block) = (Instant::now() + self.between(2000, 8000), vec![7; 1 << 20]);
@@ -90,7 +116,7 @@ impl Nemesis {
     /// that they have written but not synced.
     pub(crate) fn cut_power(&mut self) -> Result<()> {
         let all = self.is_heads();
-        let nodes = if all { self.cluster.members.clone() } else { vec![self.choose(Target::Any)?.0] };
+        let nodes = self.one_or_all(all)?;
         self.cluster.say(format!("power cut of {}", names(&nodes)));
         self.cluster.kill(&nodes);
         nodes.iter().try_for_each(|node| self.cluster.lose_cache(*node))?;
@@ -102,6 +128,8 @@ impl Nemesis {
     pub(crate) fn flip_bit(&mut self) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
         self.cluster.kill(&[node]);
+        // A node refuses to start with some kinds of damage.
+        self.cluster.may_exit = Some(node);
         let folder = self.cluster.folder(node).join("data");
         let mut files: Vec<PathBuf> = Vec::new();
         for part in ["log", "snap"] {
@@ -181,8 +209,4 @@ fn detach(mut strace: Child) -> Result<()> {
     // Sending the signal can fail, because `strace` ends together with the node.
     _ = kill_process(Pid::from_child(&strace), Signal::TERM);
     strace.wait().context("strace").map(drop)
-}
-
-fn names(nodes: &[usize]) -> String {
-    nodes.iter().map(|node| name(*node)).collect::<Vec<_>>().join(", ")
 }

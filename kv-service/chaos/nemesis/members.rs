@@ -11,7 +11,7 @@ use crate::nodes::{NODES, name};
 
 /// The maximum number of attempts for a command. The cluster refuses some changes until the effects
 /// of a fault have ended.
-const ATTEMPTS: usize = 8;
+pub(super) const ATTEMPTS: usize = 8;
 
 impl Nemesis {
     pub(crate) fn transfer(&mut self) -> Result<()> {
@@ -45,10 +45,7 @@ impl Nemesis {
         if self.is_heads() {
             self.cluster.wipe(spare)?;
         }
-        self.cluster.start(spare)?;
-        let (peer, client) = (self.cluster.peer_address(spare), self.cluster.client_address(spare));
-        let add = ["member", "add", &name(spare), "--peer", &peer, "--client", &client, "--wait", "15s"];
-        self.change(&add, kills)?;
+        self.add(spare, kills)?;
         self.cluster.members.push(spare);
 
         let (node, _) = self.choose(Target::Any)?;
@@ -61,7 +58,21 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Restarts one member, or all at once, with other peer addresses. No command tells the cluster.
+    /// Starts a stopped node, and makes it a member.
+    fn add(&mut self, node: usize, kills: bool) -> Result<()> {
+        // `kvd etcd` exits if it has no data and the cluster does not expect it.
+        if self.cluster.is_etcd[node] && !self.cluster.has_data(node) {
+            return self.add_before_start(node, kills);
+        }
+        self.cluster.start(node)?;
+        let peer = self.cluster.peer_address(node);
+        let client = self.cluster.client_address(node);
+        let add = ["member", "add", &name(node), "--peer", &peer, "--client", &client, "--wait", "15s"];
+        self.change(&add, kills).map(drop)
+    }
+
+    /// Restarts one member, or all at once, with other peer addresses. The members must find each other without a
+    /// command. Only then does the cluster get the new addresses of those that run as `kvd etcd`.
     pub(crate) fn move_members(&mut self, all: bool) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
         let (movers, name) =
@@ -70,7 +81,13 @@ impl Nemesis {
         self.cluster.kill(&movers);
         self.cluster.move_peers(&movers);
         self.wait_between(0, 1500)?;
-        movers.into_iter().try_for_each(|node| self.cluster.start(node))
+        movers.iter().try_for_each(|node| self.cluster.start(*node))?;
+        for node in movers {
+            if self.cluster.is_etcd[node] && self.require_service(&[node], "after a move")? {
+                self.update_peer_url(node)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn lose_data(&mut self) -> Result<()> {
@@ -83,6 +100,10 @@ impl Nemesis {
     pub(crate) fn replace(&mut self, node: usize) -> Result<()> {
         self.cluster.kill(&[node]);
         self.cluster.wipe(node)?;
+        if self.cluster.is_etcd[node] {
+            self.change(&["member", "remove", &name(node)], false)?;
+            return self.add_before_start(node, false);
+        }
         self.cluster.start(node)?;
         self.change(&["member", "replace", &name(node), "--wait", "15s"], false).map(drop)
     }

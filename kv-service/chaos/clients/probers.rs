@@ -1,0 +1,89 @@
+//! The clients that poll the probes, the metrics and the status of one node.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::Shared;
+use crate::record::{Page, Probe, Reading, Record};
+
+const PROBE_PAUSE: Duration = Duration::from_millis(300);
+const READING_PAUSE: Duration = Duration::from_secs(1);
+/// The time limit of a request. It covers several lost packets in a row.
+const LIMIT: Duration = Duration::from_secs(8);
+
+/// Requests one page of a node until the run is stopped.
+pub(super) async fn probe(node: usize, page: Page, shared: Arc<Shared>) -> Record {
+    let mut probes = Vec::new();
+    let polling = async {
+        loop {
+            let began = shared.now();
+            let (status, text) = match get(&shared.addresses[node], page.path()).await {
+                Ok((status, body)) => (Some(status), body),
+                Err(error) => (None, error.to_string()),
+            };
+            probes.push(Probe { node, page, time: began..shared.now(), status, text });
+            sleep(PROBE_PAUSE).await;
+        }
+    };
+    until_stopped(&shared, polling).await;
+    Record { probes, ..Record::default() }
+}
+
+/// Reads the metrics and the status of a node until the run is stopped.
+pub(super) async fn read(node: usize, shared: Arc<Shared>) -> Record {
+    let client = shared.client(node, LIMIT);
+    let address = &shared.addresses[node];
+    let mut readings = Vec::new();
+    let polling = async {
+        loop {
+            let diverged = metric(address, "kv_state_diverged").await;
+            let note = client.status(address).await.ok().and_then(|status| status.note);
+            readings.push(Reading { node, time: shared.now(), diverged, note });
+            sleep(READING_PAUSE).await;
+        }
+    };
+    until_stopped(&shared, polling).await;
+    Record { readings, ..Record::default() }
+}
+
+/// Returns the value of a metric without labels, or `None` if the node does not report it.
+pub(crate) async fn metric(address: &str, name: &str) -> Option<u64> {
+    let (_, page) = get(address, "/metrics").await.ok()?;
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
+    value.parse::<f64>().ok().map(|value| value as u64)
+}
+
+async fn until_stopped(shared: &Shared, polling: impl Future<Output = ()>) {
+    let stopped = async {
+        while !shared.is_stopped() {
+            sleep(PROBE_PAUSE).await;
+        }
+    };
+    tokio::select! {
+        () = polling => {}
+        () = stopped => {}
+    }
+}
+
+/// Requests a page on a new connection, as a load balancer does. Returns the status and the body.
+async fn get(address: &str, path: &str) -> io::Result<(u16, String)> {
+    let exchange = async {
+        let mut stream = TcpStream::connect(address).await?;
+        // With HTTP/1.0, the body has no chunks, and ends with the connection.
+        stream.write_all(format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n").as_bytes()).await?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await?;
+        parse(&answer).ok_or_else(|| io::Error::other(format!("expected an HTTP answer, found {answer:?}")))
+    };
+    timeout(LIMIT, exchange).await?
+}
+
+fn parse(answer: &str) -> Option<(u16, String)> {
+    let (head, body) = answer.split_once("\r\n\r\n")?;
+    Some((head.split(' ').nth(1)?.parse().ok()?, body.trim().to_owned()))
+}

@@ -1,0 +1,259 @@
+//! Compares the probes of each node with the writes that a client has sent to that node.
+//!
+//! * **False green.** `/readyz` or `/health` passes late in a stall. In a stall, the node's writes stay without a
+//!   result, and no write of any client completes.
+//! * **False alarm.** A probe fails while the node completes writes, or in a calm period. `/livez` also must not fail
+//!   in a stall. No node may report different data or a copy of a member, because no fault creates one.
+//!
+//! A slow machine makes writes slow. The judge then compares fewer probes, and its verdicts stay true.
+
+use std::fmt::{self, Display};
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::nodes::{NODES, name};
+use crate::record::{Calm, Ending, Page, Probe, Record, Write};
+
+/// A node must fail after 5 s without progress, and notices that within 6 s. The rest is a margin.
+const STALL: Duration = Duration::from_secs(8);
+/// The time before the end of a stall in which the node may already apply entries.
+const RECOVERY: Duration = Duration::from_secs(2);
+/// The longest pause between two writes of a stall. In a longer pause, the client has no connection.
+const PAUSE: Duration = Duration::from_secs(1);
+/// The longest time between two answers of a steady node. It is shorter than an election timeout, so the node has
+/// a leader all the time.
+const STEADY_GAP: Duration = Duration::from_millis(400);
+/// The time for which a node must complete writes before and after a probe that has to pass.
+const MARGIN: Duration = Duration::from_secs(1);
+/// The time for which the probes of a node may fail while it completes all writes, but slowly.
+const SLOW_LIMIT: Duration = Duration::from_secs(3);
+/// The time after a fault from which all members must be ready, even if one has completed no write.
+const CALM_LIMIT: Duration = Duration::from_secs(10);
+
+type Period = Range<Duration>;
+
+/// The result of the comparison.
+#[derive(Debug, Default)]
+pub(crate) struct ProbeCounts {
+    probes: usize,
+    pub(super) rightly_green: usize,
+    pub(super) rightly_red: usize,
+    /// The failed probes for which the writes allow both answers.
+    other_red: usize,
+    false_greens: Vec<String>,
+    false_alarms: Vec<String>,
+    /// The number of values of `kv_state_diverged`.
+    readings: usize,
+}
+
+impl ProbeCounts {
+    pub(crate) fn of(record: &Record) -> Self {
+        let changes = record.calls.iter().filter(|call| call.has_changed());
+        let mut completions: Vec<_> = changes.map(|call| call.ended).collect();
+        completions.sort_unstable();
+        let mut counts = Self {
+            probes: record.probes.len(),
+            readings: record.readings.iter().filter(|reading| reading.diverged.is_some()).count(),
+            ..Self::default()
+        };
+        for node in 0..NODES {
+            let periods = Periods::of(record, node, &completions);
+            for page in Page::ALL {
+                let is_selected = |probe: &&Probe| probe.node == node && probe.page == page;
+                let probes: Vec<_> = record.probes.iter().filter(is_selected).collect();
+                (0..probes.len()).for_each(|at| counts.compare(&periods, probes[at], &probes[at + 1..]));
+            }
+        }
+        counts
+    }
+
+    /// `later` are the following probes of the same page and node.
+    fn compare(&mut self, periods: &Periods, probe: &Probe, later: &[&Probe]) {
+        if let Some(stall) = periods.stall_at(probe) {
+            if !probe.is_green() {
+                self.rightly_red += 1;
+                return;
+            }
+            if contains(&late_part(stall), &probe.time) {
+                let what = format!("its writes were pending, and none completed, during {stall:.1?}");
+                self.false_greens.push(format!("false green: a node was ready, but {what}\n{probe}"));
+                return;
+            }
+        }
+        match (periods.reason_to_pass(probe, later), probe.is_green()) {
+            (Some(_), true) => self.rightly_green += 1,
+            (Some(why), false) => {
+                self.false_alarms.push(format!("false alarm: a probe failed {why}\n{probe}"))
+            }
+            (None, true) => {}
+            (None, false) => self.other_red += usize::from(probe.status.is_some()),
+        }
+    }
+
+    /// Probers that get no answers break no rule, so a run also fails if it has compared nothing.
+    pub(crate) fn violations(&self) -> Vec<String> {
+        let counts = [(self.rightly_green, "a probe that had to pass"), (self.readings, "kv_state_diverged")];
+        let missing = counts.iter().filter(|(count, _)| *count == 0);
+        missing.map(|(_, what)| format!("no node has answered {what}")).collect()
+    }
+}
+
+impl Display for ProbeCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { probes, rightly_green, rightly_red, other_red, readings, .. } = self;
+        let greens = self.false_greens.len();
+        let alarms = self.false_alarms.len();
+        let compared = rightly_green + rightly_red + greens + alarms;
+        write!(
+            f,
+            "{probes} probes, {compared} of them compared with the writes: {rightly_green} rightly green, \
+             {rightly_red} rightly red, {greens} falsely green, {alarms} falsely red; {other_red} other red answers; \
+             {readings} readings of kv_state_diverged"
+        )
+    }
+}
+
+pub(super) fn false_greens(record: &Record) -> Vec<String> {
+    ProbeCounts::of(record).false_greens
+}
+
+pub(super) fn false_alarms(record: &Record) -> Vec<String> {
+    ProbeCounts::of(record).false_alarms
+}
+
+/// Finds the reports of different data and of copies.
+pub(super) fn false_reports(record: &Record) -> Vec<String> {
+    let corrupt = record.probes.iter().filter(|probe| probe.text.contains("CORRUPT"));
+    let mut found: Vec<_> = corrupt.map(|probe| format!("false alarm: CORRUPT is active\n{probe}")).collect();
+    for reading in &record.readings {
+        let place = format!("{} at {:.3?}", name(reading.node), reading.time);
+        if reading.diverged.is_some_and(|value| value > 0) {
+            found.push(format!("false alarm: kv_state_diverged is set on {place}"));
+        }
+        if let Some(note) = reading.note.as_ref().filter(|note| note.contains("a copy of")) {
+            found.push(format!("false alarm: {place} reports a copy: {note}"));
+        }
+    }
+    found
+}
+
+/// The periods in which the writes determine the probes of one node.
+struct Periods {
+    /// The stalls that last long enough for a verdict.
+    stalls: Vec<Period>,
+    /// The node completes each write quickly, in one process and one term.
+    steady: Vec<Period>,
+    /// The node completes each write, at any speed.
+    serving: Vec<Period>,
+    /// The node is a member, and the cluster has recovered from the last fault.
+    calm: Vec<Period>,
+}
+
+impl Periods {
+    fn of(record: &Record, node: usize, completions: &[Duration]) -> Self {
+        let writes: Vec<_> = record.writes.iter().filter(|write| write.node == node).collect();
+        let follows = |one: &Write, next: &Write| next.time.start.saturating_sub(one.time.end) <= PAUSE;
+        let pending = series(&writes, |write| write.ending == Ending::Unknown, follows);
+        let is_steady = |one: &Write, next: &Write| {
+            one.ending == next.ending && next.time.end.saturating_sub(one.time.end) <= STEADY_GAP
+        };
+        let is_quick =
+            |write: &Write| write.is_completed() && write.time.end - write.time.start <= STEADY_GAP;
+        let steady = series(&writes, is_quick, is_steady);
+        let calms = record.calms.iter().filter(|calm| calm.members.contains(&node));
+        Self {
+            stalls: pending.iter().flat_map(|pending| stalls(pending, completions)).collect(),
+            steady: steady.iter().map(|all| all.start + MARGIN..all.end.saturating_sub(MARGIN)).collect(),
+            serving: series(&writes, Write::is_completed, follows),
+            calm: calms.map(|calm| recovered(calm, &record.writes)..calm.time.end).collect(),
+        }
+    }
+
+    /// Returns the stall in whose late part a probe of readiness was in progress.
+    fn stall_at(&self, probe: &Probe) -> Option<&Period> {
+        let overlaps = |late: Period| probe.time.start < late.end && late.start < probe.time.end;
+        self.stalls.iter().find(|stall| probe.page != Page::Livez && overlaps(late_part(stall)))
+    }
+
+    /// Returns why a probe has to pass, or `None` if it may fail.
+    fn reason_to_pass(&self, probe: &Probe, later: &[&Probe]) -> Option<&'static str> {
+        let is_in = |periods: &[Period]| periods.iter().any(|period| contains(period, &probe.time));
+        let lacks_leader = probe.text.contains("RAFT NO LEADER");
+        // On a busy machine, a node can miss heartbeats without a fault.
+        let is_brief_election = lacks_leader && later.iter().take(3).any(|next| next.is_green());
+        if is_in(&self.calm) && !is_brief_election {
+            return Some("in a calm period");
+        }
+        if probe.page == Page::Livez && is_in(&self.stalls) && !probe.text.contains("no longer a member") {
+            return Some("in a stall, which a restart does not end");
+        }
+        if is_only_learner(probe) {
+            return None;
+        }
+        if is_in(&self.steady) {
+            return Some("while the node completed writes");
+        }
+        // A write waits for an election, and `/health` does not.
+        if !lacks_leader && self.keeps_failing(probe, later) {
+            return Some("for seconds, while the node completed all writes slowly");
+        }
+        None
+    }
+
+    /// Whether the node answers all probes with a failure for [`SLOW_LIMIT`], and completes all writes in that time.
+    fn keeps_failing(&self, probe: &Probe, later: &[&Probe]) -> bool {
+        let is_failure = |probe: &Probe| probe.status.is_some() && !probe.is_green();
+        if !is_failure(probe) {
+            return false;
+        }
+        let mut failures = later.iter().take_while(|next| is_failure(next));
+        let Some(last) = failures.find(|next| next.time.start >= probe.time.end + SLOW_LIMIT) else {
+            return false;
+        };
+        self.serving.iter().any(|period| contains(period, &(probe.time.start..last.time.end)))
+    }
+}
+
+/// Returns the times of all series of consecutive writes that are `selected`, and of which each `continues` the last.
+fn series(
+    writes: &[&Write],
+    selected: impl Fn(&Write) -> bool,
+    continues: impl Fn(&Write, &Write) -> bool,
+) -> Vec<Period> {
+    let all = writes.chunk_by(|one, next| selected(one) && selected(next) && continues(one, next));
+    let all = all.filter(|series| selected(series[0]));
+    all.map(|series| series[0].time.start..series[series.len() - 1].time.end).collect()
+}
+
+/// Splits the time of pending writes at each write that completes, and returns the long parts.
+fn stalls(pending: &Period, completions: &[Duration]) -> Vec<Period> {
+    let first = completions.partition_point(|time| *time <= pending.start);
+    let inside = completions[first..].iter().copied().take_while(|time| *time < pending.end);
+    let limits: Vec<_> = [pending.start].into_iter().chain(inside).chain([pending.end]).collect();
+    limits.windows(2).map(|pair| pair[0]..pair[1]).filter(|stall| !late_part(stall).is_empty()).collect()
+}
+
+/// Returns the part of a stall in which the node must not be ready.
+fn late_part(stall: &Period) -> Period {
+    stall.start + STALL..stall.end.saturating_sub(RECOVERY)
+}
+
+/// Returns the time from which all members must be ready: soon after each has completed a write.
+fn recovered(calm: &Calm, writes: &[Write]) -> Duration {
+    let limit = calm.time.start + CALM_LIMIT;
+    let first_write = |node: &usize| {
+        let is_new = |write: &&Write| write.node == *node && write.time.start >= calm.time.start;
+        writes.iter().filter(is_new).find(|write| write.is_completed()).map_or(limit, |write| write.time.end)
+    };
+    let latest = calm.members.iter().map(first_write).max().unwrap_or(limit);
+    limit.min(latest + MARGIN)
+}
+
+/// Whether `/readyz` fails only because the node is a learner, which can forward writes.
+fn is_only_learner(probe: &Probe) -> bool {
+    probe.text.contains("[-]non_learner") && probe.text.matches("[-]").count() == 1
+}
+
+fn contains(outer: &Period, inner: &Period) -> bool {
+    outer.start <= inner.start && inner.end <= outer.end
+}

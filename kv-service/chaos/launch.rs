@@ -1,0 +1,71 @@
+//! Decides which nodes run as `kvd etcd`, and builds their command lines.
+
+use std::process::Command;
+
+use clap::ValueEnum;
+
+use crate::nodes::NODES;
+use crate::testkit::node::{Node, wrap};
+
+/// The commands with which the nodes run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Commands {
+    Mixed,
+    Run,
+    Etcd,
+}
+
+impl Commands {
+    /// Whether each node runs as `kvd etcd`. A mixed cluster has both commands among its first three members.
+    pub(crate) fn etcd_nodes(self, seed: u64) -> [bool; NODES] {
+        std::array::from_fn(|node| match self {
+            Self::Mixed => (node as u64 / 2) % 2 != seed % 2,
+            Self::Run => false,
+            Self::Etcd => true,
+        })
+    }
+
+    /// Gives a node the flags of its command. `tuning` has flags of `kvd run`, each with a value. `kvd etcd`
+    /// reads them from variables.
+    pub(crate) fn configure(self, node: &mut Node, is_etcd: bool, tuning: &[&str]) {
+        if is_etcd {
+            for pair in tuning.chunks(2) {
+                let name = pair[0].trim_start_matches('-').replace('-', "_").to_uppercase();
+                node.program.env(format!("KV_{name}"), pair[1]);
+            }
+        } else {
+            node.add_flags(tuning);
+        }
+        if self != Self::Mixed {
+            return;
+        }
+        // These settings must be equal on all members, but the two commands have different defaults.
+        if is_etcd {
+            node.add_flags(&["--election-timeout", "500"]);
+        } else {
+            node.add_flags(&["--cluster-token", "etcd-cluster", "--quota", "2GiB"]);
+        }
+    }
+
+    pub(crate) fn name(self) -> String {
+        self.to_possible_value().expect("no value is hidden").get_name().to_owned()
+    }
+}
+
+pub(crate) fn url(address: &str) -> String {
+    format!("http://{address}")
+}
+
+/// Returns the command `kvd etcd` of a node. `listed` are the nodes of `--initial-cluster`.
+pub(crate) fn etcd_command(node: &Node, listed: &[&Node], is_new: bool) -> Command {
+    let client = url(&node.client);
+    let peer = url(&node.peer);
+    let listed: Vec<_> = listed.iter().map(|other| format!("{}={}", other.name, url(&other.peer))).collect();
+    let mut command = wrap(Command::new("env"), &node.program);
+    command.args(["etcd", "--name", &node.name, "--data-dir"]).arg(&node.dir);
+    command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+    command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+    command.args(["--initial-cluster", &listed.join(",")]);
+    command.args(["--initial-cluster-state", if is_new { "existing" } else { "new" }]).args(&node.flags);
+    command
+}

@@ -1,0 +1,63 @@
+//! Faults of the output to which a node writes its log. The node must keep serving.
+
+use anyhow::Result;
+
+use super::{Nemesis, Target};
+use crate::nodes::names;
+
+/// The metric that counts the lines that a node could not write.
+const DROPPED: &str = "kv_log_lines_dropped_total";
+
+impl Nemesis {
+    /// Stops reading the pipe of one member, or the pipes of all members.
+    pub(crate) fn block_logs(&mut self, all: bool) -> Result<()> {
+        let nodes = self.one_or_all(all)?;
+        self.cluster.say(format!("block the log of {}", names(&nodes)));
+        nodes.iter().for_each(|node| self.cluster.outputs[*node].block());
+        self.cause_log_lines(&nodes, "while the log is blocked")?;
+        nodes.iter().for_each(|node| self.cluster.outputs[*node].unblock());
+        Ok(())
+    }
+
+    /// Runs one member, or all members, with an output that has no space.
+    pub(crate) fn fill_logs(&mut self, all: bool) -> Result<()> {
+        let nodes = self.one_or_all(all)?;
+        self.cluster.say(format!("no space for the log of {}", names(&nodes)));
+        self.restart_with_output(&nodes, true)?;
+        let when = "while the log has no space";
+        if self.require_service(&nodes, when)? && self.cause_log_lines(&nodes, when)? {
+            let mut silent = nodes.clone();
+            silent.retain(|node| self.cluster.metric(*node, DROPPED).unwrap_or(0) == 0);
+            if !silent.is_empty() {
+                self.cluster.violation(&format!("{DROPPED} counts no line on {}", names(&silent)))?;
+            }
+        }
+        self.restart_with_output(&nodes, false)
+    }
+
+    fn restart_with_output(&mut self, nodes: &[usize], is_full: bool) -> Result<()> {
+        self.cluster.kill(nodes);
+        for &node in nodes {
+            self.cluster.outputs[node].is_full = is_full;
+            self.cluster.start(node)?;
+        }
+        Ok(())
+    }
+
+    /// Causes an election, and then restarts one of `nodes`. Returns whether `nodes` serve after both steps.
+    fn cause_log_lines(&mut self, nodes: &[usize], when: &str) -> Result<bool> {
+        let (leader, name) = self.choose(Target::Leader)?;
+        self.cluster.say(format!("kill {name}"));
+        self.cluster.kill(&[leader]);
+        self.wait_between(300, 1000)?;
+        self.cluster.start(leader)?;
+        if !self.require_service(nodes, when)? {
+            return Ok(false);
+        }
+        let node = self.pick(nodes);
+        self.cluster.say(format!("SIGTERM to {}", names(&[node])));
+        self.cluster.stop(node)?;
+        self.cluster.start(node)?;
+        self.require_service(nodes, when)
+    }
+}
