@@ -12,7 +12,7 @@ pub struct Options {
     /// `[Ongaro §4.2.3]` If lease reads are disabled, nodes skip both waits when the transport reports that
     /// the leader's process has ended.
     ///
-    /// Members can have different election timeouts, unless lease reads are enabled: see [`Lease`].
+    /// Members can have different election timeouts. See [`Lease`] before you shorten that of a node.
     pub election_timeout: Duration,
     /// The time between two heartbeats of a leader. It must be at most half of `election_timeout`.
     pub heartbeat_interval: Duration,
@@ -53,10 +53,9 @@ pub struct Options {
 
 /// The conditions under which a leader can serve lease reads.
 ///
-/// Lease reads are linearizable only if all clocks run at nearly the same rate, and if all members have the
-/// same [`Options::election_timeout`]. Members with a shorter timeout can elect another leader while the
-/// previous leader still relies on its lease. Reads at the previous leader then return old data. To change
-/// the timeout, first turn off leases on all members.
+/// Lease reads are linearizable only if all clocks run at nearly the same rate. A lease lasts no longer than the
+/// [`Options::election_timeout`] of the voters that grant it. A node does not store its promise, so before it starts
+/// with a shorter timeout, it must have been down for the old one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The maximum difference between the rates of two members' clocks, in parts per thousand. It must be

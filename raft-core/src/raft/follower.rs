@@ -213,6 +213,7 @@ impl Server {
 
     pub(super) fn answer_heartbeat(&mut self, to: NodeId, echo: Echo) {
         let (answers, Echo { read_seq, sent_at }) = (echo.sent_at, self.promise(echo));
+        let sent_at = HeartbeatResponse::promise(sent_at, self.options.election_timeout);
         let (term, clock, can_lead) = (self.hard_state.current_term, self.now, self.can_take_over());
         let (disk_is_full, votes_from) = (self.disk_is_full, self.votes_from());
         let response =

@@ -298,7 +298,14 @@ impl Leader {
         from: NodeId,
         response: HeartbeatResponse,
     ) {
-        self.heard_from(server, from, response.read_seq, response.sent_at);
+        self.heard_from(server, from, response.read_seq);
+        // Only this response states the length of its promise. A correct peer echoes no time in the future.
+        let promised_at = response.promised_at(server.options.election_timeout);
+        if let Some(progress) = self.progress.get_mut(from)
+            && promised_at <= server.now
+        {
+            progress.promised_at = progress.promised_at.max(promised_at);
+        }
         if let Some(progress) = self.progress.get_mut(from)
             && response.answers > Time::ZERO
         {
@@ -308,20 +315,16 @@ impl Leader {
     }
 
     /// Records an answer of the current term, which shows that the peer still follows this leader. `read_seq`
-    /// and `sent_at` are the values that the peer has echoed from the leader's message.
-    fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64, sent_at: Time) {
+    /// is the value that the peer has echoed from the leader's message.
+    fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64) {
         let Some(progress) = self.progress.get_mut(from) else { return };
         if !progress.is_heard(server) {
             progress.end_snapshot_backoff(server.now);
         }
         (progress.heard_at, progress.was_heard) = (server.now, true);
-        // A correct peer never echoes a `read_seq` that the leader has not sent yet, or a send time in the
-        // future. The leader ignores such values.
+        // A correct peer never echoes a `read_seq` that the leader has not sent yet. The leader ignores such a value.
         if read_seq <= self.reads.round() {
             progress.read_seq = progress.read_seq.max(read_seq);
-        }
-        if sent_at <= server.now {
-            progress.answered_at = progress.answered_at.max(sent_at);
         }
     }
 }

@@ -4,6 +4,8 @@
 //! add fields to a message, because the wire format (the crate postcard) encodes fields by position. Add a
 //! variant to [`Message`] instead, and send it only on connections whose protocol version supports it.
 
+use std::time::Duration;
+
 use crate::block::{Block, Blocks};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, Term};
@@ -215,8 +217,9 @@ pub struct HeartbeatResponse {
     pub term: Term,
     /// The `read_seq` of the heartbeat. 0 if the heartbeat was of an earlier term.
     pub read_seq: u64,
-    /// The `sent_at` of the heartbeat, or 0. By echoing the time, the follower promises to vote for no other
-    /// candidate for one election timeout. The leader's lease relies on this promise.
+    /// The `sent_at` of the heartbeat minus a thousandth of the follower's election timeout, or 0. By echoing the
+    /// time, the follower promises to vote for no other candidate for that timeout. The leader's lease relies on this
+    /// promise, and the difference to `answers` tells its length.
     pub sent_at: Time,
     /// The send time of the heartbeat that this response answers. Unlike `sent_at`, this field implies no
     /// promise about votes, so the follower sets it even if leases are disabled. The leader calculates the
@@ -233,6 +236,26 @@ pub struct HeartbeatResponse {
     /// leader uses this value to choose a successor that can win. `None` if the follower cannot vote now.
     /// `[Raft §5.4.1]`
     pub votes_from: Option<EntryId>,
+}
+
+impl HeartbeatResponse {
+    /// The message has no field for the length of the promise. An earlier time is safe for each leader that ignores it.
+    const BACKDATING: u32 = 1000;
+
+    /// Returns the `sent_at` with which a follower promises `length`.
+    pub(crate) fn promise(sent_at: Time, length: Duration) -> Time {
+        sent_at - length / Self::BACKDATING
+    }
+
+    /// Returns the start of a promise of `expected` that ends no later than this one. Earlier releases state no
+    /// length, and require the same election timeout on all members.
+    pub(crate) fn promised_at(&self, expected: Duration) -> Time {
+        let length = self.answers.saturating_since(self.sent_at) * Self::BACKDATING;
+        if self.sent_at == Time::ZERO || length.is_zero() {
+            return self.sent_at;
+        }
+        self.answers - expected.saturating_sub(length)
+    }
 }
 
 /// Sends the commit index to a follower that has all entries, without waiting for the next heartbeat.

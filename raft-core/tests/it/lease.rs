@@ -51,6 +51,31 @@ fn a_lease_ends_before_its_voters_may_elect_another_leader() {
     assert_eq!(node.outcome(late), Some(Ok(LogIndex(2))), "a quorum round replaces the lease");
 }
 
+#[test]
+fn a_lease_ends_with_the_promise_of_a_voter_that_has_another_election_timeout() {
+    for timeout in [ELECTION_TIMEOUT / 2, ELECTION_TIMEOUT, ELECTION_TIMEOUT * 3] {
+        let lease = Some(Lease { max_drift_permille: DRIFT });
+        let own = Options { lease, election_timeout: timeout, heartbeat_interval: timeout / 10, ..options() };
+        let mut follower = Peer::with_log(&[1]).with_options(own);
+        follower.receives(2, heartbeat(2, 0));
+        follower.sent();
+        let mut leader = leader_with_lease();
+        leader.heartbeats();
+        let beat = Heartbeat { term: Term(2), leader_commit: LogIndex(0), read_seq: 0, sent_at: leader.now };
+        follower.receives(2, Message::Heartbeat(beat));
+        for (_, answer) in follower.sent() {
+            leader.receives(2, answer);
+        }
+        let lasts = timeout.min(ELECTION_TIMEOUT).saturating_sub(ELECTION_TIMEOUT * DRIFT / 1000);
+        leader.time_passes(lasts.saturating_sub(Duration::from_nanos(1)));
+        let read = leader.is_asked_to_read_by(ReadProof::Lease);
+        assert_eq!(leader.outcome(read), Some(Ok(LogIndex(2))), "{timeout:?}");
+        leader.time_passes(Duration::from_nanos(1));
+        let late = leader.is_asked_to_read_by(ReadProof::Lease);
+        assert_eq!(leader.outcome(late), None, "{timeout:?}");
+    }
+}
+
 /// A caller can require that a quorum confirms a read, even if the leader holds a lease.
 #[test]
 fn a_caller_can_request_a_quorum_round_despite_a_lease() {
@@ -451,5 +476,5 @@ fn a_node_extends_no_lease_before_its_first_term_is_durable() {
     node.disk_recovers();
     node.sent();
     node.receives(1, heartbeat);
-    assert_eq!(promised_at(node.sent_to(1)), Some(sent_at));
+    assert_eq!(promised_at(node.sent_to(1)), Some(sent_at - ELECTION_TIMEOUT / 1000));
 }

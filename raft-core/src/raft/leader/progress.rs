@@ -72,9 +72,9 @@ pub(in crate::raft) struct Progress {
     /// The highest `read_seq` that the peer has echoed. Once a quorum has echoed a number, the leader can
     /// serve the reads that wait for that round of heartbeats.
     pub(in crate::raft) read_seq: u64,
-    /// The newest `sent_at` that the peer has echoed, which is the basis of the leader's lease. The peer has
-    /// promised to vote for no other candidate for one election timeout after this time.
-    pub(in crate::raft) answered_at: Time,
+    /// The basis of the leader's lease: the peer has promised to vote for no other candidate for the leader's
+    /// election timeout after this time.
+    pub(in crate::raft) promised_at: Time,
     /// The round-trip time of the last heartbeat that the peer has answered.
     pub(in crate::raft) round_trip: Option<Duration>,
     /// How long the peer takes to acknowledge an entry.
@@ -160,7 +160,7 @@ impl Progress {
             state: ProgressState::Probe { retry_at: None },
             heard_at: now,
             read_seq: 0,
-            answered_at: Time::ZERO,
+            promised_at: Time::ZERO,
             catch_up: None,
             lost_through: None,
             round_trip: None,

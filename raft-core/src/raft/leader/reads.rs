@@ -2,9 +2,10 @@
 //! `[Ongaro §6.4]` `rounds.rs` counts the answers of the quorum. A voter supports a lease with `promise` in
 //! `raft/follower.rs`, and with `hears_from_leader` in `raft/election.rs`.
 //!
-//! Invariant (lease): when a quorum has answered a message, the leader holds a lease that starts at the
-//! message's send time. The voters of this quorum have promised to vote for no other candidate for one
-//! election timeout. The lease is shorter than this timeout by the allowed clock drift, so the lease expires
+//! Invariant (lease): when a quorum has answered a heartbeat, the leader holds a lease that starts at the
+//! heartbeat's send time. The voters of this quorum have promised to vote for no other candidate for one
+//! election timeout. The promise of a voter with a shorter timeout counts from a time that is earlier by the
+//! difference. The lease is shorter than this timeout by the allowed clock drift, so the lease expires
 //! before the promises do. When the leader sends `TimeoutNow` to transfer leadership, it disables lease reads
 //! for the rest of its term. `[Ongaro §6.4.1]`
 
@@ -31,9 +32,8 @@ impl Leader {
 
     fn holds_lease(&self, server: &Server) -> bool {
         let Some(lease) = server.options.lease else { return false };
-        // Enforces invariant `lease`: the lease starts at `answered_at`. Despite its name, that field holds
-        // the time at which the leader sent a message, not the time at which the peer answered.
-        let since = self.reached(server, server.now, |progress| progress.answered_at);
+        // Enforces invariant `lease`.
+        let since = self.reached(server, server.now, |progress| progress.promised_at);
         !self.lease_is_off && server.now < since + lease.lasts(server.options.election_timeout)
     }
 

@@ -120,7 +120,7 @@ impl Leader {
         from: NodeId,
         response: AppendEntriesResponse,
     ) {
-        self.heard_from(server, from, response.read_seq, response.sent_at);
+        self.heard_from(server, from, response.read_seq);
         match response.outcome {
             AppendOutcome::Matched { match_index } => {
                 self.on_matched(server, from, match_index, response.hole.is_some());

@@ -12,7 +12,7 @@ impl Progress {
             state,
             heard_at,
             read_seq,
-            answered_at,
+            promised_at,
             round_trip: _,
             latency: _,
             advantage: _,
@@ -36,7 +36,7 @@ impl Progress {
         state.mix(mixer, moment);
         mixer.flag(moment.is_recent(*heard_at));
         mixer.add(*read_seq);
-        mixer.flag(moment.now < *answered_at + moment.lease);
+        mixer.flag(moment.now < *promised_at + moment.lease);
         mixer.option(*catch_up, |mixer, CatchUp { target, began }| {
             mixer.index(target);
             mixer.flag(moment.now <= began + moment.election_timeout);
