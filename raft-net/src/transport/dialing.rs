@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::connector::Connector;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-use crate::transport::handshake::exchange::{Dialed, Purpose, Timeouts, introduce};
+use crate::transport::handshake::exchange::{Dialed, Incarnation, Purpose, Timeouts, introduce};
 use crate::transport::handshake::{HELLO_LIMITS, Hello, Lane};
 
 /// The time limit of a lookup. The usual resolver waits 5 s for each of three name servers, twice.
@@ -32,6 +32,7 @@ pub(crate) struct Attempt<'a> {
     connector: &'a dyn Connector,
     hello: &'a Hello,
     purpose: Purpose,
+    incarnation: Option<Incarnation>,
     timeouts: Timeouts,
     /// Only one handshake of a lane runs at a time, because a peer closes its connection when it accepts a second one.
     handshake: Mutex<()>,
@@ -44,7 +45,12 @@ impl<'a> Attempt<'a> {
         purpose: Purpose,
         timeouts: Timeouts,
     ) -> Self {
-        Self { connector, hello, purpose, timeouts, handshake: Mutex::new(()) }
+        Self { connector, hello, purpose, incarnation: None, timeouts, handshake: Mutex::new(()) }
+    }
+
+    /// Makes the hello state the process that calls.
+    pub(crate) fn by(self, incarnation: Incarnation) -> Self {
+        Self { incarnation: Some(incarnation), ..self }
     }
 
     /// Returns the first connection whose handshake succeeds, with its address.
@@ -62,7 +68,7 @@ impl<'a> Attempt<'a> {
         first_success(found.len(), attempt).await.unwrap_or_else(|| Err(no_address(address)))
     }
 
-    async fn at_resolved(&self, address: &str, resolved: &str) -> Result<Dialed, ConnectionError> {
+    pub(crate) async fn at_resolved(&self, address: &str, resolved: &str) -> Result<Dialed, ConnectionError> {
         let Timeouts { handshake: limit, stall } = self.timeouts;
         let connect = || within(limit, address, self.connector.connect_resolved(address, resolved));
         let (mut stream, connected_at) = (connect().await?, Instant::now());
@@ -74,7 +80,13 @@ impl<'a> Attempt<'a> {
         if connected_at.elapsed() > HEAD_START {
             stream = connect().await?;
         }
-        let introduced = introduce(FramedStream::new(stream, HELLO_LIMITS, stall), self.hello, self.purpose);
+        let introduced = introduce(
+            FramedStream::new(stream, HELLO_LIMITS, stall),
+            self.hello,
+            self.purpose,
+            self.incarnation,
+            resolved,
+        );
         timeout(limit, introduced).await.unwrap_or(Err(ConnectionError::HandshakeTimeout(limit)))
     }
 }

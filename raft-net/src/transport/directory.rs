@@ -1,7 +1,8 @@
 //! Stores what this node knows about itself, its cluster and the members, and where to try each peer.
 //!
 //! Invariant (ids decide): an address only says where to try. Each connection checks the node id and the cluster id
-//! of the other end, so a wrong address costs only time. That is why the directory keeps all addresses of a peer:
+//! of the other end, so a wrong address costs only time, and `places` tells a member from a copy of it.
+//! That is why the directory keeps all addresses of a peer:
 //! the one at which it has last answered, the one in the configuration, and those that it has announced as a *caller*.
 
 use std::collections::BTreeMap;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use crate::transport::handshake::rules::Receiver;
 use crate::transport::handshake::{Hello, Lane, Local};
 use crate::transport::peers::ForeignCaller;
+use crate::transport::places::{Places, Register};
 
 /// What this node knows about itself and its peers. Does no I/O.
 #[derive(Debug)]
@@ -30,6 +32,7 @@ pub(crate) struct Directory {
     callers: BTreeMap<NodeId, Caller>,
     /// The address at which each peer has last answered.
     reached: BTreeMap<NodeId, String>,
+    pub(super) register: Register,
     foreign_caller: Option<ForeignCaller>,
 }
 
@@ -42,9 +45,16 @@ struct Caller {
 }
 
 impl Directory {
-    pub(crate) fn new(local: Local) -> Self {
-        let (callers, reached) = (BTreeMap::new(), BTreeMap::new());
-        Self { local, greeted: None, configuration: None, callers, reached, foreign_caller: None }
+    pub(crate) fn new(local: Local, places: Places) -> Self {
+        Self {
+            local,
+            greeted: None,
+            configuration: None,
+            callers: BTreeMap::new(),
+            reached: BTreeMap::new(),
+            register: Register::new(places),
+            foreign_caller: None,
+        }
     }
 
     pub(crate) const fn local(&self) -> &Local {
@@ -94,7 +104,8 @@ impl Directory {
         let caller = caller.filter(|caller| caller.is_trusted || configured.is_none());
         let announced = caller.into_iter().flat_map(|caller| &caller.addresses);
         let mut addresses = Vec::new();
-        for address in self.reached.get(&id).into_iter().chain(configured).chain(announced) {
+        let last = self.reached.get(&id).or_else(|| self.register.unrecorded(id));
+        for address in last.into_iter().chain(configured).chain(announced) {
             if !address.is_empty() && !addresses.contains(address) {
                 addresses.push(address.clone());
             }
@@ -168,6 +179,7 @@ impl Directory {
 
     /// Stores the new configuration, and returns the members that it removes.
     pub(crate) fn set_configuration(&mut self, configuration: &Arc<Configuration>) -> Vec<NodeId> {
+        self.register.follow(configuration);
         let old = self.configuration.replace(Arc::clone(configuration));
         let members = old.iter().flat_map(|old| old.members()).map(|member| member.id);
         let removed: Vec<_> = members.filter(|&id| configuration.member(id).is_none()).collect();

@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::future::ready;
 
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -10,7 +11,7 @@ use tokio::time::sleep;
 use crate::connector::Listener;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-use crate::transport::handshake::exchange::{Dialed, Purpose, Welcome, answer};
+use crate::transport::handshake::exchange::{Call, Dialed, Purpose, Welcome, answer};
 use crate::transport::handshake::{Hello, Lane, Local, Refusal, Refused};
 use crate::transport::incoming::ACCEPT_PAUSE;
 use crate::transport::options::Options;
@@ -42,12 +43,11 @@ pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Inf
         while connections.try_join_next().is_some() {}
         let (local, mut place) = (local.clone(), places.begin());
         let serve = async move {
-            let judge = |caller: &Hello, purpose| {
+            let judge = |Call { hello: caller, purpose, .. }| {
                 let hello = local.hello(Lane::Greeting, Some(caller.opening.node.id)).body;
                 let is_greeting = (caller.body.lane, purpose) == (Lane::Greeting, Purpose::Lane);
-                is_greeting
-                    .then_some(Welcome { admitted: (), hello, objection: None })
-                    .ok_or(Refusal::NoCluster)
+                let welcome = Welcome { admitted: (), hello, incarnation: None, objection: None };
+                ready(is_greeting.then_some(welcome).ok_or(Refusal::NoCluster))
             };
             let error = match answer(accepted.stream, local.opening(), timeouts, judge).await {
                 Ok(mut answered) => answered.stream.ended().await,
@@ -60,7 +60,7 @@ pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Inf
 }
 
 impl Greeting {
-    pub(super) fn of(Dialed { stream: connection, answer: hello, objection }: Dialed) -> Self {
+    pub(super) fn of(Dialed { stream: connection, answer: hello, objection, .. }: Dialed) -> Self {
         Self { hello, objection, connection }
     }
 

@@ -61,9 +61,9 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
 
 async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHandshake) {
     let (Accepted { stream, remote, access }, own) = (accepted, shared.opening());
-    let answering = answer(stream, own, shared.options.timeouts(), |caller, purpose| {
-        shared.admit(caller, purpose, access.has_certificate())
-    });
+    let has_certificate = access.has_certificate();
+    let answering =
+        answer(stream, own, shared.options.timeouts(), |call| shared.admit(call, has_certificate));
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };
     let answered = handshake.run(answering).await.unwrap_or(Err(too_many));
     drop(handshake);

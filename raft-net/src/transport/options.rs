@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raft_core::configuration::Configuration;
 use raft_core::types::NodeId;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::connector::Connector;
 use crate::frame::FrameLimits;
@@ -15,6 +15,7 @@ use crate::transport::handshake::PROTOCOL;
 use crate::transport::handshake::exchange::Timeouts;
 use crate::transport::lane_queue::LaneBounds;
 use crate::transport::peer_stream::PeerStream;
+use crate::transport::places::Places;
 
 /// Limits and timeouts of a [`NetTransport`](crate::NetTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +87,9 @@ pub struct ExtraOptions {
     pub addresses_need_certificate: bool,
     /// Chooses the connector for each peer. The connector of the transport then serves only for greetings.
     pub connectors: Option<Arc<dyn PeerConnectors>>,
+    /// The transport starts with the value of this channel, and publishes each change there. Store the value, so that
+    /// the copies of members stay refused after a restart.
+    pub places: Option<watch::Sender<Places>>,
 }
 
 /// Lets the configuration decide how a transport connects to each peer, for example with or without TLS.
@@ -104,6 +108,7 @@ impl Default for ExtraOptions {
             streams: None,
             addresses_need_certificate: false,
             connectors: None,
+            places: None,
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::Purpose;
 use crate::transport::handshake::{Lane, NodeLabel};
 use crate::transport::peer_stream::PeerStream;
+use crate::transport::places::RefusedCopy;
 use crate::transport::shared::Shared;
 
 /// Reaches the peers of a [`NetTransport`](crate::NetTransport) by their ids, at the addresses that its Raft
@@ -57,6 +58,21 @@ impl Peers {
     #[must_use]
     pub fn foreign_caller(&self) -> Option<ForeignCaller> {
         self.0.upgrade()?.state().directory.foreign_caller().cloned()
+    }
+
+    /// The copies of members that the transport has refused since its start.
+    #[must_use]
+    pub fn refused_copies(&self) -> Vec<RefusedCopy> {
+        self.0.upgrade().map_or_else(Vec::new, |shared| shared.state().directory.register.refused_copies())
+    }
+
+    /// Admits a member at its address in the configuration, even if a copy was caught there. A configuration that
+    /// changes the address has the same effect.
+    pub fn admit_recorded_address(&self, peer: NodeId) {
+        let Some(shared) = self.0.upgrade() else { return };
+        let mut state = shared.state();
+        state.directory.register.admit_recorded(peer);
+        shared.publish_places(&state);
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::transport::copies::Responder;
 use crate::transport::dialing::Attempt;
 use crate::transport::handshake::Lane;
 use crate::transport::handshake::exchange::Purpose;
@@ -28,7 +29,8 @@ async fn search_at(shared: Arc<Shared>, address: String) {
             let hello = shared.hello(Lane::Greeting, None);
             let attempt = Attempt::new(&*shared.connector, &hello, Purpose::Lane, options.timeouts());
             if let Ok(dialed) = attempt.at(&address).await {
-                shared.found(&dialed.answer, &address);
+                let responder = Responder::of(&dialed);
+                shared.found(&responder, &address).await;
             }
         }
         sleep(options.backoff.longest).await;

@@ -18,10 +18,11 @@ use tokio::time::Instant;
 
 use crate::connector::Connector;
 use crate::transport::cancellation::{CancelOnDrop, CancelToken, cancellation};
+use crate::transport::copies::Responder;
 use crate::transport::dialing::Attempt;
 use crate::transport::directory::Directory;
 use crate::transport::error::ConnectionError;
-use crate::transport::handshake::exchange::{Dialed, Purpose, Welcome};
+use crate::transport::handshake::exchange::{Call, Dialed, Incarnation, Purpose, Welcome};
 use crate::transport::handshake::{Hello, Lane, Local, Opening, Refusal};
 use crate::transport::lane_queue::Rejected;
 use crate::transport::link::Link;
@@ -44,6 +45,7 @@ pub(crate) struct Shared {
     /// Signals that some peer has a new address.
     new_address: Notify,
     pub runtime: Handle,
+    incarnation: Incarnation,
     events: mpsc::Sender<TransportEvent>,
     state: Mutex<State>,
 }
@@ -73,6 +75,7 @@ struct PeerLinks {
 struct IncomingEntry {
     number: u64,
     cluster_id: Option<ClusterId>,
+    incarnation: Option<Incarnation>,
     _cancel_on_drop: CancelOnDrop,
 }
 
@@ -103,8 +106,9 @@ impl Shared {
         events: mpsc::Sender<TransportEvent>,
     ) -> Arc<Self> {
         let rng = Rng::new(options.jitter_seed ^ local.node_id.get());
+        let places = extra.places.as_ref().map(|places| places.borrow().clone());
         let state = State {
-            directory: Directory::new(local),
+            directory: Directory::new(local, places.unwrap_or_default()),
             transfers: Transfers::default(),
             links: BTreeMap::new(),
             incoming: BTreeMap::new(),
@@ -122,6 +126,7 @@ impl Shared {
             peers,
             new_address: Notify::new(),
             runtime,
+            incarnation: Incarnation::random(),
             events,
             state: Mutex::new(state),
         })
@@ -145,20 +150,40 @@ impl Shared {
         purpose: Purpose,
     ) -> Result<(String, Dialed), ConnectionError> {
         let hello = self.hello(lane, Some(peer));
+        let mut copies = Vec::new();
         loop {
-            let addresses = self.state().directory.addresses(peer);
-            let connector = self.extra.connectors.clone().map(|connectors| connectors.connector(peer));
-            let connector = connector.as_deref().unwrap_or(&*self.connector);
-            let attempt = Attempt::new(connector, &hello, purpose, self.options.timeouts());
-            tokio::select! {
+            let known = self.state().directory.addresses(peer);
+            let addresses: Vec<_> =
+                known.iter().filter(|address| !copies.contains(*address)).cloned().collect();
+            let connector = self.connector_for(peer);
+            let attempt =
+                Attempt::new(&*connector, &hello, purpose, self.options.timeouts()).by(self.incarnation);
+            let (address, dialed) = tokio::select! {
                 biased;
-                dialed = attempt.any_of(&addresses) => {
-                    let (address, dialed) = dialed?;
-                    self.state().directory.reach(peer, address);
-                    return Ok((address.to_owned(), dialed));
-                }
-                () = self.await_new_address(peer, &addresses) => {}
+                dialed = attempt.any_of(&addresses) => dialed?,
+                () = self.await_new_address(peer, &known) => continue,
+            };
+            let responder = Responder::of(&dialed);
+            match self.reach(address, &responder).await {
+                Ok(()) => return Ok((address.to_owned(), dialed)),
+                Err(error) if addresses.len() == 1 => return Err(error),
+                Err(_copy) => copies.push(address.to_owned()),
             }
+        }
+    }
+
+    pub(super) fn connector_for(&self, peer: NodeId) -> Arc<dyn Connector> {
+        match self.extra.connectors.clone() {
+            Some(connectors) => connectors.connector(peer),
+            None => Arc::clone(&self.connector),
+        }
+    }
+
+    pub(super) fn publish_places(&self, state: &State) {
+        let Some(channel) = &self.extra.places else { return };
+        let places = state.directory.register.places();
+        if *channel.borrow() != places {
+            channel.send_replace(places);
         }
     }
 
@@ -173,13 +198,15 @@ impl Shared {
     }
 
     /// Takes note of the node that has answered a greeting at `address`, if it is a peer without a connection.
-    pub(crate) fn found(self: &Arc<Self>, Hello { opening, body }: &Hello, address: &str) {
-        let (mut state, peer) = (self.state(), opening.node.id);
-        if !state.is_connected(peer)
-            && body.cluster_id.is_none_or(|id| Some(id) == state.directory.local().cluster_id)
-        {
-            state.directory.reach(peer, address);
-            self.connect_peers(&mut state);
+    pub(crate) async fn found(self: &Arc<Self>, responder: &Responder, address: &str) {
+        let Hello { opening, body } = &responder.hello;
+        let is_missed = {
+            let state = self.state();
+            let own = state.directory.local().cluster_id;
+            !state.is_connected(opening.node.id) && body.cluster_id.is_none_or(|id| Some(id) == own)
+        };
+        if is_missed && self.reach(address, responder).await.is_ok() {
+            self.connect_peers(&mut self.state());
         }
     }
 
@@ -215,32 +242,42 @@ impl Shared {
     /// the same node for the same lane.
     ///
     /// A stream of the application gets no `IncomingConnection`, because the transport does not keep it.
-    pub(crate) fn admit(
+    pub(crate) async fn admit(
         self: &Arc<Self>,
-        caller: &Hello,
-        purpose: Purpose,
+        call: Call,
         has_certificate: bool,
     ) -> Result<Welcome<Option<IncomingConnection>>, Refusal> {
-        let (id, lane) = (caller.opening.node.id, caller.body.lane);
-        let mut state = self.state();
+        let body = &call.hello.body;
         // A greeting or a stream that names no receiver is for any node.
-        if (lane != Lane::Greeting || purpose == Purpose::Stream && caller.body.receiver.is_some())
-            && let Err(refusal) = state.directory.receiver().admit(caller)
-        {
-            state.directory.refuse(caller, Instant::now());
-            return Err(refusal);
+        if body.lane == Lane::Greeting && (call.purpose == Purpose::Lane || body.receiver.is_none()) {
+            return Ok(self.welcome(&mut self.state(), &call, has_certificate));
         }
-        if purpose == Purpose::Stream {
-            return Ok(Welcome {
-                admitted: None,
-                hello: state.directory.local().hello(lane, Some(id)).body,
-                objection: None,
-            });
+        self.state().check_ids(&call.hello)?;
+        self.check_caller(&call).await?;
+        // The node can have joined a cluster during that check.
+        let mut state = self.state();
+        state.check_ids(&call.hello)?;
+        Ok(self.welcome(&mut state, &call, has_certificate))
+    }
+
+    fn welcome(
+        self: &Arc<Self>,
+        state: &mut State,
+        call: &Call,
+        has_certificate: bool,
+    ) -> Welcome<Option<IncomingConnection>> {
+        let caller = &call.hello;
+        let (id, lane) = (caller.opening.node.id, caller.body.lane);
+        let hello = state.directory.local().hello(lane, Some(id)).body;
+        let incarnation = Some(self.incarnation);
+        if call.purpose == Purpose::Stream {
+            return Welcome { admitted: None, hello, incarnation, objection: None };
         }
         let objection = state.directory.receiver().objection(caller);
         match lane {
             Lane::Greeting => state.make_room_for_greeting(),
             Lane::Control | Lane::Append | Lane::Snapshot => {
+                state.close_other_processes(id, call.incarnation);
                 state.log_once.forget(&id.to_string());
                 state.log_once.forget(&greetings_of(id));
             }
@@ -250,16 +287,20 @@ impl Shared {
         let (owner, cancel) = cancellation();
         state.last_number += 1;
         let (key, number) = ((id, lane), state.last_number);
-        let entry = IncomingEntry { number, cluster_id: caller.body.cluster_id, _cancel_on_drop: owner };
+        let entry = IncomingEntry {
+            number,
+            cluster_id: caller.body.cluster_id,
+            incarnation: call.incarnation,
+            _cancel_on_drop: owner,
+        };
         state.incoming.insert(key, entry);
-        self.connect_peers(&mut state);
+        self.connect_peers(state);
         if let Some(links) = state.links.get(&id).filter(|_| lane == Lane::Control) {
             links.control.retry_soon();
             links.append.retry_soon();
         }
-        let hello = state.directory.local().hello(lane, Some(id)).body;
         let admitted = IncomingConnection { shared: Arc::clone(self), key, number, greeted, cancel };
-        Ok(Welcome { admitted: Some(admitted), hello, objection })
+        Welcome { admitted: Some(admitted), hello, incarnation, objection }
     }
 
     fn leave(self: &Arc<Self>, key: (NodeId, Lane), number: u64) {
@@ -281,6 +322,7 @@ impl Shared {
         }
         let mut state = self.state();
         let removed = state.directory.set_configuration(configuration);
+        self.publish_places(&state);
         state.incoming.retain(|(id, _), _| !removed.contains(id));
         for id in removed {
             state.transfers.cancel(id);
@@ -349,6 +391,10 @@ impl Shared {
 }
 
 impl State {
+    fn check_ids(&mut self, caller: &Hello) -> Result<(), Refusal> {
+        self.directory.receiver().admit(caller).inspect_err(|_| self.directory.refuse(caller, Instant::now()))
+    }
+
     /// Closes the oldest greeting connection if there are too many. Any program can open greeting
     /// connections, and they must not use up the connection slots that peers need.
     fn make_room_for_greeting(&mut self) {
@@ -358,6 +404,18 @@ impl State {
         {
             self.incoming.remove(&oldest);
         }
+    }
+
+    /// Keeps the connections of only one process of a peer.
+    fn close_other_processes(&mut self, peer: NodeId, kept: Option<Incarnation>) {
+        self.incoming
+            .retain(|(id, lane), entry| *id != peer || *lane == Lane::Greeting || entry.incarnation == kept);
+    }
+
+    /// The process of a peer that sends to this node.
+    pub(super) fn connected_process(&self, peer: NodeId) -> Option<Incarnation> {
+        let mut lanes = self.incoming.range((peer, Lane::Control)..(peer, Lane::Greeting));
+        lanes.find_map(|(_, entry)| entry.incarnation)
     }
 
     /// Queues a message for a peer.

@@ -1,8 +1,10 @@
 //! Sends and receives the frames of the handshake, for both sides.
 
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use raft_core::types::NodeId;
+use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{
@@ -13,12 +15,25 @@ use crate::preamble::Preamble;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 
+/// A random number that tells the transports of one node id apart. Only a transport of this release states one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Incarnation(pub(crate) u64);
+
+impl Incarnation {
+    pub(crate) fn random() -> Self {
+        Self(RandomState::new().hash_one(()))
+    }
+}
+
 /// A connection that this node opened and the peer accepted.
 pub(crate) struct Dialed {
     /// The connection.
     pub stream: FramedStream,
     /// The peer's hello.
     pub answer: Hello,
+    pub incarnation: Option<Incarnation>,
+    /// The result of the lookup at which the peer has answered.
+    pub resolved: String,
     /// Only on `Lane::Greeting`: why the peer would refuse Raft messages from this node.
     pub objection: Option<Refused>,
 }
@@ -41,24 +56,36 @@ pub(crate) enum Purpose {
     Stream,
 }
 
-/// The bytes after the body of a hello with [`Purpose::Stream`].
-const STREAM: [u8; 1] = [1];
+/// The byte after the body of a hello with [`Purpose::Stream`].
+const STREAM: u8 = 1;
+
+/// What a caller has sent.
+pub(crate) struct Call {
+    pub hello: Hello,
+    pub purpose: Purpose,
+    pub incarnation: Option<Incarnation>,
+}
 
 /// Sends `hello` on a new connection, and checks the answer.
 pub(crate) async fn introduce(
     mut stream: FramedStream,
     hello: &Hello,
     purpose: Purpose,
+    incarnation: Option<Incarnation>,
+    resolved: &str,
 ) -> Result<Dialed, ConnectionError> {
     stream.push_preamble(Preamble::Peer);
-    stream.push(|_, out| match purpose {
-        Purpose::Lane => hello.encode(out),
-        Purpose::Stream => encode(&hello.opening, &(&hello.body, STREAM), out),
+    stream.push(|_, out| match (purpose, incarnation) {
+        (Purpose::Lane, None) => hello.encode(out),
+        (Purpose::Stream, None) => encode(&hello.opening, &(&hello.body, STREAM), out),
+        (Purpose::Lane, Some(own)) => encode(&hello.opening, &(&hello.body, 0_u8, own), out),
+        (Purpose::Stream, Some(own)) => encode(&hello.opening, &(&hello.body, STREAM, own), out),
     })?;
     stream.flush().await?;
     stream.read_preamble(Preamble::Peer).await?;
     let frame = stream.next_frame().await?;
     let (opening, body) = Opening::decode(&frame.head)?;
+    let incarnation = decode_body::<(AnswerBody, Incarnation)>(body).ok().map(|(_, stated)| stated);
     let judged = match check_protocol(&hello.opening, &opening) {
         Err(refusal) => Err(refusal),
         Ok(()) => match decode_body(body)? {
@@ -71,9 +98,13 @@ pub(crate) async fn introduce(
     let (sender, receiver) = (hello.opening.node.clone(), opening.node.clone());
     let refused = |refusal| Refused { sender, receiver, refusal };
     match judged {
-        Ok((body, objection)) => {
-            Ok(Dialed { stream, answer: Hello { opening, body }, objection: objection.map(refused) })
-        }
+        Ok((body, objection)) => Ok(Dialed {
+            stream,
+            answer: Hello { opening, body },
+            incarnation,
+            resolved: resolved.to_owned(),
+            objection: objection.map(refused),
+        }),
         Err(refusal) => Err(Box::new(refused(refusal)).into()),
     }
 }
@@ -84,6 +115,7 @@ pub(crate) struct Welcome<T> {
     pub admitted: T,
     /// The receiver's own hello.
     pub hello: HelloBody,
+    pub incarnation: Option<Incarnation>,
     /// Only on `Lane::Greeting`: why the receiver would refuse Raft messages from the caller.
     pub objection: Option<Refusal>,
 }
@@ -102,11 +134,11 @@ pub(crate) struct Answered<T> {
 
 /// Waits for the caller's hello, and replies with the decision of `judge`. `own` contains this node's id,
 /// name and protocol versions for the reply.
-pub(crate) async fn answer<T>(
+pub(crate) async fn answer<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     stream: BoxStream,
     own: Opening,
     timeouts: Timeouts,
-    judge: impl FnOnce(&Hello, Purpose) -> Result<Welcome<T>, Refusal>,
+    judge: impl FnOnce(Call) -> F,
 ) -> Result<Answered<T>, ConnectionError> {
     let stream = FramedStream::new(stream, HELLO_LIMITS, timeouts.stall);
     timeout(timeouts.handshake, receive(stream, own, judge))
@@ -114,10 +146,10 @@ pub(crate) async fn answer<T>(
         .unwrap_or(Err(ConnectionError::HandshakeTimeout(timeouts.handshake)))
 }
 
-async fn receive<T>(
+async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     mut stream: FramedStream,
     own: Opening,
-    judge: impl FnOnce(&Hello, Purpose) -> Result<Welcome<T>, Refusal>,
+    judge: impl FnOnce(Call) -> F,
 ) -> Result<Answered<T>, ConnectionError> {
     if let Err(error) = stream.read_preamble(Preamble::Peer).await {
         if matches!(&error, ConnectionError::Preamble(other) if other.is_other_version()) {
@@ -135,9 +167,11 @@ async fn receive<T>(
         Err(refusal) => Err(refusal),
         Ok(()) => {
             let caller = Hello { body: decode_body(body)?, opening };
-            let is_stream = matches!(decode_body::<(HelloBody, [u8; 1])>(body), Ok((_, STREAM)));
-            judge(&caller, if is_stream { Purpose::Stream } else { Purpose::Lane })
-                .map(|welcome| (caller, welcome))
+            let is_stream = matches!(decode_body::<(HelloBody, u8)>(body), Ok((_, STREAM)));
+            let purpose = if is_stream { Purpose::Stream } else { Purpose::Lane };
+            let incarnation =
+                decode_body::<(HelloBody, u8, Incarnation)>(body).ok().map(|(.., stated)| stated);
+            judge(Call { hello: caller.clone(), purpose, incarnation }).await.map(|welcome| (caller, welcome))
         }
     };
     let body = match &judged {
@@ -147,7 +181,10 @@ async fn receive<T>(
         Err(refusal) => AnswerBody::Refused(refusal.clone()),
     };
     stream.push_preamble(Preamble::Peer);
-    stream.push(|_, out| Answer { opening: own, body }.encode(out))?;
+    stream.push(|_, out| match &judged {
+        Ok((_, Welcome { incarnation: Some(incarnation), .. })) => encode(&own, &(body, incarnation), out),
+        _ => Answer { opening: own, body }.encode(out),
+    })?;
     stream.flush().await?;
     match judged {
         Ok((caller, Welcome { admitted, objection, .. })) => {

@@ -89,6 +89,19 @@ pub enum Refusal {
     /// Neither node belongs to a cluster, so they can only exchange identities with [`greet`](crate::greet).
     #[error("neither node belongs to a cluster yet: only greetings are accepted")]
     NoCluster,
+    /// Another process has the id of the node at `address`, and was there first. Only a node that states its process
+    /// gets this refusal, so older programs never have to decode it.
+    #[error(
+        "the node at {address} runs with a copy of the data folder of the member at {original}: stop the copy. If the \
+         member has moved, stop its old process, and record the new address in the configuration"
+    )]
+    #[non_exhaustive]
+    Copy {
+        /// The address of the refused process.
+        address: String,
+        /// The address of the process that keeps its place.
+        original: String,
+    },
 }
 
 fn advice(holder: Option<NodeId>) -> String {

@@ -1,0 +1,140 @@
+//! Finds out whether a process is a copy of a member, before a connection to it or from it carries anything.
+//!
+//! The check greets the place of the member. `places` has the rules.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::types::NodeId;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::transport::dialing::Attempt;
+use crate::transport::error::ConnectionError;
+use crate::transport::handshake::exchange::{Call, Dialed, Incarnation, Purpose};
+use crate::transport::handshake::{Hello, Lane, Refusal, Refused};
+use crate::transport::places::{Claim, Holder, Inquiry};
+use crate::transport::shared::Shared;
+
+/// A member that needs longer to answer at its place counts as gone. A member that has moved waits for that.
+const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The process that has answered a connection of this node.
+pub(super) struct Responder {
+    pub(super) hello: Hello,
+    incarnation: Option<Incarnation>,
+    resolved: String,
+}
+
+impl Responder {
+    pub(super) fn of(dialed: &Dialed) -> Self {
+        Self {
+            hello: dialed.answer.clone(),
+            incarnation: dialed.incarnation,
+            resolved: dialed.resolved.clone(),
+        }
+    }
+}
+
+impl Shared {
+    /// Fails if a caller is a copy.
+    pub(super) async fn check_caller(&self, call: &Call) -> Result<(), Refusal> {
+        let Hello { opening, body } = &call.hello;
+        let Some(incarnation) = call.incarnation.filter(|_| self.is_of_own_cluster(&call.hello)) else {
+            return Ok(());
+        };
+        // On the lanes of Raft, the address in the caller's settings comes second if it is not the recorded one.
+        let second = body.join.first().filter(|_| body.lane != Lane::Greeting);
+        let address = second.unwrap_or(&body.peer_address).clone();
+        self.check(Claim { member: opening.node.id, incarnation, address }).await
+    }
+
+    /// Records that a peer has answered at `address`. Fails if a copy has answered.
+    pub(super) async fn reach(&self, address: &str, responder: &Responder) -> Result<(), ConnectionError> {
+        let peer = &responder.hello.opening.node;
+        if let Err(refusal) = self.check_answer(address, responder).await {
+            return Err(
+                Box::new(Refused { sender: peer.clone(), receiver: self.opening().node, refusal }).into()
+            );
+        }
+        let mut state = self.state();
+        let serving = responder.incarnation.map(|incarnation| (incarnation, responder.resolved.clone()));
+        state.directory.reach(peer.id, address);
+        state.directory.register.reach(peer.id, address, serving);
+        self.publish_places(&state);
+        Ok(())
+    }
+
+    async fn check_answer(&self, address: &str, responder: &Responder) -> Result<(), Refusal> {
+        let Some(incarnation) = responder.incarnation.filter(|_| self.is_of_own_cluster(&responder.hello))
+        else {
+            return Ok(());
+        };
+        self.check(Claim {
+            member: responder.hello.opening.node.id,
+            incarnation,
+            address: address.to_owned(),
+        })
+        .await
+    }
+
+    async fn check(&self, claim: Claim) -> Result<(), Refusal> {
+        let inquiry = {
+            let state = self.state();
+            state.directory.register.inquiry(&claim, state.connected_process(claim.member))
+        };
+        let Some(inquiry) = inquiry else { return Ok(()) };
+        let limit = INQUIRY_TIMEOUT.min(self.options.handshake_timeout / 2);
+        let answered =
+            timeout(limit, Box::pin(self.greet_member(claim.member, &inquiry))).await.ok().flatten();
+        let holder = answered.map(|responder| Holder {
+            incarnation: responder.incarnation,
+            address: responder.hello.body.peer_address,
+        });
+        let mut state = self.state();
+        let verdict = state.directory.register.judge(claim, holder, Instant::now());
+        self.publish_places(&state);
+        verdict
+    }
+
+    /// Returns `None` unless this member of this cluster answers.
+    async fn greet_member(
+        &self,
+        member: NodeId,
+        Inquiry { address, resolved }: &Inquiry,
+    ) -> Option<Responder> {
+        let hello = self.hello(Lane::Greeting, None);
+        let connector = self.connector_for(member);
+        let attempt = Attempt::new(&*connector, &hello, Purpose::Lane, self.options.timeouts());
+        let dialed = match resolved {
+            Some(resolved) => attempt.at_resolved(address, resolved).await.ok()?,
+            None => attempt.at(address).await.ok()?,
+        };
+        let responder = Responder::of(&dialed);
+        (responder.hello.opening.node.id == member && self.is_of_own_cluster(&responder.hello))
+            .then_some(responder)
+    }
+
+    fn is_of_own_cluster(&self, hello: &Hello) -> bool {
+        hello.body.cluster_id.is_some() && hello.body.cluster_id == self.state().directory.local().cluster_id
+    }
+}
+
+/// Greets the recorded addresses from which members have moved, until the future is dropped. If all members have
+/// moved, an old machine reaches none of them, so no call reveals it before it could take the place again.
+pub(super) async fn watch_left_addresses(shared: Arc<Shared>) {
+    loop {
+        sleep(shared.options.backoff.longest).await;
+        let left = shared.state().directory.register.left_addresses();
+        let mut greetings = JoinSet::new();
+        for (member, address) in left {
+            let shared = Arc::clone(&shared);
+            greetings.spawn(async move {
+                let inquiry = Inquiry { address, resolved: None };
+                let responder = shared.greet_member(member, &inquiry).await?;
+                shared.check_answer(&inquiry.address, &responder).await.ok()
+            });
+        }
+        greetings.join_all().await;
+    }
+}

@@ -1,0 +1,320 @@
+//! Decides which of two processes with one node id keeps its place. Does no I/O: `copies` collects the evidence.
+//!
+//! The *place* of a member is the address at which it has last answered, or else its recorded address. A process at
+//! another address takes the place only if no other process of that member answers there. Otherwise it is a *copy*.
+//!
+//! Invariant (caught stays caught): the address of a copy stays refused until an operator records it for the member.
+//! Otherwise the copy would take the place at the next restart of the original.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_core::configuration::Configuration;
+use raft_core::types::NodeId;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::transport::handshake::Refusal;
+use crate::transport::handshake::exchange::Incarnation;
+
+/// A process counts as caught when it is refused again after this time. Its first hello can be the late one of a
+/// process that has just ended.
+const CAUGHT_AFTER: Duration = Duration::from_millis(500);
+
+/// The most addresses of copies for one member. A further one replaces the oldest.
+const MOST_COPIES: usize = 16;
+
+/// What a transport has learned about members that have moved, and about copies of members. An application stores this
+/// value between restarts, see [`ExtraOptions::places`](crate::ExtraOptions::places).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Places(BTreeMap<NodeId, Place>);
+
+/// The order of the fields is part of the stored form.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Place {
+    /// The address in the configuration.
+    recorded: String,
+    /// The address at which the member has last answered, or else the first recorded one.
+    current: String,
+    /// Whether `recorded` is newer than `current`. The member can then still move there.
+    expects_move: bool,
+    copies: Vec<String>,
+}
+
+/// A process that has the id of a member, while that member runs elsewhere or has run elsewhere.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RefusedCopy {
+    /// The member.
+    pub member: NodeId,
+    /// The address of the copy.
+    pub address: String,
+    /// The address of the member.
+    pub original: String,
+    /// The time of the last refusal.
+    pub at: Instant,
+}
+
+/// A process that wants to be taken for a member.
+#[derive(Clone, Debug)]
+pub(super) struct Claim {
+    pub(super) member: NodeId,
+    pub(super) incarnation: Incarnation,
+    /// The address that a caller announces, or the one that this node has dialled.
+    pub(super) address: String,
+}
+
+/// The process of a member that answers at its place.
+#[derive(Clone, Debug)]
+pub(super) struct Holder {
+    pub(super) incarnation: Option<Incarnation>,
+    /// The address that it announces.
+    pub(super) address: String,
+}
+
+/// Where to ask for the holder of a place.
+pub(super) struct Inquiry {
+    pub(super) address: String,
+    /// The result of the last lookup. A new lookup can be slow, and can already lead to the other process.
+    pub(super) resolved: Option<String>,
+}
+
+#[derive(Debug)]
+struct Suspect {
+    claim: Claim,
+    since: Instant,
+    at: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Member {
+    place: Place,
+    /// The process that has last answered at the place, and the result of that lookup.
+    serving: Option<(Incarnation, String)>,
+    /// The last refused process at each address.
+    suspects: Vec<Suspect>,
+}
+
+/// The places of all members.
+#[derive(Debug)]
+pub(crate) struct Register(BTreeMap<NodeId, Member>);
+
+impl Register {
+    pub(super) fn new(Places(places): Places) -> Self {
+        Self(places.into_iter().map(|(id, place)| (id, Member { place, ..Member::default() })).collect())
+    }
+
+    /// Leaves out what the configuration tells, so the result is empty in most clusters.
+    pub(super) fn places(&self) -> Places {
+        let all = self.0.iter().map(|(id, member)| (*id, member.place.clone()));
+        Places(all.filter(|(_, place)| place.current != place.recorded || !place.copies.is_empty()).collect())
+    }
+
+    pub(super) fn follow(&mut self, configuration: &Configuration) {
+        self.0.retain(|id, _| configuration.member(*id).is_some());
+        for listed in configuration.members() {
+            let place = &mut self.0.entry(listed.id).or_default().place;
+            if place.current.is_empty() {
+                place.current.clone_from(&listed.peer_address);
+                place.recorded.clone_from(&listed.peer_address);
+            } else if place.recorded != listed.peer_address {
+                place.recorded.clone_from(&listed.peer_address);
+                self.admit_recorded(listed.id);
+            }
+        }
+    }
+
+    /// Takes note that an operator has named the recorded address of a member.
+    pub(super) fn admit_recorded(&mut self, id: NodeId) {
+        let Some(Member { place, suspects, .. }) = self.0.get_mut(&id) else { return };
+        place.expects_move = true;
+        place.copies.retain(|address| *address != place.recorded);
+        suspects.retain(|suspect| suspect.claim.address != place.recorded);
+    }
+
+    /// The place of a member, unless it is the recorded address.
+    pub(super) fn unrecorded(&self, id: NodeId) -> Option<&String> {
+        let place = &self.0.get(&id)?.place;
+        (place.current != place.recorded).then_some(&place.current)
+    }
+
+    /// The recorded addresses from which members have moved away. Their old machines can start again.
+    pub(super) fn left_addresses(&self) -> Vec<(NodeId, String)> {
+        let places = self.0.iter().map(|(id, member)| (*id, &member.place));
+        let left = places.filter(|(_, place)| place.current != place.recorded && !place.expects_move);
+        left.map(|(id, place)| (id, place.recorded.clone())).collect()
+    }
+
+    /// Records that a process has answered at `address`, and has passed the check.
+    pub(super) fn reach(&mut self, id: NodeId, address: &str, serving: Option<(Incarnation, String)>) {
+        let Some(member) = self.0.get_mut(&id) else { return };
+        if member.place.current != address {
+            address.clone_into(&mut member.place.current);
+            member.place.expects_move = false;
+        }
+        member.place.copies.retain(|copy| copy != address);
+        member.suspects.retain(|suspect| Some(suspect.claim.incarnation) != serving.as_ref().map(|it| it.0));
+        member.serving = serving;
+    }
+
+    /// Returns `None` if the claim needs no check. `connected` is the process from which this node has connections.
+    pub(super) fn inquiry(&self, claim: &Claim, connected: Option<Incarnation>) -> Option<Inquiry> {
+        let Member { place, serving, .. } = self.0.get(&claim.member)?;
+        let is_serving = serving.as_ref().is_some_and(|(incarnation, _)| *incarnation == claim.incarnation);
+        if is_serving || connected == Some(claim.incarnation) {
+            return None;
+        }
+        let has_restarted = claim.address == place.current && connected.is_none();
+        if has_restarted || place.current.is_empty() {
+            return None;
+        }
+        let resolved = serving.as_ref().map(|(_, resolved)| resolved.clone());
+        Some(Inquiry { address: place.current.clone(), resolved })
+    }
+
+    /// Decides a claim. `holder` is the result of its [`inquiry`](Self::inquiry).
+    pub(super) fn judge(
+        &mut self,
+        claim: Claim,
+        holder: Option<Holder>,
+        now: Instant,
+    ) -> Result<(), Refusal> {
+        let Some(member) = self.0.get_mut(&claim.member) else { return Ok(()) };
+        let is_copy = match &holder {
+            Some(holder) => holder.incarnation != Some(claim.incarnation),
+            // Enforces invariant `caught stays caught`.
+            None => member.place.copies.contains(&claim.address),
+        };
+        if !is_copy {
+            return Ok(());
+        }
+        let address = claim.address.clone();
+        let is_caught = member.suspect(claim, now) >= CAUGHT_AFTER;
+        let place = &mut member.place;
+        let is_expected = place.expects_move && address == place.recorded;
+        // A clone can announce the address of its original, which must stay usable.
+        let is_shared = address == place.current || holder.is_some_and(|holder| holder.address == address);
+        if is_caught && !is_expected && !is_shared && !place.copies.contains(&address) {
+            push_bounded(&mut place.copies, address.clone());
+        }
+        Err(Refusal::Copy { address, original: place.current.clone() })
+    }
+
+    pub(super) fn refused_copies(&self) -> Vec<RefusedCopy> {
+        let mut found = Vec::new();
+        for Member { place, suspects, .. } in self.0.values() {
+            for Suspect { claim, since, at } in suspects {
+                if *at - *since >= CAUGHT_AFTER || place.copies.contains(&claim.address) {
+                    let address = claim.address.clone();
+                    found.push(RefusedCopy {
+                        member: claim.member,
+                        address,
+                        original: place.current.clone(),
+                        at: *at,
+                    });
+                }
+            }
+        }
+        found
+    }
+}
+
+impl Member {
+    /// Records a refusal. Returns the time since the first refusal of the same process.
+    fn suspect(&mut self, claim: Claim, now: Instant) -> Duration {
+        let known = self.suspects.iter().position(|suspect| suspect.claim.address == claim.address);
+        let since = match known.map(|at| self.suspects.remove(at)) {
+            Some(suspect) if suspect.claim.incarnation == claim.incarnation => suspect.since,
+            _ => now,
+        };
+        push_bounded(&mut self.suspects, Suspect { claim, since, at: now });
+        now - since
+    }
+}
+
+fn push_bounded<T>(list: &mut Vec<T>, item: T) {
+    if list.len() >= MOST_COPIES {
+        list.remove(0);
+    }
+    list.push(item);
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::configuration::{self, MemberRole};
+
+    use super::*;
+
+    const ID: NodeId = NodeId::new(1).unwrap();
+
+    fn record(register: &mut Register, address: &str) {
+        let member = configuration::Member {
+            id: ID,
+            role: MemberRole::Voter,
+            newest_version: 1,
+            name: "n1".to_owned(),
+            peer_address: address.to_owned(),
+            client_address: address.to_owned(),
+        };
+        register.follow(&Configuration::new(1, vec![member]).unwrap());
+    }
+
+    fn member_at(address: &str) -> Register {
+        let mut register = Register::new(Places::default());
+        record(&mut register, address);
+        register
+    }
+
+    /// Lets a process call twice from `address`, while another one announces `holder` at the place.
+    fn admits(register: &mut Register, address: &str, holder: Option<&str>) -> bool {
+        let claim = Claim { member: ID, incarnation: Incarnation(2), address: address.to_owned() };
+        let holder =
+            holder.map(|address| Holder { incarnation: Some(Incarnation(1)), address: address.to_owned() });
+        let now = Instant::now();
+        let first = register.judge(claim.clone(), holder.clone(), now).is_ok();
+        assert_eq!(register.judge(claim, holder, now + CAUGHT_AFTER).is_ok(), first);
+        first
+    }
+
+    #[test]
+    fn a_caught_address_stays_refused_across_restarts_until_it_is_recorded() {
+        let mut register = member_at("a:1");
+        assert_eq!(register.places(), Places::default());
+        assert!(admits(&mut register, "b:1", None), "a member can move");
+        assert!(!admits(&mut register, "b:1", Some("a:1")));
+        let stored = postcard::to_stdvec(&register.places()).unwrap();
+        assert_eq!(stored, b"\x01\x01\x03a:1\x03a:1\x00\x01\x03b:1", "the stored form must not change");
+
+        let mut register = Register::new(postcard::from_bytes(&stored).unwrap());
+        record(&mut register, "a:1");
+        assert!(!admits(&mut register, "b:1", None));
+        assert!(admits(&mut register, "c:1", None));
+        record(&mut register, "b:1");
+        assert!(!admits(&mut register, "b:1", Some("a:1")), "the original keeps its place while it runs");
+        assert!(admits(&mut register, "b:1", None));
+    }
+
+    #[test]
+    fn the_old_machine_of_a_moved_member_is_a_copy_at_the_recorded_address() {
+        let mut register = member_at("a:1");
+        register.reach(ID, "b:1", None);
+        assert_eq!(register.left_addresses(), [(ID, "a:1".to_owned())]);
+        assert!(!admits(&mut register, "a:1", Some("b:1")));
+        assert!(!admits(&mut register, "a:1", None));
+        register.admit_recorded(ID);
+        assert!(admits(&mut register, "a:1", None));
+    }
+
+    #[test]
+    fn neither_one_late_hello_nor_a_clone_makes_an_address_unusable() {
+        let mut register = member_at("a:1");
+        let claim = Claim { member: ID, incarnation: Incarnation(3), address: "b:1".to_owned() };
+        let holder = Holder { incarnation: None, address: "a:1".to_owned() };
+        assert!(register.judge(claim, Some(holder), Instant::now()).is_err());
+        assert_eq!(register.refused_copies(), []);
+        assert!(!admits(&mut register, "a:1", Some("a:1")));
+        assert!(!admits(&mut register, "localhost:1", Some("localhost:1")));
+        assert_eq!(register.places(), Places::default());
+    }
+}
