@@ -27,7 +27,7 @@ pub use reply::{Answer, BadRequest, Leader, Member, Reason, Refusal, Reply};
 pub use request::{Body, Consistency, Request};
 pub use status::{
     BACKUP_NOTE, DiskStatus, LogStatus, MemberRole, MemberStatus, NodeStatus, Role, StateHash, StoreStatus,
-    times,
+    WARNING_NOTE, times,
 };
 pub use watch::WatchQuery;
 

@@ -148,13 +148,33 @@ groups:
             Run kvctl status, which names the nodes with each state. Then replace the member whose state differs from that
             of the others.
 
+      - alert: KvdWritesStalled
+        expr: kv_writes_stalled == 1
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: Node {{ $labels.instance }} applies none of its pending entries.
+          remedy: >-
+            Check the disks of the voters, and that a majority of them runs.
+
+      - alert: KvdCopyRefused
+        expr: kv_refused_copies > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} refuses a process that runs with a copy of a member's data folder.
+          remedy: >-
+            Run kvctl doctor, which names the address of the copy. Stop the copy.
+
       - alert: KvdSecondCluster
-        expr: kv_foreign_callers == 1
+        expr: kv_foreign_callers == 1 or kv_recovered_learner == 1
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: Another cluster expects one of its members at the address of {{ $labels.instance }}.
+          summary: Another cluster expects a member at the address of {{ $labels.instance }}, or comes from one of its learners.
           remedy: >-
             Run kvctl doctor, which names both clusters. If the node has lost its data folder and has created an empty
             cluster, stop it at once, and replace the member.
@@ -195,6 +215,6 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          summary: A certificate or an authority of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           remedy: >-
-            Create a new certificate with kvctl cert, and replace the files of the node. The node needs no restart.
+            Run kvctl doctor, which names the file. Renew the certificate, and replace the file. The node needs no restart.

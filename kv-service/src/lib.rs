@@ -30,6 +30,8 @@ pub mod fuzz;
 #[cfg(feature = "server")]
 mod limits;
 #[cfg(feature = "server")]
+mod log_queue;
+#[cfg(feature = "server")]
 mod membership;
 mod node;
 pub mod replica;
@@ -65,6 +67,8 @@ pub mod embedded {
 pub mod logging {
     //! Writes the log messages of `kvd` to standard error, one line for each event.
 
+    #[doc(hidden)]
+    pub use crate::config::logging::write_line;
     pub use crate::config::logging::{start, start_as_etcd};
 }
 

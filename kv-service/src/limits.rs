@@ -20,6 +20,7 @@
 //!
 //! Other modules import a limit from here, and give it no second name.
 
+pub(crate) mod guards;
 #[cfg(test)]
 mod tests;
 pub(crate) mod top;
@@ -546,9 +547,6 @@ pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The pause between two measurements of the round-trip times, and the time limit of each.
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The time between two comparisons of the members' state hashes.
-pub(crate) const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-
 /// The number of election timeouts without a leader after which the node requests the status of the other
 /// members.
 pub(crate) const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 3;
@@ -558,15 +556,6 @@ pub(crate) const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The pause before a change of the members is tried again, and between two checks of a learner.
 pub(crate) const MEMBER_CHANGE_BACKOFF: Duration = Duration::from_millis(10);
-
-/// The interval at which a node checks whether another cluster expects a member at its address.
-pub(crate) const FOREIGN_CALLER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The time after the last such call at which the node no longer reports it.
-pub(crate) const FOREIGN_CALLER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The minimum time between two lines about such callers in the log.
-pub(crate) const FOREIGN_CALLER_WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The time for which clients of a starting node wait in the backlog, before they get the reason why it waits.
 pub(crate) const QUIET_START_TIME: Duration = Duration::from_secs(1);

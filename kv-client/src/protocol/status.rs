@@ -14,6 +14,10 @@ use super::Durations;
 #[doc(hidden)]
 pub const BACKUP_NOTE: &str = "the backup to";
 
+/// The start of a line of [`NodeStatus::note`] about a problem that leaves the node healthy.
+#[doc(hidden)]
+pub const WARNING_NOTE: &str = "warning: ";
+
 /// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -40,7 +44,7 @@ pub struct NodeStatus {
     pub client_address: String,
     /// The time since the process started to serve requests, in milliseconds.
     pub uptime_ms: u64,
-    /// A problem of the node, and what the operator can do about it. `None` if there is no problem.
+    /// The problems of the node and their remedies, one in each line, the most serious first. `None` if there is none.
     pub note: Option<String>,
     /// The role of the node in its current term.
     pub role: Role,
@@ -67,6 +71,11 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// The lines of [`note`](Self::note).
+    pub fn notes(&self) -> impl Iterator<Item = &str> {
+        self.note.iter().flat_map(|note| note.lines())
+    }
+
     /// Encodes the status as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

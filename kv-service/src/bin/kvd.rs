@@ -1,5 +1,6 @@
 //! `kvd`: a node of the replicated key-value store.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::env;
 use std::error::Error;
 use std::fmt::Display;
@@ -81,7 +82,7 @@ fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
     for warning in invocation.warnings() {
         match tracing::enabled!(Level::WARN) || settings.log_format == LogFormat::Json {
             true => tracing::warn!("{warning}"),
-            false => eprintln!("warning: {}", printable(&warning)),
+            false => logging::write_line(&format!("warning: {}", printable(&warning))),
         }
     }
     let config = invocation.check(settings).unwrap_or_else(|error| usage(&error));
@@ -99,12 +100,12 @@ fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
 
 fn warn(invocation: &Invocation) {
     for warning in invocation.warnings() {
-        eprintln!("warning: {}", printable(&warning));
+        logging::write_line(&format!("warning: {}", printable(&warning)));
     }
 }
 
 fn report(error: &impl Display) {
-    eprintln!("kvd: {}", printable(&error.to_string()));
+    logging::write_line(&format!("kvd: {}", printable(&error.to_string())));
 }
 
 /// Prints the settings even if they are invalid, so that the operator can see where a bad value comes from.
@@ -297,9 +298,15 @@ fn usage(message: &str) -> ! {
 /// Ends the process when a task or thread panics. Without this hook, the node would continue
 /// without the task or thread that panicked.
 fn end_on_panic() {
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
+    std::panic::set_hook(Box::new(|panic| {
+        // The usual report would wait for a blocked output, and the process would never end.
+        let thread = std::thread::current();
+        let mut report = format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>"));
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            report = format!("{report}\nstack backtrace:\n{backtrace}");
+        }
+        logging::write_line(&report);
         std::process::exit(EXIT_BUG);
     }));
 }

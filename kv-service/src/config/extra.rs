@@ -94,6 +94,10 @@ pub struct ExtraSettings {
     /// until the node has started once without it
     #[arg(long, env = "KV_FORCE_NEW_CLUSTER")]
     pub force_new_cluster: bool,
+    /// Let --force-new-cluster act even if other members answer. The flag then has no effect until the node has
+    /// started once without it
+    #[arg(long, env = "KV_OTHERS_ARE_LOST")]
+    pub others_are_lost: bool,
     /// Hold the cluster version and the data format after an upgrade, so that each node can return to the old kvd.
     /// kvctl upgrade finish ends the trial. Use the same value on all members
     #[arg(long, env = "KV_UPGRADE_TRIAL")]

@@ -15,6 +15,8 @@ use tracing_subscriber::fmt::format::{DefaultFields, Format, Json, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::log_queue;
+
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
@@ -24,7 +26,8 @@ pub enum LogFormat {
     Json,
 }
 
-/// Writes the events of this process to standard error.
+/// Writes the events of this process to standard error. While a node runs, lines are dropped if that output blocks or
+/// fails.
 ///
 /// # Errors
 /// Fails if `filter` is invalid.
@@ -40,13 +43,22 @@ pub fn start_as_etcd(filter: &str, format: LogFormat) -> Result<(), ParseError> 
     start_with(filter, format, true)
 }
 
+/// Writes a line to standard error after those of the log, and waits for it unless that output is stuck. Unlike
+/// `eprintln!`, the call never panics, so it suits the last words of a process.
+pub fn write_line(text: &str) {
+    log_queue::push(format!("{text}\n").into_bytes());
+    log_queue::flush();
+}
+
 fn start_with(filter: &str, format: LogFormat, is_etcd: bool) -> Result<(), ParseError> {
     let filter = EnvFilter::try_new(with_current_targets(filter))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
     match format {
-        LogFormat::Human => {
-            builder.fmt_fields(PrintableFields).with_writer(stderr).with_ansi(stderr().is_terminal()).init()
-        }
+        LogFormat::Human => builder
+            .fmt_fields(PrintableFields)
+            .with_writer(|| Queued)
+            .with_ansi(stderr().is_terminal())
+            .init(),
         LogFormat::Json => {
             let builder = builder.json().flatten_event(true).with_writer(|| PrintableJson);
             match is_etcd {
@@ -156,19 +168,32 @@ impl<'a> FormatFields<'a> for PrintableFields {
     }
 }
 
-/// Writes JSON lines to standard error, and escapes the control characters that JSON allows. The subscriber
-/// writes each event with one call.
+/// Passes lines to the queue. The subscriber writes each event with one call.
+struct Queued;
+
+impl Write for Queued {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        log_queue::push(event.to_vec());
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Like [`Queued`], and escapes the control characters that JSON allows.
 struct PrintableJson;
 
 impl Write for PrintableJson {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
         let lines: Vec<_> = text.split('\n').map(printable_json).collect();
-        stderr().write_all(lines.join("\n").as_bytes()).map(|()| event.len())
+        Queued.write_all(lines.join("\n").as_bytes()).map(|()| event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        stderr().flush()
+        Queued.flush()
     }
 }
 

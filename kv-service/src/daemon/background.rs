@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raft_core::fs::Fs;
 use raft_log::Reserve;
 
-use crate::node::bootstrap::{Ended, Newcomer, Note, find_survivor, join_cluster};
+use crate::node::bootstrap::{Ended, Newcomer, Note, SurvivorSearch, join_cluster};
 use crate::node::data_folder::format::follow_cluster_version;
 use crate::node::disk_space;
 use crate::service::{Parts, Service, Shared, removal, upgrade};
@@ -22,16 +22,20 @@ pub(super) async fn run(
     log_reserve: Reserve,
     note: Note,
 ) -> Ended {
-    let Parts { local, connector, forwarder, .. } = service.parts();
-    let survivor = find_survivor(
-        Arc::clone(connector),
-        local.clone(),
-        forwarder.calls.peers().clone(),
-        service.observe(),
-    );
+    let Parts { local, connector, forwarder, profile, files, shared, .. } = service.parts();
+    let search = SurvivorSearch {
+        connector: Arc::clone(connector),
+        local: local.clone(),
+        peers: forwarder.calls.peers().clone(),
+        observed: service.observe(),
+        election_timeout: forwarder.election_timeout,
+        files: files.clone(),
+        words: profile.words(),
+        learner: shared.recovered_learner.clone(),
+    };
     tokio::select! {
         biased;
-        ended = survivor => ended,
+        ended = search.run() => ended,
         never = tasks(service, fs, limits, log_reserve, note) => match never {},
     }
 }
@@ -77,7 +81,7 @@ async fn tasks(
         service.publish_profile(),
         service.measure_round_trips(),
         service.detect_divergence(),
-        service.log_foreign_callers(),
+        service.log_guards(),
         service.run_access_saving(),
     );
     pending().await

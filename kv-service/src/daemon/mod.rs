@@ -6,6 +6,7 @@
 //! The consensus thread runs Raft, the connections to other nodes and short applies. Workers serve the
 //! clients. The log and the snapshots have their own threads.
 
+mod access_file;
 mod background;
 mod certificates;
 mod descriptors;
@@ -47,8 +48,8 @@ use crate::node::wiring::{Connected, Wired, transfer_leadership};
 use crate::node::{Os, calls};
 use crate::server::{Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
-use crate::store::Store;
 use crate::store::journal::Journal;
+use crate::store::{SharedAccess, Store};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::memory;
 use crate::tasks::retention::Quota;
@@ -152,11 +153,16 @@ fn shared_state(
     host: &impl BackupHost,
     config: &Config,
     journal: Option<&Journal>,
+    access: SharedAccess,
     workers: Workers,
 ) -> Shared {
     let clock = ClusterClock::on(host.clock(), journal.map(|journal| journal.clock().clone()));
     let quota = Quota::new(config.limits.quota);
-    Shared { clock, quota, workers, ..Shared::default() }
+    Shared { clock, quota, access, workers, ..Shared::default() }
+}
+
+fn new_journal(host: &impl BackupHost) -> Journal {
+    Journal::new(WallClock::new(host.system_clock(), host.clock()))
 }
 
 fn start_archiver<H: BackupHost>(
@@ -180,21 +186,21 @@ impl<F: Fs> Daemon<F> {
         mut metrics: Option<Box<dyn Listener>>,
         workers: Workers,
     ) -> Result<Self, StartError> {
-        let (connector, channels, (note, noted)) =
-            (ports.network.connector(), node::channels(), watch::channel(None));
-        let Opening { folder, opened, local, profile, transport, ancestors } =
+        let channels = node::channels();
+        let (note, noted) = watch::channel(None);
+        let Opening { folder, opened, local, profile, transport, ancestors, access } =
             Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, &note).await?;
-        let (election_timeout, advertised) = (config.raft.election_timeout, extra.listen.advertised(&config));
+        let advertised = extra.listen.advertised(&config);
         let shared_settings = config.shared_settings(extra);
         let limits = Connections::of_process(config.max_clients, &extra.listen);
         let archive = extra.archive(&config.dir);
-        let journal =
-            archive.as_ref().map(|_| Journal::new(WallClock::new(host.system_clock(), host.clock())));
-        let shared = shared_state(host, &config, journal.as_ref(), workers);
+        let journal = archive.as_ref().map(|_| new_journal(host));
+        let shared = shared_state(host, &config, journal.as_ref(), access, workers);
         let connected = Connected {
             opened,
+            files: folder.side_files(),
             local: local.clone(),
-            connector: Arc::clone(&connector),
+            connector: ports.network.connector(),
             listener: ports.peer,
             transport,
             max_incoming: limits.peers,
@@ -215,19 +221,20 @@ impl<F: Fs> Daemon<F> {
             advertised,
             settings: settings::of_service(extra),
             request_limits: extra.request_limits(),
+            election_timeout: forwarder.election_timeout,
             forwarder,
             seed: host.seed(),
-            connector,
+            connector: ports.network.connector(),
             log: log_stats,
             traffic,
             dir: config.dir.clone(),
+            files: folder.side_files(),
             ancestors,
             note: noted,
             shared,
             budget: Budget::new(config.request_memory),
             request_timeout: config.request_timeout,
             shared_settings,
-            election_timeout,
             stopping: stop.clone(),
             tls: ports.network.tls(),
             backup: archiver.as_ref().map(Archiver::health),
@@ -235,9 +242,9 @@ impl<F: Fs> Daemon<F> {
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
         let server = settings::server(context, ports.client, metrics, limits, extra);
         let peers = calls::Server::start(streams, Arc::clone(&service));
-        let fs = folder.fs().clone();
-        let background =
-            Box::pin(background::run(Arc::clone(&service), fs, config.limits, log_reserve, note));
+        let tasks =
+            background::run(Arc::clone(&service), folder.fs().clone(), config.limits, log_reserve, note);
+        let background = Box::pin(tasks);
         let mut daemon = Self { node, task, server, stopping, service, background, peers, archiver, folder };
         daemon.await_foundation().await.map(|()| daemon)
     }

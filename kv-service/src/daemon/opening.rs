@@ -10,18 +10,19 @@ use raft_core::fs::Fs;
 use raft_core::node::Sinks;
 use raft_core::types::{ClusterId, EntryId, NodeId};
 use raft_net::Local;
-use raft_net::connector::Listener;
+use raft_net::connector::{Connector, Listener};
 
 use super::migration::Migration;
-use super::{Ports, StartError, recovery};
+use super::{Ports, StartError, access_file, recovery};
 use crate::config::{Config, ExtraSettings, Url};
 use crate::membership::Profile;
 use crate::membership::newcomer::Start;
 use crate::membership::roster::Details;
-use crate::node::Host;
 use crate::node::bootstrap::{self, Note};
 use crate::node::data_folder::{DataFolder, Opened, Peers};
+use crate::node::{Host, promise};
 use crate::server::waiting;
+use crate::store::SharedAccess;
 
 /// A node whose identity is settled, with its open folder.
 pub(super) struct Opening<F: Fs> {
@@ -32,6 +33,7 @@ pub(super) struct Opening<F: Fs> {
     pub(super) transport: raft_net::ExtraOptions,
     /// The clusters that the node has left by a recovery.
     pub(super) ancestors: Vec<ClusterId>,
+    pub(super) access: SharedAccess,
 }
 
 impl<F: Fs> Opening<F> {
@@ -47,7 +49,7 @@ impl<F: Fs> Opening<F> {
         let (folder, connector, mut profile) =
             (host.lock(&config.dir)?, ports.network.connector(), extra.profile());
         let new_cluster = ClusterId(u128::from(host.seed()) << 64 | u128::from(host.seed()));
-        recovery::force_once(&folder, config, extra.force_new_cluster, &connector, new_cluster).await?;
+        recovery::force_once(&folder, config, extra, &connector, new_cluster).await?;
         let (log, listener) = (&config.log, &mut *ports.peer);
         let start = Start { folder: &folder, log, profile: &profile, connector: &connector, listener, note };
         let monitors = async {
@@ -61,18 +63,7 @@ impl<F: Fs> Opening<F> {
             never = monitors => match never {},
         }
 
-        if profile.rules().list_names_cluster
-            && let Some((id, cluster_id)) = DataFolder::identify(folder.fs(), folder.path())?
-        {
-            bootstrap::look_ahead(
-                &folder,
-                local(config, id, cluster_id),
-                profile.rules(),
-                profile.words(),
-                &connector,
-            )
-            .await?;
-        }
+        look_ahead(&folder, config, &profile, &connector).await?;
         let (migration, peers) =
             (Migration::examine(&folder)?, Peers::among(&config.join, config.peer_address.as_str()));
         let mut opened = folder.open(log, sinks, peers)?;
@@ -96,17 +87,35 @@ impl<F: Fs> Opening<F> {
         migration.complete(&folder)?;
         if !folder.recoveries()?.is_empty() {
             drop(opened);
+            folder.side_files().remove(access_file::FILE);
             recovery::complete(&folder, log)?;
             opened = folder.open(log, sinks, peers)?;
         }
         announce(config, extra, &opened, &local);
+        promise::outlast_earlier(&folder.side_files(), &config.raft).await;
         profile.has_moved = has_moved(&opened, &local, &profile);
         let mut transport = migration.transport();
         let is_encrypted = extra.listen.advertised(config).peer.is_encrypted();
         warn_of_other_scheme(members.as_ref(), local.node_id, is_encrypted);
         (transport.addresses_need_certificate, transport.connectors) = (is_encrypted, connectors);
-        Ok(Self { folder, opened, local, profile, transport, ancestors })
+        let access = access_file::load(folder.side_files(), local.cluster_id.is_some());
+        Ok(Self { folder, opened, local, profile, transport, ancestors, access })
     }
+}
+
+/// Refuses a mistyped folder before it is opened.
+async fn look_ahead(
+    folder: &DataFolder<impl Fs>,
+    config: &Config,
+    profile: &Profile,
+    connector: &Arc<dyn Connector>,
+) -> Result<(), StartError> {
+    if !profile.rules().list_names_cluster {
+        return Ok(());
+    }
+    let Some((id, cluster_id)) = DataFolder::identify(folder.fs(), folder.path())? else { return Ok(()) };
+    bootstrap::look_ahead(folder, local(config, id, cluster_id), profile.rules(), profile.words(), connector)
+        .await
 }
 
 /// Whether the folder has other addresses for this member than its settings.

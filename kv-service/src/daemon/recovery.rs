@@ -1,9 +1,10 @@
 //! Makes one node the only voter of a new cluster, for `kvd recover` and for `--force-new-cluster`.
 //!
 //! [`others`] checks that the cluster no longer works. [`Examined`] changes the folder. [`advance`] completes the
-//! recovery when the node starts.
+//! recovery when the node starts. [`force`] decides when the flag acts.
 
 mod advance;
+mod force;
 mod others;
 
 use std::io;
@@ -20,11 +21,10 @@ use raft_log::LogOptions;
 use raft_net::connector::Connector;
 use raft_net::tls::TlsError;
 
-use crate::config::Config;
+use crate::node::Address;
 use crate::node::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, superseded_file};
-use crate::node::{Address, StartError};
-use crate::store::LEAST_SKIPPED;
 pub(super) use advance::complete;
+pub(super) use force::force_once;
 pub use others::Alive;
 
 /// The reason why `kvd recover` did not recover the node.
@@ -116,7 +116,7 @@ impl<F: Fs> Examined<F> {
         {
             return Err(Alive::Superseded { file: folder.path().join(superseded_file(own)) }.into());
         }
-        Ok(others::ask_others(self.report(), listed, connector).await?)
+        Ok(others::ask_others(self.report(), self.opened.configuration(), listed, connector).await?)
     }
 
     /// Durably makes the node the only member of a new cluster.
@@ -130,58 +130,4 @@ impl<F: Fs> Examined<F> {
         let failed = |reason| RecoverError::Write { path: folder.path().to_owned(), reason };
         errors.try_iter().next().map_or(Ok(report), |reason| Err(failed(reason)))
     }
-}
-
-/// Carries out `--force-new-cluster`, if `is_forced`.
-///
-/// Invariant (forced once): the flag acts only if the previous start lacked it. So a forgotten flag cannot split a
-/// cluster that has grown since, whether the flag has recovered the node or has found nothing to do.
-pub(super) async fn force_once<F: Fs>(
-    folder: &DataFolder<F>,
-    config: &Config,
-    is_forced: bool,
-    connector: &Arc<dyn Connector>,
-    new_cluster: ClusterId,
-) -> Result<(), StartError> {
-    if folder.was_forced()? == is_forced {
-        if is_forced {
-            tracing::warn!(
-                "ignoring --force-new-cluster, because the last start had it too: remove the flag"
-            );
-        }
-        return Ok(());
-    }
-    if is_forced && matches!(DataFolder::identify(folder.fs(), folder.path())?, Some((_, Some(_)))) {
-        force(folder, config, connector, new_cluster).await.map_err(|error| {
-            let overrides = if matches!(error, RecoverError::Alive(_)) {
-                ". That flag belongs to kvd recover"
-            } else {
-                ""
-            };
-            StartError::NotForced {
-                reason: format!("{error}{overrides}. To start as a member, remove --force-new-cluster"),
-            }
-        })?;
-    }
-    Ok(folder.set_forced(is_forced)?)
-}
-
-async fn force<F: Fs>(
-    folder: &DataFolder<F>,
-    config: &Config,
-    connector: &Arc<dyn Connector>,
-    new_cluster: ClusterId,
-) -> Result<(), RecoverError> {
-    let examined = Examined::of(folder, &config.log, new_cluster, true)?;
-    let listed: Vec<_> =
-        config.join.iter().filter(|listed| **listed != config.peer_address).cloned().collect();
-    examined.check_others(folder, &listed, connector).await?;
-    let Report { dropped, last, .. } = examined.apply(folder, Some(LEAST_SKIPPED))?;
-    let dropped: Vec<_> = dropped.iter().map(|member| member.name.as_str()).collect();
-    tracing::warn!(
-        %new_cluster, %last, ?dropped,
-        "this node is now the only voter of a new cluster. Writes that only the dropped members have are lost. Remove \
-         --force-new-cluster, and add the other nodes with empty data folders"
-    );
-    Ok(())
 }

@@ -8,6 +8,8 @@ use std::thread;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::log_queue;
+
 /// The exit code after a second signal. The immediate exit loses no acknowledged write.
 const EXIT_AT_ONCE: i32 = 1;
 
@@ -46,6 +48,7 @@ pub(super) fn end_at_the_next() -> io::Result<()> {
     let wait = move || {
         let signal = runtime.block_on(signals.next());
         tracing::warn!("{signal} while stopping: ended at once; acknowledged writes are safe");
+        log_queue::flush();
         process::exit(EXIT_AT_ONCE)
     };
     thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop)

@@ -8,6 +8,7 @@ use tokio::runtime::Builder;
 
 use super::{RunError, StartError};
 use crate::config::ExtraSettings;
+use crate::log_queue::RunningNode;
 use crate::tasks::workers::Workers;
 
 /// The maximum time to wait for background threads after the node has stopped.
@@ -24,6 +25,7 @@ pub(super) fn block_on(
     settings: &ExtraSettings,
     node: impl AsyncFnOnce(Workers) -> Result<(), RunError>,
 ) -> Result<(), RunError> {
+    let _until_stopped = RunningNode::new();
     let cores = available_parallelism().map_or(1, NonZero::get);
     let consensus = Builder::new_current_thread().enable_all().build().map_err(StartError::Runtime)?;
     let workers = Builder::new_multi_thread()

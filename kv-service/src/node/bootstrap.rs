@@ -2,7 +2,7 @@
 //!
 //! [`decision`] has all rules, and performs no I/O. [`contacts`] collects the answers of the other nodes for it, and
 //! [`reason`] explains its results. [`join_cluster`] carries out the decision for a node without a cluster, and
-//! [`member`] for a node that has one.
+//! [`member`] for a node that has one. [`survivors`] repeats a part of it while the node runs.
 
 mod contacts;
 mod decision;
@@ -10,6 +10,7 @@ mod introduction;
 mod member;
 mod reason;
 mod rules;
+mod survivors;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,9 +28,10 @@ use super::remedies::Words;
 pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, Reservation};
 pub(crate) use decision::{Decision, Facts, Folder, LONE_FOUNDER_WAIT, decide};
 pub(crate) use introduction::{Introduction, Statement};
-pub(crate) use member::{Ended, find_survivor, look_ahead, resume};
+pub(crate) use member::{look_ahead, resume};
 use reason::Reason;
 pub(crate) use rules::Rules;
+pub(crate) use survivors::{Ended, RecoveredLearner, SurvivorSearch};
 
 /// The interval at which a node logs again why it still waits.
 const REMINDER: Duration = Duration::from_secs(5);

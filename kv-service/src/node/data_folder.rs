@@ -9,9 +9,15 @@
 //!       recovered-…  an empty file from kvd recover, until the next start of the node
 //!       bump-…       an empty file beside it, with the number by which the revision advances
 //!       forced       an empty file, if the last start had --force-new-cluster
+//!       force-refused, overridden   the same for a refusal of that flag, and for --others-are-lost
 //!       superseded-… an empty file, if the node's cluster was recovered without it
 //!       adopted-…    an empty file, while the log gets the id that was reserved for the node
 //!       restored     the other restored nodes, until the node has met them
+//!       access       the newest users and roles (this and the following are `side_files`)
+//!       addresses    where members have moved, and the addresses of their copies
+//!       diverged     the entry after which the node's data differs from that of the majority
+//!       outlived     the recoveries of learners beside which the cluster has kept its quorum
+//!       promise      the election timeout, if the node grants leases for reads
 //! ```
 //! The program locks the folder first. The program then reads the snapshots, opens the log (which must
 //! continue from the newest valid snapshot), and opens the snapshots for writing. A folder without a log and
@@ -30,6 +36,7 @@ mod error;
 pub(crate) mod format;
 mod identity;
 mod recoveries;
+mod side_files;
 #[cfg(test)]
 mod tests;
 
@@ -59,7 +66,8 @@ use super::remedies::AWAIT_SNAPSHOT;
 
 pub use error::FolderError;
 pub(crate) use format::{FORMAT, stated_formats};
-pub(crate) use recoveries::superseded_file;
+pub(crate) use recoveries::{Mark, superseded_file};
+pub(crate) use side_files::SideFiles;
 
 pub(crate) const LOCK: &str = "LOCK";
 pub(crate) const LOG: &str = "log";

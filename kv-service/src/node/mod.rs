@@ -14,6 +14,8 @@ pub(crate) mod disk_space;
 mod error;
 mod host;
 pub(crate) mod network;
+pub(crate) mod places;
+pub(crate) mod promise;
 pub(crate) mod reconfiguration;
 pub(crate) mod remedies;
 pub(crate) mod wiring;

@@ -39,6 +39,8 @@ pub(crate) struct Words {
     pub(crate) rejoin: &'static str,
     /// The steps for a node that was removed.
     pub(crate) add_again: &'static str,
+    /// The command that records the peer address of a member.
+    pub(crate) update: &'static str,
     pub(crate) create_at_once: &'static str,
 }
 
@@ -56,6 +58,7 @@ impl Words {
         rejoin: "empty the data folder, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
         add_again: "add it again with kvctl member add (its data folder may stay or be emptied)",
+        update: "kvctl member add",
         create_at_once: "start this node once with --create-at-once",
     };
 
@@ -73,6 +76,7 @@ impl Words {
         rejoin: "run etcdctl member add at the recovered node, and start the node with the printed variables \
                  and an empty data folder",
         add_again: "run etcdctl member add, and start it with the printed variables and an empty data folder",
+        update: "etcdctl member update",
         create_at_once: "start this node once with the variable KV_CREATE_AT_ONCE=true",
     };
 
@@ -89,6 +93,7 @@ impl Words {
         rejoin: "start the replica with an empty folder and with only the recovered replica in its list, and \
                  call add_member",
         add_again: "call add_member on a member",
+        update: "add_member",
         create_at_once: "set ExtraOptions::create_at_once",
     };
 }

@@ -16,13 +16,15 @@ use tokio::time::{Instant, timeout};
 
 use super::calls::Calls;
 use super::calls::forward::Forwarder;
-use super::data_folder::Opened;
+use super::data_folder::{Opened, SideFiles};
 use super::error::StartError;
 use super::host::Host;
+use super::places;
 
 /// The parts of a node before its threads and tasks start.
 pub(crate) struct Connected<F: Fs> {
     pub(crate) opened: Opened<F>,
+    pub(crate) files: SideFiles,
     pub(crate) local: Local,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) listener: Box<dyn Listener>,
@@ -60,6 +62,7 @@ impl<F: Fs> Connected<F> {
     ) -> Result<Wired<M>, StartError> {
         let Self {
             opened,
+            files,
             local,
             connector,
             listener,
@@ -76,6 +79,9 @@ impl<F: Fs> Connected<F> {
         let inbox = sinks.transport.clone();
         let (accepted, streams) = mpsc::channel(WAITING_STREAMS);
         transport.streams = Some(accepted);
+        let (places, storing) = places::keep(files);
+        transport.places = Some(places);
+        tokio::spawn(storing);
         // Silent connections must leave most places to the members.
         let max_pending_handshakes = max_incoming.div_ceil(4);
         let options = raft_net::Options {

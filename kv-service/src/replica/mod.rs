@@ -84,13 +84,13 @@ pub use raft_core::types::{EntryId, LogIndex, Term};
 pub use raft_net::tls::TlsFiles;
 pub use streams::{Event, Events, Leaders, Leadership};
 
-use crate::node::bootstrap::{self, Newcomer, Rules};
+use crate::node::bootstrap::{self, Newcomer, RecoveredLearner, Rules, SurvivorSearch};
 use crate::node::calls::forward::Forwarder;
 use crate::node::data_folder::{DataFolder, FORMAT, Peers};
 use crate::node::network::Network;
 use crate::node::remedies::Words;
 use crate::node::wiring::{self, Connected, Wired};
-use crate::node::{Host, Os, calls, disk_space};
+use crate::node::{Host, Os, calls, disk_space, promise};
 use comparison::Comparison;
 use ending::Ending;
 use proposals::Proposer;
@@ -254,13 +254,8 @@ impl<M: StateMachine> Replica<M> {
             creates_at_once: extra.create_at_once,
             newest_version: versions::FIRST_CLUSTER_VERSION,
         };
-        tasks.spawn(follow_cluster(
-            newcomer,
-            node.clone(),
-            (program, forwarder.clone()),
-            Arc::downgrade(&folder),
-            note,
-        ));
+        let versioning = (program, forwarder.clone());
+        tasks.spawn(follow_cluster(newcomer, node.clone(), versioning, Arc::downgrade(&folder), note));
         let (seen, noted) = (Arc::clone(&tags), waiting.clone());
         let observed = node.observe();
         let ended = move || noted.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
@@ -449,14 +444,22 @@ async fn follow_cluster<M: StateMachine>(
     folder: Weak<DataFolder>,
     note: bootstrap::Note,
 ) {
-    let Newcomer { connector, local, peers, .. } = &newcomer;
-    let survivor =
-        bootstrap::find_survivor(Arc::clone(connector), local.clone(), peers.clone(), node.observe());
-    if local.cluster_id.is_none() {
+    let Some(files) = folder.upgrade().map(|folder| folder.side_files()) else { return };
+    let search = SurvivorSearch {
+        connector: Arc::clone(&newcomer.connector),
+        local: newcomer.local.clone(),
+        peers: newcomer.peers.clone(),
+        observed: node.observe(),
+        election_timeout: forwarder.election_timeout,
+        files,
+        words: Words::LIBRARY,
+        learner: RecoveredLearner::default(),
+    };
+    if newcomer.local.cluster_id.is_none() {
         bootstrap::join_cluster(newcomer, node.clone(), &note).await;
     }
     note.send_replace(tokio::select! {
-        ended = survivor => folder.upgrade().map(|folder| ended.record(&folder, Words::LIBRARY)),
+        ended = search.run() => folder.upgrade().map(|folder| ended.record(&folder, Words::LIBRARY)),
         reason = program.follow(&node, &forwarder) => reason,
     });
     node.shutdown().await;
@@ -496,10 +499,12 @@ async fn connect(
     bootstrap::resume(&folder, members.as_ref(), &mut local, Rules::LIBRARY, Words::LIBRARY, &connector)
         .await?;
     folder.add_format(FORMAT)?;
+    promise::outlast_earlier(&folder.side_files(), &raft).await;
     Ok((
         Connected {
             max_incoming: raft_net::Options::default().max_incoming,
             opened,
+            files: folder.side_files(),
             local,
             connector,
             listener,

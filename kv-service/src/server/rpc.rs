@@ -24,6 +24,7 @@ pub(super) mod status;
 pub(super) mod tokens;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{Semaphore, watch};
 
@@ -78,6 +79,10 @@ pub(crate) struct Api {
     pub(super) connection: Access,
     /// Whether the node runs the call for a client whose certificate names no user.
     is_guest: bool,
+    /// The secret of the tokens at the login. The logout of all clients replaces it.
+    secret: Option<[u8; 32]>,
+    /// Whether the last range of the connection had the key of `etcdctl endpoint health`.
+    checks_health: Arc<AtomicBool>,
     /// Keeps the token of the call from expiring.
     _token: Option<InUse>,
     pub(super) client: Arc<Client>,
@@ -105,12 +110,24 @@ impl Api {
             policy,
             connection,
             is_guest: false,
+            secret: None,
+            checks_health: Arc::default(),
             _token: None,
             client,
             arriving: Use::Arriving,
             retries: Arc::new(Semaphore::new(MAX_READ_RETRIES_PER_CONNECTION)),
             stopping,
         }
+    }
+
+    pub(super) fn note_range(&self, key: &[u8]) {
+        self.checks_health.store(key == b"health", Ordering::Relaxed);
+    }
+
+    /// Whether the client checks the health of this node. etcd's tools read the key `health`, list the alarms on the same
+    /// connection, and take any alarm for a fault of the endpoint.
+    pub(super) fn take_health_check(&self) -> bool {
+        self.checks_health.swap(false, Ordering::Relaxed)
     }
 
     /// Reserves memory, or refuses the call.

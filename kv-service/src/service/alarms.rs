@@ -55,6 +55,18 @@ impl Service {
         {
             alarms.push(self.own_alarm());
         }
+        for found in self.divergence_alarms() {
+            if !alarms.iter().any(|alarm| (alarm.kind, alarm.member) == (found.kind, found.member)) {
+                alarms.push(found);
+            }
+        }
+        alarms
+    }
+
+    /// The alarms that affect this node. An automatic `CORRUPT` affects only its member.
+    pub(crate) fn own_alarms(&self) -> Vec<Alarm> {
+        let mut alarms = self.alarms();
+        alarms.retain(|alarm| !alarm.is_divergence() || alarm.member == self.parts.local.node_id.get());
         alarms
     }
 

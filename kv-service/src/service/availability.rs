@@ -1,4 +1,4 @@
-//! Tracks whether this node can serve streams. A client cannot tell a silent stream from a quiet cluster, so a node
+//! Tracks whether this node can serve, for the probes and for streams. A client cannot tell a silent stream from a quiet cluster, so a node
 //! that cannot serve ends its streams, and the clients continue at another node.
 
 use std::sync::Arc;
@@ -9,6 +9,8 @@ use raft_core::types::LogIndex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::Service;
+use crate::limits::guards::STALL_TIME;
 use crate::limits::{APPLY_CHECK_INTERVAL, NO_LEADER_TIMEOUT};
 use crate::store::Store;
 use crate::tasks::notifier::Notifier;
@@ -24,6 +26,10 @@ pub(crate) struct Condition {
     pub(crate) is_stuck: bool,
     /// The node is no longer a member of its cluster.
     pub(crate) is_removed: bool,
+    /// The node has other data than the majority.
+    pub(crate) has_diverged: bool,
+    /// The last applied entry, if the entries after it have been pending for too long.
+    pub(crate) stalled_at: Option<LogIndex>,
 }
 
 /// The condition of the node. Clones share the same data.
@@ -52,7 +58,26 @@ impl Health {
     pub(crate) async fn run(self, node: NodeHandle<Store>, watches: Notifier, election_timeout: Duration) {
         let timeout = NO_LEADER_TIMEOUT.max(3 * election_timeout);
         let leader = self.follow_leader(&node, 2 * election_timeout, timeout);
-        tokio::join!(leader, self.follow_progress(&node, &watches, timeout.max(6 * election_timeout)));
+        let progress = self.follow_progress(&node, &watches, timeout.max(6 * election_timeout));
+        tokio::join!(leader, progress, self.follow_pending_entries(&node, stall_timeout(election_timeout)));
+    }
+
+    /// Reads need no disk, so they succeed while the disks of a majority hang. Only the pending entries show that.
+    async fn follow_pending_entries(&self, node: &NodeHandle<Store>, timeout: Duration) {
+        let mut waiting_at = None;
+        // The sum of the pauses between the checks. So a suspended process does not count its own absence.
+        let mut waited = Duration::ZERO;
+        while let Some(status) = node.status().await {
+            let applied = status.applied.index;
+            let pending_at = (status.raft.last.index > applied).then_some(applied);
+            if pending_at != waiting_at {
+                waited = Duration::ZERO;
+            }
+            waiting_at = pending_at;
+            self.update(|condition| condition.stalled_at = waiting_at.filter(|_| waited >= timeout));
+            sleep(APPLY_CHECK_INTERVAL).await;
+            waited += APPLY_CHECK_INTERVAL;
+        }
     }
 
     async fn follow_leader(&self, node: &NodeHandle<Store>, missed_after: Duration, lost_after: Duration) {
@@ -93,5 +118,21 @@ impl Health {
             self.update(|condition| condition.is_stuck = current_at.elapsed() >= timeout);
             sleep(APPLY_CHECK_INTERVAL).await;
         }
+    }
+}
+
+fn stall_timeout(election_timeout: Duration) -> Duration {
+    STALL_TIME.max(5 * election_timeout)
+}
+
+impl Service {
+    pub(super) fn stall_timeout(&self) -> Duration {
+        stall_timeout(self.parts.election_timeout)
+    }
+
+    /// Whether this node has had pending entries for too long, and has still applied none of them.
+    pub(super) async fn is_stalled(&self) -> bool {
+        let Some(stalled_at) = self.health().now().stalled_at else { return false };
+        self.parts.node.status().await.is_none_or(|status| status.applied.index == stalled_at)
     }
 }

@@ -1,67 +1,277 @@
-//! Compares the data of all members, so that the operator learns when the data differs.
+//! Compares the data of this node with that of the other members, and acts on a difference.
+//!
+//! Invariant (only the odd one stops): a node refuses its clients only if a majority of the voters has the same hash
+//! after an entry, and its own differs. Each node decides that for itself, also a leader. Without such a majority, the
+//! nodes only report.
+//!
+//! The alarm `CORRUPT` of such a node is not in the log. Older programs would take it for a fault of all members.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use kv_client::protocol::NodeStatus;
+use kv_client::protocol::{NodeStatus, Reason, Refusal};
 use raft_core::RoleName;
-use tokio::time::sleep;
+use raft_core::configuration::Configuration;
+use raft_core::types::{ClusterId, NodeId};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
-use super::Service;
-use crate::limits::HASH_CHECK_INTERVAL;
+use super::peers::PeerRequest;
+use super::{Parts, Service, Told};
+use crate::limits::guards::{DIVERGENCE_BACKOFF, FIRST_HASH_CHECK_DELAY, HASH_CHECK_INTERVAL};
+use crate::store::{Alarm, AlarmKind};
+
+const FILE: &str = "diverged";
+
+#[derive(Debug, Default)]
+pub(super) struct Divergence {
+    found: Mutex<Found>,
+    is_due: Notify,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Found {
+    /// The entry after which this node has other data than the majority.
+    own: Option<u64>,
+    /// Whether any two members have different data.
+    has_difference: bool,
+    /// The other members that refuse their clients.
+    refusing: Vec<NodeId>,
+    /// The voters of the majority from which this node differs.
+    majority: Vec<NodeId>,
+}
+
+impl Divergence {
+    /// Continues with the finding of the last run, so that a restart serves no wrong data.
+    pub(super) fn load(parts: &Parts) -> Self {
+        let stored: Option<(ClusterId, u64)> = parts.files.load(FILE);
+        let own = stored
+            .filter(|(cluster_id, _)| Some(*cluster_id) == parts.local.cluster_id)
+            .map(|(_, index)| index);
+        parts.shared.health.update(|condition| condition.has_diverged = own.is_some());
+        Self { found: Mutex::new(Found { own, ..Found::default() }), is_due: Notify::new() }
+    }
+
+    fn found(&self) -> MutexGuard<'_, Found> {
+        // A panic never leaves the value invalid, so a poisoned lock is safe to use.
+        self.found.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl Service {
-    /// Compares the state hashes of all members at intervals, while this node leads.
-    pub(crate) async fn detect_divergence(self: &Arc<Self>) -> Infallible {
+    /// Fails if this node must not serve keys. The refusal makes a client use another node.
+    pub(crate) fn refuse_if_diverged(&self) -> Result<(), Refusal> {
+        if self.health().now().has_diverged {
+            Err(Refusal::NotApplied(Reason::NothingApplied))
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn has_difference(&self) -> bool {
+        let found = self.divergence.found();
+        found.has_difference || found.own.is_some() || !found.refusing.is_empty()
+    }
+
+    pub(super) fn divergence_alarms(&self) -> Vec<Alarm> {
+        let found = self.divergence.found();
+        let members =
+            found.own.map(|_| self.parts.local.node_id).into_iter().chain(found.refusing.iter().copied());
+        members.map(|id| Alarm { kind: AlarmKind::Corrupt, member: id.get(), is_automatic: true }).collect()
+    }
+
+    pub(super) fn own_divergence(&self) -> Option<String> {
+        let index = self.divergence.found().own?;
+        Some(format!(
+            "this node and the majority have different data after entry {index}, so it serves no keys (alarm CORRUPT). \
+             It keeps its data, which can have writes that the others lack. To replace it, stop it, keep a copy of its \
+             folder, and then: {}",
+            self.parts.profile.words().replace
+        ))
+    }
+
+    pub(super) fn divergence_of_others(&self) -> Option<String> {
+        let text = "members have different data after the same log entry: kvctl status shows their hashes";
+        (self.has_difference() && !self.health().now().has_diverged).then(|| text.to_owned())
+    }
+
+    pub(super) fn compare_soon(&self) {
+        self.divergence.is_due.notify_one();
+    }
+
+    pub(crate) async fn detect_divergence(&self) -> Infallible {
+        tokio::select! {
+            biased;
+            never = self.compare_at_intervals() => never,
+            never = self.hand_over_while_diverged() => never,
+        }
+    }
+
+    async fn compare_at_intervals(&self) -> Infallible {
+        drop(self.observe().wait_for(|seen| seen.leader.is_some()).await);
+        sleep(FIRST_HASH_CHECK_DELAY).await;
         loop {
-            sleep(HASH_CHECK_INTERVAL).await;
-            let leads = self.observed.borrow().role == RoleName::Leader;
-            let differs_at = match leads {
-                true => self.statuses().await.and_then(|statuses| difference(statuses.iter().flatten())),
-                false => None,
-            };
-            if let Some(index) = differs_at {
-                tracing::error!(
-                    index,
-                    "members have different data after the same log entry: see kvctl status"
-                );
+            self.compare().await;
+            sleep(DIVERGENCE_BACKOFF).await;
+            _ = timeout(HASH_CHECK_INTERVAL, self.divergence.is_due.notified()).await;
+        }
+    }
+
+    async fn compare(&self) -> Option<()> {
+        let members = self.observed.borrow().configuration.clone()?;
+        let (own, others) = tokio::join!(self.told(), self.ask_members());
+        let own = own?.status;
+        let hashes = Hashes::of(others.iter().map(|told| &told.status).chain([&own]));
+        let before = self.divergence.found().clone();
+        let refusing = others.iter().filter(|told| told.fitness.as_ref().is_some_and(|it| it.has_diverged));
+        let mut refusing: Vec<_> = refusing.filter_map(Told::id).collect();
+        refusing.sort_unstable();
+        let mut found = Found { has_difference: hashes.have_difference(), refusing, ..before.clone() };
+        match hashes.verdict(self.parts.local.node_id, &members) {
+            Some(Verdict::Differs { index, majority }) => {
+                found.own = before.own.or(Some(index));
+                found.majority = majority;
             }
-            self.has_diverged.store(differs_at.is_some(), Ordering::Relaxed);
+            // After a restart, the node passes the entries before the difference again.
+            Some(Verdict::Agrees { index }) if before.own.is_some_and(|since| index > since) => {
+                tracing::info!(index, "this node has the data of the majority again");
+                found.own = None;
+            }
+            Some(Verdict::Agrees { .. }) | None => {}
+        }
+        *self.divergence.found() = found.clone();
+        self.health().update(|condition| condition.has_diverged = found.own.is_some());
+        if found.own != before.own {
+            self.parts.files.update(FILE, self.cluster_id().zip(found.own)).await;
+        }
+        if found != before {
+            self.call_members(&PeerRequest::Compare).await;
+        }
+        Some(())
+    }
+
+    /// A leader answers the writes of all members, and sends its snapshots to them.
+    async fn hand_over_while_diverged(&self) -> Infallible {
+        let mut attempts = 0_usize;
+        loop {
+            self.health().until(|now| now.has_diverged).await;
+            if self.observed.borrow().role == RoleName::Leader {
+                let majority = self.divergence.found().majority.clone();
+                let successor = attempts.checked_rem(majority.len()).map(|at| majority[at]);
+                attempts += 1;
+                if let Err(error) = self.parts.node.transfer_leadership(successor).await {
+                    tracing::debug!(%error, "cannot hand over yet; retrying");
+                }
+            }
+            sleep(DIVERGENCE_BACKOFF).await;
         }
     }
 }
 
-/// Returns the first log index at which two nodes have different hashes.
-fn difference<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<u64> {
-    let mut hashes = BTreeMap::new();
-    let mut differs_at = None::<u64>;
-    for checkpoint in statuses.flat_map(|status| &status.store.checkpoints) {
-        if *hashes.entry(checkpoint.index).or_insert(&checkpoint.hash) != &checkpoint.hash {
-            differs_at = Some(differs_at.map_or(checkpoint.index, |at| at.min(checkpoint.index)));
+/// The hash of each member, by the index of the entry.
+struct Hashes<'a>(BTreeMap<u64, BTreeMap<NodeId, &'a str>>);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Agrees { index: u64 },
+    Differs { index: u64, majority: Vec<NodeId> },
+}
+
+impl<'a> Hashes<'a> {
+    fn of(statuses: impl Iterator<Item = &'a NodeStatus>) -> Self {
+        let mut hashes = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for NodeStatus { node_id, store, .. } in statuses {
+            let Some(id) = super::status::parse_id(node_id) else { continue };
+            // An idle cluster reaches no checkpoint, but its members have applied the same entries.
+            for known in store.checkpoints.iter().chain([&store.state_hash]).filter(|known| known.index > 0) {
+                hashes.entry(known.index).or_default().insert(id, known.hash.as_str());
+            }
         }
+        Self(hashes)
     }
-    differs_at
+
+    /// Whether the newest entry that several members have in common shows a difference, for any member.
+    fn have_difference(&self) -> bool {
+        let mut judged = Vec::new();
+        for members in self.0.values().rev().filter(|members| members.len() > 1) {
+            let is_news = members.keys().any(|id| !judged.contains(id));
+            if is_news && members.values().min() != members.values().max() {
+                return true;
+            }
+            judged.extend(members.keys().copied());
+        }
+        false
+    }
+
+    /// Compares a member with the majority, at the newest entry for which both have a hash.
+    fn verdict(&self, member: NodeId, members: &Configuration) -> Option<Verdict> {
+        self.0.iter().rev().find_map(|(&index, hashes)| {
+            let own = hashes.get(&member)?;
+            let agreed =
+                hashes.values().find(|hash| members.quorum().agrees(|id| hashes.get(&id) == Some(hash)))?;
+            if own == agreed {
+                return Some(Verdict::Agrees { index });
+            }
+            let mut majority = members.quorum().voters();
+            majority.retain(|id| hashes.get(id) == Some(agreed));
+            Some(Verdict::Differs { index, majority })
+        })
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use kv_client::protocol::{StateHash, StoreStatus};
+    use raft_core::configuration::{Member, MemberRole};
 
     use super::*;
 
-    #[test]
-    fn the_first_difference_is_found() {
-        let status = |hashes: &[(u64, &str)]| {
+    fn id(number: u64) -> NodeId {
+        NodeId::new(number).unwrap()
+    }
+
+    /// The nodes from 1 on have these hashes, and the first three are the voters. Returns whether there is a
+    /// difference, and the nodes that must refuse their clients.
+    fn judge(nodes: &[&[(u64, &str)]]) -> (bool, Vec<u64>) {
+        let status = |(hashes, number): (&&[(u64, &str)], u64)| {
             let hash = |&(index, hash): &(u64, &str)| StateHash { index, hash: hash.to_owned() };
-            let store =
-                StoreStatus { checkpoints: hashes.iter().map(hash).collect(), ..StoreStatus::default() };
-            NodeStatus { store, ..NodeStatus::default() }
+            let mut checkpoints: Vec<_> = hashes.iter().map(hash).collect();
+            let state_hash = checkpoints.pop().unwrap_or_default();
+            let store = StoreStatus { state_hash, checkpoints, ..StoreStatus::default() };
+            NodeStatus { node_id: id(number).to_string(), store, ..NodeStatus::default() }
         };
-        let same = [status(&[(256, "a"), (512, "b")]), status(&[(512, "b"), (768, "c")])];
-        assert_eq!(difference(same.iter()), None);
-        let other = status(&[(512, "x"), (768, "y")]);
-        assert_eq!(difference(same.iter().chain([&other])), Some(512));
+        let member = |number| Member {
+            id: id(number),
+            role: if number <= 3 { MemberRole::Voter } else { MemberRole::Learner },
+            newest_version: 1,
+            name: number.to_string(),
+            peer_address: number.to_string(),
+            client_address: number.to_string(),
+        };
+        let members = Configuration::new(1, (1..=4).map(member).collect()).unwrap();
+        let statuses: Vec<_> = nodes.iter().zip(1..).map(status).collect();
+        let hashes = Hashes::of(statuses.iter());
+        let differs =
+            |number: &u64| matches!(hashes.verdict(id(*number), &members), Some(Verdict::Differs { .. }));
+        (hashes.have_difference(), (1..=4).filter(differs).collect())
+    }
+
+    #[test]
+    fn only_a_member_that_differs_from_an_agreeing_majority_stops() {
+        let (a, b, c): (&[_], &[_], &[_]) = (&[(9, "a")], &[(9, "b")], &[(9, "c")]);
+        assert_eq!(judge(&[a, a, a, a]), (false, vec![]));
+        assert_eq!(judge(&[b, a, a, a]), (true, vec![1]));
+        assert_eq!(judge(&[a, a, &[], b]), (true, vec![4]));
+        assert_eq!(judge(&[a, b, c, a]), (true, vec![]), "a learner makes no majority");
+        assert_eq!(judge(&[a, b, &[]]), (true, vec![]));
+    }
+
+    #[test]
+    fn the_newest_common_entry_decides() {
+        let ahead: &[_] = &[(256, "a"), (512, "b"), (600, "c")];
+        assert_eq!(judge(&[ahead, ahead, &[(256, "a"), (300, "x")]]), (false, vec![]));
+        assert_eq!(judge(&[ahead, ahead, &[(256, "a"), (512, "x"), (513, "y")]]), (true, vec![3]));
+        assert_eq!(judge(&[ahead, ahead, &[(256, "x"), (512, "b"), (513, "y")]]), (false, vec![]));
     }
 }

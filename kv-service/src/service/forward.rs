@@ -13,8 +13,7 @@ mod old_leader;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::UserId;
-use kv_client::protocol::{Body, Reason, Refusal};
+use kv_client::protocol::{Body, Reason, Refusal, decode_head};
 use raft_core::RoleName;
 use raft_core::types::LogIndex;
 use tokio::time::{Instant, timeout_at};
@@ -38,6 +37,15 @@ pub(super) enum Route {
     Here,
     /// The leader has an old program.
     OldLeader,
+}
+
+/// Why writes at this node do not complete.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WritesFail {
+    #[error("writes do not complete: this node or its leader applies none of its pending entries")]
+    Stalled,
+    #[error("the node cannot forward writes to the leader: {0}")]
+    Unreachable(Refusal),
 }
 
 impl Service {
@@ -90,14 +98,20 @@ impl Service {
         });
     }
 
-    /// Checks that this node can forward writes now. The path of writes differs from that of reads.
-    pub(crate) async fn reach_leader(&self, deadline: Instant) -> Result<(), Refusal> {
-        let (deadline_ms, user) = (millis_until(deadline), UserId::CLUSTER);
-        let request =
-            PeerRequest::Forward { deadline_ms, user, wants_whole_results: false, body: Body::Members };
-        match self.ask_leader(request.encode(Bytes::new()), Repeat::IsHarmless, deadline).await {
-            Route::Answered(answered) => answered.result.map(drop),
-            Route::Here | Route::OldLeader => Ok(()),
+    /// Checks that writes at this node can complete now. The path of writes differs from that of reads.
+    pub(crate) async fn check_writes(&self, deadline: Instant) -> Result<(), WritesFail> {
+        if self.is_stalled().await {
+            return Err(WritesFail::Stalled);
+        }
+        let request = PeerRequest::Progress.encode(Bytes::new());
+        let Route::Answered(answered) = self.ask_leader(request, Repeat::IsHarmless, deadline).await else {
+            return Ok(());
+        };
+        match answered.result {
+            Ok(_) if matches!(decode_head(&answered.data), Ok(true)) => Err(WritesFail::Stalled),
+            // An older leader does not know the request, and its refusal shows that it is in reach.
+            Ok(_) | Err(Refusal::BadRequest(_)) => Ok(()),
+            Err(refusal) => Err(WritesFail::Unreachable(refusal)),
         }
     }
 

@@ -101,9 +101,8 @@ impl Service {
         Ok(self.access())
     }
 
-    /// Takes a snapshot after the users and roles have changed. After a restart, a node serves
-    /// serializable reads from its snapshot until it has a leader. Without this task, the node would check these
-    /// reads against outdated permissions, or not at all. Returns when the node has stopped.
+    /// Takes a snapshot after the users and roles have changed. A restarted node has the state of its snapshot until
+    /// it has a leader, and an older program takes its rules from there. Returns when the node has stopped.
     pub(crate) async fn run_access_saving(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         loop {

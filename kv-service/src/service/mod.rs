@@ -18,8 +18,8 @@ mod call;
 mod client;
 mod divergence;
 mod fairness;
-mod foreign_callers;
 mod forward;
+mod guards;
 mod lease_ids;
 mod leases;
 mod login;
@@ -45,7 +45,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::command::{Envelope, SessionTag};
+use kv_client::command::{Envelope, SessionTag, UserId};
 use kv_client::protocol::{Answer, Body, Consistency, Leader, Member, Reason, Refusal};
 use raft_core::RoleName;
 use raft_core::driver::Applied;
@@ -68,6 +68,7 @@ pub(crate) use client::Client;
 use fairness::Permits;
 pub(crate) use fairness::{Permit, Work};
 use forward::OldLeader;
+pub(crate) use forward::WritesFail;
 use lease_ids::LeaseIds;
 pub(crate) use leases::AFTER_ALL_KEYS;
 use login::Logins;
@@ -81,7 +82,9 @@ pub(crate) use reply::{Answered, CallId, Outlet, Reply};
 use request::Effect;
 pub(crate) use request::{Caller, Request, RequestContext, RequestLimits};
 pub(crate) use settings::Settings;
-pub(crate) use status::member_status;
+#[cfg(test)]
+pub(crate) use status::Fitness;
+pub(crate) use status::{Told, member_status};
 use top::{LastScan, Load, SlowLog, Stage};
 pub(crate) use top::{Meter, Trace, Watching};
 
@@ -89,7 +92,9 @@ use crate::backup::continuous;
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::membership::Profile;
 use crate::membership::url::Advertised;
+use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
+use crate::node::data_folder::SideFiles;
 use crate::store::{self, SharedAccess, SharedAlarms, Store, VERSION_2};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;
@@ -114,8 +119,7 @@ pub(crate) struct Service {
     rng: Mutex<Rng>,
     lease_ids: LeaseIds,
     logins: Logins,
-    /// Whether members have different data after the same log entry.
-    has_diverged: AtomicBool,
+    divergence: divergence::Divergence,
     /// See [`take_was_full`](Self::take_was_full).
     was_full: AtomicBool,
     permits: Permits,
@@ -140,6 +144,7 @@ pub(crate) struct Parts {
     pub(crate) traffic: Arc<Statistics>,
     /// The data folder.
     pub(crate) dir: PathBuf,
+    pub(crate) files: SideFiles,
     /// The ids of the clusters to which this node belonged before `kvd recover`.
     pub(crate) ancestors: Vec<ClusterId>,
     /// The reason why this node does not serve requests, or `None` while it serves them.
@@ -172,6 +177,7 @@ pub(crate) struct Shared {
     pub(crate) access: SharedAccess,
     pub(crate) alarms: SharedAlarms,
     pub(crate) activity: Arc<store::Activity>,
+    pub(crate) recovered_learner: RecoveredLearner,
     pub(crate) workers: Workers,
 }
 
@@ -193,6 +199,7 @@ impl Service {
             permits: Permits::of_node(parts.shared.workers.count()),
             load: Arc::new(Load::new(SlowLog::new(parts.settings.slow_request, parts.shared.access.clone()))),
             last_scan: LastScan::default(),
+            divergence: divergence::Divergence::load(&parts),
             parts,
             started: Instant::now(),
             seen: Seen::default(),
@@ -201,7 +208,6 @@ impl Service {
             unreported: alarms::Unreported::default(),
             old_leader: OldLeader::default(),
             logins: Logins::default(),
-            has_diverged: AtomicBool::new(false),
             was_full: AtomicBool::new(false),
             downloads: Arc::new(Semaphore::new(MAX_BACKUPS_PER_NODE)),
         }
@@ -380,6 +386,18 @@ impl Service {
         let Observation { role, state_is_lost, .. } = *self.observed.borrow();
         if state_is_lost && !matches!(request.body, Body::Status) {
             return Err(self.read_refusal(ReadError::StateLost));
+        }
+        let uses_keys = matches!(
+            request.body,
+            Body::Write { .. }
+                | Body::Read { .. }
+                | Body::Watch(_)
+                | Body::Lease { .. }
+                | Body::Leases { .. }
+        );
+        // The node itself reads only to catch up, and to learn its revision.
+        if uses_keys && request.context.caller.user != UserId::CLUSTER {
+            self.refuse_if_diverged()?;
         }
         self.admit(request.context.caller.user, &request.body).map_err(Refusal::Access)?;
         let grows = matches!(request.effect, Effect::Grows | Effect::Copies);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_client::command::UserId;
 use kv_client::protocol::{
-    self, BadRequest, Body, ChangeRefusal, NodeStatus, Reason, Refusal, decode_head, encode_head,
+    self, Answer, BadRequest, Body, ChangeRefusal, NodeStatus, Reason, Refusal, decode_head, encode_head,
 };
 use kv_client::{Client, Options};
 use raft_core::node::Submitted;
@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::reply::{Answered, CallId, Outlet, Reply};
-use super::{Caller, Request, RequestContext, Service, Use, own_credentials};
+use super::{Caller, Request, RequestContext, Service, Told, Use, own_credentials};
 use crate::limits::top::PEER_COUNTS_TIMEOUT;
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
@@ -48,6 +48,12 @@ pub(super) enum PeerRequest {
     Ping,
     /// Requests the counts for `kvctl top`, which are the tail of the answer. Release 0.1.2 refuses it as undecodable.
     Counts,
+    /// The tail of the answer tells whether the node is stalled. Release 0.1.3 refuses this and the later variants.
+    Progress,
+    /// Makes the node compare its data with that of the other members now.
+    Compare,
+    /// An operator has named the recorded address of this member again, which changes no configuration.
+    AdmitRecorded(NodeId),
 }
 
 impl PeerRequest {
@@ -62,12 +68,12 @@ pub(super) fn decode_answer(Message { head, tail }: Message) -> Option<Answered>
     Some(Answered { revision, term, index, result, data: tail })
 }
 
-fn decode_status(answer: Message) -> Option<NodeStatus> {
-    NodeStatus::decode(&decode_answer(answer)?.data).ok()
+fn decode_status(answer: Message) -> Option<Told> {
+    serde_json::from_slice(&decode_answer(answer)?.data).ok()
 }
 
 /// Requests the status of any node, over its peer port.
-pub(crate) async fn ask_status(stream: PeerStream) -> Option<NodeStatus> {
+pub(crate) async fn ask_status(stream: PeerStream) -> Option<Told> {
     decode_status(call_once(stream, &PeerRequest::Status.encode(Bytes::new()), PEER_STATUS_TIMEOUT).await?)
 }
 
@@ -169,6 +175,18 @@ impl Handler for Service {
                 let reply = reply(began + PEER_COUNTS_TIMEOUT, false);
                 self.workers().spawn(async move { reply.send(service.answer_counts()) });
             }
+            Ok(PeerRequest::Progress) if is_member => {
+                let reply = reply(began + PEER_STATUS_TIMEOUT, false);
+                spawn(async move { reply.send(service.answer_with(&service.is_stalled().await)) });
+            }
+            Ok(PeerRequest::Compare) if is_member => {
+                self.compare_soon();
+                reply(began, false).send(self.answer_with(&()));
+            }
+            Ok(PeerRequest::AdmitRecorded(member)) if is_member => {
+                self.parts.forwarder.calls.peers().admit_recorded_address(member);
+                reply(began, false).send(self.answer_with(&()));
+            }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
             Err(_) => {
                 let bad = BadRequest::Undecodable { protocol: protocol::ProtocolRange::OURS };
@@ -211,6 +229,37 @@ impl Service {
         }
     }
 
+    /// Creates an answer whose tail is all that the other node reads.
+    pub(super) fn answer_with(&self, tail: &impl Serialize) -> Answered {
+        self.answered(Ok(Answer::MembersChanged), encode_head(tail).into())
+    }
+
+    /// Sends a request to all other members. Returns the answers that arrive within a second.
+    pub(super) async fn call_members(&self, request: &PeerRequest) -> Vec<Message> {
+        let seen = self.observed.borrow().clone();
+        let members = seen.configuration.iter().flat_map(|members| members.members());
+        let mut calling = JoinSet::new();
+        for id in members.map(|member| member.id).filter(|id| *id != self.parts.local.node_id) {
+            let calls = self.parts.forwarder.calls.clone();
+            let request = request.encode(Bytes::new());
+            calling.spawn(async move {
+                calls.call(id, seen.cluster_id, request, sleep(PEER_STATUS_TIMEOUT)).await
+            });
+        }
+        calling.join_all().await.into_iter().flatten().map(|answer| answer.message).collect()
+    }
+
+    /// Returns the status of each other member that answers within a second.
+    pub(super) async fn ask_members(&self) -> Vec<Told> {
+        self.call_members(&PeerRequest::Status).await.into_iter().filter_map(decode_status).collect()
+    }
+
+    /// Makes the running members admit one of them at its recorded address, even if a copy was caught there.
+    pub(crate) async fn admit_recorded_address(&self, member: NodeId) {
+        self.parts.forwarder.calls.peers().admit_recorded_address(member);
+        self.call_members(&PeerRequest::AdmitRecorded(member)).await;
+    }
+
     /// Requests the status of a member. Returns `None` if the member does not answer within a second.
     pub(crate) async fn status_of(&self, id: NodeId, client_address: &str) -> Option<NodeStatus> {
         let request = PeerRequest::Status.encode(Bytes::new());
@@ -218,7 +267,7 @@ impl Service {
             Err(CallError::OldPeer) => {
                 self.ask_old_peer(client_address, own_credentials(&self.parts.shared.access)).await
             }
-            answer => decode_status(answer.ok()?.message),
+            answer => decode_status(answer.ok()?.message).map(|told| told.status),
         }
     }
 
@@ -226,7 +275,7 @@ impl Service {
     pub(crate) async fn ask_newcomer(&self, peer_address: &str) -> Option<NodeStatus> {
         let (connector, local) = (&*self.parts.connector, self.local());
         if let Some(stream) = open_stream(connector, peer_address, local, PEER_STATUS_TIMEOUT).await.ok()? {
-            return ask_status(stream).await;
+            return ask_status(stream).await.map(|told| told.status);
         }
         let greeting = raft_net::greet(connector, peer_address, local, PEER_STATUS_TIMEOUT).await.ok()?;
         // The request has no credentials, because a non-member must not learn this node's token.

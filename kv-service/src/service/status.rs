@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -15,6 +14,7 @@ use raft_core::configuration::{self, Configuration, Member};
 use raft_core::metrics::Histogram;
 use raft_core::node::{self, Consistency, Observation};
 use raft_core::{NodeId, ReadError, RoleName};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -28,11 +28,53 @@ use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
 use crate::tasks::retention::{live_bytes, used_bytes};
 
+/// The status as it is sent. The released type has no fields for what only other nodes need, and ignores them.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Told {
+    #[serde(flatten)]
+    pub(crate) status: NodeStatus,
+    /// `None` from release 0.1.3 and older ones.
+    pub(crate) fitness: Option<Fitness>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Fitness {
+    /// The term of the last entry.
+    pub(crate) last_term: u64,
+    pub(crate) can_vote: bool,
+    /// Whether the node could be the survivor of a recovery.
+    pub(crate) is_usable: bool,
+    pub(crate) has_diverged: bool,
+}
+
+impl Told {
+    pub(super) fn id(&self) -> Option<NodeId> {
+        parse_id(&self.status.node_id)
+    }
+
+    pub(crate) fn can_vote(&self) -> bool {
+        match &self.fitness {
+            Some(fitness) => fitness.can_vote,
+            None => !self.status.notes().any(|note| note.starts_with(LOST_LOG_END)),
+        }
+    }
+}
+
+/// Released programs start the note of a node that never votes again with these words.
+const LOST_LOG_END: &str = "the end of its log is lost";
+
+pub(super) fn parse_id(text: &str) -> Option<NodeId> {
+    u64::from_str_radix(text, 16).ok().and_then(NodeId::new)
+}
+
 impl Service {
     /// Returns the answer to a request for the node's status.
     pub(super) async fn answer_status(&self) -> Answered {
-        match self.status().await {
-            Some(status) => self.answered(Ok(Answer::Status), Bytes::from(status.encode())),
+        match self.told().await {
+            Some(told) => {
+                let json = serde_json::to_vec(&told).expect("texts and numbers are always JSON");
+                self.answered(Ok(Answer::Status), Bytes::from(json))
+            }
             None => self.refused(Refusal::NotApplied(Reason::Stopping)),
         }
     }
@@ -54,10 +96,13 @@ impl Service {
             budget: Arc::clone(&self.parts.budget),
             traffic: Arc::clone(&self.parts.traffic),
             peers,
-            certificate_ends: self.parts.tls.iter().filter_map(|tls| tls.expires_at()).min(),
+            certificate_ends: self.certificates().iter().map(|expiry| expiry.at).min(),
+            refused_copies: self.refused_copies().len() as u64,
+            has_recovered_learner: self.parts.shared.recovered_learner.report().is_some(),
+            is_stalled: self.is_stalled().await,
             has_foreign_callers: self.foreign_callers().is_some(),
             backup: self.parts.backup.as_ref().map(|backup| backup.report()),
-            has_diverged: self.has_diverged.load(Ordering::Relaxed),
+            has_diverged: self.has_difference(),
         };
         Some(if is_open_metrics { page.open_metrics() } else { page.prometheus_text() })
     }
@@ -84,7 +129,7 @@ impl Service {
             } else {
                 let (service, member) = (Arc::clone(self), member.clone());
                 asking.spawn(async move {
-                    let id = u64::from_str_radix(&member.node_id, 16).ok().and_then(NodeId::new)?;
+                    let id = parse_id(&member.node_id)?;
                     Some((at, service.status_of(id, &member.client_address).await))
                 });
             }
@@ -117,6 +162,10 @@ impl Service {
 
     /// Returns the status of the node, or `None` if the node has stopped.
     async fn status(&self) -> Option<NodeStatus> {
+        self.told().await.map(|told| told.status)
+    }
+
+    pub(super) async fn told(&self) -> Option<Told> {
         let status = self.parts.node.status().await?;
         let look = self.parts.node.read(Consistency::Serializable, store_status);
         let (store, loading) = match timeout(STORE_STATUS_TIMEOUT, look).await {
@@ -125,13 +174,19 @@ impl Service {
             Ok(Err(_)) | Err(_) => (StoreStatus::default(), Some("a snapshot is being loaded".to_owned())),
         };
         let note = self.parts.note.borrow().clone().or_else(|| ailment(&status.raft)).or(loading);
-        let note =
-            note.or_else(|| self.foreign_callers()).or_else(|| self.parts.backup.as_ref()?.report().note());
+        let mut notes = Vec::from_iter(note);
+        notes.extend(self.guard_errors());
+        notes.extend(self.parts.backup.as_ref().and_then(|backup| backup.report().note()));
+        notes.extend(self.guard_warnings());
+        // A name or a path can contain a line break.
+        let notes: Vec<_> = notes.iter().map(|note| note.replace('\n', "\\n")).collect();
+        let note = (!notes.is_empty()).then(|| notes.join("\n"));
+        let fitness = Some(self.fitness(&status.raft));
         let observation = self.observed.borrow().clone();
         let (lacks_room, quota) = (self.lacks_room(), self.parts.shared.quota.bytes());
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Some(NodeStatus {
+        let status = NodeStatus {
             note,
             store,
             disk: disk(&self.parts.dir),
@@ -140,7 +195,21 @@ impl Service {
             durations: self.durations(),
             shared_settings: self.parts.shared_settings.clone(),
             ..self.node_status(&status, &observation)
-        })
+        };
+        Some(Told { status, fitness })
+    }
+
+    fn fitness(&self, raft: &raft_core::Status) -> Fitness {
+        // A vote needs the disk.
+        let can_vote = raft.may_vote && !raft.disk_hangs;
+        let is_whole = raft.first_hole.is_none() && !raft.has_lost_snapshot();
+        let has_diverged = self.health().now().has_diverged;
+        Fitness {
+            last_term: raft.last.term.0,
+            can_vote,
+            is_usable: can_vote && is_whole && !has_diverged,
+            has_diverged,
+        }
     }
 
     /// Returns the latency statistics of the node, by the name of the measured operation.
@@ -199,7 +268,7 @@ impl Service {
 /// Returns why this running node cannot lead or cannot vote, or `None` if it can do both.
 fn ailment(raft: &raft_core::Status) -> Option<String> {
     if !raft.may_vote {
-        return Some(format!("the end of its log is lost, so the node never votes again: {REPLACE}"));
+        return Some(format!("{LOST_LOG_END}, so the node never votes again: {REPLACE}"));
     }
     if raft.has_lost_snapshot() {
         return Some(format!("its snapshot is damaged or missing: {AWAIT_SNAPSHOT}"));

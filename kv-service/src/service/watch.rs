@@ -3,7 +3,7 @@
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
-use kv_client::command::UserId;
+use kv_client::command::{AccessError, UserId};
 use kv_client::protocol::{Answer, Reason, Refusal, WatchQuery};
 use raft_core::error::ReadError;
 use raft_core::node::Consistency;
@@ -29,6 +29,13 @@ enum Look {
     Nothing(Position, Option<Registration>),
 }
 
+/// The user of a request, and the secret of the tokens at its arrival. The logout of all clients replaces that secret.
+#[derive(Clone, Copy)]
+struct Login {
+    user: UserId,
+    secret: Option<[u8; 32]>,
+}
+
 impl Service {
     /// Answers a watch request as soon as a change matches. If none does, sends an empty answer before
     /// the time limit.
@@ -44,9 +51,10 @@ impl Service {
         let Some(share) = reply.client().memory.try_take(Use::Open, bytes) else {
             return reply.send(self.refused(Refusal::Busy));
         };
+        let login = Login { user, secret: self.access().secret().copied() };
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-let _until_answered = share;
+            let _until_answered = share;
             let now = Instant::now();
             let longest = deadline.saturating_duration_since(now).min(MAX_WATCH_POLL_TIMEOUT);
             // The waiting time is random. Otherwise, watches that start together would keep timing
@@ -57,7 +65,7 @@ let _until_answered = share;
             // After a refusal, the client resumes the watch at another node.
             let answered = tokio::select! {
                 biased;
-                answered = service.next_changes(query, user, until, &reply) => answered,
+                answered = service.next_changes(query, login, until, &reply) => answered,
                 _ = stopping.wait_for(|stops| *stops) => Some(service.refused(Refusal::NotApplied(Reason::Stopping))),
             };
             if let Some(answered) = answered {
@@ -75,6 +83,7 @@ let _until_answered = share;
     /// # Errors
     /// The reason why clients cannot read the state.
     pub(crate) async fn with_feed<R>(&self, look: impl FnOnce(&Feed) -> R) -> Result<R, Refusal> {
+        self.refuse_if_diverged()?;
         let (_paused, watches) = (self.watches().pause().await, self.watches().clone());
         let copy = move |store: &Store| (watches.follow(store), store.stats().applied_index);
         let copied = self.parts.node.read(Consistency::Serializable, copy).await;
@@ -89,7 +98,7 @@ let _until_answered = share;
     async fn next_changes(
         self: &Arc<Self>,
         mut query: WatchQuery,
-        user: UserId,
+        login: Login,
         until: Instant,
         reply: &Reply,
     ) -> Option<Answered> {
@@ -103,7 +112,7 @@ let _until_answered = share;
         let (mut pause, inbox) = (MIN_WATCH_BACKOFF, Arc::<Inbox>::default());
         loop {
             let starts = query.revision == 0;
-            let registration = match self.look_for_changes(&query, user, &inbox, reply).await {
+            let registration = match self.look_for_changes(&query, login, &inbox, reply).await {
                 Ok(Look::Over) => return None,
                 Ok(Look::Full) => {
                     sleep(pause).await;
@@ -118,7 +127,8 @@ let _until_answered = share;
             };
             let is_complete = starts || (continues && query.after.is_empty());
             if let Some(registration) = registration.filter(|_| !is_complete) {
-                let may_miss_changes = |now: &Condition| now.misses_leader || now.is_stuck || now.is_removed;
+                let may_miss_changes =
+                    |now: &Condition| now.misses_leader || now.is_stuck || now.is_removed || now.has_diverged;
                 tokio::select! {
                     biased;
                     _ = timeout_at(until, inbox.filled()) => inbox.take(usize::MAX),
@@ -140,7 +150,7 @@ let _until_answered = share;
     async fn look_for_changes(
         &self,
         query: &WatchQuery,
-        user: UserId,
+        login: Login,
         inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<Look, Refusal> {
@@ -149,18 +159,21 @@ let _until_answered = share;
             self.parts.node.read_index().await.map_err(|error| self.read_refusal(error))?;
         }
         let _permit = self.permit(reply.client(), Work::Watch).await;
-        self.with_feed(|feed| self.changes(query, user, feed, inbox, reply)).await?
+        self.with_feed(|feed| self.changes(query, login, feed, inbox, reply)).await?
     }
 
     fn changes(
         &self,
         query: &WatchQuery,
-        user: UserId,
+        login: Login,
         feed: &Feed,
         inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<Look, Refusal> {
-        feed.may_watch(user, query).map_err(Refusal::Access)?;
+        if login.user != UserId::NONE && self.access().secret() != login.secret.as_ref() {
+            return Err(Refusal::Access(AccessError::NoUser));
+        }
+        feed.may_watch(login.user, query).map_err(Refusal::Access)?;
         let newest = feed.revision();
         if query.revision == 0 {
             return Ok(Look::Nothing(Position { revision: newest + 1, after: Vec::new() }, None));

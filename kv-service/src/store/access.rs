@@ -5,11 +5,11 @@
 
 mod lookup;
 mod restore;
+mod shared;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
 
 use kv_client::command::{
     AccessChange, AccessError, AccessList, Command, KeyRange, Keys, Operation, PasswordHash, Permission,
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Store;
 use super::keys::Leases;
+pub use shared::SharedAccess;
 
 /// The users and roles of a cluster.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -412,24 +413,6 @@ fn covers<'a, I: Iterator<Item = KeyRange<'a>>>(ranges: impl Fn() -> I, wanted: 
         }
     }
     true
-}
-
-/// The users and roles of a running node. The store replaces them after each change, so that the
-/// service can check permissions without reading the store.
-#[derive(Clone, Debug, Default)]
-pub struct SharedAccess(Arc<RwLock<Arc<Access>>>);
-
-impl SharedAccess {
-    /// The users and roles after the last applied entry.
-    #[must_use]
-    pub fn get(&self) -> Arc<Access> {
-        // A panic never leaves an incomplete value, so a poisoned lock is safe to use.
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    pub(super) fn set(&self, access: &Arc<Access>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(access);
-    }
 }
 
 #[cfg(test)]

@@ -25,6 +25,11 @@ pub(crate) struct Alarm {
 }
 
 impl Alarm {
+    /// Whether the member has found that its data differs from that of the majority.
+    pub(crate) fn is_divergence(&self) -> bool {
+        self.kind == AlarmKind::Corrupt && self.is_automatic
+    }
+
     /// Appends `kind u8 | member u64 | automatic u8`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.kind as u8);

@@ -43,7 +43,7 @@ const MOST_IN_BATCH: u64 = 2048;
 pub(super) const RELEASED_ON_LOOP: usize = 1024;
 pub(super) const RELEASED_IN_BACKGROUND: usize = 8192;
 
-pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>) -> u64 {
+pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>, saves_access: bool) -> u64 {
     let Ok((envelope, _, command)) = entry::split(entry.payload) else { return 1 };
     let check_steps = state.access.check_steps(envelope.user);
     let mut estimate = Estimate { check_steps, ..Estimate::new(&state.keys, LONG_COST) };
@@ -73,6 +73,7 @@ pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>) -> u64 {
         Command::Compact { .. } if keys.count_compacted() >= RELEASED_IN_BACKGROUND => LONG_COST,
         Command::Compact { .. } => LONG_COST / 4,
         Command::SkipRevisions { .. } => 2 + (keys.count_changes_after(0) + keys.count_compacted()) as u64,
+        Command::ChangeAccess { .. } if saves_access => LONG_COST,
         Command::ChangeAccess { .. } => 2 + state.access.size(LONG_COST as usize),
     };
     // A cost above 1 tells the node that earlier entries can change the estimate.

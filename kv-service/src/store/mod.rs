@@ -207,7 +207,7 @@ impl Store {
 
     fn with_state(state: State) -> Self {
         let store = Self { state, ..Self::default() };
-        store.shared.set(&store.state.access);
+        store.shared.set(store.state.applied, &store.state.access);
         store.alarms.set(&store.state.alarms);
         store
     }
@@ -241,6 +241,11 @@ impl Store {
     #[must_use]
     pub fn access(&self) -> &Access {
         &self.state.access
+    }
+
+    /// The users and roles that decide about a read. After a restart, they can be newer than the state.
+    pub(crate) fn access_for_reads(&self) -> &Arc<Access> {
+        self.shared.newer_than(self.state.applied).unwrap_or(&self.state.access)
     }
 
     /// The statistics of the store, in constant time.
@@ -408,8 +413,8 @@ impl Store {
             self.backlog.compacted(before, &self.state.keys);
         }
         self.state.applied = index;
-        if self.state.access.revision() != access {
-            self.shared.set(&self.state.access);
+        if self.state.access.revision() != access || self.shared.was_saved_at(index) {
+            self.shared.set(index, &self.state.access);
         }
         if index.0 % CHECKPOINT_INTERVAL == 0 {
             let (checkpoint, checkpoints) = (self.checkpoint(), Arc::make_mut(&mut self.checkpoints));
@@ -527,7 +532,7 @@ impl StateMachine for Store {
     }
 
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        if self.is_slow { LONG_COST } else { cost::of_entry(&self.state, entry) }
+        if self.is_slow { LONG_COST } else { cost::of_entry(&self.state, entry, self.shared.is_durable()) }
     }
 
     fn copy_for_reads(&self) -> Option<Self> {
@@ -559,7 +564,7 @@ impl StateMachine for Store {
         activity.is_restoring.store(false, Ordering::Relaxed);
         self.state = State { activity, ..restored? };
         self.alarms.set(&self.state.alarms);
-        self.shared.set(&self.state.access);
+        self.shared.set(self.state.applied, &self.state.access);
         Ok(())
     }
 }

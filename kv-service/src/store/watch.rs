@@ -82,7 +82,7 @@ impl Store {
     }
 
     fn feed_of(&self, keys: Keys, has_keys: bool) -> Feed {
-        let (access, copies) = (Arc::clone(&self.state.access), Arc::clone(&self.state.activity.copies));
+        let (access, copies) = (Arc::clone(self.access_for_reads()), Arc::clone(&self.state.activity.copies));
         Feed { keys, has_keys, access, freed: copies.freed(), copies, encoded: Arc::default() }
     }
 }

@@ -10,6 +10,7 @@ mod compaction;
 mod connections;
 mod forwarding;
 mod gateway;
+mod guards;
 mod leases;
 mod limits;
 mod moving;

@@ -15,13 +15,13 @@ use crate::operator::Said;
 
 const FORCE: &str = "--force-new-cluster";
 
-async fn get(address: &str, path: &str) -> String {
+pub(crate) async fn get(address: &str, path: &str) -> String {
     eventually("an open port", async || tokio::net::TcpStream::connect(address).await.ok()).await;
     exchange(&TcpConnector, address, &request("GET", path, b"", b""), PATIENCE).await
 }
 
 /// Starts three members that have all applied a put. Returns the revision of that put too.
-async fn three(flags: &[&str]) -> (Cluster, u64) {
+pub(crate) async fn three(flags: &[&str]) -> (Cluster, u64) {
     let cluster = Cluster::start_with(3, flags);
     let revision = cluster.client().put("key", "old").await.expect("the cluster serves").revision;
     for node in &cluster.nodes {
@@ -75,10 +75,12 @@ async fn the_flag_for_a_new_cluster_has_the_checks_of_a_recovery_and_acts_once()
     let (mut cluster, revision) = three(&[]).await;
     assert!(cluster.nodes[0].terminate().await.success());
     cluster.leader().await;
-    cluster.nodes[0].add_flags(&[FORCE]);
-    says(&refused(&cluster.nodes[0]), &["knows a leader", "remove --force-new-cluster"]);
+    cluster.nodes[0].start_with(&[FORCE]);
+    assert_eq!(cluster.nodes[0].ended().await.code(), Some(1));
+    says(&cluster.nodes[0].log(), &["knows a leader", "remove --force-new-cluster"]);
     cluster.nodes[1..].iter_mut().for_each(Node::wipe);
-    cluster.nodes[0].start();
+    says(&refused(&cluster.nodes[0]), &["The refusal lasts", "--others-are-lost"]);
+    cluster.nodes[0].start_with(&["--others-are-lost"]);
     assert_eq!(
         cluster.nodes[0].own_client().put("key", "new").await.unwrap().revision,
         revision + 1_000_000_001

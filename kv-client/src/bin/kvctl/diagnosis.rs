@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kv_client::escape::printable;
-use kv_client::protocol::{BACKUP_NOTE, HelloRefusal, MemberStatus, NodeStatus, Refusal, Role};
+use kv_client::protocol::{BACKUP_NOTE, HelloRefusal, MemberStatus, NodeStatus, Refusal, Role, WARNING_NOTE};
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 use tokio::task::JoinSet;
 
@@ -158,7 +158,10 @@ pub(crate) fn remedy(asked: &[Asked]) -> String {
         None => voters.iter().any(|voter| voter.node_id == status.node_id),
     };
     let note = answers().filter(matters).find_map(|status| {
-        Some((&status.name, status.note.as_ref().filter(|note| !note.starts_with(BACKUP_NOTE))?))
+        Some((
+            &status.name,
+            status.notes().find(|note| !note.starts_with(BACKUP_NOTE) && !note.starts_with(WARNING_NOTE))?,
+        ))
     });
     match (note, leader) {
         (Some((name, note)), _) => format!("{}: {}", printable(name), printable(note)),

@@ -13,8 +13,8 @@ use super::table::{self, Flag};
 pub(super) const DEFAULT_ORIGIN: &str = "etcd's default of";
 
 /// The flags of `kvd run` that can stand between those of etcd, and whether they take a value.
-pub(super) const OWN: [(&str, bool); 3] =
-    [("backup-to", true), ("backup-retention", true), ("upgrade-trial", false)];
+pub(super) const OWN: [(&str, bool); 4] =
+    [("backup-to", true), ("backup-retention", true), ("others-are-lost", false), ("upgrade-trial", false)];
 
 /// The flags that the operator has set.
 #[derive(Debug, Default)]

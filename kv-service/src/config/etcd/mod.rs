@@ -31,7 +31,7 @@ const VERSION: &str = "3.6.0";
 
 /// The settings that keep their variables `KV_…`, because no flag of etcd expresses them. The other
 /// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
-pub(super) const TUNING: [&str; 17] = [
+pub(super) const TUNING: [&str; 18] = [
     "backup-retention",
     "backup-to",
     "client-threads",
@@ -44,6 +44,7 @@ pub(super) const TUNING: [&str; 17] = [
     "log-segment",
     "max-clients",
     "memory-limit",
+    "others-are-lost",
     "request-memory",
     "request-timeout",
     "snapshot-bytes",

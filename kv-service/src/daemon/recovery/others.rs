@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use kv_client::protocol::NodeStatus;
 use kv_client::{Client, NodeError, Options, Problem};
+use raft_core::configuration::Configuration;
 use raft_core::lone_survivor::Report;
 use raft_core::types::NodeId;
 use raft_net::connector::Connector;
@@ -15,7 +16,7 @@ use raft_net::{ConnectionError, Dialer, Local};
 use tokio::task::JoinSet;
 
 use crate::node::Address;
-use crate::service::ask_status;
+use crate::service::{Told, ask_status};
 
 /// The time limit for each member's answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,8 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub enum Alive {
     /// The cluster has a leader.
     #[error(
-        "{by} answers and knows a leader, node {leader}: the cluster still works, so start this node as before. (A node \
-         can report a leader that has just stopped: try again after a moment. If a majority is permanently lost, add \
+        "{by} answers and knows a leader, node {leader}: the cluster still works, so start this node as before. (If that \
+         leader has just stopped, and a majority is permanently lost, add \
          --others-are-lost)"
     )]
     Led {
@@ -59,8 +60,8 @@ pub enum Alive {
     },
     /// Another node was already recovered.
     #[error(
-        "{by} answers and was already recovered, as cluster {cluster_id}: empty this folder, and add this node to that \
-         cluster"
+        "{by} answers and was already recovered, as cluster {cluster_id}: move this folder aside, because it can have \
+         writes that the other one lacks, and add this node to that cluster with an empty one"
     )]
     WentOn {
         /// The member that answered.
@@ -70,13 +71,36 @@ pub enum Alive {
     },
     /// This node has learned earlier that another node was recovered.
     #[error(
-        "{} records that another member was already recovered: empty this folder, and add this node to that member's \
-         cluster. (If that cluster is permanently lost, add --others-are-lost)",
+        "{} records that another member was already recovered: move this folder aside, because it can have writes that \
+         the other one lacks, and add this node to that member's cluster with an empty one. (If that cluster is permanently lost, add --others-are-lost)",
         file.display()
     )]
     Superseded {
         /// The file in the data folder that records it.
         file: PathBuf,
+    },
+    /// A majority of the voters can elect a leader.
+    #[error(
+        "a majority of the voters can vote ({}): start this node as before, and check that the members reach each \
+         other. (If the others are permanently lost nevertheless, add --others-are-lost)",
+        voters.join(", ")
+    )]
+    #[non_exhaustive]
+    Majority {
+        /// The names of these voters.
+        voters: Vec<String>,
+    },
+    /// Another voter would lose fewer writes as the survivor.
+    #[error(
+        "{by} answers and has a newer log, which ends at entry {last_index}: stop that node and recover it instead. (To \
+         give up its writes, add --others-are-lost)"
+    )]
+    #[non_exhaustive]
+    NewerLog {
+        /// The member that answered.
+        by: String,
+        /// The index of its last entry.
+        last_index: u64,
     },
 }
 
@@ -84,6 +108,7 @@ pub enum Alive {
 /// addresses, because members can have moved.
 pub(super) async fn ask_others(
     report: &Report,
+    configuration: Option<&Configuration>,
     listed: &[Address],
     connector: &Arc<dyn Connector>,
 ) -> Result<(), Alive> {
@@ -95,10 +120,50 @@ pub(super) async fn ask_others(
         members.chain(listed.iter().filter(is_new).map(|address| (address.to_string(), String::new())));
     let mut asking: JoinSet<_> =
         places.map(|(peer, client)| ask_node(Arc::clone(connector), peer, client)).collect();
+    let old_cluster = report.old_cluster.map(|old| old.to_string());
+    let mut answering = Vec::new();
     while let Some(Ok(answered)) = asking.join_next().await {
-        answered?.and_then(|status| judge(&status, report)).map_or(Ok(()), Err)?;
+        let Some(told) = answered? else { continue };
+        judge(&told.status, report).map_or(Ok(()), Err)?;
+        if told.status.cluster_id == old_cluster {
+            answering.push(told);
+        }
     }
-    Ok(())
+    let alive = configuration.and_then(|members| majority(members, report, &answering));
+    alive.or_else(|| answering.iter().find_map(|told| newer_log(told, report))).map_or(Ok(()), Err)
+}
+
+/// Whether the voters that answer could elect a leader, together with this node.
+fn majority(members: &Configuration, report: &Report, answering: &[Told]) -> Option<Alive> {
+    let votes = |id: NodeId| {
+        id == report.survivor.id
+            || answering.iter().any(|told| told.status.node_id == id.to_string() && told.can_vote())
+    };
+    let voters =
+        members.members().iter().filter(|member| members.quorum().contains(member.id) && votes(member.id));
+    // A node that is a majority by itself takes nothing from the others.
+    let needs_others = !members.quorum().agrees(|id| id == report.survivor.id);
+    (needs_others && members.quorum().agrees(votes))
+        .then(|| Alive::Majority { voters: voters.map(|member| member.name.clone()).collect() })
+}
+
+/// Whether another voter has a usable log that is more up to date. `[Raft §5.4.1]`
+fn newer_log(told: &Told, report: &Report) -> Option<Alive> {
+    let NodeStatus { log, members, node_id, .. } = &told.status;
+    let is_voter = members.iter().any(|member| member.node_id == *node_id && member.voter);
+    let is_newer = match &told.fitness {
+        Some(fitness) => {
+            fitness.is_usable
+                && (fitness.last_term, log.last_index) > (report.last.term.0, report.last.index.0)
+        }
+        // An older program does not tell the term of its last entry.
+        None => told.can_vote() && log.commit_index > report.last.index.0,
+    };
+    (is_voter && is_newer).then(|| Alive::NewerLog { by: label(&told.status), last_index: log.last_index })
+}
+
+fn label(status: &NodeStatus) -> String {
+    format!("node {} ({}) at {}", status.name, status.node_id, status.client_address)
 }
 
 /// Returns `None` if no program answers. The peer port needs no login, but an old program has no status there, and
@@ -107,7 +172,7 @@ async fn ask_node(
     connector: Arc<dyn Connector>,
     peer: String,
     client: String,
-) -> Result<Option<NodeStatus>, Alive> {
+) -> Result<Option<Told>, Alive> {
     // The node's own id could belong to a running original of this folder.
     let (node_id, name) = (NodeId::new(u64::MAX).expect("not zero"), "kvd recover".to_owned());
     let (peer_address, client_address, cluster_id, join) = Default::default();
@@ -127,7 +192,7 @@ async fn ask_node(
         return unclear;
     }
     match ask(connector, client).await {
-        Ok(status) => Ok(Some(status)),
+        Ok(status) => Ok(Some(Told { status, fitness: None })),
         Err(NodeError { problem, .. }) if is_silence(&problem) => unclear,
         Err(NodeError { address, problem }) => Err(Alive::Unclear { address, problem: problem.to_string() }),
     }
@@ -157,7 +222,7 @@ fn has_answered(error: &io::Error) -> bool {
 /// The recovery can proceed if that node belongs to an unrelated cluster or to no cluster. It can also
 /// proceed if that node lists the survivor as a member and reports no leader other than the survivor.
 fn judge(told: &NodeStatus, report: &Report) -> Option<Alive> {
-    let by = format!("node {} ({}) at {}", told.name, told.node_id, told.client_address);
+    let by = label(told);
     let (own, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());
     let cluster_id = told.cluster_id.clone()?;
     if told.ancestors.contains(&old) {
@@ -183,6 +248,7 @@ mod tests {
     use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 
     use super::*;
+    use crate::service::Fitness;
 
     const OWN: &str = "0000000000000001";
 
@@ -215,6 +281,43 @@ mod tests {
         let member = |id: &&str| MemberStatus { node_id: (*id).to_owned(), ..MemberStatus::default() };
         status.members = members.iter().map(member).collect();
         judge(&status, &report())
+    }
+
+    fn voter(id: u64, (last_term, last_index): (u64, u64), is_usable: bool) -> Told {
+        let node_id = NodeId::new(id).unwrap().to_string();
+        let members = vec![MemberStatus { node_id: node_id.clone(), voter: true, ..MemberStatus::default() }];
+        let mut status = NodeStatus { node_id, members, ..NodeStatus::default() };
+        status.log.last_index = last_index;
+        Told {
+            status,
+            fitness: Some(Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false }),
+        }
+    }
+
+    #[test]
+    fn only_voters_that_can_vote_make_a_majority() {
+        let has_majority = |count: u64, answering: &[Told]| {
+            let member =
+                |id| Member { id: NodeId::new(id).unwrap(), name: format!("n{id}"), ..report().survivor };
+            let members = Configuration::new(1, (1..=count).map(member).collect()).unwrap();
+            majority(&members, &report(), answering).is_some()
+        };
+        let healthy = |id| voter(id, (2, 7), true);
+        assert!(has_majority(3, &[healthy(2)]) && has_majority(5, &[healthy(2), healthy(3)]));
+        assert!(!has_majority(3, &[]) && !has_majority(3, &[voter(2, (2, 7), false)]));
+        assert!(!has_majority(5, &[healthy(2), healthy(2), healthy(9)]));
+        assert!(!has_majority(1, &[]));
+    }
+
+    #[test]
+    fn a_log_is_newer_by_its_last_term_and_then_by_its_length() {
+        for (last, is_newer) in [((2, 8), true), ((3, 5), true), ((2, 7), false), ((1, 9), false)] {
+            assert_eq!(newer_log(&voter(2, last, true), &report()).is_some(), is_newer, "{last:?}");
+            assert_eq!(newer_log(&voter(2, last, false), &report()), None);
+        }
+        let mut learner = voter(2, (3, 9), true);
+        learner.status.members[0].voter = false;
+        assert_eq!(newer_log(&learner, &report()), None);
     }
 
     #[test]

@@ -9,6 +9,9 @@
 //! Invariant (strict evidence): a member takes its cluster for ended only if another member, at its configured
 //! address and with its own id, has left this cluster by a recovery. Pods reuse addresses, and operators rehearse
 //! recoveries on copies, so no other answer and no caller is evidence. See ADR 0031.
+//!
+//! Invariant (a quorum outlives a learner): a learner is no part of the quorum, so its recovery does not show that the
+//! voters are lost. It ends only a member that finds no sign of a working cluster, and has never found one beside it.
 
 #[cfg(test)]
 mod table;
@@ -48,7 +51,12 @@ pub(crate) enum Folder<'a> {
     /// A snapshot of this cluster version that was restored for several members, and no cluster.
     Restored { version: u32 },
     /// The cluster that the node's introduction names.
-    Member { members: Option<&'a Configuration>, is_superseded: bool },
+    Member {
+        members: Option<&'a Configuration>,
+        is_superseded: bool,
+        /// The clusters of recovered learners, beside which this one has kept its quorum.
+        outlived: &'a [ClusterId],
+    },
 }
 
 /// Everything on which the decision depends.
@@ -95,10 +103,10 @@ pub(crate) fn decide(facts: Facts<'_>) -> Decision {
         Folder::Restored { version } => {
             restored_cluster(answers).unwrap_or_else(|| found(own, answers, Some(version)))
         }
-        Folder::Member { members, is_superseded } => match own.cluster_id {
+        Folder::Member { members, is_superseded, outlived } => match own.cluster_id {
             None => Decision::Run(own.id),
             Some(own) if is_superseded => Decision::Refuse(Objection::Superseded { own, by: None }),
-            Some(cluster_id) => resume(facts, cluster_id, members),
+            Some(cluster_id) => resume(facts, cluster_id, members, outlived),
         },
     }
 }
@@ -171,15 +179,24 @@ fn run_after_first_answers(own: &Introduction, answers: &Answers) -> Decision {
 }
 
 /// Decides whether a member runs.
-fn resume(facts: Facts<'_>, cluster_id: ClusterId, members: Option<&Configuration>) -> Decision {
+fn resume(
+    facts: Facts<'_>,
+    cluster_id: ClusterId,
+    members: Option<&Configuration>,
+    outlived: &[ClusterId],
+) -> Decision {
     let Facts { rules, own, answers, waited, .. } = facts;
     if let Some(objection) = members.and_then(|members| unfit(rules, own, members)) {
         return Decision::Refuse(objection);
     }
-    let members = members.map_or(&[][..], Configuration::members);
-    let by = answers.met().find_map(|(address, peer, _)| survivor(cluster_id, members, address, peer));
-    if by.is_some() {
-        return Decision::Refuse(Objection::Superseded { own: cluster_id, by });
+    let survivors: Vec<_> = answers
+        .met()
+        .filter_map(|(address, peer, _)| survivor(cluster_id, members?, address, peer))
+        .collect();
+    let superseded =
+        |by: &Survivor| Decision::Refuse(Objection::Superseded { own: cluster_id, by: Some(by.clone()) });
+    if let Some(voter) = survivors.iter().find(|survivor| survivor.was_voter) {
+        return superseded(voter);
     }
     if answers.met().any(|(_, peer, _)| peer.cluster_id == own.cluster_id) {
         return Decision::Run(own.id);
@@ -187,6 +204,11 @@ fn resume(facts: Facts<'_>, cluster_id: ClusterId, members: Option<&Configuratio
     if let Some(address) = answers.pending().filter(|_| waited < MEMBER_WAIT) {
         return Decision::Wait(Reason::Asking { address: address.clone() });
     }
+    // Enforces invariant `a quorum outlives a learner`: no other member runs.
+    if let Some(learner) = survivors.iter().find(|survivor| !outlived.contains(&survivor.cluster_id)) {
+        return superseded(learner);
+    }
+    let members = members.map_or(&[][..], Configuration::members);
     if rules.list_names_cluster
         && let Some(objection) = other_cluster_listed(own, cluster_id, members, answers)
     {
@@ -248,14 +270,20 @@ fn unfit(rules: Rules, own: &Introduction, members: &Configuration) -> Option<Ob
 /// Whether the node that has answered at `address` is evidence that the cluster `own` has ended.
 pub(super) fn survivor(
     own: ClusterId,
-    members: &[Member],
+    members: &Configuration,
     address: &str,
     peer: &Introduction,
 ) -> Option<Survivor> {
     // Enforces invariant `strict evidence`.
-    let is_member = members.iter().any(|member| member.id == peer.id && member.peer_address == address);
+    let is_member =
+        members.members().iter().any(|member| member.id == peer.id && member.peer_address == address);
     let cluster_id = peer.cluster_id.filter(|_| is_member && peer.has_left(own))?;
-    Some(Survivor { peer: peer.label(), address: address.to_owned(), cluster_id })
+    Some(Survivor {
+        peer: peer.label(),
+        address: address.to_owned(),
+        cluster_id,
+        was_voter: members.quorum().contains(peer.id),
+    })
 }
 
 /// Decides for a restored node, if a listed node already belongs to a cluster.

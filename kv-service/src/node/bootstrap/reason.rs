@@ -185,6 +185,7 @@ pub(crate) struct Survivor {
     pub(super) peer: NodeLabel,
     pub(super) address: String,
     pub(super) cluster_id: ClusterId,
+    pub(super) was_voter: bool,
 }
 
 /// Why a node must not run.
@@ -265,15 +266,26 @@ impl Objection {
 pub(super) fn superseded(dir: &Path, words: &Words, own: ClusterId, by: Option<&Survivor>) -> String {
     let recovered = by.map_or_else(
         || "another member was recovered as a new cluster".to_owned(),
-        |Survivor { peer, address, cluster_id }| {
+        |Survivor { peer, address, cluster_id, .. }| {
             format!("{peer} at {address} was recovered as cluster {cluster_id}")
         },
     );
     format!(
-        "this node's cluster has ended: {recovered}, so cluster {own} must not serve. The folder keeps its data. To \
-         join the new cluster, {}. To continue the old cluster instead, stop the recovered node, and remove the file {} \
-         on each old member",
-        words.rejoin,
-        dir.join(superseded_file(own)).display()
+        "this node's cluster has ended: {recovered}, so cluster {own} must not serve. The folder keeps its data, which \
+         can include acknowledged writes that the new cluster lacks. To keep them and continue the old cluster, stop the \
+         recovered node, remove the file {} on each old member, and start these. To join the new cluster instead, keep \
+         a copy of the folder, and {}",
+        dir.join(superseded_file(own)).display(),
+        words.rejoin
+    )
+}
+
+/// Tells the operator of a working cluster that one of its learners was recovered.
+pub(super) fn outlived(words: &Words, Survivor { peer, address, cluster_id, .. }: &Survivor) -> String {
+    format!(
+        "the learner {peer} at {address} was recovered as cluster {cluster_id}. This cluster has kept its quorum and \
+         continues, so two clusters serve. Keep the clients on this one. To end the other one, stop that node and \
+         remove its member. Then start it with an empty folder, and {}",
+        words.add_new
     )
 }

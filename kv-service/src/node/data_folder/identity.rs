@@ -86,6 +86,6 @@ impl<F: Fs> DataFolder<F> {
     }
 }
 
-fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+pub(super) fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
     result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(T::default()) } else { Err(error) })
 }

@@ -8,7 +8,27 @@ use super::{DataFolder, FolderError};
 
 const ANCESTOR: &str = "ancestor-";
 const RECOVERED: &str = "recovered-";
-const FORCED: &str = "forced";
+
+/// What the starts with the flags of a recovery have left behind. A start without the flag removes its marks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Mark {
+    /// `--force-new-cluster` has acted, or has found nothing to do.
+    Forced,
+    /// `--force-new-cluster` was refused.
+    Refused,
+    /// A start had `--others-are-lost`.
+    Overridden,
+}
+
+impl Mark {
+    const fn file(self) -> &'static str {
+        match self {
+            Self::Forced => "forced",
+            Self::Refused => "force-refused",
+            Self::Overridden => "overridden",
+        }
+    }
+}
 
 /// The name of the file that keeps a member of this cluster from starting.
 pub(crate) fn superseded_file(cluster_id: ClusterId) -> String {
@@ -55,13 +75,15 @@ impl<F: Fs> DataFolder<F> {
         bump.map_or(Ok(()), |bump| self.remove(&self.path, &format!("{}{bump}", bump_file(cluster_id))))
     }
 
-    /// Whether the last start of the node had `--force-new-cluster`.
-    pub(crate) fn was_forced(&self) -> Result<bool, FolderError> {
-        self.has_file(FORCED)
+    pub(crate) fn has_mark(&self, mark: Mark) -> Result<bool, FolderError> {
+        self.has_file(mark.file())
     }
 
-    pub(crate) fn set_forced(&self, is_forced: bool) -> Result<(), FolderError> {
-        if is_forced { self.add_empty_file(FORCED) } else { self.remove(&self.path, FORCED) }
+    pub(crate) fn set_mark(&self, mark: Mark, is_set: bool) -> Result<(), FolderError> {
+        if self.has_mark(mark)? == is_set {
+            return Ok(());
+        }
+        if is_set { self.add_empty_file(mark.file()) } else { self.remove(&self.path, mark.file()) }
     }
 
     /// Whether this node has learned that its cluster was recovered without it.

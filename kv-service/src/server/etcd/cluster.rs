@@ -86,7 +86,14 @@ pub(crate) async fn update(
 ) -> Result<MemberUpdateResponse, Status> {
     call.api.check_operator().await?;
     let peer = peer_port(&call.api.service, &request.peer_ur_ls)?;
-    edit(&mut call, Edit::Move { id: member_id(request.id)?, peer }).await?;
+    let id = member_id(request.id)?;
+    let recorded = call.api.service.observe().borrow().configuration.clone();
+    let is_unchanged =
+        recorded.is_some_and(|all| all.member(id).is_some_and(|it| it.peer_address == peer.address));
+    edit(&mut call, Edit::Move { id, peer }).await?;
+    if is_unchanged {
+        call.api.service.admit_recorded_address(id).await;
+    }
     let (header, members) = members(&mut call).await?;
     Ok(MemberUpdateResponse { header: Some(header), members })
 }

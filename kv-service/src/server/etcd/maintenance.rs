@@ -9,13 +9,14 @@ use kv_client::etcd::etcdserverpb::{
     DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
-use kv_client::protocol::{Answer, Body, MoveRefusal, NodeStatus, Refusal};
+use kv_client::protocol::{Answer, Body, MoveRefusal, NodeStatus, Refusal, WARNING_NOTE};
 
 use super::ETCD_VERSION;
 use super::cluster::id;
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::errors;
-use crate::server::rpc::status::Status;
+use crate::server::rpc::status::{Code, Status};
+use crate::service::WritesFail;
 use crate::store::{Alarm, AlarmKind, ExtraCommand};
 
 /// Returns the status of this node.
@@ -28,13 +29,15 @@ pub(crate) async fn node_status(call: &mut Call) -> Result<(Served<()>, NodeStat
 
 pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
     let (served, status) = node_status(&mut call).await?;
-    let NodeStatus { log, store, members, node_id, leader_id, note, .. } = status;
+    let NodeStatus { log, store, members, node_id, leader_id, .. } = &status;
     let bytes = call.api.service.used_bytes().await.cast_signed();
     let describe = |alarm: Alarm| match (alarm.member, alarm_type(alarm.kind).as_str_name()) {
         (0, kind) => format!("alarm:{kind} "),
         (member, kind) => format!("memberID:{member} alarm:{kind} "),
     };
-    let alarms = call.api.service.alarms().into_iter().map(describe);
+    let alarms = call.api.service.own_alarms().into_iter().map(describe);
+    // Operators of etcd take a member with errors for unhealthy.
+    let notes = status.notes().filter(|note| !note.starts_with(WARNING_NOTE)).map(str::to_owned);
     let no_leader = leader_id.is_none().then(|| errors::no_leader().text.into_owned());
     Ok(StatusResponse {
         header: Some(served.header),
@@ -44,9 +47,9 @@ pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusRes
         raft_index: log.commit_index,
         raft_term: status.term,
         raft_applied_index: log.applied_index,
-        errors: note.into_iter().chain(no_leader).chain(alarms).collect(),
+        errors: notes.chain(no_leader).chain(alarms).collect(),
         db_size_in_use: bytes,
-        is_learner: members.iter().any(|member| member.node_id == node_id && !member.voter),
+        is_learner: members.iter().any(|member| member.node_id == *node_id && !member.voter),
         storage_version: ETCD_VERSION.to_owned(),
         db_size_quota: store.quota.cast_signed(),
         downgrade_info: Some(DowngradeInfo::default()),
@@ -75,7 +78,7 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
     let named = kind.map(|kind| Alarm { kind, member: request.member_id, is_automatic: false });
     let alarms = match (request.action(), named) {
         (AlarmAction::Get, _) => {
-            let all = call.api.service.alarms().into_iter();
+            let all = list_alarms(&call).await?.into_iter();
             all.filter(|alarm| kind.is_none_or(|kind| kind == alarm.kind)).collect()
         }
         (AlarmAction::Activate, Some(alarm)) => {
@@ -91,6 +94,20 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
     Ok(AlarmResponse { header, alarms: alarms.into_iter().map(member).collect() })
 }
 
+/// etcd sends this request through its log, so `etcdctl endpoint health` learns from it whether writes complete.
+async fn list_alarms(call: &Call) -> Result<Vec<Alarm>, Status> {
+    let service = &call.api.service;
+    let alarms = if call.api.take_health_check() { service.own_alarms() } else { service.alarms() };
+    // An alarm can be the reason why writes do not complete, so the operator must see it.
+    if alarms.is_empty()
+        && service.has_leader()
+        && let Err(stalled @ WritesFail::Stalled) = service.check_writes(call.deadline).await
+    {
+        return Err(Status::new(Code::Unavailable, stalled.to_string()));
+    }
+    Ok(alarms)
+}
+
 /// Returns the active alarm with the kind and the member of `named`.
 fn active(call: &Call, named: Alarm) -> Option<Alarm> {
     call.api
@@ -103,6 +120,11 @@ fn active(call: &Call, named: Alarm) -> Option<Alarm> {
 /// Clears an alarm. Returns it if it was active.
 async fn disarm(call: &mut Call, named: Alarm) -> Result<Option<Alarm>, Status> {
     let found = active(call, named);
+    if found.is_some_and(|alarm| alarm.is_divergence()) {
+        return Err(errors::failed(
+            "the member has other data than the majority: replace it, and the alarm ends",
+        ));
+    }
     if found.is_some_and(|alarm| alarm.kind == AlarmKind::NoSpace) {
         call.api.service.prepare_disarm().await;
     }

@@ -34,7 +34,7 @@ use crate::limits::{
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::{Answers, unless_too_large};
-use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::status::Status;
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Work};
 use crate::store::Feed;
@@ -183,6 +183,10 @@ impl Stream {
             sleep(FAILED_STEP_BACKOFF).await;
             return Ok(());
         };
+        // The changes can be newer than a logout for which this task has not been woken yet.
+        if self.api.is_logged_out(&self.api.service.access()) {
+            return Err(errors::login_ended());
+        }
         let header = self.header(self.revision);
         let mut responses = Responses::new(header, found.iter().filter_map(Found::encoded));
         let mut long = Vec::new();
@@ -237,10 +241,7 @@ impl Stream {
                 self.answers.send(&WatchResponse { compact_revision: oldest.cast_signed(), ..canceled() });
                 return Ok(());
             }
-            // After this error, the client logs in again and resumes its watches.
-            Found::Denied(AccessError::LoggedOut) => {
-                return Err(Status::new(Code::Unavailable, "the user must log in again"));
-            }
+            Found::Denied(AccessError::LoggedOut) => return Err(errors::login_ended()),
             Found::Denied(_) => {
                 self.answers.send(&WatchResponse { cancel_reason: DENIED.to_owned(), ..canceled() });
                 return Ok(());

@@ -23,7 +23,7 @@ enum Check {
     Alive,
     NoCorruption,
     SerializableRead,
-    /// The node reaches the leader, for reads and for writes.
+    /// The node reaches the leader, for reads and for writes, and both apply their pending entries.
     LinearizableRead,
     Voter,
 }
@@ -49,14 +49,13 @@ impl Check {
                 require(matches!(status, Ok(Some(_))), "the consensus thread does not answer")
             }
             Self::NoCorruption => {
-                let is_sound = service.alarms().iter().all(|alarm| alarm.kind != AlarmKind::Corrupt);
+                let is_sound = service.own_alarms().iter().all(|alarm| alarm.kind != AlarmKind::Corrupt);
                 require(is_sound, "alarm activated: CORRUPT")
             }
             Self::SerializableRead => call.header().await.map(drop).map_err(|status| status.text.into()),
             Self::LinearizableRead => {
                 call.catch_up().await.map_err(|status| status.text)?;
-                let reached = call.api.service.reach_leader(call.deadline).await;
-                reached.map_err(|refusal| format!("the node cannot forward writes to the leader: {refusal}"))
+                call.api.service.check_writes(call.deadline).await.map_err(|reason| reason.to_string())
             }
             Self::Voter => require(!service.is_learner(), "not supported for learner"),
         }
@@ -109,7 +108,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
 
 async fn health(call: &mut Call, query: &str) -> Result<(), String> {
     let service = &call.api.service;
-    let mut alarms = service.alarms().into_iter().map(|alarm| alarm_type(alarm.kind).as_str_name());
+    let mut alarms = service.own_alarms().into_iter().map(|alarm| alarm_type(alarm.kind).as_str_name());
     if let Some(name) = alarms.find(|name| !is_excluded(query, name)) {
         return Err(format!("ALARM {name}"));
     }

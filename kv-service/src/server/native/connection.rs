@@ -170,13 +170,13 @@ impl Connection {
 
     /// Submits the requests that have arrived, up to the maximum number of requests in flight.
     async fn take_requests(&mut self) -> Result<(), ConnectionError> {
-        // Logs the client out if the token-signing secret has changed, because the old secret may
-        // have been stolen.
-        if self.caller.user != UserId::NONE && self.service.access().secret() != self.secret.as_ref() {
-            self.caller.user = UserId::NONE;
-        }
         while !self.inbox.is_empty() && self.outbox.view().is_ready() && self.admission.admits(&self.inbox) {
             let Some(frame) = self.decoder.decode(&mut self.inbox)? else { break };
+            // Logs the client out if the token-signing secret has changed, because the old secret may
+            // have been stolen.
+            if self.caller.user != UserId::NONE && self.service.access().secret() != self.secret.as_ref() {
+                self.caller.user = UserId::NONE;
+            }
             requests::take(&self.service, self.caller, frame, self.admission.take(), &self.outbox).await?;
         }
         if self.inbox.is_empty() {

@@ -24,6 +24,7 @@ use raft_core::message::Message;
 use raft_core::node::{self, NodeHandle};
 use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use raft_core::storage::{LogEvent, LogStore, ReadRequest, Recovered, Sink, SnapshotStore, Write};
+use raft_core::testing::SimFs;
 use raft_core::transport::{SendError, TransferId, Transport};
 use raft_core::{ClusterId, LogIndex, NodeId, Options};
 use raft_log::LogStats;
@@ -41,6 +42,7 @@ use crate::limits::{
 };
 use crate::node::calls::Calls;
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
+use crate::node::data_folder::DataFolder;
 use crate::server::*;
 use crate::service::upgrade::report;
 use crate::service::{Budget, Parts, Shared};
@@ -174,6 +176,7 @@ impl Node {
             log: Arc::new(LogStats::default()),
             traffic: Arc::default(),
             dir: PathBuf::new(),
+            files: DataFolder::lock_on(SimFs::new(1), "/node".as_ref()).unwrap().side_files(),
             ancestors: Vec::new(),
             note,
             shared: Shared::default(),

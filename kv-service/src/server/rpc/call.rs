@@ -211,7 +211,10 @@ impl Call {
 
     fn served(&self, answered: Answered) -> Result<Served, Status> {
         let header = self.api.header(answered.revision, answered.term);
-        let answer = answered.result.map_err(|refusal| errors::refused(&refusal))?;
+        let answer = answered.result.map_err(|refusal| match self.api.service.refuse_if_diverged() {
+            Err(diverged) if diverged == refusal => errors::diverged(),
+            _ => errors::refused(&refusal),
+        })?;
         Ok(Served { answer, data: answered.data, header })
     }
 }
@@ -267,13 +270,19 @@ impl Api {
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let is_unfit = |now: &Condition| {
-            now.is_removed || needs.leader && (now.has_lost_leader || needs.changes && now.is_stuck)
+            now.is_removed
+                || needs.changes && now.has_diverged
+                || needs.leader && (now.has_lost_leader || needs.changes && now.is_stuck)
         };
         let mut stopping = self.stopping.clone();
         tokio::select! {
             biased;
             condition = self.service.health().until(is_unfit) => {
-                Err(if condition.is_removed { errors::removed() } else { errors::no_leader() })
+                Err(match condition {
+                    Condition { is_removed: true, .. } => errors::removed(),
+                    Condition { has_diverged: true, .. } => errors::diverged(),
+                    _ => errors::no_leader(),
+                })
             }
             () = async { drop(stopping.wait_for(|stops| *stops).await) } => Err(errors::stopped()),
             result = call => result,

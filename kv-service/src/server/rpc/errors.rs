@@ -48,6 +48,19 @@ pub(crate) fn removed() -> Status {
     refused(&Refusal::NotApplied(Reason::NoMember))
 }
 
+/// The error for a stream whose login has ended. The client then logs in again, and resumes its watches.
+pub(crate) fn login_ended() -> Status {
+    Status::new(Code::Unavailable, "the user must log in again")
+}
+
+/// The error for the keys of a member whose data is wrong. Its code makes a client try another member.
+pub(crate) fn diverged() -> Status {
+    Status::new(
+        Code::Unavailable,
+        "this member has other data than the majority (alarm CORRUPT): use another member",
+    )
+}
+
 /// Whether a call that has failed with `status` can succeed at this node a little later.
 pub(crate) fn is_temporary(status: &Status) -> bool {
     status.code == Code::Unavailable || status.text == too_many_requests().text

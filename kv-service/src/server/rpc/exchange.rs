@@ -111,7 +111,8 @@ impl Exchange {
             let memory = self.api.client.memory.charge(Use::Open, size_of::<F>());
             in_task(&self.api.service.workers().clone(), async move {
                 let _until_done = memory;
-                self.api.while_serving(needs, until(self.expires, handler)).await
+                let serving = self.api.while_serving(needs, until(self.expires, handler));
+                self.api.while_logged_in(serving).await.ok_or_else(errors::login_ended)?
             })
         })
     }

@@ -13,7 +13,7 @@ use super::responses::{Outgoing, text};
 use super::status::{Code, Status};
 use super::{Api, Scope, errors};
 use crate::service::Use;
-use crate::store::Rights;
+use crate::store::{Access, Rights};
 
 /// The headers that can contain a token. gRPC clients use the first, and JSON clients the others.
 static TOKEN_HEADERS: [HeaderName; 4] = [
@@ -96,7 +96,7 @@ impl Api {
         let token = token.to_str().unwrap_or_default();
         let token = token.strip_prefix("Bearer ").unwrap_or(token);
         let (user, in_use) = self.policy.tokens.accept(&access, token).ok_or_else(errors::logged_out)?;
-        Ok(Arc::new(Self { user, _token: in_use, ..Self::clone(&self) }))
+        Ok(Arc::new(Self { user, secret: access.secret().copied(), _token: in_use, ..Self::clone(&self) }))
     }
 
     /// Like [`identified`](Self::identified), for a plain HTTP request with a name and a password.
@@ -141,7 +141,22 @@ impl Api {
 
     /// Returns a copy of this `Api` for another user.
     pub(crate) fn for_user(&self, user: UserId) -> Arc<Self> {
-        Arc::new(Self { user, ..self.clone() })
+        Arc::new(Self { user, secret: self.service.access().secret().copied(), ..self.clone() })
+    }
+
+    /// Whether the login of this call has ended: all clients were logged out, or its user has gone.
+    pub(crate) fn is_logged_out(&self, access: &Access) -> bool {
+        let has_login = self.user != UserId::NONE && !self.is_guest && access.is_enabled();
+        has_login && (access.secret() != self.secret.as_ref() || access.rights(self.user).is_err())
+    }
+
+    /// Runs a call that stays open. Returns `None` if its login ends first.
+    pub(crate) async fn while_logged_in<T>(&self, call: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.service.parts().shared.access.until(|access| self.is_logged_out(access)) => None,
+            result = call => Some(result),
+        }
     }
 }
 

@@ -4,12 +4,11 @@ use std::sync::PoisonError;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
-use kv_client::protocol::{Answer, BadRequest, Reason, Refusal, decode_head, encode_head};
+use kv_client::protocol::{BadRequest, Reason, Refusal, decode_head};
 use raft_core::configuration::{ChangeError, Configuration, MemberChange};
 use raft_core::error::ProposeError;
 use raft_core::node::{Consistency, Observation};
 use raft_core::types::NodeId;
-use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::limits::{MEMBER_CHANGE_BACKOFF, PROFILE_PUBLISH_BACKOFF};
@@ -63,10 +62,6 @@ impl Service {
             Ok(Err(refusal)) => self.refused(refusal),
             Err(_elapsed) => self.refused(Refusal::Unknown(Reason::DeadlinePassed)),
         }
-    }
-
-    fn answer_with(&self, tail: &impl Serialize) -> Answered {
-        self.answered(Ok(Answer::MembersChanged), encode_head(tail).into())
     }
 
     async fn edit_as_leader(&self, edit: &Edit, user: UserId, deadline: Instant) -> Result<Edited, Refusal> {

@@ -17,6 +17,7 @@ use super::process::Usage;
 use super::writer::{Writer, to_prometheus_text};
 use super::{GrpcCalls, Kind, Node, REASONS, Requests};
 use crate::backup::continuous::Report;
+use crate::log_queue;
 use crate::service::Budget;
 use crate::store::Activity;
 
@@ -40,12 +41,15 @@ pub(crate) struct Page {
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
     pub(crate) peers: Vec<(NodeId, Arc<PeerStatistics>)>,
-    /// The time at which the node's certificate expires.
+    /// The time at which the first certificate expires on which connections depend.
     pub(crate) certificate_ends: Option<SystemTime>,
     /// Whether members have different data after the same log entry.
     pub(crate) has_diverged: bool,
     /// Whether another cluster expects one of its members at the address of this node.
     pub(crate) has_foreign_callers: bool,
+    pub(crate) refused_copies: u64,
+    pub(crate) has_recovered_learner: bool,
+    pub(crate) is_stalled: bool,
     /// The state of the continuous backup, if the node has a target.
     pub(crate) backup: Option<Report>,
 }
@@ -134,6 +138,15 @@ impl Page {
         to.gauge("kv_state_diverged", help, self.has_diverged)?;
         let help = "1 if another cluster expects one of its members at the address of this node";
         to.gauge("kv_foreign_callers", help, self.has_foreign_callers)?;
+        to.gauge(
+            "kv_refused_copies",
+            "Running copies of members that the node refuses",
+            self.refused_copies,
+        )?;
+        let help = "1 if a learner was recovered as a second cluster, and serves beside this one";
+        to.gauge("kv_recovered_learner", help, self.has_recovered_learner)?;
+        let help = "1 if the node has applied none of its pending entries for 5 seconds";
+        to.gauge("kv_writes_stalled", help, self.is_stalled)?;
         let trips = others()
             .filter_map(|member| Some((name(member), Duration::from_micros(member.round_trip_micros?))));
         to.gauges(
@@ -255,9 +268,13 @@ impl Page {
     fn process(&self, to: &mut Writer<'_>) -> fmt::Result {
         let usage = Usage::now();
         if let Some(ends) = self.certificate_ends.and_then(|ends| ends.duration_since(UNIX_EPOCH).ok()) {
-            let help = "The end of the validity of the node's certificate";
+            let help = "The first end of validity among the certificates and authorities of the node";
             to.gauge("kv_certificate_expiry_timestamp_seconds", help, ends.as_secs())?;
         }
+        let help = "Lines of the log that were dropped, because its output was blocked or full";
+        to.counter("kv_log_lines_dropped", help, log_queue::dropped_lines())?;
+        let help = "Certificate paths whose form needed the second library, certval";
+        to.counter("kv_tls_unusual_paths", help, raft_net::tls::unusual_paths())?;
         let version = [(&*self.status.program_version, 1_u64)];
         to.gauges(("kv_build", "version"), "The version of the program", version)?;
         let help = "The processor time of the process";

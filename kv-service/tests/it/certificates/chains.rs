@@ -47,7 +47,7 @@ impl Chains {
             "oid_section=ids\n[ids]\n{names}[req]\ndistinguished_name=directory\n[directory]\nCN=other\n\
              [own]\n{extensions}"
         );
-        fs::write(self.dir.join("settings"), settings).unwrap();
+        fs::write(self.dir.join("settings"), settings).expect("a file of the test");
         let signer = match issuer {
             "" => String::new(),
             _ => format!("-CA {issuer} -CAkey {}", key_of(issuer)),
@@ -59,23 +59,25 @@ impl Chains {
     /// Signs `file` again with X.509 version 1. Keeps its extensions only if `has_extensions`.
     fn downgrade(&self, file: &str, issuer: &str, has_extensions: bool) {
         openssl(&self.dir, &format!("x509 -in {file} -outform der -out der"));
-        let der = fs::read(self.dir.join("der")).unwrap();
+        let der = fs::read(self.dir.join("der")).expect("openssl has written it");
         let parts = elements(&elements(&der)[0].1);
         let mut fields = elements(&parts[0].1);
         fields.retain(|(tag, _)| *tag != 0xa0 && (has_extensions || *tag != 0xa3));
         let signed = (0x30, encode(&fields));
-        fs::write(self.dir.join("fields"), encode(std::slice::from_ref(&signed))).unwrap();
+        fs::write(self.dir.join("fields"), encode(std::slice::from_ref(&signed)))
+            .expect("a file of the test");
         openssl(&self.dir, &format!("dgst -sha256 -sign {} -out signature fields", key_of(issuer)));
-        let signature = [vec![0], fs::read(self.dir.join("signature")).unwrap()].concat();
+        let signature =
+            [vec![0], fs::read(self.dir.join("signature")).expect("openssl has written it")].concat();
         let der = encode(&[(0x30, encode(&[signed, parts[1].clone(), (3, signature)]))]);
-        fs::write(self.dir.join("der"), der).unwrap();
+        fs::write(self.dir.join("der"), der).expect("a file of the test");
         openssl(&self.dir, "base64 -in der -out text");
         let text = read(&self.dir, "text");
         fs::write(
             self.dir.join(file),
             format!("-----BEGIN CERTIFICATE-----\n{text}-----END CERTIFICATE-----\n"),
         )
-        .unwrap();
+        .expect("a file of the test");
     }
 
     fn trust(&mut self, file: &str) {
@@ -85,7 +87,7 @@ impl Chains {
     fn expect(&mut self, gets_in: bool, sent: &[&str]) {
         let chain = format!("chain+{}", sent.join("+"));
         fs::write(self.dir.join(&chain), sent.iter().map(|file| read(&self.dir, file)).collect::<String>())
-            .unwrap();
+            .expect("a file of the test");
         self.callers.push((chain, key_of(sent[0]), gets_in));
     }
 
@@ -115,7 +117,7 @@ impl Chains {
     /// Starts a node and tries each caller. Returns the running node.
     async fn check(mut self) -> Cluster {
         let servers = Authority::new();
-        fs::write(self.dir.join("trusted"), &self.trusted).unwrap();
+        fs::write(self.dir.join("trusted"), &self.trusted).expect("a file of the test");
         let own = servers.node(&self.cluster).flags("client");
         start(&mut self.cluster, &format!("{own} --client-ca {}/trusted", self.dir.display())).await;
         let mut wrong = Vec::new();
@@ -133,11 +135,11 @@ impl Chains {
 }
 
 fn key_of(file: &str) -> String {
-    format!("{}.key", file.split('-').next().unwrap())
+    format!("{}.key", file.split('-').next().expect("a split has a first part"))
 }
 
 fn read(dir: &Path, file: &str) -> String {
-    fs::read_to_string(dir.join(file)).unwrap()
+    fs::read_to_string(dir.join(file)).expect("a file of the test")
 }
 
 /// The tag and the contents of each element of DER.
@@ -158,7 +160,7 @@ fn elements(mut der: &[u8]) -> Vec<(u8, Vec<u8>)> {
 fn encode(elements: &[(u8, Vec<u8>)]) -> Vec<u8> {
     let mut der = Vec::new();
     for (tag, contents) in elements {
-        match u16::try_from(contents.len()).unwrap().to_be_bytes() {
+        match u16::try_from(contents.len()).expect("certificates are short").to_be_bytes() {
             [0, low @ ..0x80] => der.extend([*tag, low]),
             [0, low] => der.extend([*tag, 0x81, low]),
             [high, low] => der.extend([*tag, 0x82, high, low]),

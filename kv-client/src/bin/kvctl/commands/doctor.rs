@@ -237,14 +237,16 @@ fn slow_stage(leader: &Measured) -> Option<Finding> {
 
 /// Returns the problems that are evident from this node's status alone.
 fn of_one(node: &Measured) -> Vec<Finding> {
-    let NodeStatus { note, disk, store, clock_ms, .. } = &node.after;
+    let NodeStatus { disk, store, clock_ms, .. } = &node.after;
     let mut findings = Vec::new();
     let mut find = |is_wrong, problem: String, remedy| {
         if is_wrong {
             findings.push(node.finding(problem, remedy));
         }
     };
-    find(note.is_some(), note.clone().unwrap_or_default(), "See above.");
+    for note in node.after.notes() {
+        find(true, note.to_owned(), "See above.");
+    }
     let sync = node.quantile(times::SYNC, 0.5);
     let problem = format!("the disk is slow: half of the syncs take {sync:.0?} or more");
     find(

@@ -186,13 +186,14 @@ const HEADER: [&str; 11] =
 fn print_table(out: &mut impl Write, rows: &[Row]) -> Result<()> {
     writeln!(out, "{}", format::table(HEADER, rows.iter().map(cells)))?;
     for row in rows {
-        let remark = match &row.status {
-            Ok(NodeStatus { note: Some(note), .. }) => format!("{}: {note}", row.name()),
-            Ok(_) => continue,
-            Err(error) if row.is_stray() => format!("{}: {}", row.name(), error.problem),
-            Err(error) => format!("{} does not answer: {}", row.name(), error.problem),
+        let remarks = match &row.status {
+            Ok(status) => status.notes().map(|note| format!("{}: {note}", row.name())).collect(),
+            Err(error) if row.is_stray() => vec![format!("{}: {}", row.name(), error.problem)],
+            Err(error) => vec![format!("{} does not answer: {}", row.name(), error.problem)],
         };
-        writeln!(out, "{}", printable(&remark))?;
+        for remark in remarks {
+            writeln!(out, "{}", printable(&remark))?;
+        }
     }
     if let Some(trial) = Trial::of(rows.iter().flat_map(|row| &row.status)) {
         writeln!(out, "{}", printable(&trial.to_string()))?;

@@ -2,6 +2,8 @@
 
 use std::{env, fs};
 
+use raft_core::configuration::MemberRole;
+
 use super::tests::{met, node, silent};
 use super::*;
 use crate::node::bootstrap::Statement;
@@ -17,6 +19,10 @@ enum Stored {
     Snapshot,
     Member,
     Superseded,
+    /// n3 is a learner.
+    WithLearner,
+    /// The same, and the node has seen its cluster work after the recovery of that learner.
+    Outlived,
 }
 
 /// What the node n1 finds. `others` are the answers at the addresses of n2 and n3.
@@ -100,10 +106,25 @@ fn members() -> Vec<(&'static str, &'static str, Case)> {
         (own, "most other addresses have another cluster", member([2, 3].map(|n| met(of_cluster(n, NEW))))),
         (
             own,
-            "a member was recovered, and has its old address",
+            "a voter was recovered, and has its old address",
             member([met(recovered(2)), met(of_cluster(3, OLD))]),
         ),
         (own, "a member was recovered, and has another address", member([met(recovered(3)), silent()])),
+        (
+            own,
+            "a learner was recovered, and another member runs",
+            Case { stored: Stored::WithLearner, ..member([met(of_cluster(2, OLD)), met(recovered(3))]) },
+        ),
+        (
+            own,
+            "a learner was recovered, and no other member runs",
+            Case { stored: Stored::WithLearner, ..member([silent(), met(recovered(3))]) },
+        ),
+        (
+            own,
+            "the same, but the cluster has worked beside that learner",
+            Case { stored: Stored::Outlived, ..member([silent(), met(recovered(3))]) },
+        ),
         (
             "of this member, with `superseded-ID`",
             "any",
@@ -119,8 +140,12 @@ fn outcome(case: &Case, rules: Rules) -> &'static str {
     let addresses = || node(1).others().cloned().collect::<Vec<_>>().into_iter();
     let reservations = addresses().filter_map(|address| Some((address, reservation.clone()?))).collect();
     let answers = &Answers { contacts: addresses().zip(others.clone()).collect(), reservations };
-    let members =
-        Configuration::new(crate::CLUSTER_VERSION, (1..=3).map(|n| node(n).member()).collect()).unwrap();
+    let mut members: Vec<_> = (1..=3).map(|n| node(n).member()).collect();
+    if matches!(stored, Stored::WithLearner | Stored::Outlived) {
+        members[2].role = MemberRole::Learner;
+    }
+    let members = Configuration::new(crate::CLUSTER_VERSION, members).unwrap();
+    let outlived: &[_] = if *stored == Stored::Outlived { &[NEW] } else { &[] };
     let decide = |folder| decide(Facts { rules, own, folder, answers, waited: LONE_FOUNDER_WAIT });
     let (label, expected) = (node(2).label(), node(3).id);
     let decision = match stored {
@@ -133,7 +158,11 @@ fn outcome(case: &Case, rules: Rules) -> &'static str {
         },
         Stored::Snapshot if matches!(rules.reserved_id, ReservedId::Never) => return "",
         Stored::Snapshot => decide(Folder::Restored { version: own.newest_version }),
-        _ => decide(Folder::Member { members: Some(&members), is_superseded: *stored == Stored::Superseded }),
+        _ => decide(Folder::Member {
+            members: Some(&members),
+            is_superseded: *stored == Stored::Superseded,
+            outlived,
+        }),
     };
     match decision {
         Decision::Run(id) if id != own.id => "adopts its id",

@@ -176,7 +176,7 @@ fn one_reused_address_in_a_short_list_does_not_keep_a_member_from_starting() {
     let stranger = Introduction { id: NodeId::new(9).unwrap(), cluster_id: Some(ClusterId(8)), ..node(1) };
     let contacts = BTreeMap::from([("a:1".to_owned(), met(stranger)), ("c:1".to_owned(), silent())]);
     let members = Configuration::new(CLUSTER_VERSION, (1..=3).map(|n| node(n).member()).collect()).unwrap();
-    let folder = Folder::Member { members: Some(&members), is_superseded: false };
+    let folder = Folder::Member { members: Some(&members), is_superseded: false, outlived: &[] };
     let answers = &Answers { contacts, ..Answers::default() };
     let facts = Facts { rules: Rules::KVD, own, folder, answers, waited: MEMBER_WAIT };
     assert_eq!(super::decide(facts), Decision::Run(own.id));

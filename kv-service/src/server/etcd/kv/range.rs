@@ -85,7 +85,8 @@ pub(crate) async fn stream(exchange: Exchange) -> Response<Outgoing> {
 }
 
 async fn find(exchange: Exchange) -> Result<Found, Status> {
-    let (call, request) = exchange.only().await?;
+    let (call, request): (_, RangeRequest) = exchange.only().await?;
+    call.api.note_range(&request.key);
     read(call, request).await
 }
 
@@ -128,7 +129,7 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
     // The range has several pages, so it is read again from a copy of the store. The copy may be
     // newer than the page that was read above, so the response reports the revision of the copy.
     let store = call.api.service.copy().await.map_err(|refusal| errors::refused(&refusal))?;
-    let rights = store.access().rights(call.api.user);
+    let rights = store.access_for_reads().rights(call.api.user);
     let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
     rights.and_then(|rights| rights.read(keys)).map_err(errors::access)?;
     let stats = store.stats();

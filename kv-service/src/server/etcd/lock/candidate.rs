@@ -76,7 +76,8 @@ pub(super) async fn win(
             }
         }
     };
-    let result = call.api.while_serving(needs, until(call.expires, waiting)).await;
+    let serving = call.api.while_serving(needs, until(call.expires, waiting));
+    let result = call.api.while_logged_in(serving).await.unwrap_or_else(|| Err(errors::logged_out()));
     // After `Unavailable`, the client repeats its call with the same lease, and finds its place again.
     let keeps_key =
         result.as_ref().err().is_none_or(|status| status.code == Code::Unavailable && has_own_lease);

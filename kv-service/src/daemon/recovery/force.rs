@@ -1,0 +1,90 @@
+//! Carries out `--force-new-cluster` and `--others-are-lost`. Operators forget flags, and supervisors repeat starts.
+//!
+//! Invariant (forced once): each of these flags acts only if the previous start lacked it. So a forgotten flag cannot
+//! split a cluster that has grown since, whether the flag has recovered the node or has found nothing to do.
+//!
+//! Invariant (a refusal lasts): a refused recovery stays refused until a start without the flag, or with the override.
+//! Otherwise one of the repeated starts would find the other members out of reach.
+
+use std::sync::Arc;
+
+use raft_core::fs::Fs;
+use raft_core::lone_survivor::Report;
+use raft_core::types::ClusterId;
+use raft_net::connector::Connector;
+
+use super::{Examined, RecoverError};
+use crate::config::{Config, ExtraSettings};
+use crate::node::StartError;
+use crate::node::data_folder::{DataFolder, Mark};
+use crate::store::LEAST_SKIPPED;
+
+const LASTING_REFUSAL: &str = "The refusal lasts until this node starts without the flag. To start as a member, remove \
+    --force-new-cluster";
+
+pub(in crate::daemon) async fn force_once<F: Fs>(
+    folder: &DataFolder<F>,
+    config: &Config,
+    extra: &ExtraSettings,
+    connector: &Arc<dyn Connector>,
+    new_cluster: ClusterId,
+) -> Result<(), StartError> {
+    let overrides = extra.others_are_lost && !folder.has_mark(Mark::Overridden)?;
+    if extra.others_are_lost && !(overrides && extra.force_new_cluster) {
+        tracing::warn!(
+            "ignoring --others-are-lost, which acts only at its first start, and with --force-new-cluster: remove the flag"
+        );
+    }
+    if !extra.others_are_lost {
+        folder.set_mark(Mark::Overridden, false)?;
+    }
+    if extra.force_new_cluster {
+        if folder.has_mark(Mark::Forced)? {
+            tracing::warn!(
+                "ignoring --force-new-cluster, because the last start had it too: remove the flag"
+            );
+        } else if matches!(DataFolder::identify(folder.fs(), folder.path())?, Some((_, Some(_)))) {
+            force(folder, config, overrides, connector, new_cluster).await?;
+        }
+    }
+    folder.set_mark(Mark::Forced, extra.force_new_cluster)?;
+    folder.set_mark(Mark::Overridden, extra.others_are_lost)?;
+    Ok(folder.set_mark(Mark::Refused, false)?)
+}
+
+async fn force<F: Fs>(
+    folder: &DataFolder<F>,
+    config: &Config,
+    overrides: bool,
+    connector: &Arc<dyn Connector>,
+    new_cluster: ClusterId,
+) -> Result<(), StartError> {
+    // Enforces invariant `a refusal lasts`.
+    if folder.has_mark(Mark::Refused)? && !overrides {
+        let reason = format!(
+            "nothing was changed: an earlier start has found that the cluster still works, or may work. \
+             {LASTING_REFUSAL}. (If a majority is permanently lost, add --others-are-lost)"
+        );
+        return Err(StartError::NotForced { reason });
+    }
+    let failed = |error: RecoverError| StartError::NotForced {
+        reason: format!("{error}. To start as a member, remove --force-new-cluster"),
+    };
+    let examined = Examined::of(folder, &config.log, new_cluster, true).map_err(failed)?;
+    if !overrides {
+        let listed: Vec<_> =
+            config.join.iter().filter(|listed| **listed != config.peer_address).cloned().collect();
+        if let Err(error) = examined.check_others(folder, &listed, connector).await {
+            folder.set_mark(Mark::Refused, true)?;
+            return Err(StartError::NotForced { reason: format!("{error}. {LASTING_REFUSAL}") });
+        }
+    }
+    let Report { dropped, last, .. } = examined.apply(folder, Some(LEAST_SKIPPED)).map_err(failed)?;
+    let dropped: Vec<_> = dropped.iter().map(|member| member.name.as_str()).collect();
+    tracing::warn!(
+        %new_cluster, %last, ?dropped,
+        "this node is now the only voter of a new cluster. Writes that only the dropped members have are lost. Remove \
+         --force-new-cluster, and add the other nodes with empty data folders"
+    );
+    Ok(())
+}

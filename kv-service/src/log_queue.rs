@@ -1,0 +1,201 @@
+//! Writes the lines of the log to standard error, on a thread of its own.
+//!
+//! Invariant (the log stops nothing): while a node runs, no other thread waits for standard error, and no error of it
+//! ends a thread. If the output blocks or fails, the queue drops its oldest lines, and counts them.
+//!
+//! While no node runs, the process can end after any line. So each line is then awaited, unless the output is stuck.
+
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind, Write};
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The most bytes that wait for the output.
+const CAPACITY_BYTES: usize = 1 << 20;
+
+/// An output counts as stuck when one line takes this long.
+const STUCK_AFTER: Duration = Duration::from_secs(1);
+
+/// The longest wait for an output that is slow, but not stuck.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pause before the next attempt, if the parent process has made the output non-blocking and it is full.
+const FULL_PAUSE: Duration = Duration::from_millis(10);
+
+static STATE: Mutex<State> = Mutex::new(State::new());
+static FILLED: Condvar = Condvar::new();
+static WRITTEN: Condvar = Condvar::new();
+
+struct State {
+    lines: VecDeque<Vec<u8>>,
+    bytes: usize,
+    /// The start of the write in progress.
+    writing_since: Option<Instant>,
+    running_nodes: usize,
+    dropped: u64,
+}
+
+impl State {
+    const fn new() -> Self {
+        Self { lines: VecDeque::new(), bytes: 0, writing_since: None, running_nodes: 0, dropped: 0 }
+    }
+
+    fn push(&mut self, line: Vec<u8>) {
+        while self.bytes + line.len() > CAPACITY_BYTES && self.pop().is_some() {
+            self.dropped += 1;
+        }
+        self.bytes += line.len();
+        self.lines.push_back(line);
+    }
+
+    fn pop(&mut self) -> Option<Vec<u8>> {
+        self.lines.pop_front().inspect(|line| self.bytes -= line.len())
+    }
+}
+
+fn state() -> MutexGuard<'static, State> {
+    // A panic never leaves the state invalid, so a poisoned lock is safe to use.
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Adds text that ends with a line break.
+pub(crate) fn push(line: Vec<u8>) {
+    static WRITER: OnceLock<Option<thread::ThreadId>> = OnceLock::new();
+    let start = || thread::Builder::new().name("kv-stderr".to_owned()).spawn(write_lines).ok();
+    let Some(writer) = *WRITER.get_or_init(|| start().map(|started| started.thread().id())) else {
+        // A process that cannot start a thread cannot start a node either, and its error must appear.
+        return drop(io::stderr().write_all(&line));
+    };
+    let mut state = state();
+    state.push(line);
+    let is_awaited = state.running_nodes == 0 && thread::current().id() != writer;
+    drop(state);
+    FILLED.notify_one();
+    if is_awaited {
+        flush();
+    }
+}
+
+/// Waits until all lines are written, unless the output is stuck.
+pub(crate) fn flush() {
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    let mut state = state();
+    while !state.lines.is_empty() || state.writing_since.is_some() {
+        let now = Instant::now();
+        let until = deadline.min(state.writing_since.unwrap_or(now) + STUCK_AFTER);
+        if now >= until {
+            return;
+        }
+        state = WRITTEN.wait_timeout(state, until - now).unwrap_or_else(PoisonError::into_inner).0;
+    }
+}
+
+/// The number of lines that the process has not written.
+pub(crate) fn dropped_lines() -> u64 {
+    state().dropped
+}
+
+/// While this value exists, no thread waits for its lines. Dropping it writes them.
+pub(crate) struct RunningNode(());
+
+impl RunningNode {
+    pub(crate) fn new() -> Self {
+        state().running_nodes += 1;
+        Self(())
+    }
+}
+
+impl Drop for RunningNode {
+    fn drop(&mut self) {
+        state().running_nodes -= 1;
+        flush();
+    }
+}
+
+fn write_lines() {
+    let mut output = Output { to: io::stderr(), is_inside_line: false };
+    let mut reported = 0;
+    loop {
+        let line = next_line();
+        let is_written = output.write(&line);
+        let dropped = {
+            let mut state = state();
+            state.dropped += u64::from(!is_written);
+            state.dropped
+        };
+        if is_written && dropped > reported {
+            tracing::warn!(
+                lines = dropped - reported,
+                "the log has dropped lines, because its output was blocked or full"
+            );
+            reported = dropped;
+        }
+        state().writing_since = None;
+        WRITTEN.notify_all();
+    }
+}
+
+fn next_line() -> Vec<u8> {
+    let mut state = state();
+    loop {
+        if let Some(line) = state.pop() {
+            state.writing_since = Some(Instant::now());
+            return line;
+        }
+        state = FILLED.wait(state).unwrap_or_else(PoisonError::into_inner);
+    }
+}
+
+struct Output<W> {
+    to: W,
+    /// Whether only a part of the last line is written.
+    is_inside_line: bool,
+}
+
+impl<W: Write> Output<W> {
+    /// Returns whether the whole line is written.
+    fn write(&mut self, line: &[u8]) -> bool {
+        (!self.is_inside_line || self.write_bytes(b"\n")) && self.write_bytes(line)
+    }
+
+    fn write_bytes(&mut self, mut bytes: &[u8]) -> bool {
+        while !bytes.is_empty() {
+            match self.to.write(bytes) {
+                Ok(count @ 1..) => {
+                    bytes = &bytes[count..];
+                    self.is_inside_line = !bytes.is_empty();
+                }
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(FULL_PAUSE),
+                Ok(0) | Err(_) => return false,
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_queue_drops_its_oldest_lines_and_counts_them() {
+        let mut state = State::new();
+        for number in 0..10 {
+            state.push(vec![number; CAPACITY_BYTES / 4]);
+        }
+        assert_eq!(state.dropped, 6);
+        assert_eq!(Vec::from_iter(state.lines.iter().map(|line| line[0])), [6, 7, 8, 9]);
+    }
+
+    #[test]
+    fn the_line_after_a_torn_one_starts_on_its_own_line() {
+        let mut disk = [0; 3];
+        let mut full = Output { to: &mut disk[..], is_inside_line: false };
+        assert!(!full.write(b"first\n") && !full.write(b"second\n"));
+        let mut repaired = Output { to: Vec::new(), is_inside_line: full.is_inside_line };
+        assert!(repaired.write(b"third\n") && repaired.write(b"fourth\n"));
+        assert_eq!(repaired.to, b"\nthird\nfourth\n");
+    }
+}

@@ -1,0 +1,154 @@
+//! Looks for members that were recovered as a new cluster, for as long as a node runs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::fs::Fs;
+use raft_core::node::Observation;
+use raft_core::types::ClusterId;
+use raft_net::connector::Connector;
+use raft_net::{Dialer, Local, Peers};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::contacts::GREETING_TIMEOUT;
+use super::decision::survivor;
+use super::introduction::Introduction;
+use super::reason::{Survivor, outlived, superseded};
+use crate::node::data_folder::{DataFolder, SideFiles};
+use crate::node::remedies::Words;
+
+/// The interval at which a node greets the members to which it has no connection.
+const SURVIVOR_CHECK: Duration = Duration::from_secs(1);
+
+/// A node has lost its quorum after this time without a leader, or after five election timeouts if they are longer.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time after its last answer at which a recovered learner is no longer reported.
+const REPORT_TIME: Duration = Duration::from_secs(10);
+
+const OUTLIVED: &str = "outlived";
+
+pub(super) fn outlived_clusters(files: &SideFiles) -> Vec<ClusterId> {
+    files.load(OUTLIVED).unwrap_or_default()
+}
+
+/// The evidence that the cluster of a running node has ended.
+pub(crate) struct Ended {
+    own: ClusterId,
+    by: Survivor,
+}
+
+impl Ended {
+    /// Keeps the node from starting again with this cluster. Returns the text for the operator.
+    pub(crate) fn record(&self, folder: &DataFolder<impl Fs>, words: &Words) -> String {
+        remember(folder, self.own);
+        superseded(folder.path(), words, self.own, Some(&self.by))
+    }
+}
+
+/// Without the file, old members would form their cluster again whenever the survivor is away.
+pub(super) fn remember(folder: &DataFolder<impl Fs>, cluster_id: ClusterId) {
+    if let Err(error) = folder.add_superseded(cluster_id) {
+        tracing::error!(%error, "cannot record that the cluster has ended: do not start this node again");
+    }
+}
+
+/// The report about a recovered learner that serves beside this cluster. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RecoveredLearner(watch::Sender<Option<(String, Instant)>>);
+
+impl RecoveredLearner {
+    pub(crate) fn report(&self) -> Option<String> {
+        let (text, at) = self.0.borrow().clone()?;
+        (at.elapsed() < REPORT_TIME).then_some(text)
+    }
+
+    fn found(&self, text: String) {
+        if self.report().is_none() {
+            tracing::error!("{text}");
+        }
+        self.0.send_replace(Some((text, Instant::now())));
+    }
+}
+
+/// What the search needs from a running node.
+pub(crate) struct SurvivorSearch {
+    pub(crate) connector: Arc<dyn Connector>,
+    pub(crate) local: Local,
+    pub(crate) peers: Peers,
+    pub(crate) observed: watch::Receiver<Observation>,
+    pub(crate) election_timeout: Duration,
+    pub(crate) files: SideFiles,
+    pub(crate) words: &'static Words,
+    pub(crate) learner: RecoveredLearner,
+}
+
+type Greetings = JoinSet<(String, Option<Introduction>)>;
+
+impl SurvivorSearch {
+    /// Returns when a survivor shows that the cluster has ended. The caller must then stop the node.
+    pub(crate) async fn run(self) -> Ended {
+        let mut ticks = interval(SURVIVOR_CHECK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut greetings = Greetings::new();
+        let mut asked = BTreeSet::new();
+        let mut outlived_clusters = outlived_clusters(&self.files);
+        let mut led_at = Instant::now();
+        loop {
+            let answered = tokio::select! {
+                Some(Ok(answered)) = greetings.join_next() => Some(answered),
+                _ = ticks.tick() => None,
+            };
+            let seen = self.observed.borrow().clone();
+            if seen.leader.is_some() {
+                led_at = Instant::now();
+            }
+            let Some((address, peer)) = answered else {
+                self.greet_absent_members(&seen, &mut asked, &mut greetings);
+                continue;
+            };
+            asked.remove(&address);
+            let (Some(own), Some(members), Some(peer)) = (seen.cluster_id, seen.configuration, peer) else {
+                continue;
+            };
+            let Some(by) = survivor(own, &members, &address, &peer) else { continue };
+            if by.was_voter {
+                return Ended { own, by };
+            }
+            // Enforces invariant `a quorum outlives a learner`.
+            if seen.leader.is_some() && !outlived_clusters.contains(&by.cluster_id) {
+                outlived_clusters.push(by.cluster_id);
+                self.files.update(OUTLIVED, Some(outlived_clusters.clone())).await;
+            }
+            if outlived_clusters.contains(&by.cluster_id) {
+                self.learner.found(outlived(self.words, &by));
+            } else if led_at.elapsed() >= QUORUM_TIMEOUT.max(5 * self.election_timeout) {
+                return Ended { own, by };
+            }
+        }
+    }
+
+    fn greet_absent_members(
+        &self,
+        seen: &Observation,
+        asked: &mut BTreeSet<String>,
+        greetings: &mut Greetings,
+    ) {
+        let Some(members) = seen.configuration.as_ref().filter(|_| seen.cluster_id.is_some()) else { return };
+        for member in members.members() {
+            let address = member.peer_address.clone();
+            let is_absent = member.id != self.local.node_id && !self.peers.is_connected(member.id);
+            if is_absent && !address.is_empty() && asked.insert(address.clone()) {
+                let connector = Arc::clone(&self.connector);
+                let local = Local { cluster_id: seen.cluster_id, ..self.local.clone() };
+                greetings.spawn(async move {
+                    let greeting = Dialer::new(&*connector, &local, GREETING_TIMEOUT).greet(&address).await;
+                    (address, greeting.ok().map(|greeting| Introduction::said(&greeting.hello)))
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Small files in which the guards of a node keep what they have learned, beside the log and the snapshots.
+//!
+//! ```text
+//! file   version u8 = 1 | value (postcard) | CRC-32 of both, u32
+//! ```
+//! They are not part of the folder's format: older programs ignore them, and a node runs without them. So a file that
+//! cannot be read or written causes only a warning.
+
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_core::fs::{File, Fs};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::DataFolder;
+use super::identity::unless_missing;
+
+const VERSION: u8 = 1;
+
+/// The side files of one folder. Clones use the same folder, and do not hold its lock.
+#[derive(Clone)]
+pub(crate) struct SideFiles {
+    fs: Arc<dyn WholeFiles>,
+    dir: PathBuf,
+}
+
+/// Hides the type of the file system from the users of the files.
+trait WholeFiles: Send + Sync {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+
+    /// Replaces a file atomically and durably. `None` removes it.
+    fn replace(&self, dir: &Path, name: &str, bytes: Option<&[u8]>) -> io::Result<()>;
+}
+
+impl<F: Fs> WholeFiles for F {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let file = self.open(path, false)?;
+        let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
+        file.read_exact_at(&mut bytes, 0)?;
+        Ok(bytes)
+    }
+
+    fn replace(&self, dir: &Path, name: &str, bytes: Option<&[u8]>) -> io::Result<()> {
+        let path = dir.join(name);
+        let Some(bytes) = bytes else {
+            return unless_missing(self.remove_file(&path).and_then(|()| self.sync_dir(dir)));
+        };
+        let new = dir.join(format!("{name}.tmp"));
+        unless_missing(self.remove_file(&new))?;
+        let file = self.create_new(&new)?;
+        file.write_all_at(bytes, 0)?;
+        file.sync_data()?;
+        self.rename(&new, &path)?;
+        self.sync_dir(dir)
+    }
+}
+
+impl<F: Fs> DataFolder<F> {
+    pub(crate) fn side_files(&self) -> SideFiles {
+        SideFiles { fs: Arc::new(self.fs.clone()), dir: self.path.clone() }
+    }
+}
+
+impl SideFiles {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    pub(crate) fn load<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        let path = self.path(name);
+        match self
+            .fs
+            .read(&path)
+            .and_then(|bytes| decode(&bytes).ok_or_else(|| ErrorKind::InvalidData.into()))
+        {
+            Ok(value) => Some(value),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read {}: the node continues without it; remove the file", path.display());
+                None
+            }
+        }
+    }
+
+    /// Waits for the disk.
+    pub(crate) fn store(&self, name: &str, value: &impl Serialize) {
+        self.replace(name, Some(&encode(value)));
+    }
+
+    /// Waits for the disk.
+    pub(crate) fn remove(&self, name: &str) {
+        self.replace(name, None);
+    }
+
+    /// Stores a value or removes the file, on another thread.
+    pub(crate) async fn update(&self, name: &'static str, value: Option<impl Serialize>) {
+        let files = self.clone();
+        let bytes = value.map(|value| encode(&value));
+        // The task fails only if the runtime stops.
+        _ = tokio::task::spawn_blocking(move || files.replace(name, bytes.as_deref())).await;
+    }
+
+    fn replace(&self, name: &str, bytes: Option<&[u8]>) {
+        if let Err(error) = self.fs.replace(&self.dir, name, bytes) {
+            tracing::warn!(
+                %error,
+                "cannot update {}, so a restart finds its earlier contents: check the disk",
+                self.path(name).display()
+            );
+        }
+    }
+}
+
+impl fmt::Debug for SideFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SideFiles").field("dir", &self.dir).finish_non_exhaustive()
+    }
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    let mut bytes = postcard::to_extend(value, vec![VERSION]).expect("plain data is written to memory");
+    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+    bytes
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let (covered, checksum) = bytes.split_last_chunk()?;
+    if crc32fast::hash(covered) != u32::from_le_bytes(*checksum) {
+        return None;
+    }
+    postcard::from_bytes(covered.strip_prefix(&[VERSION])?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_keeps_its_form_and_is_read_wholly_or_not_at_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = DataFolder::lock(dir.path()).unwrap().side_files();
+        assert_eq!(files.load::<u64>("number"), None);
+        files.store("number", &5_u64);
+        files.store("number", &300_u64);
+        assert_eq!(files.load("number"), Some(300_u64));
+        let bytes = std::fs::read(files.path("number")).unwrap();
+        assert_eq!((&bytes[..3], bytes.len()), (&[1, 0xac, 2][..], 7));
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert_eq!((decode::<u64>(&damaged), decode::<u64>(&bytes[..at])), (None, None));
+        }
+        files.remove("number");
+        assert_eq!(files.load::<u64>("number"), None);
+    }
+}

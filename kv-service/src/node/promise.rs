@@ -1,0 +1,28 @@
+//! Lets a node keep its promise to a leader across a restart with a shorter election timeout.
+//!
+//! With lease reads, a follower promises not to vote for one election timeout. After a start, it keeps a promise of its
+//! current timeout, because it does not store each one. `[Ongaro §6.4.1]`
+
+use std::time::Duration;
+
+use raft_core::Options;
+use tokio::time::sleep;
+
+use super::data_folder::SideFiles;
+
+const FILE: &str = "promise";
+
+/// Waits until no promise of the last run can be longer than those of this one. Call it before the node starts.
+pub(crate) async fn outlast_earlier(files: &SideFiles, options: &Options) {
+    let earlier: Option<Duration> = files.load(FILE);
+    let current = options.lease.map(|_| options.election_timeout);
+    if let Some(earlier) = earlier.filter(|earlier| Some(*earlier) > current) {
+        tracing::info!(
+            "waiting for {earlier:?}, because a leader can still hold a lease from the last run of this node"
+        );
+        sleep(earlier).await;
+    }
+    if earlier != current {
+        files.update(FILE, current).await;
+    }
+}

@@ -1,0 +1,136 @@
+//! Puts the findings of the node's guards into words, for the status and the log.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::{Duration, SystemTime};
+
+use humantime::format_rfc3339_seconds;
+use kv_client::protocol::WARNING_NOTE;
+use raft_net::tls::Expiry;
+use raft_net::{ForeignCaller, RefusedCopy};
+use tokio::time::{Instant, sleep};
+
+use super::Service;
+use crate::limits::guards::{
+    CERTIFICATE_REMINDER, CERTIFICATE_WARNING_TIME, FOREIGN_CALLER_TIMEOUT, GUARD_CHECK_INTERVAL,
+    GUARD_REMINDER, REFUSED_COPY_TIMEOUT,
+};
+use crate::node::places;
+
+impl Service {
+    /// The findings that make the node or its cluster unhealthy.
+    pub(super) fn guard_errors(&self) -> Vec<String> {
+        [self.own_divergence(), self.stall(), self.foreign_callers()].into_iter().flatten().collect()
+    }
+
+    /// The findings that need the operator, while the node serves as usual.
+    pub(super) fn guard_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.parts.shared.recovered_learner.report());
+        warnings.extend(self.divergence_of_others());
+        warnings.extend(self.refused_copies());
+        warnings.extend(self.expiring_certificates());
+        warnings.into_iter().map(|text| format!("{WARNING_NOTE}{text}")).collect()
+    }
+
+    /// Logs each finding when it appears, and again at intervals.
+    pub(crate) async fn log_guards(&self) -> Infallible {
+        let mut reminders = BTreeMap::new();
+        loop {
+            let now = Instant::now();
+            reminders.retain(|_, due| *due > now);
+            let mut is_due = |text: &String, pause: Duration| {
+                let is_new = !reminders.contains_key(text);
+                reminders.entry(text.clone()).or_insert(now + pause);
+                is_new
+            };
+            let errors = self
+                .guard_errors()
+                .into_iter()
+                .chain(self.divergence_of_others())
+                .chain(self.refused_copies());
+            for text in errors {
+                if is_due(&text, GUARD_REMINDER) {
+                    tracing::error!("{text}");
+                }
+            }
+            for text in self.expiring_certificates() {
+                if is_due(&text, CERTIFICATE_REMINDER) {
+                    tracing::warn!("{text}");
+                }
+            }
+            sleep(GUARD_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn stall(&self) -> Option<String> {
+        self.health().now().stalled_at.map(|_| {
+            format!(
+                "writes do not complete: the node has applied none of its pending entries for {:?}. Check the disks of \
+                 the voters, and that a majority of them runs",
+                self.stall_timeout()
+            )
+        })
+    }
+
+    /// Whether another cluster expects one of its members at the address of this node. Either this node has lost its
+    /// folder and has created a second cluster, or the other cluster has an outdated address. The node cannot tell
+    /// which, so it keeps serving.
+    pub(super) fn foreign_callers(&self) -> Option<String> {
+        let ForeignCaller { caller, cluster_id, expected, at, .. } =
+            self.parts.forwarder.calls.peers().foreign_caller()?;
+        let own =
+            self.cluster_id().filter(|own| *own != cluster_id && at.elapsed() < FOREIGN_CALLER_TIMEOUT)?;
+        Some(format!(
+            "this node serves cluster {own}, but {caller} of cluster {cluster_id} expects its member {expected} at this \
+             address. If this node was that member and has lost its data folder, its clients now use a second cluster: \
+             stop it, and {}. Otherwise, stop the other cluster, or correct its members",
+            self.parts.profile.words().replace
+        ))
+    }
+
+    /// The copies of members that still run.
+    pub(super) fn refused_copies(&self) -> Vec<String> {
+        let mut copies = self.parts.forwarder.calls.peers().refused_copies();
+        copies.retain(|copy| copy.at.elapsed() < REFUSED_COPY_TIMEOUT);
+        let members = self.observed.borrow().configuration.clone();
+        let describe = |RefusedCopy { member, address, original, .. }| {
+            let known = members.as_ref().and_then(|members| members.member(member));
+            let name = known.map_or_else(|| member.to_string(), |known| known.name.clone());
+            format!(
+                "the node at {address} is refused, because it runs with a copy of the data folder of member {name} at \
+                 {original}: stop the copy. If the member has moved there, stop its old process, and run {} with that \
+                 address. Without a leader, stop this node, remove {}, and start it again",
+                self.parts.profile.words().update,
+                self.parts.files.path(places::FILE).display()
+            )
+        };
+        copies.into_iter().map(describe).collect()
+    }
+
+    /// Each certificate on which connections depend.
+    pub(super) fn certificates(&self) -> Vec<Expiry> {
+        let mut all = Vec::new();
+        for expiry in self.parts.tls.iter().flat_map(|tls| tls.expiries()) {
+            if !all.contains(&expiry) {
+                all.push(expiry);
+            }
+        }
+        all
+    }
+
+    fn expiring_certificates(&self) -> Vec<String> {
+        let now = SystemTime::now();
+        let describe = |Expiry { path, subject, at, .. }| {
+            format!(
+                "the certificate {subject:?} in {} {} at {}, and new connections that depend on it fail from then on: \
+                 renew it, and replace the file. The node needs no restart",
+                path.display(),
+                if at < now { "has expired" } else { "expires" },
+                format_rfc3339_seconds(at)
+            )
+        };
+        let soon =
+            self.certificates().into_iter().filter(|expiry| expiry.at < now + CERTIFICATE_WARNING_TIME);
+        soon.map(describe).collect()
+    }
+}

@@ -1,0 +1,88 @@
+//! Publishes the users and roles for other threads.
+//!
+//! Invariant (rules never go back): a node saves new rules before it uses them. After a restart, the saved rules
+//! hold until the node has applied their entry again.
+
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use raft_core::types::LogIndex;
+use tokio::sync::watch;
+
+use super::Access;
+
+/// The users and roles of a running node. The store replaces them after each change, so that the
+/// service can check permissions without reading the store.
+#[derive(Clone, Default)]
+pub struct SharedAccess(Arc<AssertUnwindSafe<Published>>);
+
+/// Makes the rules after an entry durable.
+type Save = Box<dyn Fn(LogIndex, &Access) + Send + Sync>;
+
+#[derive(Default)]
+struct Published {
+    current: watch::Sender<Arc<Access>>,
+    /// The rules that the last run of the node has saved, with their entry.
+    saved: Option<(LogIndex, Arc<Access>)>,
+    save: Option<Save>,
+}
+
+impl SharedAccess {
+    pub(crate) fn durable(
+        saved: Option<(LogIndex, Access)>,
+        save: impl Fn(LogIndex, &Access) + Send + Sync + 'static,
+    ) -> Self {
+        let saved = saved.map(|(index, access)| (index, Arc::new(access)));
+        let current =
+            watch::Sender::new(saved.as_ref().map(|(_, access)| Arc::clone(access)).unwrap_or_default());
+        Self(Arc::new(AssertUnwindSafe(Published { current, saved, save: Some(Box::new(save)) })))
+    }
+
+    /// The users and roles after the last applied entry.
+    #[must_use]
+    pub fn get(&self) -> Arc<Access> {
+        Arc::clone(&self.0.current.borrow())
+    }
+
+    pub(crate) async fn until(&self, mut holds: impl FnMut(&Access) -> bool) {
+        // The wait cannot fail, because this value holds the sender.
+        drop(self.0.current.subscribe().wait_for(|access| holds(access)).await);
+    }
+
+    /// Whether a change waits for the disk.
+    pub(in crate::store) fn is_durable(&self) -> bool {
+        self.0.save.is_some()
+    }
+
+    /// The saved rules, if they are newer than a state with the entries through `applied`.
+    pub(in crate::store) fn newer_than(&self, applied: LogIndex) -> Option<&Arc<Access>> {
+        self.0.saved.as_ref().filter(|(index, _)| applied < *index).map(|(_, access)| access)
+    }
+
+    /// Whether the saved rules end with this entry.
+    pub(in crate::store) fn was_saved_at(&self, applied: LogIndex) -> bool {
+        self.0.saved.as_ref().is_some_and(|(index, _)| applied == *index)
+    }
+
+    /// Publishes the rules of a state with the entries through `applied`.
+    pub(in crate::store) fn set(&self, applied: LogIndex, access: &Arc<Access>) {
+        if self.newer_than(applied).is_some() {
+            return;
+        }
+        let before = self.get();
+        if let Some(save) = &self.0.save
+            && (before.is_enabled() || access.is_enabled())
+            && before != *access
+        {
+            save(applied, access);
+        }
+        self.0.current.send_replace(Arc::clone(access));
+    }
+}
+
+impl fmt::Debug for SharedAccess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SharedAccess").field(&self.get()).finish()
+    }
+}

@@ -1,0 +1,314 @@
+//! Tests that the guards of a node stop no healthy cluster, and do not stay quiet over a broken one.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction;
+use kv_client::etcd::etcdserverpb::{
+    AlarmRequest, AlarmResponse, AlarmType, AuthUserDeleteRequest, AuthUserDeleteResponse, RangeRequest,
+    RangeResponse,
+};
+
+use super::Grpc;
+use super::access::{log_in, restrict};
+use super::watches::watch_from;
+use crate::bad_starts::says;
+use crate::cluster::{Cluster, Node, eventually, free_addresses};
+use crate::lost_quorum::recover;
+use crate::metrics::scrape;
+use crate::pki::Authority;
+use crate::slow;
+use crate::split_brain::{get, three};
+use crate::testkit::requests;
+
+const ALARM: &str = "etcdserverpb.Maintenance/Alarm";
+
+async fn passes(node: &Node, path: &str) -> bool {
+    get(&node.client, path).await.starts_with("HTTP/1.1 200")
+}
+
+async fn notes(node: &Node, text: &str) {
+    eventually(text, async || node.status().await?.note.filter(|note| note.contains(text))).await;
+}
+
+fn copy_folder(from: &Path, to: &Path) {
+    drop(fs::remove_dir_all(to));
+    assert!(Command::new("cp").arg("-r").args([from, to]).status().expect("cp starts").success());
+}
+
+/// Lists the alarms as `etcdctl endpoint health` does.
+async fn alarms_of_health_check(node: &Node) -> Option<usize> {
+    let grpc = Grpc::connect(&node.client).await;
+    grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", requests::get("health")).await.ok()?;
+    Some(grpc.call::<_, AlarmResponse>(ALARM, AlarmRequest::default()).await.ok()?.alarms.len())
+}
+
+#[tokio::test]
+async fn a_node_serves_and_stops_in_order_while_its_log_is_full_or_blocked() {
+    for format in ["human", "json"] {
+        for output in ["exec 2>/dev/full", "mkfifo PIPE && exec 2<>PIPE && head -c 65536 /dev/zero >&2"] {
+            let mut cluster = Cluster::plan(1, &["--log-format", format]);
+            let output = output.replace("PIPE", cluster.scratch().join("pipe").to_str().unwrap());
+            let node = &mut cluster.nodes[0];
+            node.start_after(&output);
+            node.own_client().put("key", "value").await.unwrap();
+            let dropped = scrape(&node.client).await["kv_log_lines_dropped_total"];
+            assert_eq!(dropped > 0.0, output.contains("/dev/full"), "{output}");
+            assert!(node.terminate().await.success());
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_recovery_refuses_beside_a_majority_without_a_leader_or_a_newer_log() {
+    let mut cluster = Cluster::start(5);
+    let leader = cluster.leader().await;
+    let [stale, other] = [1, 2].map(|step| (leader + step) % 5);
+    cluster.settle().await;
+    cluster.nodes[stale].kill();
+    cluster.client().put("key", "newer").await.unwrap();
+    cluster.nodes[other].has_applied("key", b"newer").await;
+    cluster.nodes.iter_mut().for_each(Node::kill_if_running);
+    cluster.nodes[other].start();
+    cluster.nodes[other].serves().await;
+    recover(&cluster.nodes[stale], &["--yes"]).fails(1, &["has a newer log", "recover it instead"]);
+    cluster.nodes[leader].start();
+    cluster.nodes[leader].serves().await;
+    recover(&cluster.nodes[stale], &["--yes"]).fails(1, &["a majority of the voters can vote"]);
+
+    cluster.nodes.iter_mut().for_each(Node::kill_if_running);
+    cluster.nodes[stale].start();
+    cluster.nodes[stale].serves().await;
+    recover(&cluster.nodes[other], &["--yes"]).succeeds();
+}
+
+#[tokio::test]
+async fn voters_report_a_recovered_learner_and_stop_for_it_only_if_they_were_lost() {
+    for were_lost in [false, true] {
+        let (mut cluster, _) = three(&[]).await;
+        let learner = cluster.add();
+        cluster.admit(learner, &["--learner"]).await.succeeds();
+        cluster.settle().await;
+        if were_lost {
+            cluster.nodes[..3].iter_mut().for_each(Node::kill);
+        }
+        cluster.nodes[learner].restart_with(&["--force-new-cluster", "--others-are-lost"]);
+        cluster.nodes[learner].own_client().put("key", "of the drill").await.unwrap();
+        if were_lost {
+            cluster.nodes[0].start();
+            assert_eq!(cluster.nodes[0].ended().await.code(), Some(1));
+            let text = cluster.nodes[0].log();
+            assert!(
+                text.find("To keep them").unwrap() < text.find("empty the data folder").unwrap(),
+                "{text}"
+            );
+            continue;
+        }
+        for node in &cluster.nodes[..3] {
+            notes(node, "has kept its quorum").await;
+        }
+        cluster.nodes[..3].iter_mut().for_each(Node::kill);
+        for node in &mut cluster.nodes[..3] {
+            node.start();
+            node.serves().await;
+        }
+        assert_eq!(cluster.client_through(&[0, 1, 2]).get("key").await.unwrap().value.unwrap().bytes, "old");
+    }
+}
+
+#[tokio::test]
+async fn a_copy_of_a_member_stays_refused_until_its_address_is_recorded() {
+    let (mut cluster, _) = three(&["--etcd-membership"]).await;
+    let folder = cluster.scratch().join("staging");
+    let addresses = free_addresses(2);
+    let mut copy =
+        Node::new(&cluster.nodes[2].program, &folder, "n3".to_owned(), &addresses[0], &addresses[1]);
+    fs::create_dir(&folder).unwrap();
+    cluster.nodes[2].kill();
+    copy_folder(&cluster.nodes[2].dir, &copy.dir);
+    cluster.nodes[2].start();
+    cluster.settle().await;
+    copy.start_with(&["--etcd-membership"]);
+    for node in &cluster.nodes[..2] {
+        notes(node, "a copy of the data folder of member n3").await;
+        eventually("the stored address", async || node.dir.join("addresses").exists().then_some(())).await;
+    }
+    says(&cluster.kvctl(&["doctor", "--seconds", "0"]).await.out, &[&copy.peer, "etcdctl member update"]);
+
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes[..2].iter_mut().for_each(Node::start);
+    cluster.client().put("key", "new").await.unwrap();
+    copy.stays_leaderless(Duration::from_secs(2)).await;
+    cluster.kvctl(&["member", "add", "n3", "--peer", &copy.peer, "--client", &copy.client]).await.succeeds();
+    copy.has_applied("key", b"new").await;
+}
+
+#[tokio::test]
+async fn no_node_is_ready_while_the_disks_of_a_majority_hang() {
+    let (cluster, _) = three(&[]).await;
+    let leader = cluster.leader().await;
+    let mut faults = Vec::new();
+    for step in [1, 2] {
+        let Some(fault) = slow::disk(&cluster.nodes[(leader + step) % 3], Duration::from_mins(5)).await
+        else {
+            return;
+        };
+        faults.push(fault);
+    }
+    cluster.client().with_deadline(Duration::from_secs(1)).put("key", "pending").await.unwrap_err();
+    notes(&cluster.nodes[leader], "writes do not complete").await;
+    for node in &cluster.nodes {
+        assert!(!passes(node, "/readyz").await && !passes(node, "/health").await);
+        assert!(passes(node, "/livez").await && passes(node, "/health?serializable=true").await);
+        assert_eq!(alarms_of_health_check(node).await, None);
+    }
+    drop(faults);
+    for node in &cluster.nodes {
+        eventually("readiness", async || passes(node, "/readyz").await.then_some(())).await;
+    }
+}
+
+/// Starts all nodes, of which only the first one campaigns. So each run of the same folders has the same term.
+async fn run_and_put(cluster: &mut Cluster, value: &str) {
+    cluster.nodes.iter_mut().rev().for_each(Node::start);
+    cluster.client().put("key", value.to_owned()).await.expect("the cluster serves");
+    cluster.settle().await;
+    cluster.nodes.iter_mut().rev().for_each(Node::kill);
+}
+
+#[tokio::test]
+async fn a_member_with_other_data_than_the_majority_serves_no_keys_and_harms_no_other_member() {
+    let mut cluster = Cluster::plan(3, &[]);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.add_flags(&["--election-timeout", "3s"]));
+    run_and_put(&mut cluster, "first").await;
+    // Only the disk of the third member has this entry, under the term and the index of another one.
+    let image = |node: &Node| node.dir.with_extension("image");
+    let later = cluster.scratch().join("later");
+    cluster.nodes.iter().for_each(|node| copy_folder(&node.dir, &image(node)));
+    run_and_put(&mut cluster, "ann").await;
+    copy_folder(&cluster.nodes[2].dir, &later);
+    cluster.nodes.iter().for_each(|node| copy_folder(&image(node), &node.dir));
+    run_and_put(&mut cluster, "bob").await;
+    copy_folder(&later, &cluster.nodes[2].dir);
+    cluster.nodes.iter_mut().rev().for_each(Node::start);
+    notes(&cluster.nodes[2], "serves no keys").await;
+
+    let grpc = Grpc::connect(&cluster.nodes[0].client).await;
+    let listed =
+        async || grpc.call::<_, AlarmResponse>(ALARM, AlarmRequest::default()).await.ok()?.alarms.pop();
+    let alarm = eventually("the alarm", listed).await;
+    assert_eq!(format!("{:016x}", alarm.member_id), cluster.nodes[2].serves().await.node_id);
+    assert_eq!(alarm.alarm(), AlarmType::Corrupt);
+    let disarm = AlarmRequest {
+        action: AlarmAction::Deactivate.into(),
+        member_id: alarm.member_id,
+        alarm: alarm.alarm,
+    };
+    grpc.call::<_, AlarmResponse>(ALARM, disarm).await.unwrap_err();
+    for node in &cluster.nodes[..2] {
+        assert!(passes(node, "/readyz").await && passes(node, "/health").await);
+        assert_eq!(alarms_of_health_check(node).await, Some(0));
+    }
+    cluster.client().put("other", "value").await.unwrap();
+
+    let odd = &mut cluster.nodes[2];
+    eventually("the stored finding", async || odd.dir.join("diverged").exists().then_some(())).await;
+    odd.restart_with(&[]);
+    odd.serves().await;
+    let grpc = Grpc::connect(&odd.client).await;
+    let read = grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", requests::get("key")).await;
+    says(&format!("{read:?}"), &["alarm CORRUPT"]);
+    assert!(!passes(odd, "/readyz").await && passes(odd, "/livez").await);
+}
+
+#[tokio::test]
+async fn a_node_outlasts_its_promise_before_it_starts_with_a_shorter_election_timeout() {
+    let mut cluster = Cluster::start_with(1, &["--lease-drift", "10", "--election-timeout", "2s"]);
+    let node = &mut cluster.nodes[0];
+    node.serves().await;
+    node.flags.clear();
+    let began = Instant::now();
+    node.restart_with(&[]);
+    node.own_client().put("key", "value").await.unwrap();
+    assert!(began.elapsed() >= Duration::from_secs(2));
+    node.restart_with(&[]);
+    node.own_client().put("key", "value").await.unwrap();
+    assert_eq!(node.log().matches("can still hold a lease").count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_logout_of_all_clients_ends_their_streams_and_other_changes_do_not() {
+    let (cluster, grpc) = super::start_alone(&[]).await;
+    let (root, ann) = restrict(&grpc).await;
+    let mut watch = watch_from(&ann, "app/key", 0).await;
+    let role = kv_client::etcd::etcdserverpb::AuthRoleAddRequest { name: "other".to_owned() };
+    root.call::<_, ()>("etcdserverpb.Auth/RoleAdd", role).await.unwrap();
+    super::store::put(&root, "app/key", "before").await;
+    assert_eq!(watch.expect().await.events.len(), 1);
+    let password = cluster.scratch().join("password");
+    fs::write(&password, "root's").unwrap();
+    cluster
+        .kvctl(&["--user", "root", "--password-file", password.to_str().unwrap(), "auth", "enable"])
+        .await
+        .succeeds();
+    assert_eq!(watch.next().await.err(), Some(super::failed(14, "the user must log in again")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_node_without_a_leader_has_the_access_rules_that_it_had_applied() {
+    let mut cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]);
+    let leader = cluster.leader().await;
+    let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
+    let (root, _) = restrict(&grpc).await;
+    let ann = super::access::token(&grpc, "ann", "ann's").await.unwrap();
+    let has_snapshot = async || {
+        let options = kv_client::Options {
+            credentials: Some(kv_client::protocol::Credentials::Token(kv_client::command::Secret(
+                ann.clone(),
+            ))),
+            ..kv_client::Options::default()
+        };
+        let address = &cluster.nodes[leader].client;
+        let status = kv_client::Client::new([address], options).unwrap().status(address).await.ok()?;
+        (status.log.snapshot_index > 0).then_some(())
+    };
+    eventually("a snapshot with the user", has_snapshot).await;
+    let delete = AuthUserDeleteRequest { name: "ann".to_owned() };
+    root.call::<_, AuthUserDeleteResponse>("etcdserverpb.Auth/UserDelete", delete).await.unwrap();
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes[leader].start();
+
+    assert!(passes(&cluster.nodes[leader], "/livez").await);
+    let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
+    let read = async |grpc: &Grpc| {
+        let request = RangeRequest { serializable: true, ..requests::get("app/key") };
+        grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", request).await
+    };
+    eventually("a read of root", async || read(&log_in(&grpc, "root", "root's").await.ok()?).await.ok())
+        .await;
+    assert_eq!(
+        read(&grpc.with_header("token", ann)).await,
+        Err(super::failed(16, "etcdserver: invalid auth token"))
+    );
+    assert!(log_in(&grpc, "ann", "ann's").await.is_err());
+}
+
+#[tokio::test]
+async fn an_authority_that_expires_soon_is_in_the_metric_the_log_and_doctor() {
+    for days in [2, 400] {
+        let end = SystemTime::now() + Duration::from_hours(24 * days);
+        let authority = Authority::with(|params| params.not_after = end.into());
+        let mut cluster = Cluster::plan(1, &[]);
+        let flags = authority.flags("peer", &cluster);
+        cluster.nodes[0].start_with(&Vec::from_iter(flags.split(' ')));
+        cluster.leader().await;
+        let metric = scrape(&cluster.nodes[0].client).await["kv_certificate_expiry_timestamp_seconds"];
+        assert_eq!(metric as u64, end.duration_since(UNIX_EPOCH).unwrap().as_secs());
+        let warning = format!("{} expires at", authority.file());
+        assert_eq!(cluster.kvctl(&["doctor", "--seconds", "0"]).await.out.contains(&warning), days == 2);
+        assert_eq!(cluster.nodes[0].log().contains(&warning), days == 2);
+        assert!(passes(&cluster.nodes[0], "/readyz").await);
+    }
+}
