@@ -1,13 +1,20 @@
-//! A random operator, who changes a cluster between the other faults. [`steps`] has the changes.
+//! A random operator, who changes a cluster between the other faults. [`steps`] has the changes, and
+//! [`mistakes`] has what must change nothing.
 //!
 //! Recoveries and restores create new clusters, so the ledger does not follow the log here. The checks are:
 //!
-//! * `NodeRuns`: a node stops only if its cluster was recovered without it, or if it has no cluster.
+//! * `NodeRuns`: a node stops only if its cluster was recovered without it, if it has no cluster, or if it refuses a
+//!   recovery.
+//! * `MajorityRuns`: a working majority stops only after the recovery of a voter that could not reach it, or with the
+//!   override.
+//! * `OneProcess`: a copy of a member never takes its place.
 //! * `OneCluster`: a node with the evidence of a recovery or a wipe serves no second history.
 //! * `Progress`: after the faults, each running member completes a put, and the others read it.
-//! * `Readiness`: a node that stays ready completes a put.
+//! * `Readiness`: a node that stays ready completes a put. It stays ready while entries commit late, and is not ready
+//!   while they do not commit.
 
 mod calls;
+mod mistakes;
 mod steps;
 
 use std::collections::BTreeSet;
@@ -45,7 +52,7 @@ struct Operator<'a> {
     /// The machines of the cluster that the operator runs, and its id.
     members: Vec<usize>,
     cluster: Option<ClusterId>,
-    /// The clusters of which a member was recovered in its place.
+    /// The clusters of which a voter was recovered in its place, out of reach of the others or with the override.
     recovered: BTreeSet<ClusterId>,
     /// The time of the next fault, and the end of all faults.
     fault_at: Duration,
@@ -100,9 +107,12 @@ impl Operator<'_> {
         let (_, cluster) = self.world.nodes[machine].identity();
         let was_recovered = cluster.is_some_and(|cluster| self.recovered.contains(&cluster));
         let is_right = match &failure {
-            RunError::Superseded { .. } => was_recovered,
+            RunError::Superseded { .. } => return self.judge_superseded(machine, was_recovered, &failure),
             RunError::Start(error) => match **error {
-                StartError::Superseded { .. } => was_recovered,
+                StartError::Superseded { .. } => {
+                    return self.judge_superseded(machine, was_recovered, &failure);
+                }
+                StartError::NotForced { .. } => self.world.nodes[machine].extra.force_new_cluster,
                 StartError::Join { .. } => cluster.is_none(),
                 StartError::OtherCluster { .. } => !self.members.contains(&machine),
                 _ => false,
@@ -110,6 +120,15 @@ impl Operator<'_> {
             _ => false,
         };
         require!(self.world.ledger.borrow(), is_right, "NodeRuns", "node {machine} has stopped: {failure}");
+    }
+
+    fn judge_superseded(&self, machine: usize, was_recovered: bool, failure: &RunError) {
+        require!(
+            self.world.ledger.borrow(),
+            was_recovered,
+            "MajorityRuns",
+            "node {machine} has stopped: {failure}"
+        );
     }
 
     fn begin_faults(&mut self) {

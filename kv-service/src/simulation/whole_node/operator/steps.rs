@@ -15,13 +15,13 @@ use crate::simulation::whole_node::network::NODES;
 use crate::store::Store;
 
 /// The time within which a node stops that reaches the survivor of its cluster. docs/backup.md states it.
-const EVIDENCE_TIME: Duration = Duration::from_secs(10);
+pub(super) const EVIDENCE_TIME: Duration = Duration::from_secs(10);
 
 type Step<O> = fn(&mut O) -> Done;
 
 impl Operator<'_> {
     pub(super) fn change(&mut self) -> Done {
-        let steps: [(&str, Step<Self>); 10] = [
+        let steps: [(&str, Step<Self>); 16] = [
             ("add", Self::grow),
             ("remove", Self::shrink),
             ("move", Self::relocate),
@@ -32,6 +32,12 @@ impl Operator<'_> {
             ("rehearse", Self::rehearse),
             ("restore", Self::restore),
             ("start over", Self::start_over),
+            ("forget a flag", Self::forget_flag),
+            ("override", Self::override_refusal),
+            ("drill", Self::drill_on_learner),
+            ("copy", Self::start_copies),
+            ("start the old machine", Self::start_old_machine),
+            ("hang disks", Self::hang_disks),
         ];
         let (what, step) = match self.members.len() {
             ..3 => steps[0],
@@ -42,15 +48,15 @@ impl Operator<'_> {
         step(self)
     }
 
-    fn any_member(&mut self) -> usize {
+    pub(super) fn any_member(&mut self) -> usize {
         self.world.dice.pick(&self.members)
     }
 
-    fn members_but(&self, machine: usize) -> Vec<usize> {
+    pub(super) fn members_but(&self, machine: usize) -> Vec<usize> {
         self.members.iter().copied().filter(|member| *member != machine).collect()
     }
 
-    fn spare(&mut self) -> usize {
+    pub(super) fn spare(&mut self) -> usize {
         let spares: Vec<_> = (0..NODES).filter(|machine| !self.members.contains(machine)).collect();
         self.world.dice.pick(&spares)
     }
@@ -73,14 +79,20 @@ impl Operator<'_> {
     }
 
     /// Adds a machine with an empty disk, in etcd's order.
-    fn add(&mut self, machine: usize) -> Done {
+    pub(super) fn add(&mut self, machine: usize) -> Done {
+        self.join(machine, false)?;
+        self.members.push(machine);
+        Ok(())
+    }
+
+    pub(super) fn join(&mut self, machine: usize, is_learner: bool) -> Done {
         self.wipe(machine);
         let place = self.new_place();
         self.place(machine, place);
         self.world.network.set_name(name(machine), vec![self.place_of(machine)]);
         let peer_ur_ls = self.url_of(machine);
         self.until("a member is added", |all| {
-            let request = MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: false };
+            let request = MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner };
             all.ask::<MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", request)?;
             Ok(all
                 .list_members()?
@@ -88,7 +100,7 @@ impl Operator<'_> {
         })?;
         self.start_listing(machine, &self.members.clone());
         let mut started_at = self.world.now;
-        self.until("the new member votes", |all| {
+        self.until("the new member has its role", |all| {
             let node = &all.world.nodes[machine];
             let seen = node.handle().map(|handle| handle.observe().borrow().clone());
             // `kvd run` starts under its own id if no member answers. The manual says to restart it then.
@@ -96,16 +108,18 @@ impl Operator<'_> {
                 !all.site.like_etcd && seen.as_ref().is_some_and(|seen| seen.cluster_id.is_none());
             let members =
                 seen.filter(|seen| seen.configuration_committed).and_then(|seen| seen.configuration);
-            let votes = members
-                .is_some_and(|members| !members.is_joint() && members.quorum().contains(node.identity().0));
+            let id = node.identity().0;
+            let has_role = members.is_some_and(|members| {
+                !members.is_joint()
+                    && members.member(id).is_some()
+                    && members.quorum().contains(id) != is_learner
+            });
             if is_outside && all.world.now > started_at + Duration::from_secs(10) {
                 all.start(machine);
                 started_at = all.world.now;
             }
-            Ok(votes)
-        })?;
-        self.members.push(machine);
-        Ok(())
+            Ok(has_role)
+        })
     }
 
     fn shrink(&mut self) -> Done {
@@ -118,7 +132,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    fn remove(&mut self, machine: usize, id: NodeId) -> Done {
+    pub(super) fn remove(&mut self, machine: usize, id: NodeId) -> Done {
         self.members = self.members_but(machine);
         self.until("a member is removed", |all| {
             all.ask::<MemberRemoveResponse>(
@@ -228,13 +242,13 @@ impl Operator<'_> {
         self.add(machine)
     }
 
-    fn separate(&self, machine: usize, is_separated: bool) {
+    pub(super) fn separate(&self, machine: usize, is_separated: bool) {
         let links: Vec<_> = (0..NODES).flat_map(|other| [(machine, other), (other, machine)]).collect();
         self.world.network.block(&links, is_separated);
     }
 
     /// Starts a node with `--force-new-cluster`, and forgets to remove the flag.
-    fn force(&mut self, machine: usize) -> Done {
+    pub(super) fn force(&mut self, machine: usize) -> Done {
         let (_, old) = self.world.nodes[machine].identity();
         for is_forced in [false, true] {
             self.world.nodes[machine].extra.force_new_cluster = is_forced;

@@ -1,0 +1,267 @@
+//! The mistakes, drills and accidents that the guards of the nodes must notice. Each one starts without faults, and
+//! ends with a cluster whose members all run and vote.
+
+use std::time::Duration;
+
+use raft_core::RoleName;
+use raft_core::types::NodeId;
+
+use super::steps::EVIDENCE_TIME;
+use super::{Done, Operator, name};
+use crate::limits::guards::STALL_TIME;
+use crate::simulation::whole_node::ledger::require;
+use crate::simulation::whole_node::network::NODES;
+
+/// The pause of a supervisor before it starts a node again.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// The time in which all members have caught a copy.
+const CATCH_TIME: Duration = Duration::from_secs(5);
+
+impl Operator<'_> {
+    /// Starts a node without the flags of a recovery, and stops it. The flags then act again.
+    fn clear_flags(&mut self, machine: usize) -> Done {
+        self.world.nodes[machine].extra.force_new_cluster = false;
+        self.world.nodes[machine].extra.others_are_lost = false;
+        self.start(machine);
+        self.until("the node starts", |all| Ok(all.world.nodes[machine].handle().is_some()))?;
+        self.stop(machine);
+        Ok(())
+    }
+
+    /// Starts a member with `--force-new-cluster` beside its working cluster, and requires a refusal.
+    fn be_refused(&mut self, machine: usize) -> Done {
+        self.start_listing(machine, &self.members.clone());
+        self.clear_flags(machine)?;
+        // The others can also be between two leaders.
+        let other = self.world.dice.pick(&self.members_but(machine));
+        let is_leaderless = self.members.len() == 3 && self.world.dice.chance(400);
+        let cut: Vec<_> =
+            self.members_but(machine).into_iter().flat_map(|it| [(other, it), (it, other)]).collect();
+        let cut = if is_leaderless { cut } else { Vec::new() };
+        self.world.network.block(&cut, true);
+        self.pause(3000)?;
+        self.world.nodes[machine].extra.force_new_cluster = true;
+        self.start(machine);
+        self.until("the start ends", |all| {
+            let node = &all.world.nodes[machine];
+            Ok(!node.is_running() || node.handle().is_some())
+        })?;
+        self.world.network.block(&cut, false);
+        self.require_unrecovered(machine);
+        Ok(())
+    }
+
+    fn require_unrecovered(&self, machine: usize) {
+        let is_member = self.world.nodes[machine].identity().1 == self.cluster;
+        require!(
+            self.world.ledger.borrow(),
+            is_member,
+            "MajorityRuns",
+            "node {machine} has left a working cluster"
+        );
+    }
+
+    /// Leaves a refused `--force-new-cluster` to a supervisor, while the other members come and go.
+    pub(super) fn forget_flag(&mut self) -> Done {
+        self.count("forgotten flags");
+        let machine = self.any_member();
+        self.be_refused(machine)?;
+        self.begin_faults();
+        for _ in 0..4 {
+            let is_cut_off = self.world.dice.chance(500);
+            if is_cut_off {
+                self.separate(machine, true);
+            }
+            self.start(machine);
+            self.wait(3 * RESTART_PAUSE)?;
+            if is_cut_off {
+                self.separate(machine, false);
+            }
+            self.require_unrecovered(machine);
+        }
+        self.world.nodes[machine].extra.force_new_cluster = false;
+        self.start(machine);
+        Ok(())
+    }
+
+    /// Overrides a refusal, and forgets the override. It must not act at the next recovery.
+    pub(super) fn override_refusal(&mut self) -> Done {
+        self.count("overrides");
+        let survivor = self.any_member();
+        let lost = self.members_but(survivor);
+        self.be_refused(survivor)?;
+        self.recovered.extend(self.cluster);
+        self.world.nodes[survivor].extra.others_are_lost = true;
+        self.start(survivor);
+        self.until("the node is recovered", |all| Ok(all.world.nodes[survivor].handle().is_some()))?;
+        self.members = vec![survivor];
+        self.cluster = self.world.nodes[survivor].identity().1;
+        self.pause(3000)?;
+        lost.iter().for_each(|machine| self.stop(*machine));
+        lost.into_iter().take(2).try_for_each(|machine| self.add(machine))?;
+        self.world.nodes[survivor].extra.force_new_cluster = false;
+        self.start_listing(survivor, &self.members.clone());
+        self.until("the node starts", |all| Ok(all.world.nodes[survivor].handle().is_some()))?;
+        self.world.nodes[survivor].extra.force_new_cluster = true;
+        self.start(survivor);
+        self.wait(3 * RESTART_PAUSE)?;
+        self.require_unrecovered(survivor);
+        self.clear_flags(survivor)?;
+        self.start(survivor);
+        Ok(())
+    }
+
+    /// Recovers a learner behind a cut link. The link returns, and then the voters restart.
+    pub(super) fn drill_on_learner(&mut self) -> Done {
+        self.count("drills");
+        let learner = self.spare();
+        self.join(learner, true)?;
+        let (id, _) = self.world.nodes[learner].identity();
+        self.wait(RESTART_PAUSE)?;
+        self.separate(learner, true);
+        self.force(learner)?;
+        self.separate(learner, false);
+        self.wait(EVIDENCE_TIME)?;
+        self.begin_faults();
+        for machine in self.members.clone() {
+            self.stop(machine);
+        }
+        for machine in self.members.clone() {
+            self.start(machine);
+            self.pause(3000)?;
+        }
+        self.verify(&self.members.clone())?;
+        self.wipe(learner);
+        self.remove(learner, id)
+    }
+
+    /// Starts copies of members on the spare machines, and then restarts the originals.
+    pub(super) fn start_copies(&mut self) -> Done {
+        self.count("copies");
+        let spares: Vec<_> = (0..NODES).filter(|machine| !self.members.contains(machine)).collect();
+        let first = self.world.dice.place(self.members.len());
+        let originals: Vec<_> = self.members.iter().copied().cycle().skip(first).take(spares.len()).collect();
+        let settings: Vec<_> = spares.iter().map(|spare| self.world.nodes[*spare].config.clone()).collect();
+        for (&spare, &original) in spares.iter().zip(&originals) {
+            self.clone_disk(original, spare);
+            let place = self.new_place();
+            self.place(spare, place);
+            self.world.network.set_name(name(spare), vec![self.place_of(spare)]);
+        }
+        for &spare in &spares {
+            self.start_listing(spare, &Vec::from_iter(0..NODES));
+        }
+        self.wait(CATCH_TIME)?;
+        self.restart_beside_copies(&spares)?;
+        for (spare, own) in spares.into_iter().zip(settings) {
+            self.wipe(spare);
+            self.world.nodes[spare].config.name = own.name;
+        }
+        Ok(())
+    }
+
+    /// Moves a member, and starts its old machine again. With host names, that machine keeps announcing the name.
+    pub(super) fn start_old_machine(&mut self) -> Done {
+        self.count("old machines");
+        let moved = self.any_member();
+        let spare = self.spare();
+        let own = self.world.nodes[spare].config.clone();
+        self.stop(moved);
+        self.clone_disk(moved, spare);
+        self.world.nodes[spare].config.peer_listen = self.world.nodes[moved].config.peer_listen.clone();
+        self.world.nodes[spare].config.peer_address = self.world.nodes[moved].config.peer_address.clone();
+        let place = self.new_place();
+        self.place(moved, place);
+        self.publish_names();
+        self.start_listing(moved, &self.members.clone());
+        self.verify(&self.members.clone())?;
+        self.wait(CATCH_TIME)?;
+        self.start_listing(spare, &self.members.clone());
+        self.wait(CATCH_TIME)?;
+        self.restart_beside_copies(&[spare])?;
+        self.wipe(spare);
+        self.world.nodes[spare].config = own;
+        self.publish_names();
+        Ok(())
+    }
+
+    fn clone_disk(&mut self, original: usize, spare: usize) {
+        self.stop(spare);
+        let disk = self.world.nodes[original].copy_disk();
+        self.world.nodes[spare].insert_disk(disk);
+        self.world.nodes[spare].config.name = self.world.nodes[original].config.name.clone();
+        self.world.nodes[spare].extra.force_new_cluster = false;
+    }
+
+    /// Restarts the members one after the other. No copy may get a leader meanwhile.
+    fn restart_beside_copies(&mut self, copies: &[usize]) -> Done {
+        for machine in self.members.clone() {
+            self.stop(machine);
+            if self.world.dice.chance(500) {
+                let other = self.world.dice.pick(&self.members_but(machine));
+                self.start(other);
+            }
+            let end = self.world.now + 3 * RESTART_PAUSE;
+            self.until("the member is back", |all| {
+                for &copy in copies {
+                    let leader = all.leader_of(copy);
+                    require!(
+                        all.world.ledger.borrow(),
+                        leader.is_none(),
+                        "OneProcess",
+                        "the copy {copy} follows {leader:?}"
+                    );
+                }
+                Ok(all.world.now >= end)
+            })?;
+            self.start(machine);
+            self.verify(&[machine])?;
+        }
+        Ok(())
+    }
+
+    fn leader_of(&self, machine: usize) -> Option<NodeId> {
+        self.world.nodes[machine].handle()?.observe().borrow().leader
+    }
+
+    /// Lets the disks of all followers, or of all members, hang: first briefly, and then for long.
+    pub(super) fn hang_disks(&mut self) -> Done {
+        self.count("hanging majorities");
+        self.wait(EVIDENCE_TIME / 2)?;
+        let leads = |machine: &usize| {
+            self.world.nodes[*machine]
+                .handle()
+                .is_some_and(|node| node.observe().borrow().role == RoleName::Leader)
+        };
+        let Some(leader) = self.members.iter().copied().find(leads) else { return Ok(()) };
+        let followers = self.members_but(leader);
+        followers.iter().for_each(|machine| self.world.nodes[*machine].disk_hangs = true);
+        let began = self.world.now;
+        let key = format!("key {}", self.number());
+        let has_completed = self.put(leader, &key)?;
+        let is_ready = self.is_ready(leader)?;
+        require!(
+            self.world.ledger.borrow(),
+            is_ready && !has_completed,
+            "Readiness",
+            "node {leader} gives up too early"
+        );
+        self.world.nodes[leader].disk_hangs = self.world.dice.chance(300);
+        self.until("the time passes", |all| Ok(all.world.now >= began + STALL_TIME + 2 * RESTART_PAUSE))?;
+        for machine in self.members.clone() {
+            let is_ready = self.is_ready(machine)?;
+            require!(
+                self.world.ledger.borrow(),
+                !is_ready,
+                "Readiness",
+                "node {machine} is ready, but no entry commits"
+            );
+        }
+        self.world.nodes.iter_mut().for_each(|node| node.disk_hangs = false);
+        for machine in self.members.clone() {
+            self.until("the node is ready again", |all| all.is_ready(machine))?;
+        }
+        Ok(())
+    }
+}
