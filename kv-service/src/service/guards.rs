@@ -97,8 +97,9 @@ impl Service {
             let known = members.as_ref().and_then(|members| members.member(member));
             let name = known.map_or_else(|| member.to_string(), |known| known.name.clone());
             format!(
-                "the node at {address} is refused, because it runs with a copy of the data folder of member {name} at \
-                 {original}: stop the copy. If the member has moved there, stop its old process, and run {} with that \
+                "the node at {address} is refused, because it has called with a copy of the data folder of member {name} at \
+                 {original}: stop the copy, and this report ends a minute later. If the member has moved there, stop its \
+                 old process, and run {} with that \
                  address. Without a leader, stop this node, remove {}, and start it again",
                 self.parts.profile.words().update,
                 self.parts.files.path(places::FILE).display()

@@ -32,7 +32,8 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
     let overrides = extra.others_are_lost && !folder.has_mark(Mark::Overridden)?;
     if extra.others_are_lost && !(overrides && extra.force_new_cluster) {
         tracing::warn!(
-            "ignoring --others-are-lost, which acts only at its first start, and with --force-new-cluster: remove the flag"
+            "ignoring --others-are-lost, which acts only at its first start, and with --force-new-cluster: remove the flag. \
+             To use it again, start once without both flags, and then with both"
         );
     }
     if !extra.others_are_lost {

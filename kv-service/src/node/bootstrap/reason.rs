@@ -283,9 +283,10 @@ pub(super) fn superseded(dir: &Path, words: &Words, own: ClusterId, by: Option<&
 /// Tells the operator of a working cluster that one of its learners was recovered.
 pub(super) fn outlived(words: &Words, Survivor { peer, address, cluster_id, .. }: &Survivor) -> String {
     format!(
-        "the learner {peer} at {address} was recovered as cluster {cluster_id}. This cluster has kept its quorum and \
-         continues, so two clusters serve. Keep the clients on this one. To end the other one, stop that node and \
-         remove its member. Then start it with an empty folder, and {}",
+        "the learner {peer} at {address} was recovered as cluster {cluster_id}. This cluster has a quorum and continues, \
+         so two clusters serve. If that node has replaced this cluster, it has the newer writes: stop the members of this \
+         one. If it was a drill, stop that node, keep a copy of its folder, and remove its member. Then start it with an \
+         empty folder, and {}",
         words.add_new
     )
 }
