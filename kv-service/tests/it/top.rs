@@ -243,6 +243,7 @@ async fn timed_slow_requests_get_a_limited_number_of_lines_without_values() {
     let ((), answer) =
         tokio::join!(biased; pause(leader), grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", &message));
     answer.unwrap();
+    follower.says("jobs/").await;
     let [line] = &lines(follower.log(), "jobs/")[..] else { panic!("{}", follower.log()) };
     println!("{line}");
     for part in [
@@ -259,6 +260,7 @@ async fn timed_slow_requests_get_a_limited_number_of_lines_without_values() {
     let flood = join_all((0..200).map(|number| direct.put(format!("flood/{number}"), "secret value")));
     let ((), answers) = tokio::join!(biased; pause(follower), flood);
     assert!(answers.iter().all(Result::is_ok));
+    leader.says("flood/").await;
     let logged = lines(leader.log(), "flood/");
     assert!((1..=20).contains(&logged.len()) && logged[0].contains("consensus "), "{logged:?}");
     assert!(!(leader.log() + &follower.log()).contains("secret value"));
