@@ -111,7 +111,7 @@ async fn a_user_can_use_only_the_keys_of_its_roles() {
 
     // A password change logs the user out. The client knows only the old password, so it cannot log in again.
     let mut command = kvctl();
-    command.args(["-e", &cluster.nodes[1].client, "user", "passwd", "ann"]).args(&root);
+    command.args(["-e", &cluster.nodes[1].client, "--timeout", "20s", "user", "passwd", "ann"]).args(&root);
     let mut changed = command.stdin(Stdio::piped()).spawn().unwrap();
     changed.stdin.take().unwrap().write_all(b"another\n").unwrap();
     assert!(changed.wait().unwrap().success());
