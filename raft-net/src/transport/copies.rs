@@ -13,8 +13,8 @@ use crate::transport::dialing::Attempt;
 use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::{Call, Dialed, Incarnation, Purpose};
 use crate::transport::handshake::{Hello, Lane, Refusal, Refused};
-use crate::transport::places::{Claim, Holder, Inquiry};
-use crate::transport::shared::Shared;
+use crate::transport::places::{Claim, Holder, Inquiry, RefusedCopy};
+use crate::transport::shared::{Shared, State};
 
 /// A member that needs longer to answer at its place counts as gone. A member that has moved waits for that.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,6 +63,27 @@ impl Shared {
         state.directory.register.reach(peer.id, address, serving);
         self.publish_places(&state);
         Ok(())
+    }
+
+    /// Fences this node if a peer has caught it as a copy.
+    pub(super) fn note_failure(self: &Arc<Self>, peer: NodeId, address: &str, error: &ConnectionError) {
+        let ConnectionError::Refused(refused) = error else { return };
+        let Refusal::Copy { original, is_lasting: true, .. } = &refused.refusal else { return };
+        let mut state = self.state();
+        if state.directory.register.fence(peer, address, original) {
+            self.publish_places(&state);
+            state.close_fenced_callers();
+            self.connect_peers(&mut state);
+        }
+    }
+
+    /// Ends the fence of this node if the peer has caused it.
+    pub(super) fn note_admission(self: &Arc<Self>, peer: NodeId) {
+        let mut state = self.state();
+        if state.directory.register.unfence(peer) {
+            self.publish_places(&state);
+            self.connect_peers(&mut state);
+        }
     }
 
     async fn check_answer(&self, address: &str, responder: &Responder) -> Result<(), Refusal> {
@@ -117,6 +138,37 @@ impl Shared {
 
     fn is_of_own_cluster(&self, hello: &Hello) -> bool {
         hello.body.cluster_id.is_some() && hello.body.cluster_id == self.state().directory.local().cluster_id
+    }
+}
+
+impl State {
+    /// Fails if this node is fenced from the caller.
+    pub(super) fn check_fence(&self, call: &Call) -> Result<(), Refusal> {
+        let register = &self.directory.register;
+        let Some(original) = register.own_original() else { return Ok(()) };
+        if register.talks_to(call.hello.opening.node.id) {
+            return Ok(());
+        }
+        // An older program decodes no other refusal that fits.
+        if call.incarnation.is_none() {
+            return Err(Refusal::WrongReceiver { meant: call.hello.body.receiver });
+        }
+        let address = self.directory.local().peer_address.clone();
+        Err(Refusal::Copy { address, original: original.clone(), is_lasting: false })
+    }
+
+    /// The copies that this node has refused, and this node if members have caught it.
+    pub(super) fn refused_copies(&self) -> Vec<RefusedCopy> {
+        let register = &self.directory.register;
+        let local = self.directory.local();
+        let mut copies = register.refused_copies();
+        copies.extend(register.own_original().map(|original| RefusedCopy {
+            member: local.node_id,
+            address: local.peer_address.clone(),
+            original: original.clone(),
+            at: Instant::now(),
+        }));
+        copies
     }
 }
 

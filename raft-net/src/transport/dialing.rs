@@ -53,12 +53,17 @@ impl<'a> Attempt<'a> {
         Self { incarnation: Some(incarnation), ..self }
     }
 
-    /// Returns the first connection whose handshake succeeds, with its address.
+    /// Returns the first connection whose handshake succeeds, with its address. `failed` gets each error before that.
     pub(crate) async fn any_of<'b>(
         &self,
         addresses: &'b [String],
+        failed: &(impl Fn(&str, &ConnectionError) + Sync),
     ) -> Result<(&'b str, Dialed), ConnectionError> {
-        let attempt = |at: usize| async move { Ok((addresses[at].as_str(), self.at(&addresses[at]).await?)) };
+        let attempt = |at: usize| async move {
+            let address = addresses[at].as_str();
+            let dialed = self.at(address).await.inspect_err(|error| failed(address, error))?;
+            Ok((address, dialed))
+        };
         first_success(addresses.len(), attempt).await.unwrap_or_else(|| Err(no_address("the peer")))
     }
 

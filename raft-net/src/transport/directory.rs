@@ -99,6 +99,9 @@ impl Directory {
     /// The addresses of a peer, in the order in which to try them.
     pub(crate) fn addresses(&self, id: NodeId) -> Vec<String> {
         let Some(own) = self.local.cluster_id.filter(|_| id != self.local.node_id) else { return Vec::new() };
+        if !self.register.talks_to(id) {
+            return Vec::new();
+        }
         let configured = self.configured(id);
         let caller = self.callers.get(&id).filter(|caller| caller.cluster_id == own);
         let caller = caller.filter(|caller| caller.is_trusted || configured.is_none());

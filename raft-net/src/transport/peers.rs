@@ -60,10 +60,11 @@ impl Peers {
         self.0.upgrade()?.state().directory.foreign_caller().cloned()
     }
 
-    /// The copies of members that the transport has refused since its start.
+    /// The copies of members that the transport has refused since its start, and this node if members refuse it as a
+    /// copy.
     #[must_use]
     pub fn refused_copies(&self) -> Vec<RefusedCopy> {
-        self.0.upgrade().map_or_else(Vec::new, |shared| shared.state().directory.register.refused_copies())
+        self.0.upgrade().map_or_else(Vec::new, |shared| shared.state().refused_copies())
     }
 
     /// Admits a member at its address in the configuration, even if a copy was caught there. A configuration that

@@ -5,6 +5,9 @@
 //!
 //! Invariant (caught stays caught): the address of a copy stays refused until an operator records it for the member.
 //! Otherwise the copy would take the place at the next restart of the original.
+//!
+//! Invariant (fenced): a node that members have caught talks only to these members, until one of them admits it.
+//! Otherwise it would form a second majority with members that were away when it was caught.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,6 +43,15 @@ struct Place {
     /// Whether `recorded` is newer than `current`. The member can then still move there.
     expects_move: bool,
     copies: Vec<String>,
+    /// If the member has caught this node as a copy: the address that it knows for the original.
+    own_original: Option<String>,
+}
+
+impl Place {
+    /// Whether the configuration tells all that this value has.
+    fn is_plain(&self) -> bool {
+        self.current == self.recorded && self.copies.is_empty() && self.own_original.is_none()
+    }
 }
 
 /// A process that has the id of a member, while that member runs elsewhere or has run elsewhere.
@@ -108,7 +120,7 @@ impl Register {
     /// Leaves out what the configuration tells, so the result is empty in most clusters.
     pub(super) fn places(&self) -> Places {
         let all = self.0.iter().map(|(id, member)| (*id, member.place.clone()));
-        Places(all.filter(|(_, place)| place.current != place.recorded || !place.copies.is_empty()).collect())
+        Places(all.filter(|(_, place)| !place.is_plain()).collect())
     }
 
     pub(super) fn follow(&mut self, configuration: &Configuration) {
@@ -158,6 +170,42 @@ impl Register {
         member.serving = serving;
     }
 
+    /// Records that the process at `address` has caught this node. Returns whether that is news. Only the process at
+    /// the place of a member counts, because copies take the originals for copies.
+    pub(super) fn fence(&mut self, by: NodeId, address: &str, original: &str) -> bool {
+        match self.0.get_mut(&by) {
+            Some(Member { place, .. }) if place.current == address => {
+                place.own_original.replace(original.to_owned()).is_none()
+            }
+            _ => false,
+        }
+    }
+
+    /// Records that a member has admitted this node. Returns whether that ends the fence.
+    pub(super) fn unfence(&mut self, by: NodeId) -> bool {
+        let ends = self.has_caught_this_node(by);
+        if ends {
+            for member in self.0.values_mut() {
+                member.place.own_original = None;
+            }
+        }
+        ends
+    }
+
+    /// The address of the original, if members have caught this node as a copy.
+    pub(super) fn own_original(&self) -> Option<&String> {
+        self.0.values().find_map(|member| member.place.own_original.as_ref())
+    }
+
+    /// Enforces invariant `fenced`.
+    pub(super) fn talks_to(&self, peer: NodeId) -> bool {
+        self.own_original().is_none() || self.has_caught_this_node(peer)
+    }
+
+    fn has_caught_this_node(&self, peer: NodeId) -> bool {
+        self.0.get(&peer).is_some_and(|member| member.place.own_original.is_some())
+    }
+
     /// Returns `None` if the claim needs no check. `connected` is the process from which this node has connections.
     pub(super) fn inquiry(&self, claim: &Claim, connected: Option<Incarnation>) -> Option<Inquiry> {
         let Member { place, serving, .. } = self.0.get(&claim.member)?;
@@ -198,7 +246,8 @@ impl Register {
         if is_caught && !is_expected && !is_shared && !place.copies.contains(&address) {
             push_bounded(&mut place.copies, address.clone());
         }
-        Err(Refusal::Copy { address, original: place.current.clone() })
+        let is_lasting = place.copies.contains(&address);
+        Err(Refusal::Copy { address, original: place.current.clone(), is_lasting })
     }
 
     pub(super) fn refused_copies(&self) -> Vec<RefusedCopy> {
@@ -284,7 +333,7 @@ mod tests {
         assert!(admits(&mut register, "b:1", None), "a member can move");
         assert!(!admits(&mut register, "b:1", Some("a:1")));
         let stored = postcard::to_stdvec(&register.places()).unwrap();
-        assert_eq!(stored, b"\x01\x01\x03a:1\x03a:1\x00\x01\x03b:1", "the stored form must not change");
+        assert_eq!(stored, b"\x01\x01\x03a:1\x03a:1\x00\x01\x03b:1\x00", "the stored form must not change");
 
         let mut register = Register::new(postcard::from_bytes(&stored).unwrap());
         record(&mut register, "a:1");
@@ -304,6 +353,23 @@ mod tests {
         assert!(!admits(&mut register, "a:1", None));
         register.admit_recorded(ID);
         assert!(admits(&mut register, "a:1", None));
+    }
+
+    #[test]
+    fn a_caught_node_talks_only_to_the_members_that_have_caught_it() {
+        let other = NodeId::new(2).unwrap();
+        let mut register = member_at("a:1");
+        assert!(!register.fence(ID, "b:1", "c:1"), "a copy of the member fences no node");
+        assert!(register.talks_to(other));
+        assert!(register.fence(ID, "a:1", "c:1"));
+
+        let mut register = Register::new(register.places());
+        assert!(register.talks_to(ID));
+        assert!(!register.unfence(other));
+        assert!(!register.talks_to(other));
+        assert!(register.unfence(ID));
+        assert!(register.talks_to(other));
+        assert_eq!(register.places(), Places::default());
     }
 
     #[test]

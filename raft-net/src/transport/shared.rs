@@ -144,13 +144,14 @@ impl Shared {
     /// Opens a connection to a peer, at any of its addresses. Also returns that address. Starts again if the peer
     /// gets a new address, because the lookup of an old one can hang.
     pub(crate) async fn dial(
-        &self,
+        self: &Arc<Self>,
         peer: NodeId,
         lane: Lane,
         purpose: Purpose,
     ) -> Result<(String, Dialed), ConnectionError> {
         let hello = self.hello(lane, Some(peer));
         let mut copies = Vec::new();
+        let failed = |address: &str, error: &ConnectionError| self.note_failure(peer, address, error);
         loop {
             let known = self.state().directory.addresses(peer);
             let addresses: Vec<_> =
@@ -160,12 +161,15 @@ impl Shared {
                 Attempt::new(&*connector, &hello, purpose, self.options.timeouts()).by(self.incarnation);
             let (address, dialed) = tokio::select! {
                 biased;
-                dialed = attempt.any_of(&addresses) => dialed?,
+                dialed = attempt.any_of(&addresses, &failed) => dialed?,
                 () = self.await_new_address(peer, &known) => continue,
             };
             let responder = Responder::of(&dialed);
             match self.reach(address, &responder).await {
-                Ok(()) => return Ok((address.to_owned(), dialed)),
+                Ok(()) => {
+                    self.note_admission(peer);
+                    return Ok((address.to_owned(), dialed));
+                }
                 Err(error) if addresses.len() == 1 => return Err(error),
                 Err(_copy) => copies.push(address.to_owned()),
             }
@@ -257,6 +261,7 @@ impl Shared {
         // The node can have joined a cluster during that check.
         let mut state = self.state();
         state.check_ids(&call.hello)?;
+        state.check_fence(&call)?;
         Ok(self.welcome(&mut state, &call, has_certificate))
     }
 
@@ -348,7 +353,7 @@ impl Shared {
 
     /// Opens and closes outgoing connections, so that there is one for each known peer and lane. A connection that works
     /// stays, even if the configuration gives its peer another address.
-    fn connect_peers(self: &Arc<Self>, state: &mut State) {
+    pub(super) fn connect_peers(self: &Arc<Self>, state: &mut State) {
         if state.shut_down {
             return;
         }
@@ -410,6 +415,12 @@ impl State {
     fn close_other_processes(&mut self, peer: NodeId, kept: Option<Incarnation>) {
         self.incoming
             .retain(|(id, lane), entry| *id != peer || *lane == Lane::Greeting || entry.incarnation == kept);
+    }
+
+    /// Closes the connections on which a fenced node must not receive.
+    pub(super) fn close_fenced_callers(&mut self) {
+        let register = &self.directory.register;
+        self.incoming.retain(|(id, lane), _| *lane == Lane::Greeting || register.talks_to(*id));
     }
 
     /// The process of a peer that sends to this node.

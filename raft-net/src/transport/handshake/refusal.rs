@@ -101,6 +101,8 @@ pub enum Refusal {
         address: String,
         /// The address of the process that keeps its place.
         original: String,
+        /// Whether the sender of this refusal also refuses the address while the original is away.
+        is_lasting: bool,
     },
 }
 

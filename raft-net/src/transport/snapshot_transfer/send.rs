@@ -49,7 +49,7 @@ pub(crate) async fn send_snapshot(
 
 /// The sending side of one transfer.
 struct Sender<'a> {
-    shared: &'a Shared,
+    shared: &'a Arc<Shared>,
     to: NodeId,
     offer: &'a SnapshotOffer,
     /// `None` while a background thread reads a chunk.

@@ -149,10 +149,18 @@ impl Operator<'_> {
             self.place(spare, place);
             self.world.network.set_name(name(spare), vec![self.place_of(spare)]);
         }
+        let absent = self.members.iter().copied().find(|member| !originals.contains(member));
+        let absent = absent.filter(|_| self.members.len() > 2 && self.world.dice.chance(500));
+        if let Some(absent) = absent {
+            self.stop(absent);
+        }
         for &spare in &spares {
             self.start_listing(spare, &Vec::from_iter(0..NODES));
         }
         self.wait(CATCH_TIME)?;
+        if let Some(absent) = absent {
+            self.start_alone_beside_copies(absent, &spares)?;
+        }
         self.restart_beside_copies(&spares)?;
         for (spare, own) in spares.into_iter().zip(settings) {
             self.wipe(spare);
@@ -202,23 +210,41 @@ impl Operator<'_> {
                 let other = self.world.dice.pick(&self.members_but(machine));
                 self.start(other);
             }
-            let end = self.world.now + 3 * RESTART_PAUSE;
-            self.until("the member is back", |all| {
-                for &copy in copies {
-                    let leader = all.leader_of(copy);
-                    require!(
-                        all.world.ledger.borrow(),
-                        leader.is_none(),
-                        "OneProcess",
-                        "the copy {copy} follows {leader:?}"
-                    );
-                }
-                Ok(all.world.now >= end)
-            })?;
+            self.keep_leaderless(copies)?;
             self.start(machine);
             self.verify(&[machine])?;
         }
         Ok(())
+    }
+
+    /// Starts a member that has never met the copies, while the members that have caught them are away.
+    fn start_alone_beside_copies(&mut self, member: usize, copies: &[usize]) -> Done {
+        let others = self.members_but(member);
+        for &machine in &others {
+            self.stop(machine);
+        }
+        self.start(member);
+        self.keep_leaderless(copies)?;
+        for machine in others {
+            self.start(machine);
+        }
+        self.verify(&self.members.clone())
+    }
+
+    fn keep_leaderless(&mut self, copies: &[usize]) -> Done {
+        let end = self.world.now + 3 * RESTART_PAUSE;
+        self.until("the members are back", |all| {
+            for &copy in copies {
+                let leader = all.leader_of(copy);
+                require!(
+                    all.world.ledger.borrow(),
+                    leader.is_none(),
+                    "OneProcess",
+                    "the copy {copy} follows {leader:?}"
+                );
+            }
+            Ok(all.world.now >= end)
+        })
     }
 
     fn leader_of(&self, machine: usize) -> Option<NodeId> {
