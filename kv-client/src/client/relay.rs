@@ -29,13 +29,6 @@ impl Client {
         self.cluster.allow_relays();
     }
 
-    /// Returns the status of the node with this client address, after a leader has confirmed a read of that node.
-    /// Returns `None` if the node has no working leader, or does not answer.
-    #[doc(hidden)]
-    pub async fn confirmed_status(&self, address: &str) -> Option<NodeStatus> {
-        self.confirm(&self.cluster.at(address), self.deadline).await
-    }
-
     /// Returns the node for the next attempt, after `follower` has redirected a call to `leader`.
     pub(super) async fn way_to(&self, leader: &Leader, follower: &Node, limit: Deadline) -> Arc<Node> {
         let direct = self.cluster.named(leader);

@@ -70,7 +70,8 @@ async fn all_commands_work(cluster: &Cluster) {
         let status = run("status").await.succeeds();
         assert!(status.err.contains("port-forward"), "{status:?}");
         let doctor = run("doctor --seconds 0").await;
-        assert!(doctor.code == Some(1) && doctor.out.contains("port-forward"), "{doctor:?}");
+        assert!(doctor.out.contains("port-forward") && !doctor.out.contains("not answer"), "{doctor:?}");
+        assert!(status.out.contains("LEADER") && !status.out.contains("unreachable"), "{status:?}");
         for advice in ["recover", "empty data folders", "no leader", "Start the node"] {
             assert!(!doctor.out.contains(advice) && !status.err.contains(advice), "{doctor:?} {status:?}");
         }
@@ -102,6 +103,22 @@ async fn commands_work_if_the_advertised_addresses_lead_to_another_cluster() {
     let addresses: Vec<_> = other.nodes.iter().map(|node| node.client.clone()).collect();
     all_commands_work(&advertising(&addresses).await).await;
     assert!(other.client().get("key").await.unwrap().value.is_none());
+}
+
+#[tokio::test]
+async fn a_member_is_replaced_through_a_follower() {
+    let addresses = free_addresses(3);
+    let mut cluster = advertising(&addresses).await;
+    let leader = leader(&cluster).await;
+    let (follower, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+    let node = &mut cluster.nodes[lost];
+    node.kill();
+    std::fs::remove_dir_all(&node.dir).unwrap();
+    node.start_with(&["--advertise-client", addresses[lost].as_str(), "--join-existing"]);
+    let id = eventually("the new id", async || node.status().await).await.node_id;
+    let line = format!("--timeout 20s member replace n{} --id {id}", lost + 1);
+    through(&cluster, follower, &line).await.succeeds();
+    cluster.nodes[lost].has_applied("ready", b"1").await;
 }
 
 #[tokio::test]

@@ -6,15 +6,18 @@ use std::time::Duration;
 use kv_client::escape::printable;
 use kv_client::protocol::{BACKUP_NOTE, HelloRefusal, MemberStatus, NodeStatus, Refusal, Role, WARNING_NOTE};
 use kv_client::{Cause, Client, Error, NodeError, Problem};
+use serde::Deserialize;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::options::Global;
+use crate::pages;
 
 /// The maximum time to wait for the status of the nodes.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
 
-/// A member counts as running if it has answered the leader within this time, in milliseconds.
-const HEARD_WITHIN_MS: u64 = 500;
+/// The time limit for the status of the members through another node, which waits a second for each of them.
+const RELAY_WITHIN: Duration = Duration::from_secs(3);
 
 /// The result of a request for a node's status.
 #[derive(Debug)]
@@ -22,34 +25,36 @@ pub(crate) struct Asked {
     /// The address to which `kvctl` has sent the request.
     pub(crate) address: String,
     pub(crate) status: Result<NodeStatus, NodeError>,
-    /// Whether the node follows a leader that works, but does not answer `kvctl`.
-    has_hidden_leader: bool,
+    /// Whether `address` does not lead `kvctl` to this member, so that its status has come another way.
+    pub(crate) is_out_of_reach: bool,
 }
 
-/// Returns the status of the leader with the latest term. If `kvctl` cannot reach a leader that works, returns the
-/// status of a follower of that leader.
+/// Returns the status of the leader with the latest term.
 pub(crate) fn leading(asked: &[Asked]) -> Option<&NodeStatus> {
-    let leading = asked.iter().filter_map(|node| {
-        node.status.as_ref().ok().filter(|status| status.role == Role::Leader || node.has_hidden_leader)
-    });
-    leading.max_by_key(|status| status.term)
+    answers(asked).filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
 }
 
-/// Whether a member certainly runs, although its client address does not lead `kvctl` to it, as behind a
-/// port-forward. The client addresses of the members then say nothing about the health of the cluster.
-pub(crate) fn is_out_of_reach(asked: &[Asked]) -> bool {
-    let Some(view) = leading(asked) else { return false };
-    let answers_as = |node: &Asked, member: &MemberStatus| {
-        node.status.as_ref().is_ok_and(|status| status.node_id == member.node_id)
-    };
-    view.members.iter().any(|member| {
-        let leads = view.leader_id.as_ref() == Some(&member.node_id);
-        let is_heard = member.has_answered && member.silent_ms.is_some_and(|silent| silent < HEARD_WITHIN_MS);
-        let answers = asked.iter().any(|node| answers_as(node, member));
-        let is_missed =
-            asked.iter().any(|node| node.address == member.client_address && !answers_as(node, member));
-        (leads || is_heard || answers) && is_missed
-    })
+/// Returns the status of the member with the newest log.
+pub(crate) fn newest(asked: &[Asked]) -> Option<&NodeStatus> {
+    let members = answers(asked).filter(|status| !status.members.is_empty());
+    members.max_by_key(|status| (status.term, status.log.last_index))
+}
+
+fn answers(asked: &[Asked]) -> impl Iterator<Item = &NodeStatus> {
+    asked.iter().flat_map(|node| &node.status)
+}
+
+/// Names the members that run, although their client addresses do not lead `kvctl` to them.
+pub(crate) fn out_of_reach(asked: &[Asked]) -> Option<String> {
+    let hidden = asked.iter().filter(|node| node.is_out_of_reach).flat_map(|node| &node.status);
+    let names: BTreeSet<_> = hidden.map(|status| printable(&status.name)).collect();
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "these members run, but their client addresses do not work from this machine, as behind a port-forward: {}",
+        Vec::from_iter(names).join(", ")
+    ))
 }
 
 /// Fails if all status requests have failed, and at least one node has refused the user or the credentials.
@@ -68,9 +73,9 @@ pub(crate) fn check_login(asked: &[Asked]) -> Result<(), Error> {
 }
 
 /// Requests the status of all endpoints in parallel. If an answer lists members that were not asked
-/// yet, requests their status too.
-pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Asked> {
-    let mut known: BTreeSet<String> = endpoints.iter().cloned().collect();
+/// yet, requests their status too: at their client addresses, or else through a node that has answered.
+pub(crate) async fn ask_all(client: &Client, global: &Global) -> Vec<Asked> {
+    let mut known: BTreeSet<String> = global.endpoints.iter().cloned().collect();
     let mut asking: JoinSet<_> = known.iter().map(|address| ask(client, address)).collect();
     let mut nodes = Vec::new();
     while let Some(joined) = asking.join_next().await {
@@ -84,46 +89,64 @@ pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Asked>
         }
         nodes.push(node);
     }
-    if leading(&nodes).is_none() {
-        find_hidden_leader(client, &mut nodes).await;
-    }
+    add_members_out_of_reach(global, &mut nodes).await;
     nodes
 }
 
-/// Checks whether the leader that the follower with the latest term names works. The name alone does not show
-/// that, because a follower keeps it for an election timeout after the leader has stopped.
-async fn find_hidden_leader(client: &Client, nodes: &mut [Asked]) {
-    let followers = nodes.iter_mut().filter_map(|node| {
-        let status = node.status.as_ref().ok()?;
-        let term = status.term;
-        let leader = status.leader_id.clone()?;
-        Some((term, leader, node))
-    });
-    let Some((_, leader, node)) = followers.max_by_key(|(term, ..)| *term) else { return };
-    if let Some(status) = client.confirmed_status(&node.address).await
-        && status.leader_id == Some(leader)
-    {
-        node.status = Ok(status);
-        node.has_hidden_leader = true;
+/// Replaces the failures at the client addresses of members whose status is available in another way.
+async fn add_members_out_of_reach(global: &Global, nodes: &mut Vec<Asked>) {
+    let answers_at_address = |member: &MemberStatus| {
+        let at_address = nodes.iter().filter(|node| node.address == member.client_address);
+        at_address.flat_map(|node| &node.status).any(|status| status.node_id == member.node_id)
+    };
+    let mut missed = newest(nodes).map(|status| status.members.clone()).unwrap_or_default();
+    missed.retain(|member| !member.client_address.is_empty() && !answers_at_address(member));
+    let mut statuses: Vec<_> = answers(nodes).cloned().collect();
+    if missed.iter().any(|member| statuses.iter().all(|status| status.node_id != member.node_id)) {
+        statuses.extend(relayed_statuses(global, nodes).await.unwrap_or_default());
     }
+    for MemberStatus { node_id, client_address: address, .. } in missed {
+        let Some(status) = statuses.iter().find(|status| status.node_id == node_id) else { continue };
+        if !global.endpoints.contains(&address) {
+            nodes.retain(|node| node.address != address || node.status.is_ok());
+        }
+        nodes.push(Asked { address, status: Ok(status.clone()), is_out_of_reach: true });
+    }
+}
+
+/// Returns the statuses that the member with the newest log gets over the peer ports.
+async fn relayed_statuses(global: &Global, nodes: &[Asked]) -> Option<Vec<NodeStatus>> {
+    #[derive(Deserialize)]
+    struct Page {
+        members: Vec<Member>,
+    }
+    #[derive(Deserialize)]
+    struct Member {
+        status: Option<NodeStatus>,
+    }
+
+    let relay = newest(nodes)?;
+    let is_relay = |node: &&Asked| node.status.as_ref().is_ok_and(|status| status.node_id == relay.node_id);
+    let address = &nodes.iter().find(is_relay)?.address;
+    let page = timeout(RELAY_WITHIN, pages::json::<Page>(global, address, "/ui/cluster")).await.ok()??;
+    Some(page.members.into_iter().filter_map(|member| member.status).collect())
 }
 
 fn ask(client: &Client, address: &str) -> impl Future<Output = Asked> + use<> {
     let (client, address) = (client.clone(), address.to_owned());
-    async move { Asked { status: client.status(&address).await, address, has_hidden_leader: false } }
+    async move { Asked { status: client.status(&address).await, address, is_out_of_reach: false } }
 }
 
 /// Requests the status of all nodes, and returns a remedy for the operator.
 pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
     let client = client.clone().with_deadline(ASK_WITHIN.min(global.timeout));
-    remedy(&ask_all(&client, &global.endpoints).await)
+    remedy(&ask_all(&client, global).await)
 }
 
 /// Returns a remedy for the operator, based on the status of the nodes.
 pub(crate) fn remedy(asked: &[Asked]) -> String {
-    let answers = || asked.iter().flat_map(|node| &node.status);
-    let members = answers().filter(|status| !status.members.is_empty());
-    let Some(newest) = members.max_by_key(|status| (status.term, status.log.last_index)) else {
+    let answers = || answers(asked);
+    let Some(newest) = newest(asked) else {
         let remedy = match answers().next() {
             None => {
                 "check that kvd runs on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS)"
@@ -165,10 +188,6 @@ pub(crate) fn remedy(asked: &[Asked]) -> String {
     });
     match (note, leader) {
         (Some((name, note)), _) => format!("{}: {}", printable(name), printable(note)),
-        (None, Some(follower)) if follower.role != Role::Leader => format!(
-            "{} has a leader, which this machine cannot reach: try again with a longer --timeout, or with --endpoints-only",
-            printable(&follower.name)
-        ),
         (None, Some(leader)) => format!("{} leads: try again, or use a longer --timeout", printable(&leader.name)),
         (None, None) => "enough voters answer, but none leads: try again; if that does not help, check that they can reach each \
                          other's peer addresses"

@@ -78,14 +78,6 @@ pub(crate) struct NotFinished {
     pub(crate) stands: String,
 }
 
-/// The cluster has made the change, but `kvctl` cannot see whether the member with this name has caught up.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "{0} is a member, but only the leader knows whether it has caught up, and this machine cannot reach the leader: \
-     run kvctl member list with the leader as the endpoint"
-)]
-pub(crate) struct ProgressUnknown(pub(crate) String);
-
 /// The cluster version cannot rise, for this reason.
 #[derive(Debug, thiserror::Error)]
 #[error("the cluster version is unchanged: {0}")]
@@ -201,7 +193,7 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     if find::<MoreKeys>(error).is_some() {
         return Kind::Incomplete;
     }
-    if find::<NotFinished>(error).is_some() || find::<ProgressUnknown>(error).is_some() {
+    if find::<NotFinished>(error).is_some() {
         return Kind::OutcomeUnknown;
     }
     if let Some(NoPlan(kind)) = find(error) {

@@ -14,8 +14,10 @@ use hyper_util::rt::TokioIo;
 use kv_client::command::AccessError;
 use kv_client::protocol::{Credentials, Refusal};
 use kv_client::{Cause, Connector, Error, NodeError, Problem};
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
+use crate::clients::connector;
 use crate::options::Global;
 
 /// The maximum wait for the next bytes of a page. The limit is long, because the node may read all keys before it
@@ -71,6 +73,13 @@ pub(crate) async fn request(
         return Err(Refused { subject, status: response.status(), reason }.into());
     }
     Ok(response)
+}
+
+/// Returns a page in JSON, or `None` if the node does not send it.
+pub(crate) async fn json<T: DeserializeOwned>(global: &Global, endpoint: &str, path: &str) -> Option<T> {
+    let connector = connector(&global.tls).ok()?;
+    let response = request(&*connector, global, endpoint, path, "the page").await.ok()?;
+    serde_json::from_slice(&whole(response).await.ok()?).ok()
 }
 
 /// Returns the whole body of a response.

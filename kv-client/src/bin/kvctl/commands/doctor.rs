@@ -53,9 +53,6 @@ const PROBE: &str = "kvctl doctor";
 const TWO_CLUSTERS: &str = "Clients of these nodes see different data. If the addresses are right, stop the nodes of the \
     wrong cluster, and add them to the other one with empty data folders.";
 
-const OUT_OF_REACH: &str = "The cluster has a leader, and this machine does not reach all running members, as behind a \
-    port-forward. To examine all nodes, run kvctl doctor where the client addresses of the members work.";
-
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
     /// Duration of the measurement. Meanwhile, kvctl deletes a key that does not exist, about 50
@@ -83,7 +80,7 @@ struct Measured {
 
 /// Prints the problems of the cluster. The exit code is 1 if there are any.
 pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -> Result<u8> {
-    let before = ask_all(client, &global.endpoints).await;
+    let before = ask_all(client, global).await;
     check_login(&before)?;
     let until = Instant::now() + Duration::from_secs(args.seconds);
     while Instant::now() < until {
@@ -93,14 +90,20 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     }
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let asked_at = now();
-    let after = ask_all(client, &global.endpoints).await;
+    let after = ask_all(client, global).await;
     let own_clock_ms = asked_at..now();
     let remedy = diagnosis::remedy(&after);
     let has_leader = diagnosis::leading(&after).is_some();
     let mut findings = unreachable(&after, &global.endpoints);
-    if findings.is_empty() && diagnosis::is_out_of_reach(&after) {
-        let problem = "the client address of a member leads from this machine to another member".to_owned();
-        findings.push(Finding { node: None, problem, remedy: OUT_OF_REACH });
+    if let Some(problem) = diagnosis::out_of_reach(&after) {
+        let is_direct = |node: &Asked| node.status.is_ok() && !node.is_out_of_reach;
+        // A machine that reaches further members should reach all of them.
+        if after.iter().any(|node| is_direct(node) && !global.endpoints.contains(&node.address)) {
+            let remedy = "Check the advertised client addresses, and the firewall.";
+            findings.push(Finding { node: None, problem, remedy });
+        } else {
+            println!("Note: {problem}\n");
+        }
     }
     let answering = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
     let nodes = pairs(before, after, &own_clock_ms);
@@ -134,19 +137,16 @@ async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding>
 }
 
 fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
-    let is_out_of_reach = diagnosis::is_out_of_reach(asked);
+    let is_out_of_reach = asked.iter().any(|node| node.is_out_of_reach);
     let failed = asked.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
     let finding = |(address, error): (&String, &NodeError)| {
         let (problem, remedy) = match &error.problem {
-            Problem::WrongCluster { found, .. } if is_out_of_reach && !endpoints.contains(address) => {
-                (format!("leads from this machine to a node of cluster {found:032x}"), OUT_OF_REACH)
-            }
-            Problem::WrongCluster { found, expected } => (
+            // Behind a port-forward, the address of a member that is down can lead to any node.
+            Problem::WrongCluster { found, expected } if !is_out_of_reach || endpoints.contains(address) => (
                 format!("belongs to cluster {found:032x}, but other nodes belong to cluster {expected:032x}"),
                 TWO_CLUSTERS,
             ),
             Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => (reason.clone(), "See above."),
-            other if is_out_of_reach => (format!("does not answer: {other}"), OUT_OF_REACH),
             other => (
                 format!("does not answer: {other}"),
                 "Start the node. The end of its log shows why it has stopped.",

@@ -44,13 +44,7 @@ pub(crate) async fn snapshot(global: &Global, command: SnapshotCommand) -> Resul
 /// Returns the users who could not log in to an etcd that restores a snapshot of the node at `endpoint`. Returns
 /// `None` if the node does not tell: it is down or has an older program, or the user is not root.
 pub(crate) async fn locked_out_users(global: &Global, endpoint: &str) -> Option<Vec<String>> {
-    let ask = async {
-        let connector = connector(&global.tls).ok()?;
-        let response =
-            request(&*connector, global, endpoint, "/snapshot/locked-out-users", "the users").await;
-        serde_json::from_slice(&pages::whole(response.ok()?).await.ok()?).ok()
-    };
-    timeout(global.timeout, ask).await.ok()?
+    timeout(global.timeout, pages::json(global, endpoint, "/snapshot/locked-out-users")).await.ok()?
 }
 
 async fn save(mut response: Response<Incoming>, path: &Path) -> Result<()> {

@@ -40,11 +40,11 @@ struct Mismatch {
 /// whether the cluster has a leader, whether the states are equal, and whether all nodes belong to one
 /// cluster. A node that is down changes only the table, and not the exit code.
 pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
-    let asked = ask_all(client, &global.endpoints).await;
+    let asked = ask_all(client, global).await;
     check_login(&asked)?;
     let remedy = diagnosis::remedy(&asked);
     let has_leader = diagnosis::leading(&asked).is_some();
-    let is_out_of_reach = diagnosis::is_out_of_reach(&asked);
+    let out_of_reach = diagnosis::out_of_reach(&asked);
     let rows = rows(asked, &global.endpoints);
     let mismatches = mismatches(rows.iter().flat_map(|row| &row.status));
     let mut out = io::stdout().lock();
@@ -67,15 +67,13 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
         );
         return Ok(Kind::Damaged.into());
     }
-    if is_out_of_reach {
-        eprintln!(
-            "note: the cluster has a leader, but this machine does not reach all running members at their client \
-             addresses, as behind a port-forward"
-        );
-        return Ok(of_one_cluster(rows.iter().filter(|row| global.endpoints.contains(&row.client_address))));
+    if let Some(note) = &out_of_reach {
+        eprintln!("note: {note}");
     }
     if has_leader {
-        return Ok(of_one_cluster(rows.iter()));
+        // Behind a port-forward, the address of a member that is down can lead to any node.
+        let counts = |row: &&Row| out_of_reach.is_none() || global.endpoints.contains(&row.client_address);
+        return Ok(of_one_cluster(rows.iter().filter(counts)));
     }
     let error = if rows.iter().any(|row| row.status.is_ok()) {
         "no leader: writes and linearizable reads wait until a majority of the voters can reach each other"

@@ -77,7 +77,7 @@ impl fmt::Display for Trial {
 pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCommand) -> Result<()> {
     let UpgradeCommand::Finish = command;
     let Roster { leader } = Roster::of(client, global).await?;
-    let asked = ask_all(client, &global.endpoints).await;
+    let asked = ask_all(client, global).await;
     let nodes: Vec<_> = asked.into_iter().filter_map(|node| node.status.ok()).collect();
     let (before, version) = (leader.cluster_version, common_version(&leader, &nodes)?);
     if version > before {

@@ -16,16 +16,13 @@ use crate::output;
 
 const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG", "HEARD", "VERSION"];
 
-/// Prints the list of members of the leader, or of a follower if the leader is out of reach. If there is no leader,
-/// uses the list of the node with the latest term.
+/// Prints the list of members of the leader. If there is no leader, uses the list of the node with the latest term.
 pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
-    let asked = diagnosis::ask_all(client, &global.endpoints).await;
+    let asked = diagnosis::ask_all(client, global).await;
     diagnosis::check_login(&asked)?;
     let remedy = diagnosis::remedy(&asked);
     let leading = diagnosis::leading(&asked);
-    let members = asked.iter().flat_map(|node| &node.status).filter(|status| !status.members.is_empty());
-    let newest = members.max_by_key(|status| (status.term, status.log.last_index));
-    let Some(mut best) = leading.or(newest).cloned() else {
+    let Some(mut best) = leading.or(diagnosis::newest(&asked)).cloned() else {
         eprintln!("error: none of the nodes that answer knows the members\nhint: {remedy}");
         return Ok(Kind::Unavailable.into());
     };

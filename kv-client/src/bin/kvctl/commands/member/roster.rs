@@ -17,8 +17,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The members of the cluster, as reported by the leader.
 #[derive(Debug)]
 pub(crate) struct Roster {
-    /// The status of the leader. If the leader is out of reach, the current status of a follower, which lacks
-    /// the progress of the members.
+    /// The status of the leader.
     pub(crate) leader: NodeStatus,
 }
 
@@ -32,7 +31,7 @@ impl Roster {
     pub(crate) async fn of(client: &Client, global: &Global) -> Result<Self> {
         let end = Instant::now() + global.timeout;
         loop {
-            let asked = diagnosis::ask_all(client, &global.endpoints).await;
+            let asked = diagnosis::ask_all(client, global).await;
             diagnosis::check_login(&asked)?;
             if let Some(leader) = diagnosis::leading(&asked) {
                 return Ok(Self { leader: leader.clone() });

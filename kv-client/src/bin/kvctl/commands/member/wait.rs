@@ -7,11 +7,11 @@ use anyhow::Result;
 use indicatif::ProgressBar;
 use kv_client::Client;
 use kv_client::escape::printable;
-use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus, Role};
+use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus};
 use tokio::time::{Instant, sleep};
 
 use super::Roster;
-use crate::exit::{NotFinished, ProgressUnknown};
+use crate::exit::NotFinished;
 use crate::options::Global;
 use crate::progress;
 
@@ -20,7 +20,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// Waits until a promotable learner has become a voter.
 pub(crate) async fn until_voter(client: &Client, global: &Global, id: &str, limit: Duration) -> Result<()> {
-    until(client, global, id, limit, |_, member| Ok(member.role == MemberRole::Voter)).await
+    until(client, global, id, limit, |_, member| member.role == MemberRole::Voter).await
 }
 
 /// Waits until a member has all entries that the leader had before the change.
@@ -33,16 +33,8 @@ pub(crate) async fn until_caught_up(
 ) -> Result<()> {
     let index = before.leader.log.last_index;
     let has_it = |leader: &NodeStatus, member: &MemberStatus| {
-        if !matches!(member.role, MemberRole::Voter | MemberRole::Learner) {
-            return Ok(false);
-        }
-        if leader.node_id == member.node_id {
-            return Ok(true);
-        }
-        if leader.role != Role::Leader {
-            return Err(ProgressUnknown(member.name.clone()));
-        }
-        Ok(member.match_index >= Some(index))
+        matches!(member.role, MemberRole::Voter | MemberRole::Learner)
+            && (leader.node_id == member.node_id || member.match_index >= Some(index))
     };
     until(client, global, id, limit, has_it).await
 }
@@ -52,7 +44,7 @@ async fn until(
     global: &Global,
     id: &str,
     limit: Duration,
-    is_done: impl Fn(&NodeStatus, &MemberStatus) -> Result<bool, ProgressUnknown>,
+    is_done: impl Fn(&NodeStatus, &MemberStatus) -> bool,
 ) -> Result<()> {
     let end = Instant::now() + limit;
     let bar = progress::entries();
@@ -61,7 +53,7 @@ async fn until(
         // Errors are ignored: there may be no leader during an election, so the loop polls again.
         if let Ok(roster) = Roster::of(client, global).await {
             let member = roster.member(id)?;
-            if is_done(&roster.leader, member)? {
+            if is_done(&roster.leader, member) {
                 bar.finish_and_clear();
                 return Ok(());
             }
@@ -95,9 +87,6 @@ impl fmt::Display for Stands<'_> {
             MemberRole::Voter | MemberRole::Incoming => "voter",
             _ => "learner",
         };
-        if leader.role != Role::Leader {
-            return write!(f, "{} is a {role}, and only the leader knows its progress", member.name);
-        }
         let (has, last) = (member.match_index.unwrap_or(0), leader.log.last_index);
         write!(f, "{} is a {role} and has entries through {has} of {last}", member.name)?;
         match member.silent_ms {

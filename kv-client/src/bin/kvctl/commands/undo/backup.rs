@@ -27,7 +27,7 @@ pub(super) async fn plan(
 ) -> Result<(Plan, Vec<Step>)> {
     // This read also checks the permissions, before the long work begins.
     let revision = newest_revision(client, range).await?;
-    let asked = ask_all(client, &global.endpoints).await;
+    let asked = ask_all(client, global).await;
     check_login(&asked)?;
     let statuses = || asked.iter().flat_map(|node| &node.status);
     let cluster =
