@@ -65,6 +65,8 @@ async fn each_member_shows_a_full_store_until_there_is_room() {
     grpc.call::<_, ()>("etcdserverpb.Maintenance/Defragment", ()).await.unwrap();
     alarm(&grpc, Deactivate, full).await;
     eventually("the store has room", async || try_put(&grpc).await.ok()).await;
+    // A refused attempt has raised the alarm again.
+    eventually("the alarm ends", async || list(&grpc).await.is_empty().then_some(())).await;
 
     // A delete alone is enough.
     put(&grpc, "large", vec![0; 1 << 20]).await;
