@@ -64,10 +64,9 @@ pub struct Settings {
     /// Allow reads with kvctl get --consistency lease: the leader answers them without a round trip
     /// to other members. Such reads are correct only if the speeds of the members' clocks differ by
     /// at most this many thousandths (10 is enough for synchronised clocks). Otherwise, such reads
-    /// can return outdated data without an error. They can also return outdated data if a member
-    /// has a shorter --election-timeout than the leader. Before you change --election-timeout,
-    /// remove --lease-drift on all members. Use the same value on all members [default: lease reads
-    /// also need a round trip to other members]
+    /// can return outdated data without an error. Use the same value on all members. While a member runs
+    /// release 0.1.3 or an older one, also use the same --election-timeout [default: lease reads also need a round trip
+    /// to other members]
     #[arg(long, env = "KV_LEASE_DRIFT", value_name = "PERMILLE")]
     pub lease_drift: Option<u32>,
     /// Time limit of a request whose client sets none.

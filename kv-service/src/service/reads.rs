@@ -266,7 +266,6 @@ impl Service {
     /// # Errors
     /// The user does not have all permissions, or the linearizable read has failed.
     pub(crate) async fn copy_for_backup(&self, user: UserId) -> Result<Store, Refusal> {
-        self.refuse_if_diverged()?;
         let copy = move |store: &Store| store.access().rights(user)?.everything().map(|()| store.clone());
         let copied = self.parts.node.read(node::Consistency::Linearizable, copy).await;
         let mut copy = copied.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)?;

@@ -11,6 +11,7 @@ use raft_core::fs::{File, Fs};
 use raft_core::types::NodeId;
 use raft_log::LogOptions;
 
+use super::side_files::WholeFiles;
 use super::{ALLOW_ACCESS, DataFolder, FolderError, LOG, failed};
 
 const ADOPTED: &str = "adopted-";
@@ -55,11 +56,8 @@ impl<F: Fs> DataFolder<F> {
         decode: impl FnOnce(&[u8]) -> Option<T>,
     ) -> Result<Option<T>, FolderError> {
         let path = self.path.join(SEED);
-        let read = self.fs.open(&path, false).and_then(|file| {
-            let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
-            file.read_exact_at(&mut bytes, 0)?;
-            decode(&bytes).ok_or_else(|| ErrorKind::InvalidData.into())
-        });
+        let read =
+            self.fs.read(&path).and_then(|bytes| decode(&bytes).ok_or_else(|| ErrorKind::InvalidData.into()));
         unless_missing(read.map(Some)).map_err(failed(
             "read the file",
             &path,

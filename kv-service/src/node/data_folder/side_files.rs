@@ -28,7 +28,7 @@ pub(crate) struct SideFiles {
 }
 
 /// Hides the type of the file system from the users of the files.
-trait WholeFiles: Send + Sync {
+pub(super) trait WholeFiles: Send + Sync {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
     /// Replaces a file atomically and durably. `None` removes it.

@@ -35,6 +35,7 @@ impl Download {
     async fn start(api: &Api, prefers_etcd_format: bool) -> Result<Self, Status> {
         let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many())?;
+        api.service.refuse_if_diverged().map_err(|_| errors::diverged_backup())?;
         let store =
             api.service.copy_for_backup(api.user).await.map_err(|refusal| errors::refused(&refusal))?;
         let held = store.hold();

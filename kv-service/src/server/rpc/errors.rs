@@ -55,11 +55,15 @@ pub(crate) fn login_ended() -> Status {
 
 /// The error for the keys of a member whose data is wrong. Its code makes a client try another member.
 pub(crate) fn diverged() -> Status {
-    Status::new(
-        Code::Unavailable,
-        "this member has other data than the majority (alarm CORRUPT): use another member",
-    )
+    Status::new(Code::Unavailable, DIVERGED)
 }
+
+/// The error for a backup of such a member. `etcdctl` has one endpoint, and repeats an unavailable call without end.
+pub(crate) fn diverged_backup() -> Status {
+    Status::new(Code::FailedPrecondition, DIVERGED)
+}
+
+const DIVERGED: &str = "this member has other data than the majority (alarm CORRUPT): use another member";
 
 /// Whether a call that has failed with `status` can succeed at this node a little later.
 pub(crate) fn is_temporary(status: &Status) -> bool {

@@ -118,18 +118,42 @@ async fn voters_report_a_recovered_learner_and_stop_for_it_only_if_they_were_los
     }
 }
 
-#[tokio::test]
-async fn a_copy_of_a_member_stays_refused_until_its_address_is_recorded() {
-    let (mut cluster, _) = three(&["--etcd-membership"]).await;
+/// Returns a stopped node with a copy of the folder of the third member.
+async fn copy_of_third(cluster: &mut Cluster) -> Node {
     let folder = cluster.scratch().join("staging");
     let addresses = free_addresses(2);
-    let mut copy =
-        Node::new(&cluster.nodes[2].program, &folder, "n3".to_owned(), &addresses[0], &addresses[1]);
-    fs::create_dir(&folder).unwrap();
+    let copy = Node::new(&cluster.nodes[2].program, &folder, "n3".to_owned(), &addresses[0], &addresses[1]);
+    fs::create_dir(&folder).expect("the folder is new");
     cluster.nodes[2].kill();
     copy_folder(&cluster.nodes[2].dir, &copy.dir);
     cluster.nodes[2].start();
     cluster.settle().await;
+    copy
+}
+
+#[tokio::test]
+async fn a_caught_copy_forms_no_majority_with_a_member_that_was_away() {
+    let (mut cluster, _) = three(&[]).await;
+    let mut copy = copy_of_third(&mut cluster).await;
+    cluster.nodes[1].kill();
+    copy.start();
+    notes(&copy, "a copy of the data folder of member n3").await;
+    eventually("the stored refusal", async || copy.dir.join("addresses").exists().then_some(())).await;
+    cluster.client().put("key", "new").await.unwrap();
+
+    cluster.nodes[0].kill();
+    cluster.nodes[2].kill();
+    copy.restart_with(&[]);
+    cluster.nodes[1].start();
+    cluster.nodes[1].stays_leaderless(Duration::from_secs(3)).await;
+    cluster.nodes[2].start();
+    cluster.nodes[1].has_applied("key", b"new").await;
+}
+
+#[tokio::test]
+async fn a_copy_of_a_member_stays_refused_until_its_address_is_recorded() {
+    let (mut cluster, _) = three(&["--etcd-membership"]).await;
+    let mut copy = copy_of_third(&mut cluster).await;
     copy.start_with(&["--etcd-membership"]);
     for node in &cluster.nodes[..2] {
         notes(node, "a copy of the data folder of member n3").await;
@@ -220,6 +244,8 @@ async fn a_member_with_other_data_than_the_majority_serves_no_keys_and_harms_no_
     let grpc = Grpc::connect(&odd.client).await;
     let read = grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", requests::get("key")).await;
     says(&format!("{read:?}"), &["alarm CORRUPT"]);
+    let backup = grpc.call::<_, ()>("etcdserverpb.Maintenance/Snapshot", ()).await.unwrap_err();
+    assert!(backup.code == 9 && backup.text.contains("alarm CORRUPT"), "{backup:?}");
     assert!(!passes(odd, "/readyz").await && passes(odd, "/livez").await);
 }
 
