@@ -61,9 +61,9 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
 
 async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHandshake) {
     let (Accepted { stream, remote, access }, own) = (accepted, shared.opening());
-    let has_certificate = access.has_certificate();
+    // The first read completes the handshake of TLS, so the certificate is known only after the hello.
     let answering =
-        answer(stream, own, shared.options.timeouts(), |call| shared.admit(call, has_certificate));
+        answer(stream, own, shared.options.timeouts(), |call| shared.admit(call, access.has_certificate()));
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };
     let answered = handshake.run(answering).await.unwrap_or(Err(too_many));
     drop(handshake);

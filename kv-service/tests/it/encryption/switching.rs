@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::cluster::{Cluster, Node, PATIENCE, eventually, free_addresses};
 use crate::listeners::words;
-use crate::pki::Authority;
+use crate::pki::{Authority, host};
 
 /// The first byte of a TLS handshake.
 const TLS: u8 = 0x16;
@@ -178,4 +178,16 @@ async fn a_node_without_a_usable_certificate_serves_without_tls() {
     assert!(refused.to_string().contains("needs a certificate on each member"), "{refused}");
     run_in_place(node, "http", "--peer-cert absent --peer-key absent");
     all_serve(&cluster, "started").await;
+}
+
+#[tokio::test]
+async fn a_member_with_a_certificate_announces_its_new_address() {
+    let (mut cluster, authority) = (Cluster::plan(3, &[]), Authority::new());
+    let flags = authority.flags("peer", &cluster);
+    cluster.nodes.iter_mut().for_each(|node| run_in_place(node, "https", &flags));
+    cluster.settle().await;
+    let free = free_addresses(1).remove(0);
+    cluster.nodes[2].peer = format!("{}:{}", host(&cluster), free.rsplit_once(':').unwrap().1);
+    run_in_place(&mut cluster.nodes[2], "https", &format!("{flags} --join-existing"));
+    all_serve(&cluster, "moved").await;
 }
