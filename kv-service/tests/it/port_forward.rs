@@ -107,14 +107,12 @@ async fn commands_work_if_the_advertised_addresses_lead_to_another_cluster() {
 
 #[tokio::test]
 async fn a_member_is_replaced_through_a_follower() {
-    let addresses = free_addresses(3);
-    let mut cluster = advertising(&addresses).await;
+    let mut cluster = advertising(&free_addresses(3)).await;
     let leader = leader(&cluster).await;
     let (follower, lost) = ((leader + 1) % 3, (leader + 2) % 3);
     let node = &mut cluster.nodes[lost];
-    node.kill();
-    std::fs::remove_dir_all(&node.dir).unwrap();
-    node.start_with(&["--advertise-client", addresses[lost].as_str(), "--join-existing"]);
+    node.wipe();
+    node.start_with(&["--join-existing"]);
     let id = eventually("the new id", async || node.status().await).await.node_id;
     let line = format!("--timeout 20s member replace n{} --id {id}", lost + 1);
     through(&cluster, follower, &line).await.succeeds();

@@ -118,7 +118,7 @@ impl Shared {
         verdict
     }
 
-    /// Returns `None` unless this member of this cluster answers.
+    /// Returns `None` unless this member of this cluster answers, and is not fenced.
     async fn greet_member(
         &self,
         member: NodeId,
@@ -126,14 +126,32 @@ impl Shared {
     ) -> Option<Responder> {
         let hello = self.hello(Lane::Greeting, None);
         let connector = self.connector_for(member);
-        let attempt = Attempt::new(&*connector, &hello, Purpose::Lane, self.options.timeouts());
+        let attempt =
+            Attempt::new(&*connector, &hello, Purpose::Lane, self.options.timeouts()).by(self.incarnation);
         let dialed = match resolved {
             Some(resolved) => attempt.at_resolved(address, resolved).await.ok()?,
             None => attempt.at(address).await.ok()?,
         };
+        if dialed
+            .objection
+            .as_ref()
+            .is_some_and(|objection| matches!(objection.refusal, Refusal::Copy { .. }))
+        {
+            return None;
+        }
         let responder = Responder::of(&dialed);
         (responder.hello.opening.node.id == member && self.is_of_own_cluster(&responder.hello))
             .then_some(responder)
+    }
+
+    /// Lets a member check this fenced node, on a connection that carries nothing.
+    async fn present_to(self: Arc<Self>, member: NodeId, address: String) {
+        let hello = self.hello(Lane::Greeting, Some(member));
+        let connector = self.connector_for(member);
+        let attempt = Attempt::new(&*connector, &hello, Purpose::Stream, self.options.timeouts());
+        if let Err(error) = attempt.by(self.incarnation).at(&address).await {
+            self.note_failure(member, &address, &error);
+        }
     }
 
     fn is_of_own_cluster(&self, hello: &Hello) -> bool {
@@ -144,17 +162,18 @@ impl Shared {
 impl State {
     /// Fails if this node is fenced from the caller.
     pub(super) fn check_fence(&self, call: &Call) -> Result<(), Refusal> {
-        let register = &self.directory.register;
-        let Some(original) = register.own_original() else { return Ok(()) };
-        if register.talks_to(call.hello.opening.node.id) {
+        if self.directory.register.talks_to(call.hello.opening.node.id) {
             return Ok(());
         }
         // An older program decodes no other refusal that fits.
-        if call.incarnation.is_none() {
-            return Err(Refusal::WrongReceiver { meant: call.hello.body.receiver });
-        }
+        Err(self.own_refusal(call).unwrap_or(Refusal::WrongReceiver { meant: call.hello.body.receiver }))
+    }
+
+    /// What a fenced node tells a caller of this release about itself.
+    pub(super) fn own_refusal(&self, call: &Call) -> Option<Refusal> {
+        let original = self.directory.register.own_original().filter(|_| call.incarnation.is_some())?;
         let address = self.directory.local().peer_address.clone();
-        Err(Refusal::Copy { address, original: original.clone(), is_lasting: false })
+        Some(Refusal::Copy { address, original: original.clone(), is_lasting: false })
     }
 
     /// The copies that this node has refused, and this node if members have caught it.
@@ -169,6 +188,19 @@ impl State {
             at: Instant::now(),
         }));
         copies
+    }
+}
+
+/// Presents a fenced node to the members that have not caught it yet, until the future is dropped. They then refuse
+/// and report it too, and each of them can end the fence.
+pub(super) async fn present_while_fenced(shared: Arc<Shared>) {
+    loop {
+        sleep(shared.options.backoff.longest).await;
+        let mut unaware = shared.state().directory.register.unaware_members();
+        unaware.retain(|(member, _)| *member != shared.opening().node.id);
+        let calls =
+            unaware.into_iter().map(|(member, address)| Arc::clone(&shared).present_to(member, address));
+        calls.collect::<JoinSet<_>>().join_all().await;
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::connector::{Connector, Listener};
 use crate::transport::cancellation::{CancelOnDrop, spawn_cancellable};
-use crate::transport::copies::watch_left_addresses;
+use crate::transport::copies::{present_while_fenced, watch_left_addresses};
 use crate::transport::handshake::Local;
 use crate::transport::incoming::accept_callers;
 use crate::transport::options::{ExtraOptions, Options};
@@ -77,7 +77,7 @@ use crate::transport::statistics::{Statistics, StatisticsByPeer};
 /// ```
 pub struct NetTransport {
     shared: Arc<Shared>,
-    _tasks: [CancelOnDrop; 3],
+    _tasks: [CancelOnDrop; 4],
 }
 
 impl NetTransport {
@@ -114,7 +114,8 @@ impl NetTransport {
         let accepting = spawn_cancellable(&shared.runtime, accept_callers(Arc::clone(&shared), listener));
         let searching = spawn_cancellable(&shared.runtime, search(Arc::clone(&shared)));
         let watching = spawn_cancellable(&shared.runtime, watch_left_addresses(Arc::clone(&shared)));
-        Self { shared, _tasks: [accepting, searching, watching] }
+        let presenting = spawn_cancellable(&shared.runtime, present_while_fenced(Arc::clone(&shared)));
+        Self { shared, _tasks: [accepting, searching, watching, presenting] }
     }
 
     /// Returns a handle with which the application reaches the peers by their ids.

@@ -202,6 +202,12 @@ impl Register {
         self.own_original().is_none() || self.has_caught_this_node(peer)
     }
 
+    /// The members from which this node is fenced, with their places.
+    pub(super) fn unaware_members(&self) -> Vec<(NodeId, String)> {
+        let unaware = self.0.iter().filter(|(id, _)| !self.talks_to(**id));
+        unaware.map(|(id, member)| (*id, member.place.current.clone())).collect()
+    }
+
     fn has_caught_this_node(&self, peer: NodeId) -> bool {
         self.0.get(&peer).is_some_and(|member| member.place.own_original.is_some())
     }

@@ -278,7 +278,8 @@ impl Shared {
         if call.purpose == Purpose::Stream {
             return Welcome { admitted: None, hello, incarnation, objection: None };
         }
-        let objection = state.directory.receiver().objection(caller);
+        let fence = state.own_refusal(call).filter(|_| lane == Lane::Greeting);
+        let objection = state.directory.receiver().objection(caller).or(fence);
         match lane {
             Lane::Greeting => state.make_room_for_greeting(),
             Lane::Control | Lane::Append | Lane::Snapshot => {
