@@ -28,6 +28,8 @@ pub mod daemon;
 #[cfg(feature = "server")]
 pub mod fuzz;
 #[cfg(feature = "server")]
+mod layout;
+#[cfg(feature = "server")]
 mod limits;
 #[cfg(feature = "server")]
 mod log_queue;
@@ -68,7 +70,7 @@ pub mod logging {
     //! Writes the log messages of `kvd` to standard error, one line for each event.
 
     #[doc(hidden)]
-    pub use crate::config::logging::write_line;
+    pub use crate::config::logging::{FATAL, write_line, write_to};
     pub use crate::config::logging::{start, start_as_etcd};
 }
 
@@ -78,7 +80,8 @@ pub mod logging {
 /// In version 2, a compaction keeps the changes of its own revision, and a write returns all of its
 /// results or changes nothing. Version 3 adds wide transactions, the order of the changes in a revision, alarms,
 /// and the password hashes of etcd. In version 4, `kvd etcd` saves snapshots in etcd's format. In version 5, the
-/// entries of a cluster with a continuous backup have their times, and that backup has format 2.
+/// entries of a cluster with a continuous backup have their times, and that backup has format 2. Access control then
+/// also works while `root` has no password.
 ///
 /// A cluster of [`replica`]s stays at version 3 while its application has version 1.
 pub const CLUSTER_VERSION: u32 = 5;

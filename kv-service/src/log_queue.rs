@@ -1,4 +1,4 @@
-//! Writes the lines of the log to standard error, on a thread of its own.
+//! Writes the lines of the log to standard error or to its other outputs, on a thread of its own.
 //!
 //! Invariant (the log stops nothing): while a node runs, no other thread waits for standard error, and no error of it
 //! ends a thread. If the output blocks or fails, the queue drops its oldest lines, and counts them.
@@ -26,6 +26,11 @@ const FULL_PAUSE: Duration = Duration::from_millis(10);
 static STATE: Mutex<State> = Mutex::new(State::new());
 static FILLED: Condvar = Condvar::new();
 static WRITTEN: Condvar = Condvar::new();
+
+/// The outputs that replace standard error. Only the writing thread locks them.
+static OUTPUTS: OnceLock<Mutex<Vec<Output<Writer>>>> = OnceLock::new();
+
+type Writer = Box<dyn Write + Send>;
 
 struct State {
     lines: VecDeque<Vec<u8>>,
@@ -57,6 +62,15 @@ impl State {
 fn state() -> MutexGuard<'static, State> {
     // A panic never leaves the state invalid, so a poisoned lock is safe to use.
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Replaces standard error. Only the first call has an effect.
+pub(crate) fn set_outputs(writers: impl Iterator<Item = Writer>) {
+    _ = OUTPUTS.set(Mutex::new(writers.map(|to| Output { to, is_inside_line: false }).collect()));
+}
+
+pub(crate) fn has_own_outputs() -> bool {
+    OUTPUTS.get().is_some()
 }
 
 /// Adds text that ends with a line break.
@@ -118,7 +132,14 @@ fn write_lines() {
     let mut reported = 0;
     loop {
         let line = next_line();
-        let is_written = output.write(&line);
+        let is_written = match OUTPUTS.get() {
+            None => output.write(&line),
+            Some(outputs) => {
+                let mut outputs = outputs.lock().unwrap_or_else(PoisonError::into_inner);
+                outputs.iter_mut().map(|output| output.write(&line)).filter(|is_written| !is_written).count()
+                    == 0
+            }
+        };
         let dropped = {
             let mut state = state();
             state.dropped += u64::from(!is_written);

@@ -102,7 +102,7 @@ pub struct Access(Option<Arc<Caller>>);
 #[derive(Debug, Default)]
 struct Caller {
     is_granted: AtomicBool,
-    is_encrypted: bool,
+    is_encrypted: AtomicBool,
     common_name: OnceLock<Option<String>>,
     /// The log of the listener, and the address of the caller.
     #[cfg(feature = "tls")]
@@ -132,7 +132,7 @@ impl Access {
     /// Whether the stream uses TLS.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
-        self.0.as_ref().is_some_and(|caller| caller.is_encrypted)
+        self.0.as_ref().is_some_and(|caller| caller.is_encrypted.load(Ordering::Relaxed))
     }
 
     /// Whether the remote end has shown a valid certificate.
@@ -165,10 +165,18 @@ impl Access {
     pub(crate) fn encrypted(is_granted: bool, log: &Arc<RefusalLog>, remote: &str) -> Self {
         Self(Some(Arc::new(Caller {
             is_granted: is_granted.into(),
-            is_encrypted: true,
+            is_encrypted: true.into(),
             refusals: Some((Arc::clone(log), remote.to_owned())),
             ..Caller::default()
         })))
+    }
+
+    /// Gives the caller the access of a listener without TLS.
+    pub(crate) fn grant_without_tls(&self) {
+        if let Some(caller) = &self.0 {
+            caller.is_encrypted.store(false, Ordering::Relaxed);
+        }
+        self.grant();
     }
 
     pub(crate) fn grant_to(&self, common_name: Option<String>) {

@@ -50,7 +50,7 @@ pub use paths::unusual_paths;
 pub use pem::read_pem;
 
 use crate::connector::{Accepted, Access, BoxStream, Connector, Listener, RefusalLog, UNIX_PREFIX};
-use accepting::Accepting;
+use accepting::{Accepting, Handshaker};
 use caller_address::AddressCheck;
 use x509::Certificate;
 
@@ -144,6 +144,7 @@ pub struct TlsListener {
     inner: Box<dyn Listener>,
     tls: Arc<Tls>,
     callers: Callers,
+    accepts_plain: bool,
     addresses: AddressCheck,
     refusals: Arc<RefusalLog>,
 }
@@ -152,7 +153,20 @@ impl TlsListener {
     /// Accepts connections from `inner`.
     #[must_use]
     pub fn new(inner: Box<dyn Listener>, tls: Arc<Tls>, callers: Callers) -> Self {
-        Self { inner, tls, callers, addresses: AddressCheck::default(), refusals: Arc::default() }
+        Self {
+            inner,
+            tls,
+            callers,
+            accepts_plain: false,
+            addresses: AddressCheck::default(),
+            refusals: Arc::default(),
+        }
+    }
+
+    /// Also accepts callers without TLS, and grants them access. The first byte of a caller decides.
+    #[must_use]
+    pub fn or_plain(self) -> Self {
+        Self { accepts_plain: true, ..self }
     }
 }
 
@@ -164,8 +178,9 @@ impl Listener for TlsListener {
         let access = Access::encrypted(self.callers != Callers::Certified, &self.refusals, &remote);
         // The first read or write performs the TLS handshake, so that a slow client does not block the next
         // `accept`.
-        let stream =
-            Box::new(Accepting::new(stream, source, Arc::clone(&self.tls), self.callers, access.clone()));
+        let handshake =
+            Handshaker { source, tls: Arc::clone(&self.tls), callers: self.callers, access: access.clone() };
+        let stream = Box::new(Accepting::new(stream, handshake, self.accepts_plain));
         Ok(Accepted { stream, remote, access })
     }
 }

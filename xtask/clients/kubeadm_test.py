@@ -1,12 +1,17 @@
 """Starts kvd with the command lines and the certificates that kubeadm generates, and sends its probes."""
 
 import json
+import re
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 from machines import Machine, assignments, network, until
+from switching import MANUAL
 
+IMAGE = dict(
+    re.findall(r"(?m)^    (image\w+): (.+)$", MANUAL.read_text().replace("REPOSITORY", "images.test"))
+)
 PKI = "/etc/kubernetes/pki"
 ETCDCTL = ["etcdctl", "--endpoints=https://127.0.0.1:2379", f"--cacert={PKI}/etcd/ca.crt"]
 CLIENT = [*ETCDCTL, f"--cert={PKI}/apiserver-etcd-client.crt", f"--key={PKI}/apiserver-etcd-client.key"]
@@ -28,7 +33,9 @@ class Node(Machine):
         cluster = {
             "kind": "ClusterConfiguration",
             "kubernetesVersion": self.run("kubeadm", "version", "--output=short").strip(),
-            "etcd": {"local": {"extraArgs": [{"name": name, "value": flags[name]} for name in flags]}},
+            "etcd": {
+                "local": {"extraArgs": [{"name": name, "value": flags[name]} for name in flags]} | IMAGE
+            },
         }
         documents = (f"---\n{json.dumps(version | part)}\n" for part in (node, cluster))
         (self.root / "etc/kubeadm.yaml").write_text("".join(documents))
@@ -45,6 +52,7 @@ class Node(Machine):
         manifest = "--filename=/etc/kubernetes/manifests/etcd.yaml"
         pod = json.loads(self.run("kubectl", "label", "--local", manifest, "--output=json", "read=yes"))
         [self.container] = pod["spec"]["containers"]
+        assert self.container["image"] == f"images.test/etcd:{IMAGE['imageTag']}", self.container["image"]
 
     def boot(self):
         print(*self.container["command"])

@@ -264,8 +264,8 @@ pub enum AccessError {
     /// Access control cannot be enabled, because the user `root` lacks the role `root`.
     #[error("the user root does not have the role root: grant it first")]
     NoRootRole,
-    /// Access control cannot be enabled, because the user `root` has no password.
-    #[error("the user root has no password: set one first")]
+    /// Access control cannot be enabled, because the user `root` has no password, and the cluster version is below 5.
+    #[error("the user root has no password: set one first, or complete the upgrade to cluster version 5")]
     NoRootPassword,
     /// The change would remove the user `root` or its role `root` while access control is enabled.
     #[error("the user root needs its role while access control is enabled")]

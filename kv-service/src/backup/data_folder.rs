@@ -56,6 +56,22 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
     Ok((store, Vec::from_iter(warning)))
 }
 
+/// Applies the entries after `applied` in the log of a running node. Also returns the last entry.
+pub(crate) fn continue_with_log(
+    dir: &Path,
+    mut store: Store,
+    applied: EntryId,
+) -> Result<(Store, EntryId), BackupError> {
+    let log = raft_log::inspect(&dir.join(LOG), StdFs).map_err(|error| damaged(dir, error))?;
+    if let Some(refusal) = log.refusals.first() {
+        return Err(damaged(dir, refusal));
+    }
+    match replay(&mut store, applied, &log).map_err(|reason| damaged(dir, reason))? {
+        EntryId::ZERO => Err(unusable(dir, "has neither a snapshot nor entries", "use another member")),
+        last => Ok((store, last)),
+    }
+}
+
 const NAME_A_SOURCE: &str = "name a backup, a snapshot of etcd, a target that has a backup, or the data folder of a stopped node of kvd";
 const CHECK_ACCESS: &str = "check that this user can read the folder";
 

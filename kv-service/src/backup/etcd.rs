@@ -19,7 +19,9 @@
 
 pub(crate) mod access;
 pub(super) mod bbolt;
+pub(super) mod folder;
 pub(super) mod read;
+mod wal;
 mod write;
 
 use prost::Message;

@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 
 use kv_client::escape::printable;
 
+use super::etcd::folder::EtcdFolder;
 use super::etcd::read as etcd;
 use super::unused::Unused;
 use super::{BackupError, data_folder, time};
 use crate::backup::format::{self, ReadError};
+use crate::layout::{self, Contents};
 use crate::limits::DEFAULT_REQUEST_MEMORY_BYTES;
 use crate::store::journal::Moment;
 use crate::store::{SNAPSHOT_FORMAT, Store};
@@ -66,8 +68,14 @@ impl Backup {
 
     /// Chooses the reader for the kind of source.
     fn load(path: &Path, checks_hash: bool) -> Result<Self, BackupError> {
+        if Contents::of(path) == Contents::Etcd {
+            let folder = EtcdFolder::open(path, None)?;
+            let mut backup = folder.read()?;
+            backup.warnings.extend(folder.position_among_others());
+            return Ok(backup);
+        }
         if path.is_dir() {
-            let (store, warnings) = data_folder::read(path)?;
+            let (store, warnings) = data_folder::read(&layout::data(path))?;
             return Ok(Self::new(path, store, warnings));
         }
         Self::load_file(path, checks_hash)
@@ -89,16 +97,7 @@ impl Backup {
             false if is_database => etcd::read_backup(&file, found).map(|store| (store, Vec::new())),
             false => format::read(file, found).map(|store| (store, Vec::new())),
         };
-        let (store, mut warnings) = read.map_err(|error| match error {
-            ReadError::Io(source) => failed(source),
-            ReadError::Length => BackupError::Length { path: path.to_owned(), found },
-            ReadError::Damaged(reason) => BackupError::Damaged { path: path.to_owned(), reason },
-            ReadError::Newer(format) => BackupError::Newer {
-                path: path.to_owned(),
-                found: format.into(),
-                newest: SNAPSHOT_FORMAT.into(),
-            },
-        })?;
+        let (store, mut warnings) = read.map_err(|error| read_error(path, found, error))?;
         if is_of_etcd && !checks_hash {
             warnings.push("the hash was not checked, so damaged values stay undetected".to_owned());
         }
@@ -118,10 +117,24 @@ impl Backup {
     }
 }
 
+/// `found` is the length of the file.
+pub(super) fn read_error(path: &Path, found: u64, error: ReadError) -> BackupError {
+    let path = path.to_owned();
+    match error {
+        ReadError::Io(source) => BackupError::Read { path, source },
+        ReadError::Length => BackupError::Length { path, found },
+        ReadError::Damaged(reason) => BackupError::Damaged { path, reason },
+        ReadError::Newer(format) => {
+            BackupError::Newer { path, found: format.into(), newest: SNAPSHOT_FORMAT.into() }
+        }
+    }
+}
+
 impl fmt::Display for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stats = self.store.stats();
         let kind = match self.is_of_etcd {
+            true if self.path.is_dir() => "data folder of etcd",
             true => "snapshot of etcd",
             false if self.path.is_dir() && self.origin.is_none() => "data folder",
             false => "backup",

@@ -4,7 +4,7 @@
 
 pub(crate) mod continuous;
 mod convert;
-mod data_folder;
+pub(crate) mod data_folder;
 pub(crate) mod etcd;
 mod file;
 pub(crate) mod format;
@@ -12,6 +12,7 @@ pub(crate) mod moment;
 mod options;
 mod restore;
 pub(crate) mod sending;
+pub(crate) mod takeover;
 #[cfg(test)]
 mod tests;
 pub(crate) mod time;

@@ -21,6 +21,7 @@ use raft_log::LogOptions;
 use super::unused::Unused;
 use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
+use crate::layout::{self, Contents};
 use crate::membership::restored::{Seed, write_state};
 use crate::node::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
 use crate::store::{LEAST_SKIPPED, Stats, Store};
@@ -62,7 +63,7 @@ pub struct Restored {
 /// [`BackupError`]: the node was not created. Remove any files that this call has left before you retry.
 pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
     let store = start_new(backup);
-    create(&node.dir, |_, unfinished| write(&store, node, unfinished))
+    create(&node.dir, false, |_, unfinished| write(&store, node, unfinished))
 }
 
 /// Like [`restore`], with options. A snapshot of etcd keeps its revisions and its history.
@@ -93,7 +94,7 @@ pub fn restore_with(
             peer_address: node.peer_address.clone(),
             join: options.initial_cluster.iter().map(|(_, address)| address.clone()).collect(),
         };
-        create(&node.dir, |folder, unfinished| {
+        create(&node.dir, options.nests, |folder, unfinished| {
             write_state(
                 &DataFolder::lock(unfinished)?,
                 &LogOptions::default(),
@@ -109,7 +110,7 @@ pub fn restore_with(
         })?;
         "Restore the same file with the same options on each other member. The cluster forms when all of them run."
     } else {
-        let restored = create(&node.dir, |_, unfinished| write(&store, node, unfinished))?;
+        let restored = create(&node.dir, options.nests, |_, unfinished| write(&store, node, unfinished))?;
         if !keeps_revisions {
             return Ok(text + &restored.to_string());
         }
@@ -167,15 +168,29 @@ fn start_new(Backup { mut store, origin, .. }: Backup) -> Store {
 /// Creates the data folder `dir`. `write` gets this folder, and the temporary one for the log and the snapshot.
 fn create<T>(
     dir: &Path,
+    nests: bool,
     write: impl FnOnce(&DataFolder, &Path) -> Result<T, BackupError>,
 ) -> Result<T, BackupError> {
-    if dir.join("member").exists() {
-        let reason = format!(
-            "data folder {}: contains the data of etcd: choose another folder, or move this one away",
-            dir.display()
-        );
+    let failed = |doing| move |source| BackupError::Write { doing, path: dir.to_owned(), source };
+    let contents = Contents::of(dir);
+    if let Some(reason) = contents.objection(dir) {
         return Err(BackupError::Options { reason });
     }
+    if nests && contents == Contents::Nothing {
+        layout::nest(dir).map_err(failed("create the folder member"))?;
+    }
+    let data = layout::data(dir);
+    let restored = fill(&data, write)?;
+    if data != dir {
+        layout::mark(dir).map_err(failed("complete the folder member"))?;
+    }
+    Ok(restored)
+}
+
+fn fill<T>(
+    dir: &Path,
+    write: impl FnOnce(&DataFolder, &Path) -> Result<T, BackupError>,
+) -> Result<T, BackupError> {
     if DataFolder::identify(&StdFs, dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists()
     {
         return Err(BackupError::NotEmpty { path: dir.to_owned() });

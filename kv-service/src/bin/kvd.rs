@@ -69,17 +69,18 @@ fn main() -> ExitCode {
         }
     };
     done.unwrap_or_else(|error| {
-        report(&error);
+        report(&invocation.explain(&error));
         ExitCode::FAILURE
     })
 }
 
 fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
+    let unusable_outputs = logging::write_to(&invocation.extra.log_to);
     let start_log = if invocation.is_etcd() { logging::start_as_etcd } else { logging::start };
     if let Err(error) = start_log(&settings.log, settings.log_format) {
         usage(&format!("--log: {error}"));
     }
-    for warning in invocation.warnings() {
+    for warning in invocation.warnings().into_iter().chain(unusable_outputs) {
         match tracing::enabled!(Level::WARN) || settings.log_format == LogFormat::Json {
             true => tracing::warn!("{warning}"),
             false => logging::write_line(&format!("warning: {}", printable(&warning))),
@@ -89,8 +90,9 @@ fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
     match daemon::run_with(config, &invocation.extra) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
+            let error = invocation.explain(&error);
             match tracing::enabled!(Level::ERROR) {
-                true => tracing::error!("{error}"),
+                true => tracing::error!(name: logging::FATAL, "{error}"),
                 false => report(&error),
             }
             ExitCode::FAILURE
@@ -191,6 +193,7 @@ fn try_snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<Ex
     options.token.clone_from(&flags.initial_cluster_token);
     options.bump_revision = flags.bump_revision;
     options.hold_leases = flags.hold_leases;
+    options.nests = flags.nests;
     ContinuousBackup::warnings(file).iter().for_each(|warning| progress(&format!("warning: {warning}")));
     let needs_target = listing.reads_only_names || listing.max_age.is_some() || listing.undo.is_some();
     let backup = match ContinuousBackup::open(file)? {

@@ -58,6 +58,9 @@ pub struct ExtraSettings {
     /// Time above which a request gets a line in the log, with its client, its keys and its stages [default: 500ms]
     #[arg(long, env = "KV_SLOW_REQUEST", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub slow_request: Option<Duration>,
+    /// Outputs of the log: stderr, stdout, or files, to which the node appends [default: stderr]
+    #[arg(long, env = "KV_LOG_TO", value_name = "OUTPUT,..", value_delimiter = ',')]
+    pub log_to: Vec<String>,
     /// Time after which an unused token of a login expires [default: unlimited]
     #[arg(long, env = "KV_TOKEN_TTL", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub token_ttl: Option<Duration>,
@@ -86,6 +89,17 @@ pub struct ExtraSettings {
     /// Join a cluster, restart, publish the name and the client URLs, and accept port 0 as etcd does
     #[arg(long, env = "KV_ETCD_MEMBERSHIP")]
     pub etcd_membership: bool,
+    /// Use the data folder as etcd does: keep new data below the folder member, keep etcd from starting there, and take
+    /// over the data of etcdutl snapshot restore, or of a single etcd
+    #[arg(long, env = "KV_ETCD_FOLDER")]
+    pub etcd_folder: bool,
+    /// Folder of etcd's log, for --etcd-folder [default: member/wal in the data folder]
+    #[arg(long, env = "KV_ETCD_WAL_DIR", value_name = "DIR")]
+    pub etcd_wal_dir: Option<PathBuf>,
+    /// Without --join and --advertise-peer, form a cluster of one node, which advertises loopback addresses instead of
+    /// 0.0.0.0
+    #[arg(long, env = "KV_ALONE_WITHOUT_JOIN")]
+    pub alone_without_join: bool,
     /// Let a new node that lists only itself create its cluster at once, even if another cluster expects a member
     /// at its address
     #[arg(long, env = "KV_CREATE_AT_ONCE")]

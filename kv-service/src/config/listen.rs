@@ -1,5 +1,6 @@
 //! The settings of the ports: their URLs, their certificates, and the callers that they accept.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -197,6 +198,10 @@ impl ListenSettings {
         Advertised { client, peer, dials }
     }
 
+    pub(crate) fn has_certificate_users(&self, config: &Config) -> bool {
+        self.client_cert_users && self.client_listeners(config).iter().any(Url::is_encrypted)
+    }
+
     const fn has_peer_certificate(&self, config: &Config) -> bool {
         config.encryption.is_some() || self.peer_cert.is_some() || self.peer_self_signed
     }
@@ -276,6 +281,26 @@ impl ListenSettings {
 }
 
 impl Port {
+    /// The address of each socket, with one URL for each of its schemes.
+    pub(crate) fn sockets(&self) -> Vec<(Address, Vec<Url>)> {
+        let mut sockets = Vec::<(Address, Vec<Url>)>::new();
+        for url in &self.urls {
+            // etcd's `localhost` is the address of IPv4, even if the resolver lists that of IPv6 first.
+            let address = match url.address().as_str().strip_prefix("localhost:").map(str::parse) {
+                Some(Ok(number)) if self.has_own_urls => SocketAddr::from(([127, 0, 0, 1], number)).into(),
+                _ => url.address().clone(),
+            };
+            match sockets.iter_mut().find(|(known, _)| *known == address) {
+                None => sockets.push((address, vec![url.clone()])),
+                Some((_, urls)) if urls.iter().all(|known| known.is_encrypted() != url.is_encrypted()) => {
+                    urls.push(url.clone());
+                }
+                Some(_) => {}
+            }
+        }
+        sockets
+    }
+
     /// Whether the settings refuse some certificates of the authority.
     fn is_restricted(&self) -> bool {
         self.has_allowed_names() || self.tls.revocations.is_some()

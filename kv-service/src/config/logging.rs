@@ -1,6 +1,8 @@
 //! Writes the log messages of `kvd` to standard error, one line for each event.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::fs::File;
 use std::io::{self, IsTerminal, Write, stderr};
 
 use clap::ValueEnum;
@@ -16,6 +18,9 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use crate::log_queue;
+
+/// The name of the event with which a node ends. In etcd's log, it has the level `fatal`, for which scripts wait.
+pub const FATAL: &str = "fatal";
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -50,6 +55,33 @@ pub fn write_line(text: &str) {
     log_queue::flush();
 }
 
+/// Sends all later lines to these outputs: `stderr`, `stdout` or files. Standard error replaces a file that cannot be
+/// opened, and the result has a warning about it.
+#[must_use]
+pub fn write_to(outputs: &[String]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut writers = BTreeMap::<&str, Box<dyn Write + Send>>::new();
+    for output in outputs.iter().map(String::as_str).filter(|output| !output.is_empty()) {
+        match output {
+            "stderr" => drop(writers.insert(output, Box::new(stderr()))),
+            "stdout" => drop(writers.insert(output, Box::new(io::stdout()))),
+            path => match File::options().create(true).append(true).open(path) {
+                Ok(file) => drop(writers.insert(path, Box::new(file))),
+                Err(error) => {
+                    warnings.push(format!(
+                        "cannot open {path} for the log: {error}; using standard error instead"
+                    ));
+                    writers.insert("stderr", Box::new(stderr()));
+                }
+            },
+        }
+    }
+    if !writers.is_empty() {
+        log_queue::set_outputs(writers.into_values());
+    }
+    warnings
+}
+
 fn start_with(filter: &str, format: LogFormat, is_etcd: bool) -> Result<(), ParseError> {
     let filter = EnvFilter::try_new(with_current_targets(filter))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
@@ -57,7 +89,7 @@ fn start_with(filter: &str, format: LogFormat, is_etcd: bool) -> Result<(), Pars
         LogFormat::Human => builder
             .fmt_fields(PrintableFields)
             .with_writer(|| Queued)
-            .with_ansi(stderr().is_terminal())
+            .with_ansi(stderr().is_terminal() && !log_queue::has_own_outputs())
             .init(),
         LogFormat::Json => {
             let builder = builder.json().flatten_event(true).with_writer(|| PrintableJson);
@@ -88,7 +120,8 @@ where
         self.0.format_event(context, Writer::new(&mut line), event)?;
         let own: Value = serde_json::from_str(&line).map_err(|_invalid| fmt::Error)?;
         let (source, message) = (event.metadata(), own["message"].as_str().unwrap_or_default());
-        write!(out, r#"{{"level":"{}","ts":{},"#, etcd_level(*source.level()), own["timestamp"])?;
+        let level = if source.name() == FATAL { FATAL } else { etcd_level(*source.level()) };
+        write!(out, r#"{{"level":"{level}","ts":{},"#, own["timestamp"])?;
         // An event about another node has its own `caller`.
         if own.get("caller").is_none() {
             let file = source.file().unwrap_or_else(|| source.target());

@@ -149,6 +149,14 @@ pub struct TlsSettings {
 }
 
 impl Settings {
+    /// Makes a node without other nodes advertise loopback addresses instead of wildcards.
+    pub(super) fn default_to_alone(&mut self) {
+        if self.join.is_empty() && self.advertise_peer.is_none() {
+            self.advertise_peer = Some(self.peer.reachable());
+            self.advertise_client.get_or_insert_with(|| self.client.reachable());
+        }
+    }
+
     /// Returns the definitions of all settings as flags of `clap`.
     pub(super) fn definitions() -> clap::Command {
         Self::augment_args(clap::Command::new("kvd")).args(ExtraSettings::flags())

@@ -25,7 +25,7 @@ use super::{
     RestoreArgs, Settings, SnapshotCommand, VerifyArgs, plausibility, values,
 };
 use crate::backup::time::{self, Time};
-use crate::node::data_folder::LOG;
+use crate::node::remedies::Words;
 
 /// The column at which [`Invocation::effective`] prints where each value comes from.
 const ORIGIN_COLUMN: usize = 40;
@@ -141,6 +141,9 @@ impl Invocation {
                         || flags.value_source(&id) == Some(ValueSource::DefaultValue)
                             && !file.as_ref().is_some_and(|file| file.contains(name))
                 };
+                if extra.alone_without_join {
+                    args.settings.default_to_alone();
+                }
                 extra.has_history_size = !is_default("history-size");
                 fitted = memory::fit(&mut args.settings, &mut extra, is_default);
             }
@@ -158,12 +161,11 @@ impl Invocation {
                 };
                 restore = RestoreArgs::from_arg_matches(flags)?;
                 restore.apply(&mut args.settings, is_set).map_err(invalid)?;
+                restore.nests &= !flags.get_flag("upgrade_trial");
                 check_shared_time(&restore, flags).map_err(invalid)?;
             }
             Command::Recover(args) => {
-                if !args.folder.dir.join(LOG).exists() {
-                    etcd::folder::refuse_etcd_data(&args.folder.dir).map_err(invalid)?;
-                }
+                etcd::folder::refuse_other_data(&args.folder.dir).map_err(invalid)?;
                 recover = ExtraRecoverArgs::from_arg_matches(flags)?;
             }
             _ => {}
@@ -178,11 +180,9 @@ impl Invocation {
     /// The text for the operator.
     #[doc(hidden)]
     pub fn check(&self, settings: Settings) -> Result<Config, String> {
-        let dir = &settings.folder.dir;
-        // A node that already keeps its files beside those of etcd continues to start. Operators run `kvd config`
-        // before they stop etcd.
-        if !matches!(self.command, Command::Config(_)) && (self.etcd.is_some() || !dir.join(LOG).exists()) {
-            etcd::folder::refuse_etcd_data(dir)?;
+        // Operators run `kvd config` before they stop etcd. A node with `--etcd-folder` examines its folder itself.
+        if !matches!(self.command, Command::Config(_)) && !self.extra.etcd_folder {
+            etcd::folder::refuse_other_data(&settings.folder.dir)?;
         }
         self.combine(settings).map_err(|error| match (&self.command, &self.etcd) {
             (Command::Run(_), None) => format!("{error}; kvd config shows where each setting comes from"),
@@ -191,6 +191,14 @@ impl Invocation {
             }
             _ => error,
         })
+    }
+
+    /// Returns the text of an error, with the remedies that work under this command line.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn explain(&self, error: &impl ToString) -> String {
+        let words = if self.extra.etcd_membership { Words::ETCD } else { Words::KVD };
+        words.adapt(&error.to_string())
     }
 
     fn combine(&self, settings: Settings) -> Result<Config, String> {

@@ -74,7 +74,8 @@ impl Node {
         Self::run(config, true).await
     }
 
-    async fn run(config: Config, has_ports: bool) -> Result<Self, StartError> {
+    async fn run(mut config: Config, has_ports: bool) -> Result<Self, StartError> {
+        config.dir = crate::layout::data(&config.dir);
         let network = Network::new(config.encryption.as_ref())?;
         let connector = network.connector();
         let plan = ListenSettings::default().plan(&config);

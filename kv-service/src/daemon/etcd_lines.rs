@@ -1,6 +1,20 @@
 //! Logs the lines of etcd for which scripts and test harnesses wait. Their texts and fields must stay those of etcd.
 
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::node::Consistency;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
 use crate::config::port_zero::{Socket, resolved};
+use crate::limits::FAILED_STEP_BACKOFF;
+use crate::node::bootstrap::GREETING_TIMEOUT;
+use crate::service::Service;
+
+/// The time between two searches for another cluster at the addresses of the members.
+const MISMATCH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Logs the sockets that answer before the node has a cluster.
 pub(super) fn listening(sockets: &[Socket]) {
@@ -15,8 +29,61 @@ pub(super) fn listening(sockets: &[Socket]) {
     }
 }
 
-/// Logs that the node has caught up with a leader, and the sockets for its clients.
-pub(super) fn ready(sockets: &[Socket]) {
+/// Waits until the node has caught up with a leader.
+///
+/// A start script of Bitnami's image runs a node until a line tells whether it is still a member, and otherwise deletes
+/// its data. So these lines need evidence. `service::removal` has the line for a removed member.
+pub(super) async fn until_ready(service: &Arc<Service>, sockets: &[Socket]) {
+    let caught_up = async {
+        while service.parts().node.read(Consistency::Linearizable, |_| ()).await.is_err() {
+            sleep(FAILED_STEP_BACKOFF).await;
+        }
+    };
+    tokio::select! {
+        () = caught_up => {}
+        never = report_mismatch(service) => match never {},
+    }
+    if !addresses_of_others(service).is_empty() {
+        tracing::info!("established TCP streaming connection with remote peer");
+    }
+    ready(sockets);
+}
+
+/// Logs while other nodes answer at the addresses of the members, and all of them belong to another cluster.
+async fn report_mismatch(service: &Arc<Service>) -> Infallible {
+    loop {
+        sleep(MISMATCH_CHECK_INTERVAL).await;
+        let mut greetings = JoinSet::new();
+        for address in addresses_of_others(service) {
+            let service = Arc::clone(service);
+            greetings.spawn(async move {
+                let connector = &*service.parts().connector;
+                let greeting = raft_net::greet(connector, &address, service.local(), GREETING_TIMEOUT).await;
+                greeting.ok()?.hello.body.cluster_id
+            });
+        }
+        let found: Vec<_> = greetings.join_all().await.into_iter().flatten().collect();
+        let Some((own, other)) = service.cluster_id().zip(found.first()) else { continue };
+        if !found.contains(&own) {
+            tracing::warn!(
+                error = "cluster ID mismatch",
+                "this node has the data of cluster {own}, but the nodes at the addresses of its members belong to cluster \
+                 {other}. To join them, {}",
+                service.parts().profile.words().replace
+            );
+        }
+    }
+}
+
+fn addresses_of_others(service: &Service) -> Vec<String> {
+    let configuration = service.observe().borrow().configuration.clone();
+    let members = configuration.iter().flat_map(|all| all.members());
+    let others = members.filter(|member| member.id != service.local().node_id);
+    others.map(|member| member.peer_address.clone()).collect()
+}
+
+/// Logs that the node serves, and the sockets for its clients.
+fn ready(sockets: &[Socket]) {
     tracing::info!("ready to serve client requests");
     for socket in sockets.iter().filter(|socket| socket.port == "client") {
         let manner = match socket.url.is_encrypted() {

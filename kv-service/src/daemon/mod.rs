@@ -12,6 +12,7 @@ mod certificates;
 mod descriptors;
 pub(crate) mod embedded;
 mod error;
+mod etcd_folder;
 mod etcd_lines;
 mod migration;
 mod notify;
@@ -28,10 +29,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::fs::{Fs, StdFs};
-use raft_core::node::{self, Consistency, NodeHandle, NodeTask};
+use raft_core::node::{self, NodeHandle, NodeTask};
 use raft_net::connector::Listener;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 pub use crate::node::StartError;
 pub use crate::node::data_folder::FolderError;
@@ -41,7 +42,8 @@ pub use error::RunError;
 
 use crate::backup::continuous::{self, Archiver, BackupHost};
 use crate::config::{Config, ExtraSettings, port_zero};
-use crate::limits::{FAILED_STEP_BACKOFF, QUIET_START_TIME};
+use crate::layout;
+use crate::limits::QUIET_START_TIME;
 use crate::node::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
 use crate::node::data_folder::DataFolder;
 use crate::node::wiring::{Connected, Wired, transfer_leadership};
@@ -89,6 +91,11 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
         if extra.etcd_membership {
             etcd_lines::listening(&sockets);
         }
+        if extra.etcd_folder {
+            etcd_folder::prepare(&config, extra)?;
+        }
+        let dir = config.dir.clone();
+        config.dir = layout::data(&dir);
         // A new node can wait for its peers without a time limit.
         let daemon = tokio::select! {
             started = Daemon::start(&Os, config, extra, ports, metrics, workers) => started?,
@@ -97,7 +104,11 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
                 return Ok(());
             }
         };
+        if extra.etcd_folder {
+            etcd_folder::mark(&dir);
+        }
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
+        let service = Arc::clone(&daemon.service);
         let copies = Arc::clone(&daemon.service.parts().shared.activity.copies);
         let stop = async {
             let signal = signals.next().await;
@@ -110,10 +121,7 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
         let supervised = async {
             if extra.etcd_membership {
                 // As with etcd, a rolling restart continues only after this member has caught up.
-                while node.read(Consistency::Linearizable, |_| ()).await.is_err() {
-                    sleep(FAILED_STEP_BACKOFF).await;
-                }
-                etcd_lines::ready(&sockets);
+                etcd_lines::until_ready(&service, &sockets).await;
             }
             supervisor.report(State::Ready);
             supervisor.run_watchdog(async || node.status().await.is_some()).await
@@ -192,6 +200,7 @@ impl<F: Fs> Daemon<F> {
             Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, &note).await?;
         let advertised = extra.listen.advertised(&config);
         let shared_settings = config.shared_settings(extra);
+        let settings = settings::of_service(&config, extra);
         let limits = Connections::of_process(config.max_clients, &extra.listen);
         let archive = extra.archive(&config.dir);
         let journal = archive.as_ref().map(|_| new_journal(host));
@@ -219,7 +228,7 @@ impl<F: Fs> Daemon<F> {
             local,
             profile,
             advertised,
-            settings: settings::of_service(extra),
+            settings,
             request_limits: extra.request_limits(),
             election_timeout: forwarder.election_timeout,
             forwarder,

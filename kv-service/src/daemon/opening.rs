@@ -17,7 +17,7 @@ use super::{Ports, StartError, access_file, recovery};
 use crate::config::{Config, ExtraSettings, Url};
 use crate::membership::Profile;
 use crate::membership::newcomer::Start;
-use crate::membership::roster::Details;
+use crate::membership::roster::{self, Details};
 use crate::node::bootstrap::{self, Note};
 use crate::node::data_folder::{DataFolder, Opened, Peers};
 use crate::node::{Host, promise};
@@ -98,6 +98,7 @@ impl<F: Fs> Opening<F> {
         let is_encrypted = extra.listen.advertised(config).peer.is_encrypted();
         warn_of_other_scheme(members.as_ref(), local.node_id, is_encrypted);
         (transport.addresses_need_certificate, transport.connectors) = (is_encrypted, connectors);
+        transport.further_addresses = roster::peer_addresses;
         let access = access_file::load(folder.side_files(), local.cluster_id.is_some());
         Ok(Self { folder, opened, local, profile, transport, ancestors, access })
     }

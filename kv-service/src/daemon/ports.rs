@@ -17,7 +17,7 @@ use super::certificates::{load, warn_of_flaws};
 use crate::config::listen::{Plan, Port};
 use crate::config::port_zero::Socket;
 use crate::membership::schemes::Schemes;
-use crate::membership::url::Dials;
+use crate::membership::url::{Dials, Url};
 use crate::node::address::Address;
 use crate::node::network::Network;
 
@@ -129,25 +129,17 @@ async fn listen(
     socket_mode: Option<u32>,
     sockets: &mut Vec<Socket>,
 ) -> Result<Box<dyn Listener>, StartError> {
-    let (mut listeners, mut bound) = (Vec::new(), Vec::new());
-    for url in &port.urls {
-        // etcd's `localhost` is the address of IPv4, even if the resolver lists that of IPv6 first.
-        let address = match url.address().as_str().strip_prefix("localhost:").map(str::parse) {
-            Some(Ok(number)) if port.has_own_urls => SocketAddr::from(([127, 0, 0, 1], number)).into(),
-            _ => url.address().clone(),
-        };
-        let socket = (address.clone(), url.is_encrypted());
-        if bound.contains(&socket) {
-            continue;
-        }
-        bound.push(socket);
+    let mut listeners = Vec::new();
+    for (address, urls) in port.sockets() {
         let listener = bind(port, &address, socket_mode).await;
         let (mut listener, local) =
             listener.map_err(|source| StartError::Listen { port: port.name, address, source })?;
-        sockets.push(Socket { port: port.name, url: url.clone(), local });
-        if url.is_encrypted() {
+        sockets.extend(urls.iter().map(|url| Socket { port: port.name, url: url.clone(), local }));
+        if urls.iter().any(Url::is_encrypted) {
             let tls = tls.expect("a port with an encrypted URL has certificates");
-            listener = Box::new(TlsListener::new(listener, Arc::clone(tls), port.callers));
+            let encrypted = TlsListener::new(listener, Arc::clone(tls), port.callers);
+            listener =
+                Box::new(if urls.iter().all(Url::is_encrypted) { encrypted } else { encrypted.or_plain() });
         }
         listeners.push(listener);
     }

@@ -5,12 +5,12 @@ use std::num::NonZeroU32;
 use raft_net::connector::Listener;
 
 use super::descriptors::Connections;
-use crate::config::ExtraSettings;
+use crate::config::{Config, ExtraSettings};
 use crate::server::{Monitoring, Policy, Server, ServerContext, Tokens};
 use crate::service::Settings;
 use crate::store::bcrypt;
 
-pub(super) fn of_service(extra: &ExtraSettings) -> Settings {
+pub(super) fn of_service(config: &Config, extra: &ExtraSettings) -> Settings {
     Settings {
         watch_progress_interval: extra.watch_progress_interval,
         slow_request: extra.slow_request,
@@ -19,6 +19,7 @@ pub(super) fn of_service(extra: &ExtraSettings) -> Settings {
         etcd_snapshots: extra.etcd_snapshots,
         bcrypt_cost: extra.bcrypt_cost.map(bcrypt::nearest_cost),
         memory: extra.memory,
+        has_certificate_users: extra.listen.has_certificate_users(config),
     }
 }
 

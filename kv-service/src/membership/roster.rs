@@ -69,6 +69,13 @@ impl Details {
     }
 }
 
+/// The addresses of all peer URLs of a member.
+pub(crate) fn peer_addresses(members: &Configuration, id: NodeId) -> Vec<String> {
+    let port = Details::of(members, id).peer;
+    let urls = members.member(id).and_then(|member| port.urls_at(&member.peer_address)).unwrap_or_default();
+    urls.iter().filter_map(|url| Some(url.parse::<Url>().ok()?.address().reachable().to_string())).collect()
+}
+
 /// Whether etcd's clients see a learner. A member whose id was reserved for a voter is none, although it votes
 /// only after it has caught up.
 pub(crate) fn is_learner(members: &Configuration, member: &Member) -> bool {

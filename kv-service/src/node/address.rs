@@ -46,6 +46,16 @@ impl Address {
             || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
+    /// Replaces a wildcard by the loopback address, which is where a connection to the wildcard ends.
+    #[cfg(feature = "server")]
+    pub(crate) fn reachable(&self) -> Self {
+        match self.0.parse::<SocketAddr>() {
+            Ok(SocketAddr::V4(any)) if any.ip().is_unspecified() => Self(format!("127.0.0.1:{}", any.port())),
+            Ok(SocketAddr::V6(any)) if any.ip().is_unspecified() => Self(format!("[::1]:{}", any.port())),
+            _ => self.clone(),
+        }
+    }
+
     /// The path, if this is the address of a Unix socket.
     pub(crate) fn socket_path(&self) -> Option<&str> {
         self.0.strip_prefix(UNIX_PREFIX)

@@ -55,6 +55,13 @@ pub enum StartError {
     /// The data folder cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
+    /// The data folder has data of etcd that the node cannot take over, or cannot get its layout.
+    #[error("data folder {reason}")]
+    #[non_exhaustive]
+    EtcdFolder {
+        /// The path, the problem, and what the operator can do.
+        reason: String,
+    },
     /// The data folder belongs to another member.
     #[error(
         "data folder {}: belongs to member {found} (node {id}), but this node was started as {expected}: use --name \

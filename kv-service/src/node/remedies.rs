@@ -45,6 +45,12 @@ pub(crate) struct Words {
 }
 
 impl Words {
+    /// Replaces the remedies of `kvd run` in a text. The released errors have no field for their words.
+    #[cfg(feature = "server")]
+    pub(crate) fn adapt(&self, text: &str) -> String {
+        text.replace(REPLACE, self.replace)
+    }
+
     /// `kvd run` and `kvctl`.
     pub(crate) const KVD: &Self = &Self {
         list: "--join",

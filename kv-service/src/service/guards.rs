@@ -29,6 +29,7 @@ impl Service {
         warnings.extend(self.divergence_of_others());
         warnings.extend(self.refused_copies());
         warnings.extend(self.expiring_certificates());
+        warnings.extend(self.locked_out_root());
         warnings.into_iter().map(|text| format!("{WARNING_NOTE}{text}")).collect()
     }
 
@@ -53,13 +54,22 @@ impl Service {
                     tracing::error!("{text}");
                 }
             }
-            for text in self.expiring_certificates() {
+            for text in self.expiring_certificates().into_iter().chain(self.locked_out_root()) {
                 if is_due(&text, CERTIFICATE_REMINDER) {
                     tracing::warn!("{text}");
                 }
             }
             sleep(GUARD_CHECK_INTERVAL).await;
         }
+    }
+
+    fn locked_out_root(&self) -> Option<String> {
+        let text = "no client can log in as root at this node: no user with that role has a password, and no certificate \
+            names a user here. Start the node with TLS, --client-ca and --client-cert-users (etcd's --trusted-ca-file and \
+            --client-cert-auth), and use a certificate with the common name root";
+        let is_locked_out =
+            !self.parts.settings.has_certificate_users && self.access().needs_root_certificate();
+        is_locked_out.then(|| text.to_owned())
     }
 
     fn stall(&self) -> Option<String> {

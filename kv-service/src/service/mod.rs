@@ -13,6 +13,7 @@ mod admission;
 mod alarms;
 mod availability;
 mod backpressure;
+mod backups;
 mod budget;
 mod call;
 mod client;
@@ -63,6 +64,7 @@ use tokio::time::{Instant, timeout_at};
 
 pub(crate) use availability::{Condition, Health};
 pub(crate) use backpressure::Backpressure;
+pub(crate) use backups::WithoutLeader;
 pub(crate) use budget::{Account, Budget, Share, Use};
 pub(crate) use client::Client;
 use fairness::Permits;

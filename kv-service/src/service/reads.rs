@@ -260,24 +260,6 @@ impl Service {
         });
     }
 
-    /// Returns a copy of the store for a backup, which contains all writes that were acknowledged before
-    /// this call.
-    ///
-    /// # Errors
-    /// The user does not have all permissions, or the linearizable read has failed.
-    pub(crate) async fn copy_for_backup(&self, user: UserId) -> Result<Store, Refusal> {
-        let copy = move |store: &Store| store.access().rights(user)?.everything().map(|()| store.clone());
-        let copied = self.parts.node.read(node::Consistency::Linearizable, copy).await;
-        let mut copy = copied.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)?;
-        // The copy gets a new signing secret, so that a reader of the backup cannot create tokens for
-        // this cluster. That step copies all users and roles.
-        let copy = self.workers().run(async move {
-            copy.replace_secret();
-            copy
-        });
-        copy.await.ok_or(Refusal::NotApplied(Reason::Stopping))
-    }
-
     /// Returns a copy of the store, in constant time. The copy does not change.
     pub(crate) async fn copy(&self) -> Result<Store, Refusal> {
         let copied = self.parts.node.read(node::Consistency::Serializable, Store::clone).await;

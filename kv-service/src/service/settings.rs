@@ -17,6 +17,8 @@ pub(crate) struct Settings {
     pub(crate) etcd_snapshots: bool,
     /// The cost with which bcrypt hashes new passwords. Without it, they use PBKDF2.
     pub(crate) bcrypt_cost: Option<u8>,
+    /// Whether a certificate can log a client in.
+    pub(crate) has_certificate_users: bool,
     /// `None` if the node knows no limit of its memory.
     pub(crate) memory: Option<crate::tasks::memory::Memory>,
 }

@@ -179,7 +179,8 @@ impl Service {
         notes.extend(self.parts.backup.as_ref().and_then(|backup| backup.report().note()));
         notes.extend(self.guard_warnings());
         // A name or a path can contain a line break.
-        let notes: Vec<_> = notes.iter().map(|note| note.replace('\n', "\\n")).collect();
+        let notes: Vec<_> =
+            notes.iter().map(|note| self.parts.profile.words().adapt(note).replace('\n', "\\n")).collect();
         let note = (!notes.is_empty()).then(|| notes.join("\n"));
         let fitness = Some(self.fitness(&status.raft));
         let observation = self.observed.borrow().clone();

@@ -214,13 +214,25 @@ impl Access {
         Ok(())
     }
 
+    /// Whether a change would enable access control while `root` has its role, but no password. Programs before cluster
+    /// version 5 refuse that.
+    pub(super) fn enables_root_without_password(&self, change: &AccessChange<PasswordHash>) -> bool {
+        let is_such_a_root =
+            |user: &User| user.name == ROOT && user.roles.contains(ROOT) && user.password.is_none();
+        matches!(change, AccessChange::Enable)
+            && !self.awaits_secret()
+            && self.users.values().any(is_such_a_root)
+    }
+
+    /// Whether only a certificate can log in a user with the role `root`.
+    pub(crate) fn needs_root_certificate(&self) -> bool {
+        self.enabled && !self.users.values().any(|user| user.roles.contains(ROOT) && user.password.is_some())
+    }
+
     fn enable(&mut self, secret: &[u8; 32]) -> Result<(), AccessError> {
         let root = self.user(ROOT).map_err(|_unknown| AccessError::NoRootUser)?;
         if !root.roles.contains(ROOT) {
             return Err(AccessError::NoRootRole);
-        }
-        if root.password.is_none() {
-            return Err(AccessError::NoRootPassword);
         }
         // The secret is replaced, because every client could read the earlier secret while access
         // control was disabled.

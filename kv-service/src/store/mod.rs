@@ -228,6 +228,11 @@ impl Store {
         self
     }
 
+    /// Returns a copy that can apply entries without an effect on the node.
+    pub(crate) fn detached(&self) -> Self {
+        Self::with_state(self.state.clone()).with_activity(Arc::default())
+    }
+
     /// Counts this copy of the store while the result lives.
     pub(crate) fn hold(&self) -> Held {
         self.state.activity.copies.hold(self.state.keys.revision(), self.state.keys.memory())

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Deadline, Envelope, Outcome, UserId};
+use kv_client::command::{AccessError, Command, CommandError, Deadline, Envelope, Outcome, UserId};
 use raft_core::types::{EntryId, LogIndex};
 
 use super::access::{Access, Rights};
 use super::alarms::Alarms;
-use super::entry::{Entry, VERSION_2, VERSION_3};
+use super::entry::{Entry, VERSION_2, VERSION_3, VERSION_5};
 use super::hash::HashSum;
 use super::keys::{Draft, Horizon, Keys};
 use super::sessions::{Admission, Sessions};
@@ -153,6 +153,11 @@ impl State {
                     self.skip_to(*to);
                 }
                 Outcome::Done
+            }
+            Command::ChangeAccess { change, .. }
+                if self.cluster_version < VERSION_5 && self.access.enables_root_without_password(change) =>
+            {
+                Outcome::Access(AccessError::NoRootPassword)
             }
             Command::ChangeAccess { secret, change } => {
                 let mut access = Access::clone(&self.access);

@@ -17,6 +17,7 @@ use kv_client::protocol::MemberStatus;
 use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 
+use crate::layout;
 use crate::node::data_folder::{DataFolder, FolderError, stated_formats};
 use crate::service::member_status;
 
@@ -47,13 +48,14 @@ pub enum InspectError {
 /// # Errors
 /// The lock file cannot be read, for example because the user has no permission.
 pub fn is_in_use(dir: &Path) -> io::Result<bool> {
-    DataFolder::is_in_use(dir)
+    DataFolder::is_in_use(&layout::data(dir))
 }
 
 /// Returns the path of the folder `name` in the data folder `dir`, unless `dir` has a newer format.
 fn readable(dir: &Path, name: &str) -> Result<PathBuf, InspectError> {
-    stated_formats(&StdFs, dir)?;
-    Ok(dir.join(name))
+    let data = layout::data(dir);
+    stated_formats(&StdFs, &data)?;
+    Ok(data.join(name))
 }
 
 fn members(configuration: &Configuration) -> Vec<MemberStatus> {

@@ -28,6 +28,7 @@ use crate::config::{Address, Config, Encryption, ExtraSettings};
 use crate::daemon::Ports;
 use crate::daemon::recovery::Examined;
 pub use crate::daemon::recovery::{Alive, RecoverError};
+use crate::layout;
 use crate::node::data_folder::{DataFolder, mint_cluster_id};
 use crate::node::network::Network;
 use crate::store::MOST_COUNTED;
@@ -46,6 +47,7 @@ impl Survivor {
     /// [`RecoverError`] if the node cannot be recovered. The folder is unchanged, except for
     /// repairs that a normal start would make too.
     pub fn examine(dir: &Path) -> Result<Self, RecoverError> {
+        let dir = &layout::data(dir);
         // This check comes before the lock, so that the program creates no lock file in a folder
         // that contains no node.
         if DataFolder::identify(&StdFs, dir)?.is_none() {

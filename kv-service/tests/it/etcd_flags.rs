@@ -4,15 +4,50 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use kv_service::backup::Backup;
 use raft_net::connector::TcpConnector;
 
-use crate::cluster::{Cluster, Node, PATIENCE, eventually, kvd};
+use crate::cluster::{Cluster, Node, PATIENCE, eventually, free_addresses, kvctl, kvd};
 use crate::http::{exchange, request};
+use crate::listeners::{ready, status, words};
+use crate::pki::Authority;
 
 fn etcd() -> Command {
     let mut command = kvd();
     command.arg0("/usr/bin/etcd").env_clear();
     command
+}
+
+/// The flags for a client address and a peer address.
+fn urls(addresses: &[String]) -> [String; 4] {
+    let flags =
+        [("listen-client", 0), ("advertise-client", 0), ("listen-peer", 1), ("initial-advertise-peer", 1)];
+    flags.map(|(flag, at)| format!("--{flag}-urls=http://{}", addresses[at]))
+}
+
+/// Starts or restarts a node under `kvd etcd`.
+fn start(node: &mut Node, flags: &[&str]) {
+    node.kill_if_running();
+    let mut command = etcd();
+    command.args(["--log-segment=1MiB", "--name", &node.name, "--data-dir"]).arg(&node.dir);
+    node.spawn(command.args(urls(&[node.client.clone(), node.peer.clone()])).args(flags))
+        .expect("kvd starts");
+}
+
+async fn start_three() -> (Cluster, String) {
+    let mut cluster = Cluster::plan(3, &[]);
+    let members: Vec<_> =
+        cluster.nodes.iter().map(|node| format!("{}=http://{}", node.name, node.peer)).collect();
+    let list = format!("--initial-cluster={}", members.join(","));
+    cluster.nodes.iter_mut().for_each(|node| start(node, &[&list]));
+    for node in &cluster.nodes {
+        node.says("established TCP streaming connection with remote peer").await;
+    }
+    (cluster, list)
+}
+
+async fn put(node: &Node, value: &str) {
+    eventually("a write", async || node.own_client().put("key", value).await.ok()).await;
 }
 
 #[track_caller]
@@ -69,12 +104,193 @@ fn a_folder_with_the_data_of_etcd_stays_unchanged() {
     fs::write(member.join("snap/db"), "data").unwrap();
     for folder in [dir.path(), &member] {
         output(kvd().args(["config", "etcd", "--data-dir"]).arg(folder), 0);
-        for line in
-            ["etcd --data-dir", "run --dir", "snapshot restore file --data-dir", "recover --yes --dir"]
-        {
-            let text = output(kvd().args(line.split(' ')).arg(folder), 2);
-            assert!(text.contains("the data of etcd") && text.contains("etcdctl snapshot save"), "{text}");
+        for (line, code) in [
+            ("etcd --data-dir", 1),
+            ("run --dir", 2),
+            ("snapshot restore file --data-dir", 2),
+            ("recover --yes --dir", 2),
+        ] {
+            let mut command = kvd();
+            command.args(line.split(' ')).arg(folder);
+            if code == 1 {
+                command.args(urls(&free_addresses(2)));
+            }
+            let text = output(&mut command, code);
+            assert!(text.contains("the data of etcd") || text.contains("member/snap/db: damaged"), "{text}");
             assert_eq!(fs::read_dir(folder).unwrap().count(), 1, "{line}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_new_folder_has_its_data_below_member_and_all_tools_find_it() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let node = &mut cluster.nodes[0];
+    start(node, &[]);
+    put(node, "old").await;
+    node.kill();
+    assert_eq!(fs::read_dir(&node.dir).unwrap().count(), 1);
+    assert!(node.dir.join("member/wal").is_dir() && node.dir.join("member/snap").is_file());
+    for line in
+        ["inspect log", "inspect meta", "inspect snapshot", "snapshot verify", "recover --yes --data-dir"]
+    {
+        output(kvd().args(line.split(' ')).arg(&node.dir), 0);
+    }
+    node.start();
+    node.has_applied("key", b"old").await;
+    node.kill();
+
+    fs::remove_dir_all(node.dir.join("member")).unwrap();
+    start(node, &[]);
+    assert_eq!(eventually("a read", async || node.own_client().get("key").await.ok()).await.value, None);
+}
+
+#[tokio::test]
+async fn an_existing_folder_and_that_of_a_trial_stay_flat_and_keep_etcd_out() {
+    for is_on_trial in [false, true] {
+        let mut cluster = Cluster::plan(1, &[]);
+        let node = &mut cluster.nodes[0];
+        if is_on_trial {
+            start(node, &["--upgrade-trial"])
+        } else {
+            node.start()
+        }
+        put(node, "old").await;
+        assert_eq!(node.dir.join("member").exists(), is_on_trial);
+        start(node, &[]);
+        node.has_applied("key", b"old").await;
+        assert!(node.dir.join("member").is_file() && node.dir.join("log").is_dir());
+    }
+}
+
+#[tokio::test]
+async fn a_refused_start_is_fatal_and_leaves_no_sign_of_data() {
+    let (mut cluster, list) = start_three().await;
+    let node = &mut cluster.nodes[2];
+    node.wipe();
+    start(node, &[&list, "--initial-cluster-state=existing"]);
+    assert_eq!(node.ended().await.code(), Some(1));
+    assert!(node.log().contains(r#""level":"fatal""#) && !node.dir.join("member/wal").exists());
+}
+
+#[tokio::test]
+async fn only_a_node_with_the_data_of_an_earlier_cluster_logs_a_mismatch() {
+    let (mut cluster, list) = start_three().await;
+    let earlier = cluster.scratch().join("earlier");
+    cluster.nodes[2].kill();
+    fs::rename(&cluster.nodes[2].dir, &earlier).unwrap();
+    cluster.nodes[..2].iter_mut().for_each(Node::wipe);
+    cluster.nodes.iter_mut().for_each(|node| start(node, &[&list]));
+    put(&cluster.nodes[2], "new").await;
+    cluster.nodes[2].wipe();
+    fs::rename(&earlier, &cluster.nodes[2].dir).unwrap();
+    start(&mut cluster.nodes[2], &[&list]);
+    cluster.nodes[1].kill();
+    cluster.nodes[2].says(r#""error":"cluster ID mismatch""#).await;
+    assert!(!cluster.nodes[0].log().contains("ID mismatch"));
+}
+
+#[tokio::test]
+async fn a_restarted_survivor_saves_all_entries_of_its_log_on_request() {
+    let (mut cluster, list) = start_three().await;
+    put(&cluster.nodes[0], "kept").await;
+    cluster.nodes[0].has_applied("key", b"kept").await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let file = cluster.scratch().join("backup");
+    let node = &mut cluster.nodes[0];
+    start(node, &[&list]);
+    node.serves().await;
+    let save = |flags: &[&str], code| {
+        output(kvctl().args(["-e", &node.client, "snapshot", "save"]).arg(&file).args(flags), code)
+    };
+    assert!(save(&[], 1).contains("--allow-stale"));
+    save(&["--allow-stale"], 0);
+    assert_eq!(Backup::read(&file).unwrap().store().stats().keys, 1);
+    node.says("may be stale").await;
+    assert_eq!(node.applied("key").await, None, "the backup has not changed the node");
+}
+
+#[tokio::test]
+async fn members_reach_each_other_at_their_second_urls() {
+    let mut cluster = Cluster::plan(2, &[]);
+    let second = free_addresses(2);
+    let both = |at: usize| [&cluster.nodes[at].peer, &second[at]].map(|address| format!("http://{address}"));
+    let urls = [both(0), both(1)];
+    let list = (0..2).flat_map(|at| urls[at].iter().map(move |url| format!("n{}={url}", at + 1)));
+    let list = format!("--initial-cluster={}", list.collect::<Vec<_>>().join(","));
+    for first in [0, 1] {
+        cluster.nodes.iter_mut().for_each(Node::kill_if_running);
+        for (node, urls) in cluster.nodes.iter_mut().zip(&urls) {
+            let advertised = format!("--initial-advertise-peer-urls={}", urls.join(","));
+            start(node, &[&list, &advertised, &format!("--listen-peer-urls={}", urls[first..].join(","))]);
+        }
+        for node in &cluster.nodes {
+            node.says("the leader has confirmed this member").await;
+        }
+        put(&cluster.nodes[0], &first.to_string()).await;
+        cluster.nodes[1].has_applied("key", first.to_string().as_bytes()).await;
+    }
+}
+
+#[tokio::test]
+async fn one_address_serves_both_schemes_and_root_needs_only_a_certificate() {
+    let (mut cluster, authority) = (Cluster::plan(1, &[]), Authority::new());
+    let certificates = authority.flags("client", &cluster);
+    let node = &mut cluster.nodes[0];
+    start(node, &[]);
+    ready(&TcpConnector, &node.client).await;
+    for (path, body) in [
+        ("user/add", r#"{"name":"root","options":{"no_password":true}}"#),
+        ("user/grant", r#"{"user":"root","role":"root"}"#),
+        ("enable", "{}"),
+    ] {
+        assert_eq!(
+            status(&TcpConnector, &node.client, &format!("/v3/auth/{path}"), body).await,
+            200,
+            "{path}"
+        );
+    }
+    node.says("no client can log in as root").await;
+
+    let listen = format!("--listen-client-urls=http://{0},https://{0}", node.client);
+    start(node, &[&words(&certificates)[..], &[&listen, "--client-cert-auth"]].concat());
+    ready(&TcpConnector, &node.client).await;
+    let root = authority.client("root").flags("tls");
+    let [_, certificate, _, key] = words(&root)[..] else { panic!("{root}") };
+    let with_variables = |scheme: &str, line: &str, code| {
+        let mut command = kvctl();
+        command
+            .env("ETCDCTL_ENDPOINTS", format!("{scheme}://{}", node.client))
+            .env("ETCDCTL_CACERT", authority.file());
+        output(command.env("ETCDCTL_CERT", certificate).env("ETCDCTL_KEY", key).args(words(line)), code)
+    };
+    with_variables("https", "--etcdctl put key value", 0);
+    with_variables("http", "--etcdctl --user no-such-user health", 0);
+    assert!(with_variables("http", "--etcdctl get key", 7).contains("--user"));
+    let unused = format!("-e {} --timeout 1s get key", free_addresses(1)[0]);
+    assert!(with_variables("https", &unused, 5).contains("--etcdctl"));
+}
+
+#[tokio::test]
+async fn the_log_goes_to_the_outputs_of_etcd() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let file = cluster.scratch().join("etcd.log");
+    let node = &mut cluster.nodes[0];
+    start(node, &[&format!("--log-outputs={0},{0}/unusable", file.display())]);
+    node.says("using standard error instead").await;
+    let is_written = || fs::read_to_string(&file).ok()?.contains("ready to serve").then_some(());
+    eventually("the line in the file", async || is_written()).await;
+}
+
+#[test]
+fn the_variables_of_the_image_allow_a_single_node_and_a_restore() {
+    let image =
+        [("KV_CLIENT", "0.0.0.0:7101"), ("KV_PEER", "0.0.0.0:7201"), ("KV_ALONE_WITHOUT_JOIN", "true")];
+    assert!(output(kvd().arg("config").envs(image), 0).contains(r#"join = ["127.0.0.1:7201"]"#));
+    assert!(
+        output(kvd().args(["config", "--join", "a:1,b:1"]).envs(image), 2).contains("--advertise-client")
+    );
+    let restore =
+        output(kvd().args(["snapshot", "restore", "missing", "--data-dir", "unused"]).envs(image), 1);
+    assert!(restore.contains("missing: No such file"), "{restore}");
 }

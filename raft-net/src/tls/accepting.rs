@@ -6,9 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 use super::caller_address::AddressCheck;
 use super::verifier::Verifier;
@@ -21,50 +20,73 @@ pub(super) struct Accepting {
     state: State,
 }
 
+/// The first byte of a TLS connection.
+const HANDSHAKE_RECORD: u8 = 0x16;
+
 enum State {
-    Handshake(Pin<Box<dyn Future<Output = io::Result<TlsStream<BoxStream>>> + Send>>),
-    Ready(Box<TlsStream<BoxStream>>),
+    Handshake(Pin<Box<dyn Future<Output = io::Result<BoxStream>> + Send>>),
+    Ready(BoxStream),
     /// The handshake has failed.
     Failed,
 }
 
-impl Accepting {
-    pub(super) fn new(
-        stream: BoxStream,
-        source: Option<(IpAddr, AddressCheck)>,
-        tls: Arc<Tls>,
-        callers: Callers,
-        access: Access,
-    ) -> Self {
-        let handshake = async move {
-            let (config, verifier) = tls.for_accepting(callers);
-            let stream = match TlsAcceptor::from(config).accept(stream).await {
-                Ok(stream) => stream,
-                Err(error) if is_about_certificate(&error) => {
-                    return Err(refuse(&access, &verifier, verifier.explain(error)));
-                }
-                Err(error) => return Err(verifier.explain(error)),
-            };
-            let chain = Certificate::parse_all(stream.get_ref().1.peer_certificates().unwrap_or_default())?;
-            let checked = check(&tls, callers, &chain, source).await;
-            checked.map_err(|error| refuse(&access, &verifier, error))?;
-            if let Some(certificate) = chain.first() {
-                access.grant_to(certificate.common_name());
+/// What the handshake of one caller needs.
+pub(super) struct Handshaker {
+    pub(super) source: Option<(IpAddr, AddressCheck)>,
+    pub(super) tls: Arc<Tls>,
+    pub(super) callers: Callers,
+    pub(super) access: Access,
+}
+
+impl Handshaker {
+    async fn with_tls(self, stream: BoxStream) -> io::Result<BoxStream> {
+        let Self { source, tls, callers, access } = self;
+        let (config, verifier) = tls.for_accepting(callers);
+        let stream = match TlsAcceptor::from(config).accept(stream).await {
+            Ok(stream) => stream,
+            Err(error) if is_about_certificate(&error) => {
+                return Err(refuse(&access, &verifier, verifier.explain(error)));
             }
-            Ok(stream)
+            Err(error) => return Err(verifier.explain(error)),
         };
-        Self { state: State::Handshake(Box::pin(handshake)) }
+        let chain = Certificate::parse_all(stream.get_ref().1.peer_certificates().unwrap_or_default())?;
+        let checked = check(&tls, callers, &chain, source).await;
+        checked.map_err(|error| refuse(&access, &verifier, error))?;
+        if let Some(certificate) = chain.first() {
+            access.grant_to(certificate.common_name());
+        }
+        Ok(Box::new(stream))
+    }
+
+    async fn with_either_scheme(self, stream: BoxStream) -> io::Result<BoxStream> {
+        // The buffer has only the first byte. Longer reads pass it by.
+        let mut stream = BufReader::with_capacity(1, stream);
+        if stream.fill_buf().await? == [HANDSHAKE_RECORD] {
+            return self.with_tls(Box::new(stream)).await;
+        }
+        self.access.grant_without_tls();
+        Ok(Box::new(stream))
+    }
+}
+
+impl Accepting {
+    pub(super) fn new(stream: BoxStream, handshaker: Handshaker, accepts_plain: bool) -> Self {
+        let state = match accepts_plain {
+            true => State::Handshake(Box::pin(handshaker.with_either_scheme(stream))),
+            false => State::Handshake(Box::pin(handshaker.with_tls(stream))),
+        };
+        Self { state }
     }
 
     /// Returns the stream when the handshake is complete.
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut TlsStream<BoxStream>>>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut BoxStream>>> {
         if let State::Handshake(handshake) = &mut self.state {
             let completed = ready!(Pin::new(handshake).poll(context));
             self.state = State::Failed;
-            self.state = State::Ready(Box::new(completed?));
+            self.state = State::Ready(completed?);
         }
         match &mut self.state {
-            State::Ready(stream) => Poll::Ready(Ok(Pin::new(&mut **stream))),
+            State::Ready(stream) => Poll::Ready(Ok(Pin::new(stream))),
             State::Handshake(_) | State::Failed => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     }

@@ -3,7 +3,7 @@
 //! Invariant (ids decide): an address only says where to try. Each connection checks the node id and the cluster id
 //! of the other end, so a wrong address costs only time, and `places` tells a member from a copy of it.
 //! That is why the directory keeps all addresses of a peer:
-//! the one at which it has last answered, the one in the configuration, and those that it has announced as a *caller*.
+//! the one at which it has last answered, those in the configuration, and those that it has announced as a *caller*.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -30,6 +30,8 @@ pub(crate) struct Directory {
     /// What each currently connected peer has announced. With these addresses, a node can answer a leader that its
     /// configuration lacks, or lists at an old address.
     callers: BTreeMap<NodeId, Caller>,
+    /// The addresses that the configuration has for each member, beside the recorded one.
+    further: BTreeMap<NodeId, Vec<String>>,
     /// The address at which each peer has last answered.
     reached: BTreeMap<NodeId, String>,
     pub(super) register: Register,
@@ -51,6 +53,7 @@ impl Directory {
             greeted: None,
             configuration: None,
             callers: BTreeMap::new(),
+            further: BTreeMap::new(),
             reached: BTreeMap::new(),
             register: Register::new(places),
             foreign_caller: None,
@@ -108,7 +111,8 @@ impl Directory {
         let announced = caller.into_iter().flat_map(|caller| &caller.addresses);
         let mut addresses = Vec::new();
         let last = self.reached.get(&id).or_else(|| self.register.unrecorded(id));
-        for address in last.into_iter().chain(configured).chain(announced) {
+        let further = self.further.get(&id).into_iter().flatten();
+        for address in last.into_iter().chain(configured).chain(further).chain(announced) {
             if !address.is_empty() && !addresses.contains(address) {
                 addresses.push(address.clone());
             }
@@ -181,7 +185,12 @@ impl Directory {
     }
 
     /// Stores the new configuration, and returns the members that it removes.
-    pub(crate) fn set_configuration(&mut self, configuration: &Arc<Configuration>) -> Vec<NodeId> {
+    pub(crate) fn set_configuration(
+        &mut self,
+        configuration: &Arc<Configuration>,
+        further: BTreeMap<NodeId, Vec<String>>,
+    ) -> Vec<NodeId> {
+        self.further = further;
         self.register.follow(configuration);
         let old = self.configuration.replace(Arc::clone(configuration));
         let members = old.iter().flat_map(|old| old.members()).map(|member| member.id);

@@ -90,6 +90,8 @@ pub struct ExtraOptions {
     /// The transport starts with the value of this channel, and publishes each change there. Store the value, so that
     /// the copies of members stay refused after a restart.
     pub places: Option<watch::Sender<Places>>,
+    /// Returns further addresses of a member, for example from its note. The transport tries them after the recorded one.
+    pub further_addresses: fn(&Configuration, NodeId) -> Vec<String>,
 }
 
 /// Lets the configuration decide how a transport connects to each peer, for example with or without TLS.
@@ -109,6 +111,7 @@ impl Default for ExtraOptions {
             addresses_need_certificate: false,
             connectors: None,
             places: None,
+            further_addresses: |_, _| Vec::new(),
         }
     }
 }

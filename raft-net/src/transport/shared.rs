@@ -45,7 +45,7 @@ pub(crate) struct Shared {
     /// Signals that some peer has a new address.
     new_address: Notify,
     pub runtime: Handle,
-    incarnation: Incarnation,
+    pub(super) incarnation: Incarnation,
     events: mpsc::Sender<TransportEvent>,
     state: Mutex<State>,
 }
@@ -326,8 +326,10 @@ impl Shared {
         if let Some(connectors) = &self.extra.connectors {
             connectors.follow(configuration);
         }
+        let ids = configuration.members().iter().map(|member| member.id);
+        let further = ids.map(|id| (id, (self.extra.further_addresses)(configuration, id))).collect();
         let mut state = self.state();
-        let removed = state.directory.set_configuration(configuration);
+        let removed = state.directory.set_configuration(configuration, further);
         self.publish_places(&state);
         state.incoming.retain(|(id, _), _| !removed.contains(id));
         for id in removed {

@@ -42,6 +42,8 @@ enum Step {
     Upgrades,
     /// The storage tests of Kubernetes
     Conformance,
+    /// The images, in real containers
+    Images,
     /// Search: the simulator of raft-core
     Consensus,
     /// Search: the simulations of the store and of whole nodes
@@ -72,6 +74,7 @@ impl Step {
         let xtask = |arguments: &str| format!("cargo xtask {arguments}");
         let service = xtask("test -p kv-service --");
         match self {
+            Self::Images => vec![xtask("test --images --compile")],
             Self::Advisories => vec![".ci/deny advisories".to_owned()],
             Self::Features => vec![xtask("lint --feature-sets")],
             Self::Bugs => vec![xtask("bugs --quick"), xtask("bugs --service")],

@@ -50,7 +50,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 21] = [
+const CLIENTS: [Client; 24] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -67,6 +67,9 @@ const CLIENTS: [Client; 21] = [
     Client { name: "restore", program: "restore_test.py", needs: &["etcd-3.5"] },
     Client { name: "restore-3.4", program: "restore_test.py", needs: &["etcd-3.4-server"] },
     Client { name: "way-back", program: "way_back_test.py", needs: &["etcd-newest", "etcd-3.5"] },
+    Client { name: "takeover", program: "takeover_test.py", needs: &["etcd-3.5", "etcd-3.4-server"] },
+    Client { name: "runbooks", program: "runbooks_test.py", needs: &["etcd-3.5"] },
+    Client { name: "runbooks-etcd", program: "runbooks_test.py", needs: &["etcd-3.5"] },
     Client { name: "switch", program: "switch_test.py", needs: &["etcd-3.5"] },
     Client {
         name: "kubernetes-switch",
@@ -105,6 +108,7 @@ impl ClientArgs {
             "comparison" => vec![format!("--seconds={}", self.seconds)],
             "comparison-grpc" => vec![format!("--seconds={}", self.grpc_seconds()), "--grpc".to_owned()],
             "administration" | "way-back" => Vec::new(),
+            "runbooks-etcd" => return vec!["--control".to_owned()],
             _ => return Vec::new(),
         };
         let seed = self.seed.iter().map(|seed| format!("--seed={seed}"));
@@ -167,6 +171,16 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
         bail!("these clients do not work with kvd: {}", failed.join(", "));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Tests the images in containers. With `compiles`, the build stage of the Dockerfile compiles the programs.
+pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
+    let dir = workspace::target()?.join("clients");
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    command::run(Command::new(scripts().join("install.sh")).arg("etcd-3.5").current_dir(&dir))?;
+    let mut test = Command::new("python3");
+    test.arg("-B").arg(scripts().join("images_test.py")).arg(bin_dir).arg(dir.join("etcd-3.5/bin"));
+    command::status(test.args(compiles.then_some("--compile")))
 }
 
 impl Worker<'_> {

@@ -23,7 +23,7 @@ use crate::{build, command, help, parallel, workspace};
 const WAITING_TESTS: usize = 4;
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("programs").args(["upgrade", "conformance", "clients"]))]
+#[command(group = clap::ArgGroup::new("programs").args(["upgrade", "conformance", "clients", "images"]))]
 pub(crate) struct Args {
     /// Test only this crate; can be repeated
     #[arg(short, long = "package", value_name = "CRATE")]
@@ -35,7 +35,13 @@ pub(crate) struct Args {
     /// Run the storage tests of Kubernetes against kvd instead. Needs 2 GB for Go and the sources
     #[arg(long, conflicts_with_all = ["clients", "packages", "arguments"])]
     conformance: bool,
-    /// With --upgrade, --conformance or --clients, test the programs in this folder [default: build this tree]
+    /// Test the images in real containers instead. Needs Docker and docker-compose, and pulls no image
+    #[arg(long, conflicts_with_all = ["packages", "arguments"])]
+    images: bool,
+    /// With --images, let the build stage of the Dockerfile compile the programs
+    #[arg(long, requires = "images")]
+    compile: bool,
+    /// With --upgrade, --conformance, --clients or --images, test the programs in this folder [default: build this tree]
     #[arg(long, value_name = "DIR", requires = "programs")]
     bin_dir: Option<PathBuf>,
     /// Build and run the program of docs/library.md instead, from the last commit
@@ -97,6 +103,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     if args.conformance {
         return conformance::run(&args.programs()?);
+    }
+    if args.images {
+        return clients::run_images(&args.programs()?, args.compile);
     }
     if args.guide {
         return library::run();
@@ -205,6 +214,8 @@ mod tests {
     #[test]
     fn the_simulation_runs_unless_other_crates_or_particular_tests_are_selected() {
         let args = |packages: &[&str], arguments: &[&str]| Args {
+            images: false,
+            compile: false,
             clients: clients::ClientArgs::default(),
             upgrade: upgrade::UpgradeArgs::default(),
             conformance: false,

@@ -67,6 +67,7 @@ pub(crate) fn run(args: &UpgradeArgs, new: &Path) -> Result<ExitCode> {
     if args.from.has_flags_of_etcd() {
         trial::test(&dir, args.from, programs, Flags::Etcd)
             .with_context(|| failed("trial under kvd etcd"))?;
+        trial::test_new_folders(&dir, programs).with_context(|| failed("new folders of kvd etcd"))?;
     }
     println!("the upgrade from {0}, and the return to {0} from a trial, passed", args.from.commit());
     Ok(ExitCode::SUCCESS)

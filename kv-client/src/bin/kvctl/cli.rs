@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, top, txn, undo,
-    upgrade, watch, write,
+    access, bench, cert, doctor, export, health, import, leader, lease, lock, member, read, snapshot, top,
+    txn, undo, upgrade, watch, write,
 };
 use crate::options::{Global, ShellArgs};
 
@@ -71,6 +71,10 @@ pub(crate) enum Command {
     /// Exit code 0: a node leads and the data of all nodes matches, even if some nodes are down. 1:
     /// a node belongs to another cluster. 5: no node leads or answers. 8: the data differs.
     Status,
+    /// Check that each endpoint is alive, without a login
+    ///
+    /// Exit code 5: an endpoint fails the check. A node without a leader is alive.
+    Health(health::HealthArgs),
     /// Measure all nodes for a few seconds, and name each problem with its remedy
     Doctor(doctor::DoctorArgs),
     /// Show the prefixes that fill the store, and the prefixes and clients that cause the load
@@ -131,6 +135,7 @@ impl Command {
             | Self::Lease(_)
             | Self::Compact { .. }
             | Self::Status
+            | Self::Health(_)
             | Self::Doctor(_)
             | Self::Top(_)
             | Self::Member(_)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use kv_client::tls::{Servers, Tls, TlsConnector, TlsFiles, TlsOptions};
+use kv_client::tls::{Identity, Servers, Tls, TlsConnector, TlsOptions};
 use kv_client::{Client, Connector, Options, TcpConnector};
 use tokio::task::JoinSet;
 
@@ -34,19 +34,20 @@ pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
 
 /// Returns a TLS connector if the command line has TLS options, and a plain TCP connector otherwise.
 pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
-    let TlsArgs { tls_ca, tls_cert, tls_key, tls_verify_host } = args.clone();
-    let files = match (tls_ca, tls_cert, tls_key) {
-        (None, None, None) if tls_verify_host => return Err(Usage("--tls-verify-host needs --tls-ca").into()),
-        (None, None, None) => return Ok(Arc::new(TcpConnector)),
-        (Some(authority), Some(certificate), Some(key)) => {
-            TlsFiles { authority, identity: Some((certificate, key)) }
-        }
-        (Some(authority), None, None) => TlsFiles { authority, identity: None },
+    let TlsArgs { tls_ca, tls_cert, tls_key, tls_verify_host, servers } = args.clone();
+    let may_encrypt = tls_ca.is_some() || servers.is_some();
+    let identity = match (tls_cert, tls_key) {
+        (None, None) if may_encrypt => None,
+        (None, None) if tls_verify_host => return Err(Usage("--tls-verify-host needs --tls-ca").into()),
+        (None, None) => return Ok(Arc::new(TcpConnector)),
+        (Some(certificate), Some(key)) if may_encrypt => Some(Identity::from_files(certificate, key)),
         _ => return Err(Usage("--tls-cert and --tls-key belong together, and need --tls-ca").into()),
     };
-    let mut options = TlsOptions::from(files);
-    if tls_verify_host {
-        options.servers = Servers::Host;
+    let mut options = TlsOptions::default();
+    options.authority = tls_ca;
+    options.identity = identity;
+    if let Some(servers) = servers.or(tls_verify_host.then_some(Servers::Host)) {
+        options.servers = servers;
         options.accepts_simple_certificates = true;
     }
     Ok(Arc::new(TlsConnector::new(TcpConnector, Arc::new(Tls::load_with(options)?))))

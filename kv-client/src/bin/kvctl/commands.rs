@@ -5,6 +5,7 @@ pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod doctor;
 pub(crate) mod export;
+pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod leader;
 pub(crate) mod lease;

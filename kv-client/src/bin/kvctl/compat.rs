@@ -7,11 +7,19 @@ use clap::CommandFactory;
 use clap::error::ErrorKind;
 
 use crate::cli::Cli;
+use crate::etcdctl;
 
 /// Parses the command line. Ends the process if the command line is wrong.
 pub(crate) fn parse(mut words: Vec<OsString>) -> Cli {
     move_prefix(&mut words);
-    let mut cli: Cli = crate::parse::parse(words).unwrap_or_else(|error| error.exit());
+    let command =
+        if etcdctl::is_requested(&words) { etcdctl::with_variables(Cli::command()) } else { Cli::command() };
+    let mut cli: Cli = crate::parse::parse_with(command, words).unwrap_or_else(|error| error.exit());
+    if cli.global.etcdctl
+        && let Err(problem) = etcdctl::complete(&mut cli.global)
+    {
+        Cli::command().error(ErrorKind::ValueValidation, problem).exit();
+    }
     // A script that builds the list of endpoints often leaves a comma at its end.
     cli.global.endpoints.retain(|endpoint| !endpoint.is_empty());
     if cli.global.endpoints.is_empty() {

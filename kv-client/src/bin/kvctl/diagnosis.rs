@@ -149,7 +149,8 @@ pub(crate) fn remedy(asked: &[Asked]) -> String {
     let Some(newest) = newest(asked) else {
         let remedy = match answers().next() {
             None => {
-                "check that kvd runs on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS)"
+                "check that kvd runs on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
+                 --etcdctl, kvctl reads the variables of etcdctl instead, and uses port 2379"
             }
             Some(_) => "the nodes that answer belong to no cluster: kvctl status shows why",
         };

@@ -261,9 +261,9 @@ const fn node_hint(problem: &Problem) -> Option<&'static str> {
             "first restart the voters that do not answer, or remove or replace those that are permanently lost; --force \
              makes the change anyway",
         ),
-        Problem::Refused(Refusal::Access(AccessError::NoUser)) => {
-            Some("--user NAME logs in, and --password-file FILE contains the password")
-        }
+        Problem::Refused(Refusal::Access(AccessError::NoUser)) => Some(
+            "--user NAME logs in, and --password-file FILE contains the password; --etcdctl reads ETCDCTL_USER",
+        ),
         Problem::Refused(Refusal::Access(AccessError::NoRootUser)) => Some("kvctl user add root --role root"),
         Problem::Refused(Refusal::Access(AccessError::NoRootRole)) => Some("kvctl user grant root root"),
         _ => None,

@@ -9,6 +9,7 @@ mod clients;
 mod commands;
 mod compat;
 mod diagnosis;
+mod etcdctl;
 mod exit;
 mod lines;
 mod new_file;
@@ -36,6 +37,9 @@ use crate::options::Global;
 
 fn main() -> ExitCode {
     let Cli { mut global, program } = compat::parse(std::env::args_os().collect());
+    if matches!(program, Program::Command(Command::Health(_))) {
+        global.login.user = None;
+    }
     let done = global.login.read_password().and_then(|()| match program {
         Program::Command(command) => once(&global, command),
         Program::Shell(args) => shell::shell(global, args),

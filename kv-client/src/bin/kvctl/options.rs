@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use kv_client::ReadOptions;
 use kv_client::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
+use kv_client::tls::Servers;
 use raft_net::connector::UNIX_PREFIX;
 
 use crate::format;
@@ -30,6 +31,10 @@ pub(crate) struct Global {
     /// Use only the given nodes. A follower then forwards writes to the leader, also if the leader is reachable
     #[arg(long, global = true, env = "KV_ENDPOINTS_ONLY")]
     pub(crate) endpoints_only: bool,
+    /// Connect as etcdctl does: read ETCDCTL_ENDPOINTS, _CACERT, _CERT, _KEY, _INSECURE_SKIP_TLS_VERIFY, _USER, _PASSWORD
+    /// and _COMMAND_TIMEOUT instead of the variables KV_…, and use port 2379 by default
+    #[arg(long, global = true)]
+    pub(crate) etcdctl: bool,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
     #[command(flatten)]
@@ -47,7 +52,7 @@ pub(crate) struct Global {
 }
 
 /// Parses an address. Also accepts the URLs that `etcdctl` uses without TLS.
-fn endpoint(text: &str) -> Result<String, &'static str> {
+pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
     let text = trim(text);
     if text.contains(char::is_whitespace) {
         return Err("expected HOST:PORT, with commas between several addresses");
@@ -63,7 +68,9 @@ fn endpoint(text: &str) -> Result<String, &'static str> {
     let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/'));
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(1..)) => Ok(address.to_owned()),
-        _ => Err("expected HOST:PORT; --tls-ca encrypts the connection"),
+        _ => Err(
+            "expected HOST:PORT; --tls-ca encrypts the connection, and --etcdctl reads the URLs of etcdctl",
+        ),
     }
 }
 
@@ -72,7 +79,7 @@ fn user(text: &str) -> Result<String, Infallible> {
 }
 
 /// The options for encrypted connections.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct TlsArgs {
     /// Certificate of the authority, as a PEM file, if the cluster uses TLS
     #[arg(long, global = true, env = "KV_TLS_CA", value_name = "FILE")]
@@ -86,6 +93,9 @@ pub(crate) struct TlsArgs {
     /// Expect the host of each address in the node's certificate, as etcdctl does, instead of the name node.kvd
     #[arg(long, global = true, env = "KV_TLS_VERIFY_HOST")]
     pub(crate) tls_verify_host: bool,
+    /// Set if `--etcdctl` asks for TLS, which then needs no authority.
+    #[arg(skip)]
+    pub(crate) servers: Option<Servers>,
 }
 
 /// The user of the program, if the cluster requires one.

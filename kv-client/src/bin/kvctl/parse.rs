@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{ArgMatches, Parser};
+use clap::{ArgMatches, Command, Parser};
 use kv_client::escape::printable;
 use kv_client::input::arguments::{innermost, lenient, printable_error};
 use kv_client::input::units::time_warning;
@@ -14,7 +14,12 @@ use crate::unused;
 const HOUR: Duration = Duration::from_secs(3600);
 
 pub(crate) fn parse<P: Parser>(words: Vec<OsString>) -> Result<P, clap::Error> {
-    let mut command = lenient(P::command());
+    parse_with(P::command(), words)
+}
+
+/// Like [`parse`], with changed definitions.
+pub(crate) fn parse_with<P: Parser>(command: Command, words: Vec<OsString>) -> Result<P, clap::Error> {
+    let mut command = lenient(command);
     let matches = command.try_get_matches_from_mut(words).map_err(printable_error)?;
     for warning in warnings(&matches).chain(unused::warnings(&matches)) {
         eprintln!("warning: {}", printable(&warning));

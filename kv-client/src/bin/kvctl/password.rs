@@ -16,7 +16,7 @@ use crate::options::LoginArgs;
 impl LoginArgs {
     /// Reads the password of the user, if the command line names a user.
     pub(crate) fn read_password(&mut self) -> Result<()> {
-        if let Some(user) = self.user.clone() {
+        if let Some(user) = self.user.clone().filter(|_| self.credentials.is_none()) {
             if user.contains(':') {
                 return Err(Usage(
                     "--user takes only the name: put the password into a file for --password-file",

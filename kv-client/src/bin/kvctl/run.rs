@@ -6,8 +6,8 @@ use kv_client::Client;
 use crate::cli::Command;
 use crate::commands::lease::LeaseCommand;
 use crate::commands::{
-    access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, status, top,
-    txn, undo, upgrade, watch, write,
+    access, bench, cert, doctor, export, health, import, leader, lease, lock, member, read, snapshot, status,
+    top, txn, undo, upgrade, watch, write,
 };
 use crate::options::Global;
 use crate::signals::Signals;
@@ -84,6 +84,7 @@ async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, com
         Command::Undo(args) => undo::undo(client, global, args).await?,
         Command::Compact { revision } => write::compact(client, global.output, revision).await?,
         Command::Status => return status::status(client, global).await,
+        Command::Health(args) => return health::health(global, &args).await,
         Command::Doctor(args) => return doctor::doctor(client, global, args).await,
         Command::Top(args) => top::top(client, global, args).await?,
         Command::Member(command) => return member::member(client, global, command).await,

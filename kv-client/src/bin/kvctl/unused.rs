@@ -52,7 +52,7 @@ pub(crate) fn warnings(matches: &ArgMatches) -> Vec<String> {
             warn(is_json, "--output json", only_text);
         }
         "export" => warn(output == Some(Format::Table), "--output table", "on an export, which is JSON"),
-        "doctor" | "cert" | "lock" | "snapshot" => warn(is_json, "--output json", only_text),
+        "doctor" | "health" | "cert" | "lock" | "snapshot" => warn(is_json, "--output json", only_text),
         "shell" => warn(has("keep_going") && io::stdin().is_terminal(), "--keep-going", "on a terminal"),
         _ => {}
     }

@@ -88,6 +88,24 @@ pub(in crate::backup) fn read(
     while_hashing(file, length, || convert(&database))
 }
 
+/// Returns the last entry that the database of a data folder has applied, and the descriptions of its members.
+pub(super) fn read_position(file: &File, length: u64) -> Result<(u64, Vec<Vec<u8>>), ReadError> {
+    let database = Database::open(file, length)?;
+    let mut index = 0;
+    database.scan("meta", |name, value| {
+        if name == b"consistent_index" {
+            index = counter(value)?;
+        }
+        Ok(())
+    })?;
+    let mut members = Vec::new();
+    database.scan("members", |_id, value| {
+        members.push(value.to_vec());
+        Ok(())
+    })?;
+    Ok((index, members))
+}
+
 /// Checks the hash on a second thread. A wrong hash has priority over the result of `read`.
 fn while_hashing<T>(
     file: &File,

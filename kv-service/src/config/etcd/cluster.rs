@@ -1,7 +1,7 @@
 //! Reads the flags that describe the node and its cluster. `etcd` and `etcdutl` share them.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::ToSocketAddrs;
 
 use super::given::Given;
 use crate::config::Url;
@@ -16,7 +16,10 @@ pub(super) fn name(given: &Given) -> &str {
 }
 
 pub(super) fn dir(given: &Given) -> String {
-    given.text("data-dir").map_or_else(|| format!("{}.etcd", name(given)), str::to_owned)
+    given
+        .own_text("dir")
+        .or(given.text("data-dir"))
+        .map_or_else(|| format!("{}.etcd", name(given)), str::to_owned)
 }
 
 /// Returns the URLs of a flag, each once. With a default, the list is never empty.
@@ -42,17 +45,9 @@ fn parse(given: &Given, flag: &str, text: &str) -> Result<Url, String> {
     text.parse().map_err(|error| format!("{}: {error}", given.origin(flag)))
 }
 
-/// Replaces a wildcard by the loopback address, which is where a connection to the wildcard ends. etcd lets
-/// a node advertise `0.0.0.0`, and many containers do.
+/// etcd lets a node advertise `0.0.0.0`, and many containers do.
 pub(super) fn reachable(url: Url) -> Url {
-    match url.address().as_str().parse::<SocketAddr>() {
-        Ok(address) if address.ip().is_unspecified() => {
-            let host: IpAddr =
-                if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
-            Url::new(SocketAddr::new(host, address.port()).into(), url.is_encrypted())
-        }
-        _ => url,
-    }
+    Url::new(url.address().reachable(), url.is_encrypted())
 }
 
 /// The members of `--initial-cluster`.

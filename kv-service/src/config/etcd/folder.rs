@@ -1,27 +1,26 @@
-//! Finds out whose data a folder contains, without changing it.
+//! Finds out what a data folder contains, without changing it.
 
 use std::path::Path;
 
 use raft_core::fs::StdFs;
 
-use crate::node::data_folder::{DataFolder, SNAPSHOTS};
+use crate::backup::takeover;
+use crate::layout::{self, Contents};
+use crate::node::data_folder::{DataFolder, LOG, SNAPSHOTS};
 
-/// Fails for a data folder of etcd, and for the folder `member` in it. A node would start there with an
-/// empty store.
-pub(in crate::config) fn refuse_etcd_data(dir: &Path) -> Result<(), String> {
-    match ["member/wal", "member/snap", "snap/db"].iter().find(|path| dir.join(path).exists()) {
-        None => Ok(()),
-        Some(found) => Err(format!(
-            "{} contains the data of etcd ({found}), which kvd does not open or change. To move over, run etcdctl \
-             snapshot save FILE while etcd runs, stop etcd, rename the folder, and run kvd snapshot restore FILE \
-             with the flags of etcdutl snapshot restore; see \"Switch from etcd\" in etcd.md of the manual",
-            dir.display()
-        )),
+/// Fails for a folder in which a node would start with an empty store beside other data. A node that already keeps its
+/// files beside those of etcd continues to start.
+pub(in crate::config) fn refuse_other_data(dir: &Path) -> Result<(), String> {
+    match Contents::of(dir).objection(dir) {
+        Some(objection) if !dir.join(LOG).exists() => Err(objection),
+        _ => Ok(()),
     }
 }
 
 /// Whether the folder has joined a cluster or was restored, so that it knows the members.
 pub(super) fn is_initialised(dir: &Path) -> bool {
-    matches!(DataFolder::identify(&StdFs, dir), Ok(Some((_, Some(_)))))
-        || dir.join(SNAPSHOTS).read_dir().is_ok_and(|mut files| files.next().is_some())
+    let data = layout::data(dir);
+    takeover::is_due(dir)
+        || matches!(DataFolder::identify(&StdFs, &data), Ok(Some((_, Some(_)))))
+        || data.join(SNAPSHOTS).read_dir().is_ok_and(|mut files| files.next().is_some())
 }

@@ -8,20 +8,17 @@ use kv_client::input::arguments::{items, trim};
 
 use super::syntax::Kind;
 use super::table::{self, Flag};
+use crate::config::Settings;
 
 /// The start of the origin of a value that the operator has not given.
 pub(super) const DEFAULT_ORIGIN: &str = "etcd's default of";
-
-/// The flags of `kvd run` that can stand between those of etcd, and whether they take a value.
-pub(super) const OWN: [(&str, bool); 4] =
-    [("backup-to", true), ("backup-retention", true), ("others-are-lost", false), ("upgrade-trial", false)];
 
 /// The flags that the operator has set.
 #[derive(Debug, Default)]
 pub(super) struct Given {
     values: BTreeMap<&'static str, Value>,
-    /// The flags from [`OWN`], with their values.
-    pub(super) own: Vec<(&'static str, Option<String>)>,
+    /// The flags of `kvd run` that stand between those of etcd, with their values. A switch has `true` or `false`.
+    pub(super) own: BTreeMap<String, String>,
     /// Whether the values come from a settings file.
     pub(super) is_file: bool,
     /// The lines for the log.
@@ -37,6 +34,9 @@ struct Value {
 
 impl Given {
     /// Reads a command line without the name of the program. The last of repeated flags counts.
+    ///
+    /// Invariant (advice works): each flag of `kvd run` is valid here, so no message can advise a refused one. If etcd has
+    /// a flag with the same name, that one applies.
     pub(super) fn from_arguments(words: &[OsString]) -> Result<Self, String> {
         let (mut given, mut words) = (Self::default(), words.iter());
         while let Some(word) = words.next() {
@@ -56,20 +56,20 @@ impl Given {
             };
             let (name, value) =
                 written.split_once('=').map_or((written, None), |(name, text)| (name, Some(text)));
-            if let Some((own, has_value)) = OWN.into_iter().find(|(own, _)| *own == name) {
-                let next = if has_value && value.is_none() { words.next() } else { None };
-                let text = value.or(next.map(|next| unicode("an argument", next)).transpose()?);
-                given.own.push((own, text.map(str::to_owned)));
-                continue;
-            }
-            let flag = table::find(if name == "h" { "help" } else { name });
-            let flag = flag.ok_or_else(|| format!("etcd has no flag --{name}: --help lists all flags"))?;
             let origin = format!("flag --{name}");
-            let text = match value {
-                Some(text) => text,
-                None if matches!(flag.kind, Kind::Switch | Kind::Obsolete) => "true",
-                None => unicode(&origin, words.next().ok_or_else(|| format!("{origin} needs a value"))?)?,
+            let mut text = |is_switch: bool| match value {
+                Some(text) => Ok(text),
+                None if is_switch => Ok("true"),
+                None => unicode(&origin, words.next().ok_or_else(|| format!("{origin} needs a value"))?),
             };
+            let Some(flag) = table::find(if name == "h" { "help" } else { name }) else {
+                let is_switch = is_own_switch(name);
+                let is_switch =
+                    is_switch.ok_or_else(|| format!("etcd has no flag --{name}: --help lists all flags"))?;
+                given.own.insert(name.to_owned(), text(is_switch)?.to_owned());
+                continue;
+            };
+            let text = text(matches!(flag.kind, Kind::Switch | Kind::Obsolete))?;
             given.set(flag, text, origin)?;
         }
         Ok(given)
@@ -120,6 +120,10 @@ impl Given {
         self.values.get(name).map(|value| value.text.as_str()).filter(|text| !text.is_empty())
     }
 
+    pub(super) fn own_text(&self, name: &str) -> Option<&str> {
+        self.own.get(name).map(String::as_str)
+    }
+
     /// Whether a flag is set, even to the empty text.
     pub(super) fn contains(&self, name: &str) -> bool {
         self.values.contains_key(name)
@@ -151,6 +155,13 @@ impl Given {
             None => format!("--{name} has no value (expected {expected})"),
         }
     }
+}
+
+/// Whether a setting of `kvd run` takes no value, or `None` if there is no such setting.
+pub(super) fn is_own_switch(name: &str) -> Option<bool> {
+    let definitions = Settings::definitions();
+    let setting = definitions.get_arguments().find(|setting| setting.get_long() == Some(name))?;
+    Some(!setting.get_action().takes_values())
 }
 
 fn unicode<'a>(origin: &str, text: &'a OsStr) -> Result<&'a str, String> {

@@ -31,7 +31,7 @@ const VERSION: &str = "3.6.0";
 
 /// The settings that keep their variables `KV_…`, because no flag of etcd expresses them. The other
 /// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
-pub(super) const TUNING: [&str; 18] = [
+pub(super) const TUNING: [&str; 20] = [
     "backup-retention",
     "backup-to",
     "client-threads",
@@ -42,11 +42,13 @@ pub(super) const TUNING: [&str; 18] = [
     "log-page-cache",
     "log-retain",
     "log-segment",
+    "log-to",
     "max-clients",
     "memory-limit",
     "others-are-lost",
     "request-memory",
     "request-timeout",
+    "slow-request",
     "snapshot-bytes",
     "snapshot-every",
     "upgrade-trial",
@@ -77,8 +79,10 @@ pub(super) fn translate(
         program.try_get_matches_from(["etcd", &format!("--{request}")])?;
     }
     let mut translation = complete(given, variables).and_then(Translation::of).map_err(refuse)?;
-    for (setting, variable) in [("history-size", "KV_HISTORY_SIZE"), ("log", "KV_LOG")] {
-        if variables.iter().any(|(name, _)| name == variable) {
+    for (setting, variable) in
+        TUNING.map(|setting| (setting, format!("KV_{}", setting.to_uppercase().replace('-', "_"))))
+    {
+        if variables.iter().any(|(name, _)| *name == *variable) {
             translation.unset(setting);
         }
     }

@@ -65,6 +65,9 @@ pub struct RestoreArgs {
     /// The names and the peer addresses of the new cluster. Empty without the flags of `etcdutl`.
     #[arg(skip)]
     pub members: Vec<(String, String)>,
+    /// Whether the data belongs below the folder `member`, as in a new folder of `kvd etcd`.
+    #[arg(skip)]
+    pub nests: bool,
 }
 
 impl RestoreArgs {
@@ -83,7 +86,9 @@ impl RestoreArgs {
         }
         let scheme =
             if self.initial_cluster.iter().any(|list| list.contains("=https:")) { "https" } else { "http" };
-        let peer = settings.advertise_peer.as_ref().or(is_set("peer").then_some(&settings.peer));
+        // The variables of an image make the node listen on wildcards, and a restore opens no port.
+        let listening = Some(&settings.peer).filter(|peer| is_set("peer") && !peer.is_unspecified());
+        let peer = settings.advertise_peer.as_ref().or(listening);
         let own = self.initial_advertise_peer_urls.clone().or(peer.map(|peer| format!("{scheme}://{peer}")));
         let name = is_set("name").then(|| settings.name.clone());
         let mut given = Given::default();
@@ -97,6 +102,8 @@ impl RestoreArgs {
         if self.data_dir.is_some() || !is_set("dir") {
             settings.folder.dir = self.data_dir.clone().unwrap_or_else(|| cluster::dir(&given).into());
         }
+        settings.advertise_client.get_or_insert_with(|| settings.client.reachable());
+        self.nests = self.data_dir.is_some();
         let address = own[0].address();
         settings.advertise_peer = Some(address.clone());
         (settings.join, settings.join_existing) = (vec![address.clone()], false);

@@ -1,4 +1,4 @@
-//! Every flag of etcd 3.5 and 3.6, and what `kvd` does with it. The help and the manual come from this table.
+//! Every flag of etcd 3.5 to 3.7, and what `kvd` does with it. The help and the manual come from this table.
 //!
 //! Invariant (restrictions hold): a flag that restricts access is honoured or refused, and never ignored.
 
@@ -69,8 +69,7 @@ pub(super) fn help() -> String {
         let (verdict, detail) = treatment.describe();
         text += &format!("      {verdict}: {detail}\n");
     }
-    text.extend(super::given::OWN.map(|(name, _)| format!("  --{name}\n")));
-    text += "      only kvd has these flags: see kvd run --help. Their variables start with KV_\n";
+    text += "\nEach other flag of kvd run works too, and has priority: see kvd run --help.\n";
     text
 }
 
@@ -83,10 +82,7 @@ const TABLE: &[Group] = &[
     (&[("help", Switch), ("version", Switch)], Converted("prints the text, and exits")),
     (&[("config-file", Text)], Converted("reads a YAML file, which replaces all flags and variables")),
     (&[("name", Text)], Converted("sets `--name`; default `default`")),
-    (
-        &[("data-dir", Text)],
-        Converted("sets `--dir`; default `NAME.etcd`. A folder with etcd's data is refused"),
-    ),
+    (&[("data-dir", Text)], Converted("sets `--dir` and `--etcd-folder`; default `NAME.etcd`")),
     (&[("listen-client-urls", Text)], Converted("sets `--listen-client`; default `http://localhost:2379`")),
     (
         &[("listen-client-http-urls", Text)],
@@ -230,7 +226,10 @@ const TABLE: &[Group] = &[
         ],
         Ignored("kvd has neither the v2 API nor its proxy"),
     ),
-    (&[("wal-dir", Text)], Ignored("the log is in the data folder")),
+    (
+        &[("wal-dir", Text)],
+        Converted("sets `--etcd-wal-dir`, for a takeover. The log of kvd is in the data folder"),
+    ),
     (
         &[
             ("snapshot-count", Number),
@@ -278,7 +277,7 @@ const TABLE: &[Group] = &[
         ],
         Ignored("leases always keep their remaining time when the leader changes"),
     ),
-    (&[("feature-gates", Text)], Ignored("the gates of etcd 3.6 select mechanisms that kvd does not share")),
+    (&[("feature-gates", Text)], Ignored("the gates of etcd select mechanisms that kvd does not share")),
     (
         &[("pre-vote", Switch), ("initial-election-tick-advance", Switch)],
         Ignored("kvd has its own election timer, and always uses pre-votes"),
@@ -311,22 +310,27 @@ const TABLE: &[Group] = &[
     (&[("self-signed-cert-validity", Number)], Ignored("kvd creates a new certificate at each start")),
     (&[("bcrypt-cost", Number)], Converted("sets `--bcrypt-cost`; default 10, at most 16")),
     (
-        &[
-            ("logger", Text),
-            ("log-outputs", Text),
-            ("enable-log-rotation", Switch),
-            ("log-rotation-config-json", Text),
-        ],
-        Ignored("kvd always logs to standard error"),
+        &[("log-outputs", Text)],
+        Converted("sets `--log-to`; `default` and `systemd/journal` mean standard error"),
     ),
     (
+        &[("enable-log-rotation", Switch), ("log-rotation-config-json", Text)],
+        IgnoredIfOn(
+            "kvd rotates no file, so with this rotation it logs to standard error instead of the file",
+        ),
+    ),
+    (&[("logger", Text)], Ignored("kvd has one logger")),
+    (
         &[
-            ("metrics", Text),
-            ("warning-apply-duration", Time),
-            ("experimental-warning-apply-duration", Time),
             ("warning-unary-request-duration", Time),
             ("experimental-warning-unary-request-duration", Time),
+            ("warning-apply-duration", Time),
+            ("experimental-warning-apply-duration", Time),
         ],
+        Converted("the shortest of these times sets `--slow-request`"),
+    ),
+    (
+        &[("metrics", Text)],
         Ignored("kvd always serves all its metrics, which include the durations of requests"),
     ),
     (

@@ -118,6 +118,10 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
         ("--bcrypt-cost=20", "is 20 (expected 4 to 16): using 16"),
         ("--bcrypt-cost=0", "bcrypt-cost = 10"),
         ("--log-level=fatal", "log = error"),
+        ("--log-outputs=default,stdout,/a.log", "log-to = [stderr, stdout, /a.log]"),
+        ("--log-outputs=/a.log --enable-log-rotation", "log-to = [stderr]"),
+        ("--warning-unary-request-duration=2s --experimental-warning-apply-duration=1s", "slow-request = 1s"),
+        ("--feature-gates=FastLeaseKeepAlive=true", "etcd-folder = true"),
         ("--advertise-client-urls=http://0.0.0.0:1", "advertise-client = 127.0.0.1:1"),
         ("--advertise-client-urls=unix:/s,http://[::1]:1,http://a:1", "advertise-client = a:1"),
         ("--initial-cluster=default=http://127.0.0.1:2380", "advertise-peer = 127.0.0.1:2380"),
@@ -134,6 +138,24 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
         &format!("--initial-cluster={members} --initial-cluster-state=existing"),
         &["join = [a:2, b:1, c:1, localhost:2380]", "join-existing = true"],
     );
+}
+
+#[test]
+fn each_flag_of_kvd_run_is_valid_and_has_priority() {
+    for setting in Settings::definitions().get_arguments().filter_map(clap::Arg::get_long) {
+        let given = Given::from_arguments(&[format!("--{setting}=1").into()]);
+        assert!(table::find(setting).is_some() || given.unwrap().own.contains_key(setting), "{setting}");
+    }
+    for (line, parts) in [
+        ("--quota 3GiB --quota-backend-bytes=1000", &["quota = 3GiB # flag --quota"][..]),
+        ("--dir d --data-dir other", &["dir = d #"]),
+        ("--client 127.0.0.1:1", &["client = 127.0.0.1:1", "# listen-client is not set"]),
+        ("--advertise-peer a:1", &["advertise-peer = a:1", "join = [a:1]"]),
+        ("--etcd-snapshots=false --log-page-cache", &["etcd-snapshots = false", "log-page-cache = true"]),
+    ] {
+        gives(line, parts);
+    }
+    refuses("--quotas=1", "has no flag");
 }
 
 #[test]
@@ -237,6 +259,22 @@ fn a_file_replaces_all_flags_and_variables() {
     ] {
         fs::write(&file, text).unwrap();
         refuses(&format!("--config-file={path}"), reason);
+    }
+}
+
+#[test]
+fn a_file_has_the_syntax_that_etcd_accepts() {
+    for (text, flag, value) in [
+        ("name: a\nname: b", "name", Some("b")),
+        ("name: a\nname:", "name", None),
+        ("name:\ta", "name", Some("a")),
+        ("name: |\n  a", "name", Some("a\n")),
+        ("cors: [\na,\nb\n]", "cors", Some("a,b")),
+        ("max-txn-ops: 0x1e", "max-txn-ops", Some("30")),
+        ("name: a\n---\nname: [", "name", Some("a")),
+        ("peer-transport-security: {cert-file: c}\npeer-transport-security: {}", "peer-cert-file", None),
+    ] {
+        assert_eq!(yaml::parse("file", text).unwrap().text(flag), value, "{text}");
     }
 }
 

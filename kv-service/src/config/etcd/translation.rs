@@ -9,7 +9,7 @@ use humantime::format_duration;
 
 use super::cluster::{self, DEFAULT_PEER, DEFAULT_TOKEN, MEMBERS, Members, OWN_URLS, reachable, urls};
 use super::folder;
-use super::given::Given;
+use super::given::{Given, is_own_switch};
 use super::syntax::{Kind, boolean, duration};
 use super::table::{self, Treatment};
 use crate::config::Url;
@@ -22,23 +22,33 @@ const DEFAULT_PROGRESS: Duration = Duration::from_mins(10);
 const LONGEST_ELECTION_MILLIS: i128 = 50_000;
 
 /// None of these restricts access. An unknown gate could, so it is refused.
-const FEATURE_GATES: [&str; 9] = [
+const FEATURE_GATES: [&str; 11] = [
     "AllAlpha",
     "AllBeta",
     "CompactHashCheck",
+    "FastLeaseKeepAlive",
     "InitialCorruptCheck",
     "LeaseCheckpoint",
     "LeaseCheckpointPersist",
+    "PriorityRequest",
     "SetMemberLocalAddr",
     "StopGRPCServiceOnDefrag",
     "TxnModeWriteWithSharedBuffer",
+];
+
+/// Settings of `kvd run`, and the results of the translation that would hide or contradict them.
+const REPLACES: [(&str, &str); 4] = [
+    ("client", "listen-client"),
+    ("peer", "listen-peer"),
+    ("advertise-client", "client-urls"),
+    ("advertise-peer", "peer-urls"),
 ];
 
 /// The settings of `kvd run` that result from those of etcd.
 #[derive(Debug, Default)]
 pub(in crate::config) struct Translation {
     /// The word for the command line, and its origin, by the name of our setting.
-    settings: BTreeMap<&'static str, (String, String)>,
+    settings: BTreeMap<String, (String, String)>,
     /// One line for each setting that has no effect, or another effect than in etcd.
     pub(in crate::config) notes: Vec<String>,
 }
@@ -57,12 +67,13 @@ impl Translation {
         own.enable("etcd-membership", "as in etcd".into());
         own.enable("metrics-without-login", "as in etcd".into());
         own.enable("etcd-snapshots", "as in etcd".into());
-        for (setting, value) in &given.own {
-            let origin = format!("flag --{setting}");
-            match value {
-                Some(value) => own.set(setting, value, origin),
-                None => own.enable(setting, origin),
-            }
+        own.enable("etcd-folder", "as in etcd".into());
+        if let Some(dir) = given.text("wal-dir") {
+            own.set("etcd-wal-dir", dir, given.origin("wal-dir"));
+            own.notes.push(format!(
+                "{} matters only for a takeover: kvd has its log in the data folder",
+                given.origin("wal-dir")
+            ));
         }
         own.follow_table(given, is_initialised)?;
         own.clients(given)?;
@@ -73,7 +84,27 @@ impl Translation {
         own.passwords(given);
         own.log(given);
         check_feature_gates(given)?;
+        own.add_own_flags(given)?;
         Ok(own)
+    }
+
+    fn add_own_flags(&mut self, given: &Given) -> Result<(), String> {
+        for (setting, replaced) in REPLACES {
+            if given.own.contains_key(setting) {
+                self.settings.remove(replaced);
+            }
+        }
+        for (setting, text) in &given.own {
+            let origin = format!("flag --{setting}");
+            if is_own_switch(setting) != Some(true) {
+                self.set(setting, text, origin);
+            } else if boolean(text).ok_or_else(|| format!("{origin} is {text:?} (expected true or false)"))? {
+                self.enable(setting, origin);
+            } else {
+                self.settings.remove(setting);
+            }
+        }
+        Ok(())
     }
 
     pub(in crate::config) fn words(&self) -> impl Iterator<Item = &str> {
@@ -89,19 +120,22 @@ impl Translation {
         self.origin(setting).is_some_and(|origin| origin.starts_with(super::given::DEFAULT_ORIGIN))
     }
 
+    /// Lets the variable of a setting apply, unless its own flag is set.
     pub(super) fn unset(&mut self, setting: &str) {
-        self.settings.remove(setting);
+        if self.origin(setting) != Some(&format!("flag --{setting}")) {
+            self.settings.remove(setting);
+        }
     }
 
-    fn set(&mut self, setting: &'static str, value: impl std::fmt::Display, origin: String) {
-        self.settings.insert(setting, (format!("--{setting}={value}"), origin));
+    fn set(&mut self, setting: &str, value: impl std::fmt::Display, origin: String) {
+        self.settings.insert(setting.to_owned(), (format!("--{setting}={value}"), origin));
     }
 
-    fn enable(&mut self, setting: &'static str, origin: String) {
-        self.settings.insert(setting, (format!("--{setting}"), origin));
+    fn enable(&mut self, setting: &str, origin: String) {
+        self.settings.insert(setting.to_owned(), (format!("--{setting}"), origin));
     }
 
-    fn set_list(&mut self, setting: &'static str, items: &[impl ToString], origin: String) {
+    fn set_list(&mut self, setting: &str, items: &[impl ToString], origin: String) {
         if !items.is_empty() {
             self.set(setting, items.iter().map(ToString::to_string).collect::<Vec<_>>().join(","), origin);
         }
@@ -180,8 +214,9 @@ impl Translation {
         }
         self.set("advertise-peer", own[0].address(), given.origin(OWN_URLS));
         self.set_list("peer-urls", &own, given.origin(OWN_URLS));
+        let address = given.own_text("advertise-peer").unwrap_or(own[0].address().as_str());
         let mut join: Vec<_> =
-            others.iter().map(|(_, url)| url.address()).chain([own[0].address()]).collect();
+            others.iter().map(|(_, url)| url.address().as_str()).chain([address]).collect();
         join.sort();
         self.set_list("join", &join, given.origin(MEMBERS));
         // A restart does not fail because an outdated list has a scheme that the node cannot use.
@@ -334,6 +369,20 @@ impl Translation {
         self.set("log", level, given.origin("log-level"));
         let format = if given.text("log-format") == Some("console") { "human" } else { "json" };
         self.set("log-format", format, given.origin("log-format"));
+        let rotates = given.is_on("enable-log-rotation");
+        let output = |output: String| match &*output {
+            "stdout" => output,
+            "default" | "systemd/journal" => "stderr".to_owned(),
+            _ if rotates => "stderr".to_owned(),
+            _ => output.trim_start_matches("file://").to_owned(),
+        };
+        let outputs: Vec<_> = given.list("log-outputs").into_iter().map(output).collect();
+        self.set_list("log-to", &outputs, given.origin("log-outputs"));
+        let warnings = table::flags().filter(|flag| flag.name.contains("warning-"));
+        let times = warnings.filter_map(|flag| Some((duration(given.text(flag.name)?)?, flag.name)));
+        if let Some((time, flag)) = times.filter(|(time, _)| !time.is_zero()).min() {
+            self.set("slow-request", format_duration(time), given.origin(flag));
+        }
     }
 }
 

@@ -163,7 +163,8 @@ pub(crate) async fn hash_kv(mut call: Call, request: HashKvRequest) -> Result<Ha
     let Answer::Hash { hash, revision, oldest } = served.answer else { return Err(unexpected()) };
     Ok(HashKvResponse {
         header: Some(served.header),
-        hash: hash as u32,
+        // JSON leaves out the number 0, which is the hash of an empty store.
+        hash: (hash as u32).max(1),
         // etcd reports -1 before the first compaction.
         compact_revision: if oldest > 1 { oldest.cast_signed() } else { -1 },
         hash_revision: revision.cast_signed(),

@@ -21,6 +21,7 @@ use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::{Answers, Outgoing, in_task, text};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
+use crate::service::WithoutLeader;
 
 /// A backup that another thread writes in parts.
 struct Download {
@@ -31,13 +32,19 @@ struct Download {
 }
 
 impl Download {
-    /// Starts a backup that contains all writes that were acknowledged before this call.
-    async fn start(api: &Api, prefers_etcd_format: bool) -> Result<Self, Status> {
+    async fn start(
+        api: &Api,
+        prefers_etcd_format: bool,
+        without_leader: WithoutLeader,
+    ) -> Result<Self, Status> {
         let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many())?;
         api.service.refuse_if_diverged().map_err(|_| errors::diverged_backup())?;
-        let store =
-            api.service.copy_for_backup(api.user).await.map_err(|refusal| errors::refused(&refusal))?;
+        let store = api
+            .service
+            .copy_for_backup(api.user, without_leader)
+            .await
+            .map_err(|refusal| errors::refused(&refusal))?;
         let held = store.hold();
         let has_etcd_format = prefers_etcd_format && store.allows_etcd_format();
         // The closure owns the permit, because its thread keeps running even if the client cancels the call.
@@ -85,7 +92,10 @@ fn failed(error: &io::Error) -> Status {
 /// Answers a `Snapshot` call with the parts of a backup.
 pub(crate) async fn stream(api: Arc<Api>, mut requests: Requests, answers: Answers) -> Result<(), Status> {
     requests.next::<SnapshotRequest>().await?;
-    let download = Download::start(&api, api.service.parts().settings.etcd_snapshots).await?;
+    // As with etcd, the playbook for a lost majority first saves a snapshot at the survivor.
+    let download =
+        Download::start(&api, api.service.parts().settings.etcd_snapshots, WithoutLeader::SavesOwnLog)
+            .await?;
     // etcd does not count the hash, which is the last part.
     let uncounted = if download.has_etcd_format { HASH_BYTES } else { 0 };
     let pass = |part, left: u64| {
@@ -98,8 +108,10 @@ pub(crate) async fn stream(api: Arc<Api>, mut requests: Requests, answers: Answe
 
 /// Answers a plain HTTP request with the bytes of a backup. If the state cannot be written, the body is
 /// shorter than its `Content-Length`, so the client detects the failure.
-pub(crate) async fn file(api: &Api) -> Response<Outgoing> {
-    let download = match Download::start(api, false).await {
+pub(crate) async fn file(api: &Api, query: Option<&str>) -> Response<Outgoing> {
+    let allows_stale = query.is_some_and(|query| query.split('&').any(|pair| pair == "stale=true"));
+    let without_leader = if allows_stale { WithoutLeader::SavesOwnLog } else { WithoutLeader::Refuses };
+    let download = match Download::start(api, false, without_leader).await {
         Ok(download) => download,
         Err(status) => return Encoding::Json.failed(&status),
     };

@@ -41,7 +41,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
             Encoding::Json.whole(versions.to_string().into())
         }
         "/metrics" => metrics(&api, request.headers()).await,
-        "/snapshot" => snapshot::file(&api).await,
+        "/snapshot" => snapshot::file(&api, request.uri().query()).await,
         "/snapshot/locked-out-users" => snapshot::locked_out_users(&api).await,
         "/top" => top::answer(&api, request.uri().query()).await,
         path if path == "/ui" || path.starts_with("/ui/") => ui::answer(&api, path).await,

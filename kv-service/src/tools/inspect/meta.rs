@@ -88,11 +88,12 @@ fn damaged_slots(metadata: &MetadataContents) -> Vec<String> {
 /// Returns the newest configuration in the log. If the log contains none, returns the configuration
 /// of the newest intact snapshot.
 fn newest_configuration(dir: &Path) -> Result<Option<(LogIndex, Configuration)>, InspectError> {
-    let in_log = raft_log::inspect(&dir.join(LOG), StdFs).ok().and_then(|log| log.configuration);
+    let in_log = raft_log::inspect(&readable(dir, LOG)?, StdFs).ok().and_then(|log| log.configuration);
     if in_log.is_some() {
         return Ok(in_log);
     }
-    let snapshots = raft_snapshot::inspect(&dir.join(SNAPSHOTS), &StdFs, raft_snapshot::Options::default())?;
+    let snapshots =
+        raft_snapshot::inspect(&readable(dir, SNAPSHOTS)?, &StdFs, raft_snapshot::Options::default())?;
     let mut intact = snapshots.into_iter().rev().filter_map(|snapshot| Some(snapshot.contents.ok()?.0.meta));
     Ok(intact.next().and_then(|meta| {
         let configuration = meta.configuration.as_deref()?.clone();

@@ -56,7 +56,7 @@ pub fn snapshots(dir: &Path, output: Format, out: &mut impl Write) -> Result<boo
         }
     }
     if count == 0 && output != Format::Json {
-        writeln!(out, "There is no snapshot in {}", printable(&dir.join(SNAPSHOTS).to_string_lossy()))?;
+        writeln!(out, "There is no snapshot in {}", printable(&readable(dir, SNAPSHOTS)?.to_string_lossy()))?;
     }
     Ok(is_intact)
 }

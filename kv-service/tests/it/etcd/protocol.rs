@@ -89,10 +89,12 @@ async fn the_messages_of_a_range_stream_merge_to_the_response_of_range() {
                 (None, false, 0),
                 "only the last has a head"
             );
-            merged.merge(&range_response.unwrap().encode_to_vec()[..]).unwrap();
+            let part = range_response.unwrap();
+            assert!(!is_long || !part.kvs.is_empty(), "the head comes with the last keys");
+            merged.merge(&part.encode_to_vec()[..]).unwrap();
             messages += 1;
         }
-        assert!(merged == expected && (messages > 2) == is_long, "{messages} messages for {request:?}");
+        assert!(merged == expected && (messages > 1) == is_long, "{messages} messages for {request:?}");
     }
 }
 
@@ -102,6 +104,7 @@ async fn settings_determine_progress_reports_the_history_and_the_shortest_lease(
     let (_cluster, grpc) = start_alone(&flags).await;
     let hash: HashKvResponse = grpc.call("etcdserverpb.Maintenance/HashKV", ()).await.unwrap();
     assert_eq!(hash.compact_revision, -1);
+    assert_ne!(hash.hash, 0, "JSON would leave it out");
     let (old, revision) = (put(&grpc, "b", "1").await, put(&grpc, "b", "2").await);
     let mut stream = open(&grpc).await;
     add(&mut stream, WatchCreateRequest { progress_notify: true, ..create("a", "") }).await;

@@ -30,7 +30,7 @@ pub(super) enum Flags {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Program<'a> {
     pub(super) bin_dir: &'a Path,
-    is_on_trial: bool,
+    pub(super) is_on_trial: bool,
 }
 
 impl<'a> Program<'a> {
@@ -111,8 +111,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Checks that `program` refuses to start a stopped node, names the version of the cluster, and changes no file.
-    pub(super) fn expect_refusal(&self, position: usize, program: Program<'_>) -> Result<()> {
+    /// Checks that `program` refuses to start a stopped node, gives this reason, and changes no file.
+    pub(super) fn expect_refusal(&self, position: usize, program: Program<'_>, reason: &str) -> Result<()> {
         let node = &self.cluster.nodes[position];
         let (mut command, copy) = (self.command(node, program), node.data_dir.with_extension("copy"));
         // A stop can interrupt the removal of compacted segments, which each start completes.
@@ -121,11 +121,9 @@ impl Nodes {
         let mut kvd = KillOnDrop(command.stderr(Stdio::piped()).spawn()?);
         let status = until("the old kvd ends", || kvd.0.try_wait()?.context("it runs"))?;
         let said = io::read_to_string(kvd.0.stderr.take().context("kvd has no output")?)?;
-        ensure!(
-            !status.success() && said.contains("has version"),
-            "the old kvd has ended with {status}: {said}"
-        );
-        command::run(Command::new("diff").arg("-r").args([&node.data_dir, &copy]))
+        ensure!(!status.success() && said.contains(reason), "the old kvd has ended with {status}: {said}");
+        command::run(Command::new("diff").arg("-r").args([&node.data_dir, &copy]))?;
+        Ok(std::fs::remove_dir_all(copy)?)
     }
 
     /// Creates the only node from a backup, and starts it.
@@ -158,6 +156,10 @@ impl Nodes {
         let address = &self.cluster.nodes[position].client_address;
         let status = self.cluster.kvctl().status(LOOK_LIMIT)?;
         Ok(status.leader().is_some_and(|leader| leader.client_address == *address))
+    }
+
+    pub(super) fn data_dir(&self, position: usize) -> &Path {
+        &self.cluster.nodes[position].data_dir
     }
 
     /// The client addresses.

@@ -27,6 +27,11 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     let writers = Writers::start("trial", programs, &nodes.addresses());
 
     replace_nodes(&mut nodes, &writers, on_trial)?;
+    let has_guard = nodes.data_dir(0).join("member").is_file();
+    ensure!(
+        has_guard == (flags == Flags::Etcd),
+        "only under kvd etcd, a file must keep etcd out of the folder"
+    );
     add_users(&nodes, new)?;
     data.refresh(&nodes.kvctl(old))?;
     take_snapshots(&nodes, new)?;
@@ -56,7 +61,7 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     check_cluster(&nodes, programs, &data, &written).context("after the trial")?;
     nodes.stop(0)?;
     if raises_version {
-        nodes.expect_refusal(0, released)?;
+        nodes.expect_refusal(0, released, "has version")?;
     } else {
         nodes.start(released)?;
         check_cluster(&nodes, programs, &data, &written).context("return after the trial")?;
@@ -67,6 +72,28 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
         check_backup(backup, release, old, &data, &before_backups)
             .with_context(|| format!("{} in the release", backup.display()))
     })
+}
+
+/// Lets the release start on new folders of `kvd etcd`. It opens that of a trial, and refuses the other one.
+pub(super) fn test_new_folders(dir: &Path, Programs { old, new }: Programs<'_>) -> Result<()> {
+    for program in [Program::on_trial(new), Program::plain(new)] {
+        let mut nodes = Nodes::plan(&dir.join("cluster"), 1, BASE_PORT, Flags::Etcd)?;
+        nodes.start(program)?;
+        nodes.kvctl(new).run(&["put", "key", "kept"])?;
+        nodes.stop(0)?;
+        let member = nodes.data_dir(0).join("member");
+        if program.is_on_trial {
+            ensure!(member.is_file(), "{} is no file, so etcd would start there", member.display());
+            nodes.start(Program::plain(old))?;
+        } else {
+            ensure!(member.join("wal").is_dir(), "{} has no folder wal", member.display());
+            nodes.expect_refusal(0, Program::plain(old), "contains the data of etcd")?;
+            nodes.start(program)?;
+        }
+        let value = nodes.kvctl(old).run(&["get", "key"])?;
+        ensure!(value.trim() == "kept", "the key has the value {value:?}");
+    }
+    Ok(())
 }
 
 fn statuses(nodes: &Nodes, new: &Path) -> Result<Vec<NodeStatus>> {

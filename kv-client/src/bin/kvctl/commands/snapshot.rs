@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::clients::connector;
 use crate::new_file::NewFile;
 use crate::options::Global;
-use crate::pages::{self, next, request};
+use crate::pages::{self, Refused, next, request};
 use crate::progress;
 
 #[derive(Debug, Subcommand)]
@@ -25,20 +25,29 @@ pub(crate) enum SnapshotCommand {
     Save {
         /// Output file. It appears when the backup is complete, and replaces an older one
         file: PathBuf,
+        /// If the node has no leader, save the entries of its own log. Other members can have later writes
+        #[arg(long)]
+        allow_stale: bool,
     },
 }
 
 pub(crate) async fn snapshot(global: &Global, command: SnapshotCommand) -> Result<()> {
-    let SnapshotCommand::Save { file } = command;
+    let SnapshotCommand::Save { file, allow_stale } = command;
+    let path = if allow_stale { "/snapshot?stale=true" } else { "/snapshot" };
     let connector = connector(&global.tls)?;
     let mut last_error = None;
     for endpoint in &global.endpoints {
-        match request(&*connector, global, endpoint, "/snapshot", "a snapshot").await {
+        match request(&*connector, global, endpoint, path, "a snapshot").await {
             Ok(response) => return save(response, &file).await.with_context(|| file.display().to_string()),
             Err(error) => last_error = Some(error.context(endpoint.clone())),
         }
     }
-    Err(last_error.context("there is no endpoint")?)
+    let error = last_error.context("there is no endpoint")?;
+    if !allow_stale && error.downcast_ref().is_some_and(|refused: &Refused| refused.status.is_server_error())
+    {
+        eprintln!("hint: if the cluster has lost its majority, --allow-stale saves the data of the node");
+    }
+    Err(error)
 }
 
 /// Returns the users who could not log in to an etcd that restores a snapshot of the node at `endpoint`. Returns

@@ -173,7 +173,7 @@ impl Long {
         self.needs_total.then(|| self.store.range(&counting).total.cast_signed())
     }
 
-    /// Sends a message for each page, and then one with the head.
+    /// Sends a message for each page. The last one also has the head, because Kubernetes stops reading at its limit.
     async fn send_chunks(self: Box<Self>, answers: Answers) -> Result<(), Status> {
         unless_too_large(&self.store.hold(), self.send_pages(answers)).await
     }
@@ -191,13 +191,16 @@ impl Long {
         };
         let (pages, total, head) = spawn_blocking(prepare).await.map_err(|_panicked| unexpected())?;
         let mut count = 0;
-        let encode = |kvs: Vec<KeyValue>| {
+        let encode = |kvs: Vec<KeyValue>, end: Option<End>| {
             count += kvs.len() as i64;
-            chunk(part(kvs))
+            match end {
+                None => chunk(part(kvs)),
+                Some(End { more }) => {
+                    chunk(RangeResponse { header: head.header, kvs, more, count: total.unwrap_or(count) })
+                }
+            }
         };
-        let more = pages?.send(&answers, encode).await?;
-        answers.send_part(chunk(RangeResponse { more, count: total.unwrap_or(count), ..head }));
-        Ok(())
+        pages?.send(&answers, encode).await
     }
 
     async fn send_whole(mut self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
@@ -226,7 +229,7 @@ impl Long {
         // messages as one merged message.
         answers.send_part(prefix(length));
         answers.send_part(head.encode_to_vec());
-        pages.send(&answers, |kvs| part(kvs).encode_to_vec()).await.map(drop)
+        pages.send(&answers, |kvs, _end| part(kvs).encode_to_vec()).await
     }
 }
 
@@ -240,7 +243,7 @@ async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Res
     text.pop();
     text.extend_from_slice(br#","kvs":["#);
     let mut is_first = true;
-    let encode = move |kvs| {
+    let encode = move |kvs, _end| {
         for pair in kvs {
             if !mem::take(&mut is_first) {
                 text.push(b',');
@@ -252,6 +255,12 @@ async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Res
     pages.send(answers, encode).await?;
     answers.send_part("]}");
     Ok(())
+}
+
+/// Marks the last page of a range.
+struct End {
+    /// Whether the limit has excluded keys.
+    more: bool,
 }
 
 /// Reads the pages of a range one after the other. A clone takes constant time.
@@ -294,14 +303,12 @@ impl Pages {
         })
     }
 
-    /// Reads each page only when the client can take it, so a waiting range holds no page. Returns whether the
-    /// limit has excluded keys.
+    /// Reads each page only when the client can take it, so a waiting range holds no page.
     async fn send(
         mut self,
         answers: &Answers,
-        mut encode: impl FnMut(Vec<KeyValue>) -> Vec<u8>,
-    ) -> Result<bool, Status> {
-        let mut more = false;
+        mut encode: impl FnMut(Vec<KeyValue>, Option<End>) -> Vec<u8>,
+    ) -> Result<(), Status> {
         // With a filter, one page can visit any number of keys.
         let work = if self.query.bounds == RevisionBounds::default() { Work::Read } else { Work::LongRead };
         while self.rest.is_some() {
@@ -312,12 +319,11 @@ impl Pages {
                 (page, self, _permit) = spawn_blocking(move || (self.next(), self, permit))
                     .await
                     .map_err(|_panicked| unexpected())?;
-                let (kvs, follows) = page?.unwrap_or_default();
-                more = follows;
-                answers.send_part(encode(kvs));
+                let (kvs, more) = page?.unwrap_or_default();
+                answers.send_part(encode(kvs, self.rest.is_none().then_some(End { more })));
             }
         }
-        Ok(more)
+        Ok(())
     }
 
     /// Reads the next page. Returns its keys, and whether more keys follow.

@@ -1,0 +1,36 @@
+//! The command `health`, which sends the probe of a supervisor.
+
+use anyhow::{Context, Result};
+use clap::Args;
+use kv_client::escape::printable;
+use tokio::time::timeout;
+
+use crate::clients::connector;
+use crate::exit::Kind;
+use crate::options::Global;
+use crate::pages;
+
+#[derive(Debug, Args)]
+pub(crate) struct HealthArgs {
+    /// Also demand a leader, and writes that complete (/readyz instead of /livez)
+    #[arg(long)]
+    ready: bool,
+}
+
+pub(crate) async fn health(global: &Global, args: &HealthArgs) -> Result<u8> {
+    let connector = connector(&global.tls)?;
+    let path = if args.ready { "/readyz" } else { "/livez" };
+    let mut code = 0;
+    for endpoint in &global.endpoints {
+        let probe =
+            timeout(global.timeout, pages::request(&*connector, global, endpoint, path, "a good result"));
+        match probe.await.context("no answer in time").flatten() {
+            Ok(_) => println!("{} is {}", printable(endpoint), if args.ready { "ready" } else { "alive" }),
+            Err(error) => {
+                eprintln!("error: {}", printable(&format!("{endpoint}{path}: {error:#}")));
+                code = Kind::Unavailable.into();
+            }
+        }
+    }
+    Ok(code)
+}

@@ -1,0 +1,78 @@
+//! The flag `--etcdctl`, with which `kvctl` finds its cluster as `etcdctl` does.
+
+use std::env;
+use std::ffi::OsString;
+
+use clap::Command;
+use kv_client::command::Secret;
+use kv_client::input::arguments::trim;
+use kv_client::protocol::Credentials;
+use kv_client::tls::Servers;
+
+use crate::options::{Global, TlsArgs, endpoint};
+
+/// Schemes that ask for TLS, and the same ones without it.
+const SCHEMES: [(&str, &str); 2] = [("https://", "http://"), ("unixs://", "unix://")];
+
+pub(crate) fn is_requested(words: &[OsString]) -> bool {
+    words.iter().take_while(|word| *word != "--").any(|word| word == "--etcdctl")
+}
+
+/// Replaces the variables of `kvctl` by those of `etcdctl`. Flags keep their priority.
+pub(crate) fn with_variables(command: Command) -> Command {
+    let url = |text: &str| endpoint(&without_tls(trim(text))).map(|_| trim(text).to_owned());
+    let variables = [
+        ("tls_ca", "ETCDCTL_CACERT"),
+        ("tls_cert", "ETCDCTL_CERT"),
+        ("tls_key", "ETCDCTL_KEY"),
+        ("user", "ETCDCTL_USER"),
+        ("timeout", "ETCDCTL_COMMAND_TIMEOUT"),
+        ("endpoints", "ETCDCTL_ENDPOINTS"),
+    ];
+    let command = command.mut_arg("endpoints", |flag| flag.default_value("127.0.0.1:2379").value_parser(url));
+    variables.into_iter().fold(command, |command, (id, name)| {
+        // As in etcdctl, an empty variable has no effect.
+        command.mut_arg(id, |flag| flag.env(variable(name).map(|_| name)).hide_env_values(true))
+    })
+}
+
+/// Applies the rules of `etcdctl` to the parsed options.
+pub(crate) fn complete(global: &mut Global) -> Result<(), &'static str> {
+    let has_scheme = |scheme: &str| global.endpoints.iter().any(|url| url.starts_with(scheme));
+    let wants_tls = SCHEMES.iter().any(|(secure, _)| has_scheme(secure));
+    let wants_plain = has_scheme("http://");
+    if wants_tls && wants_plain {
+        return Err("the endpoints have the schemes http and https (expected one of them)");
+    }
+    let tls = &mut global.tls;
+    if wants_plain {
+        *tls = TlsArgs::default();
+    } else if wants_tls || tls.tls_ca.is_some() || tls.tls_cert.is_some() {
+        let skips_check = variable("ETCDCTL_INSECURE_SKIP_TLS_VERIFY");
+        let skips_check = skips_check.is_some_and(|text| ["1", "t", "true"].contains(&&*text.to_lowercase()));
+        tls.servers = Some(if skips_check { Servers::Unverified } else { Servers::Host });
+    }
+    for url in &mut global.endpoints {
+        *url = endpoint(&without_tls(url))?;
+    }
+    let login = &mut global.login;
+    let Some(user) = &login.user else { return Ok(()) };
+    let (user, password) = match (variable("ETCDCTL_PASSWORD"), user.split_once(':')) {
+        (Some(password), _) if login.password_file.is_none() => (user.clone(), password),
+        (_, Some((user, password))) => (user.to_owned(), password.to_owned()),
+        _ => return Ok(()),
+    };
+    login.user = Some(user.clone());
+    login.credentials = Some(Credentials::Password { user, password: Secret(password) });
+    Ok(())
+}
+
+fn without_tls(url: &str) -> String {
+    let plain =
+        SCHEMES.iter().find_map(|(secure, plain)| Some(format!("{plain}{}", url.strip_prefix(secure)?)));
+    plain.unwrap_or_else(|| url.to_owned())
+}
+
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|text| !text.is_empty())
+}

@@ -1,0 +1,326 @@
+//! Reads the log of etcd, to find out what its database lacks.
+//!
+//! ```text
+//! SEQUENCE-INDEX.wal   frames, and then zeros
+//! frame                u64, little-endian: 56 bits of length; with the top bit, 3 bits of padding | Record | padding
+//! ```
+//! The checksum of a record is the CRC-32C of the data of all records so far, also of earlier files. An entry replaces
+//! the entry with its index, and all later ones.
+
+use std::fs::File;
+use std::io::{self, BufReader, ErrorKind, Read};
+use std::path::Path;
+
+use bytes::Bytes;
+use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+
+const IDS: i64 = 1;
+const ENTRY: i64 = 2;
+const CHECKSUM: i64 = 4;
+const SNAPSHOT: i64 = 5;
+
+const HEAD_BYTES: u64 = 8;
+
+/// A crash leaves whole sectors unwritten.
+const SECTOR_BYTES: u64 = 512;
+
+/// The fields of a request that change nothing that the store takes over: its id and header, requests of the v2 API
+/// (which publish the attributes of members), reads, alarms, checkpoints of leases, logins, and versions.
+const HARMLESS_FIELDS: [u32; 15] =
+    [1, 100, V2, 3, 10, 11, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302];
+
+/// An entry can also be a bare request of the v2 API, which has its method in this field.
+const V2: u32 = 2;
+
+#[derive(Message)]
+struct Record {
+    #[prost(int64, tag = "1")]
+    kind: i64,
+    #[prost(uint32, tag = "2")]
+    checksum: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    data: Bytes,
+}
+
+#[derive(Message)]
+struct Ids {
+    #[prost(uint64, tag = "1")]
+    member: u64,
+    #[prost(uint64, tag = "2")]
+    cluster: u64,
+}
+
+#[derive(Message)]
+struct Entry {
+    /// 0 for a request. The other kinds change the members.
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    #[prost(uint64, tag = "3")]
+    index: u64,
+    #[prost(bytes = "bytes", tag = "4")]
+    data: Bytes,
+}
+
+#[derive(Message)]
+struct MemberChange {
+    #[prost(bytes = "vec", tag = "4")]
+    description: Vec<u8>,
+}
+
+#[derive(Message)]
+struct Snapshot {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+}
+
+/// What a log tells about its database.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Log {
+    pub(super) member_id: u64,
+    pub(super) cluster_id: u64,
+    pub(super) last_term: u64,
+    pub(super) last_index: u64,
+    /// The descriptions of the members in the entries of term 1, in which no member leads.
+    pub(super) founders: Vec<Vec<u8>>,
+    snapshot: u64,
+    /// The last entry that the database has applied.
+    applied: u64,
+    /// The indexes of the later entries, and whether they change something.
+    unapplied: Vec<(u64, bool)>,
+}
+
+impl Log {
+    /// Reads all files in `dir`, for a database that has applied the entry `applied`.
+    pub(super) fn read(dir: &Path, applied: u64) -> io::Result<Self> {
+        let mut paths = Vec::new();
+        for file in dir.read_dir()? {
+            paths.push(file?.path());
+        }
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+        paths.sort();
+        let mut log = Self { applied, ..Self::default() };
+        let mut checksum = None;
+        for (at, path) in paths.iter().enumerate() {
+            let file = File::open(path)?;
+            let length = file.metadata()?.len();
+            let is_last = at + 1 == paths.len();
+            let mut frames = Frames { input: BufReader::new(file), position: 0, length, is_last };
+            let read = log.read_file(&mut frames, &mut checksum);
+            let place = || format!("{} at byte {}", path.display(), frames.position);
+            read.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", place())))?;
+        }
+        if log.member_id == 0 {
+            return Err(io::Error::new(ErrorKind::NotFound, "it has no file *.wal with the id of a member"));
+        }
+        Ok(log)
+    }
+
+    fn read_file(&mut self, frames: &mut Frames<impl Read>, checksum: &mut Option<u32>) -> io::Result<()> {
+        while let Some(Record { kind, data, .. }) = frames.next(checksum)? {
+            match kind {
+                IDS => Ids { member: self.member_id, cluster: self.cluster_id } = Ids::decode(data)?,
+                ENTRY => self.add(&Entry::decode(data)?)?,
+                SNAPSHOT => self.snapshot = Snapshot::decode(data)?.index.max(self.snapshot),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, entry: &Entry) -> io::Result<()> {
+        self.last_term = entry.term;
+        self.last_index = entry.index;
+        if entry.term == 1 && entry.kind != 0 {
+            self.founders.push(MemberChange::decode(&entry.data[..])?.description);
+        }
+        self.unapplied.truncate(self.unapplied.partition_point(|(index, _)| *index < entry.index));
+        if entry.index > self.applied {
+            self.unapplied.push((entry.index, entry.kind != 0 || !is_harmless(&entry.data)));
+        }
+        Ok(())
+    }
+
+    /// Whether `etcdutl snapshot restore` has written the log, and no leader has added to it.
+    pub(super) fn is_restored(&self) -> bool {
+        let founders = self.founders.len() as u64;
+        self.last_term == 1 && [self.last_index, self.snapshot, self.applied] == [founders; 3]
+    }
+
+    /// Why the database can lack acknowledged changes. All entries count, because the stored commit index can lag.
+    pub(super) fn doubt(&self) -> Option<String> {
+        let applied = self.applied;
+        let has_gap = (applied + 1..).zip(&self.unapplied).any(|(expected, (index, _))| *index != expected);
+        if self.snapshot > applied || has_gap {
+            return Some(format!(
+                "its database ends at entry {applied}, but its log continues a later state"
+            ));
+        }
+        if self.last_index.max(self.snapshot) < applied {
+            return Some(format!(
+                "its database has entry {applied}, but its log ends at entry {}",
+                self.last_index
+            ));
+        }
+        match self.unapplied.iter().filter(|(_, changes)| *changes).count() {
+            0 => None,
+            count => Some(format!(
+                "its database ends at entry {applied}, and lacks {count} later changes of its log"
+            )),
+        }
+    }
+}
+
+/// Whether a request has only [`HARMLESS_FIELDS`].
+fn is_harmless(mut request: &[u8]) -> bool {
+    while !request.is_empty() {
+        let Ok((field, wire_type)) = decode_key(&mut request) else { return false };
+        if field == V2 {
+            return true;
+        }
+        let skipped = skip_field(wire_type, field, &mut request, DecodeContext::default());
+        if skipped.is_err() || !HARMLESS_FIELDS.contains(&field) {
+            return false;
+        }
+    }
+    true
+}
+
+/// The frames of one file.
+struct Frames<R> {
+    input: R,
+    /// The start of the next frame.
+    position: u64,
+    length: u64,
+    /// Only the last file can end with a torn write, which etcd has not acknowledged.
+    is_last: bool,
+}
+
+impl<R: Read> Frames<R> {
+    /// `checksum` is that of the previous record.
+    fn next(&mut self, checksum: &mut Option<u32>) -> io::Result<Option<Record>> {
+        let left = self.length - self.position;
+        if left == 0 {
+            return Ok(None);
+        }
+        let Some(left) = left.checked_sub(HEAD_BYTES) else { return self.end(true) };
+        let mut head = [0; HEAD_BYTES as usize];
+        self.input.read_exact(&mut head)?;
+        let head = u64::from_le_bytes(head);
+        if head == 0 {
+            return Ok(None);
+        }
+        let length = head & ((1 << 56) - 1);
+        let padding = if head >> 63 == 1 { head >> 56 & 7 } else { 0 };
+        if length + padding > left {
+            return self.end(true);
+        }
+        let mut bytes = vec![0; (length + padding) as usize];
+        self.input.read_exact(&mut bytes)?;
+        let bytes = Bytes::from(bytes);
+        let is_intact = |record: &Record| match (record.kind, *checksum) {
+            (CHECKSUM, earlier) => earlier.is_none_or(|earlier| earlier == record.checksum),
+            (_, earlier) => crc32c::crc32c_append(earlier.unwrap_or(0), &record.data) == record.checksum,
+        };
+        let Some(record) = Record::decode(bytes.slice(..length as usize)).ok().filter(is_intact) else {
+            return self.end(has_empty_sector(&bytes, self.position + HEAD_BYTES));
+        };
+        *checksum = Some(record.checksum);
+        self.position += HEAD_BYTES + length + padding;
+        Ok(Some(record))
+    }
+
+    fn end(&self, is_torn: bool) -> io::Result<Option<Record>> {
+        if is_torn && self.is_last {
+            return Ok(None);
+        }
+        Err(io::Error::new(ErrorKind::InvalidData, "the record is cut, or does not match its checksum"))
+    }
+}
+
+/// `position` is that of the bytes in their file.
+fn has_empty_sector(bytes: &[u8], position: u64) -> bool {
+    let (first, rest) = bytes.split_at(bytes.len().min((SECTOR_BYTES - position % SECTOR_BYTES) as usize));
+    let mut sectors = [first].into_iter().chain(rest.chunks(SECTOR_BYTES as usize));
+    sectors.any(|sector| sector.iter().all(|byte| *byte == 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    const PUT: &[u8] = b"\x08\x01\x22\x03\x0a\x01k";
+    const LOGIN: &[u8] = b"\x08\x01\xa2\x3f\x00";
+
+    /// Encodes a file whose entries have these indexes and requests.
+    fn file(checksum: &mut u32, entries: &[(u64, &'static [u8])]) -> Vec<u8> {
+        let entry = |&(index, data): &(u64, &'static [u8])| {
+            (ENTRY, Entry { kind: 0, term: 2, index, data: data.into() }.encode_to_vec())
+        };
+        let head = [(CHECKSUM, Vec::new()), (IDS, Ids { member: 7, cluster: 8 }.encode_to_vec())];
+        let mut bytes = Vec::new();
+        for (kind, data) in head.into_iter().chain(entries.iter().map(entry)) {
+            *checksum = crc32c::crc32c_append(*checksum, &data);
+            let mut record = Record { kind, checksum: *checksum, data: data.into() }.encode_to_vec();
+            let (length, padding) = (record.len() as u64, record.len().next_multiple_of(8) - record.len());
+            record.resize(record.len() + padding, 0);
+            bytes.extend((length | (0x80 | padding as u64) << 56).to_le_bytes());
+            bytes.extend(record);
+        }
+        bytes
+    }
+
+    fn read(files: &[&[u8]], applied: u64) -> io::Result<Log> {
+        let dir = tempfile::tempdir().unwrap();
+        for (number, bytes) in files.iter().enumerate() {
+            fs::write(dir.path().join(format!("{number}.wal")), bytes).unwrap();
+        }
+        Log::read(dir.path(), applied)
+    }
+
+    #[test]
+    fn only_harmless_entries_may_follow_the_database() {
+        let doubt = |entries: &[_], applied| read(&[&file(&mut 0, entries)], applied).unwrap().doubt();
+        assert_eq!(doubt(&[(1, PUT), (2, b""), (3, LOGIN)], 1), None);
+        assert_eq!(
+            doubt(&[(1, PUT), (2, PUT), (3, PUT), (2, b"")], 1),
+            None,
+            "a leader has replaced the puts"
+        );
+        assert!(doubt(&[(1, PUT), (2, LOGIN), (3, PUT)], 1).unwrap().contains("lacks 1 later"));
+        assert!(doubt(&[(3, b"")], 1).unwrap().contains("a later state"));
+        assert!(doubt(&[(1, PUT)], 2).unwrap().contains("its log ends"));
+        assert!(doubt(&[(1, PUT), (2, b"\x08")], 1).is_some(), "an unknown request can be a change");
+    }
+
+    #[test]
+    fn only_the_last_file_can_have_a_torn_end() {
+        let mut checksum = 0;
+        let first = file(&mut checksum, &[(1, PUT)]);
+        let second = file(&mut checksum, &[(2, PUT), (3, PUT)]);
+        assert_eq!(read(&[&first, &[&second[..], &[0; 64]].concat()], 0).unwrap().last_index, 3);
+        assert_eq!(read(&[&second], 0).unwrap().last_index, 3, "etcd removes old files");
+        assert_eq!(read(&[&first, &second[..second.len() - 9]], 0).unwrap().last_index, 2);
+        read(&[&first[..first.len() - 9], &second], 0).unwrap_err();
+        read(&[&first, &first], 0).unwrap_err();
+        let mut damaged = second.clone();
+        *damaged.iter_mut().find(|byte| **byte == b'k').unwrap() = b'x';
+        let error = read(&[&first, &damaged], 0).unwrap_err().to_string();
+        assert!(error.contains("1.wal at byte"), "{error}");
+    }
+
+    #[test]
+    fn no_changed_byte_causes_a_panic() {
+        let bytes = file(&mut 0, &[(1, PUT), (2, LOGIN)]);
+        let refused = (0..bytes.len()).filter(|at| {
+            let mut changed = bytes.clone();
+            changed[*at] ^= 0xff;
+            read(&[&changed], 0).is_err()
+        });
+        assert!(refused.count() > bytes.len() / 3);
+    }
+}

@@ -1,0 +1,130 @@
+//! Builds the tree of a YAML document. The parser is a port of libyaml, like that of etcd, so both accept the same texts.
+//!
+//! Invariant (bounded tree): no text exhausts the stack or the memory.
+
+use std::collections::BTreeMap;
+
+use libyaml_safer::{EventData, Parser};
+
+/// A real file has about four levels.
+const MOST_LEVELS: usize = 32;
+
+/// The memory of the values that all aliases together copy.
+const MOST_COPIED_BYTES: usize = 1 << 20;
+
+#[derive(Clone, Debug)]
+pub(super) enum Value {
+    Null,
+    /// Only a text without quotes and without a tag can be a number.
+    Scalar {
+        text: String,
+        is_plain: bool,
+    },
+    List(Vec<Self>),
+    /// The keys in their order, also the repeated ones.
+    Section(Vec<(Self, Self)>),
+}
+
+impl Value {
+    /// The memory and the levels of the tree.
+    fn size(&self) -> (usize, usize) {
+        let children: Vec<_> = match self {
+            Self::Null => return (size_of::<Self>(), 0),
+            Self::Scalar { text, .. } => return (size_of::<Self>() + text.len(), 0),
+            Self::List(items) => items.iter().collect(),
+            Self::Section(keys) => keys.iter().flat_map(|(key, value)| [key, value]).collect(),
+        };
+        let add = |(bytes, levels): (usize, usize), child: &Self| {
+            let (child_bytes, child_levels) = child.size();
+            (bytes + child_bytes, levels.max(child_levels + 1))
+        };
+        children.into_iter().fold((size_of::<Self>(), 1), add)
+    }
+}
+
+/// Returns the first document.
+pub(super) fn parse(text: &str) -> Result<Value, String> {
+    // The parser needs the end of the last line.
+    let text = format!("{text}\n");
+    let mut parser = Parser::new();
+    parser.set_input(text.as_bytes());
+    let mut builder = Builder { parser, anchors: BTreeMap::new(), copied_bytes: 0, line: 0 };
+    Ok(builder.next(0)?.unwrap_or(Value::Null))
+}
+
+struct Builder<'a> {
+    parser: Parser<&'a [u8]>,
+    anchors: BTreeMap<String, Value>,
+    copied_bytes: usize,
+    /// The line of the last event.
+    line: u64,
+}
+
+impl Builder<'_> {
+    /// Returns the next value inside `depth` lists and sections, or `None` at the end of the innermost one.
+    fn next(&mut self, depth: usize) -> Result<Option<Value>, String> {
+        let event = self.parser.parse().map_err(|error| format!("{error} (expected YAML)"))?;
+        self.line = event.start_mark.line + 1;
+        let (anchor, value) = match event.data {
+            EventData::StreamStart { .. } | EventData::DocumentStart { .. } => return self.next(depth),
+            EventData::StreamEnd
+            | EventData::DocumentEnd { .. }
+            | EventData::SequenceEnd
+            | EventData::MappingEnd => {
+                return Ok(None);
+            }
+            EventData::Alias { anchor } => return self.copy(&anchor, depth).map(Some),
+            EventData::Scalar { anchor, value: text, plain_implicit: is_plain, .. } => {
+                let is_null = is_plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
+                (anchor, if is_null { Value::Null } else { Value::Scalar { text, is_plain } })
+            }
+            EventData::SequenceStart { anchor, .. } => (anchor, Value::List(self.items(depth + 1)?)),
+            EventData::MappingStart { anchor, .. } => {
+                let mut items = self.items(depth + 1)?.into_iter();
+                let keys = std::iter::from_fn(|| items.next().zip(items.next()));
+                (anchor, Value::Section(keys.collect()))
+            }
+        };
+        if let Some(anchor) = anchor {
+            self.anchors.insert(anchor, value.clone());
+        }
+        Ok(Some(value))
+    }
+
+    fn items(&mut self, depth: usize) -> Result<Vec<Value>, String> {
+        self.check_levels(depth)?;
+        let mut items = Vec::new();
+        while let Some(item) = self.next(depth)? {
+            items.push(item);
+        }
+        Ok(items)
+    }
+
+    fn copy(&mut self, anchor: &str, depth: usize) -> Result<Value, String> {
+        let line = self.line;
+        let value = self
+            .anchors
+            .get(anchor)
+            .ok_or_else(|| format!("line {line}: no anchor {anchor} precedes its alias"))?;
+        let (bytes, levels) = value.size();
+        self.check_levels(depth + levels)?;
+        self.copied_bytes += bytes;
+        if self.copied_bytes > MOST_COPIED_BYTES {
+            return Err(format!(
+                "the aliases through line {line} copy {} bytes (expected at most {MOST_COPIED_BYTES}): use fewer aliases",
+                self.copied_bytes
+            ));
+        }
+        Ok(value.clone())
+    }
+
+    fn check_levels(&self, levels: usize) -> Result<(), String> {
+        if levels > MOST_LEVELS {
+            let line = self.line;
+            return Err(format!(
+                "line {line} has {levels} levels (expected at most {MOST_LEVELS}): nest fewer values"
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,170 @@
+//! Finds the data of a node in its data folder, which etcd and its scripts can use too.
+//!
+//! ```text
+//! flat     DIR/LOCK, log/, snap/, …     see `node::data_folder`
+//!          DIR/member                   a plain file, under kvd etcd
+//! nested   DIR/member/kvd/LOCK, …
+//!          DIR/member/snap              a plain file
+//!          DIR/member/wal/….wal         a plain text, from the time at which the node has its identity
+//! ```
+//! Scripts reset a member by deleting `member`, and test `member/wal` to learn whether it has data. So a new folder of
+//! `kvd etcd` is nested. No folder changes its layout.
+//!
+//! Invariant (etcd fails here): etcd needs the folders `member` and `member/snap`. A plain file in their place ends it
+//! before it writes anything. Older releases take `member/snap` for the data of etcd, and refuse the folder.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS};
+
+pub(crate) const MEMBER: &str = "member";
+
+/// The database and the log of etcd, in [`MEMBER`].
+pub(crate) const ETCD_DATABASE: &str = "snap/db";
+pub(crate) const ETCD_LOG: &str = "wal";
+
+const ETCD_SNAPSHOTS: &str = "snap";
+const FIRST_ETCD_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+const NESTED: &str = "kvd";
+
+const NOTICE: &str = "This folder has the data of kvd. This file keeps etcd from starting here with an empty store.\n\
+    To move the data to etcd, see \"Go back to etcd\" in the manual of kvd.\n";
+
+/// What a data folder contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Contents {
+    Nothing,
+    Flat,
+    Nested,
+    Etcd,
+    /// The data of `kvd`, and other data of `kvd` or of etcd.
+    Several,
+    /// The path names the folder `member` of a data folder.
+    Member,
+}
+
+impl Contents {
+    pub(crate) fn of(dir: &Path) -> Self {
+        let member = dir.join(MEMBER);
+        if dir.join(ETCD_DATABASE).exists() || dir.join(ETCD_SNAPSHOTS).is_file() {
+            return Self::Member;
+        }
+        let has_nested = is_nested(&member);
+        let has_etcd =
+            member.join(ETCD_SNAPSHOTS).is_dir() || (!has_nested && member.join(ETCD_LOG).exists());
+        match (is_flat(dir), has_nested, has_etcd) {
+            (false, false, false) => Self::Nothing,
+            (true, false, false) => Self::Flat,
+            (false, true, false) => Self::Nested,
+            (false, false, true) => Self::Etcd,
+            _ => Self::Several,
+        }
+    }
+
+    /// Why no node can use the folder `dir` as it is.
+    pub(crate) fn objection(self, dir: &Path) -> Option<String> {
+        let problem = match self {
+            Self::Nothing | Self::Flat | Self::Nested => return None,
+            Self::Etcd => {
+                "contains the data of etcd. To take it over, start kvd etcd with the flags of etcd. Otherwise, choose \
+                 another folder, or move its folder member away"
+            }
+            Self::Several => {
+                "contains the data of kvd, and in its folder member also the data of etcd or of another node. If etcdutl \
+                 has restored that data, move all other files away, and member/kvd too. Otherwise, move the folders in \
+                 member away, except for kvd"
+            }
+            Self::Member => "is the folder member, with the data of etcd or of kvd: name the folder above it",
+        };
+        Some(format!("{} {problem}", dir.display()))
+    }
+}
+
+fn is_nested(member: &Path) -> bool {
+    member.join(NESTED).is_dir() || member.join(ETCD_SNAPSHOTS).is_file()
+}
+
+/// Beside etcd's data, a folder `log` can have other files, so only the lock file shows that it is ours.
+fn is_flat(dir: &Path) -> bool {
+    let member = dir.join(MEMBER);
+    let has_data = dir.join(LOG).is_dir() || dir.join(SNAPSHOTS).is_dir();
+    member.is_file() || (has_data && (dir.join(LOCK).exists() || !member.exists()))
+}
+
+/// The folder with the log and the snapshots of the node in `dir`.
+pub(crate) fn data(dir: &Path) -> PathBuf {
+    let member = dir.join(MEMBER);
+    if is_nested(&member) && !is_flat(dir) { member.join(NESTED) } else { dir.to_owned() }
+}
+
+/// Gives a folder without data the nested layout. Locking the data makes the new folders durable.
+pub(crate) fn nest(dir: &Path) -> io::Result<()> {
+    let member = dir.join(MEMBER);
+    fs::create_dir_all(&member)?;
+    add_notice(&member.join(ETCD_SNAPSHOTS))
+}
+
+/// Enforces invariant `etcd fails here`, and tells scripts that the node has data.
+pub(crate) fn mark(dir: &Path) -> io::Result<()> {
+    let member = dir.join(MEMBER);
+    if data(dir) == dir {
+        return add_notice(&member);
+    }
+    fs::create_dir_all(member.join(ETCD_LOG))?;
+    add_notice(&member.join(ETCD_LOG).join(FIRST_ETCD_SEGMENT))?;
+    add_notice(&member.join(ETCD_SNAPSHOTS))?;
+    File::open(member)?.sync_all()
+}
+
+/// Durably creates a file, unless it exists.
+fn add_notice(path: &Path) -> io::Result<()> {
+    let mut file = match File::create_new(path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
+        created => created?,
+    };
+    // An empty file has the same effect, and needs no free block.
+    _ = file.write_all(NOTICE.as_bytes());
+    File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Paths that end with a slash are folders.
+    fn found(paths: &str) -> (Contents, String) {
+        let dir = tempfile::tempdir().unwrap();
+        for path in paths.split_whitespace() {
+            let whole = dir.path().join(path);
+            fs::create_dir_all(if path.ends_with('/') { &whole } else { whole.parent().unwrap() }).unwrap();
+            if !path.ends_with('/') {
+                File::create(whole).unwrap();
+            }
+        }
+        (Contents::of(dir.path()), data(dir.path()).strip_prefix(&dir).unwrap().display().to_string())
+    }
+
+    #[test]
+    fn each_folder_has_one_meaning() {
+        for (paths, contents, data) in [
+            ("", Contents::Nothing, ""),
+            ("lost+found/ member/", Contents::Nothing, ""),
+            ("log/", Contents::Flat, ""),
+            ("member", Contents::Flat, ""),
+            ("LOCK log/ member/", Contents::Flat, ""),
+            ("member/snap", Contents::Nested, "member/kvd"),
+            ("member/kvd/ member/wal/", Contents::Nested, "member/kvd"),
+            ("member/kvd/ log/", Contents::Nested, "member/kvd"),
+            ("member/snap/db", Contents::Etcd, ""),
+            ("member/wal/ log/", Contents::Etcd, ""),
+            ("LOCK log/ member/snap/db", Contents::Several, ""),
+            ("member/kvd/ member/snap/db", Contents::Several, "member/kvd"),
+            ("snap/db", Contents::Member, ""),
+            ("snap kvd/", Contents::Member, ""),
+        ] {
+            assert_eq!(found(paths), (contents, data.to_owned()), "{paths}");
+        }
+    }
+}

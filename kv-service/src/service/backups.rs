@@ -1,0 +1,96 @@
+//! Copies the store for a backup.
+
+use std::sync::Arc;
+
+use kv_client::command::UserId;
+use kv_client::protocol::{Reason, Refusal};
+use raft_core::node::Consistency;
+use raft_core::types::LogIndex;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::Service;
+use crate::backup::data_folder::continue_with_log;
+use crate::limits::FAILED_STEP_BACKOFF;
+use crate::store::Store;
+
+/// What a node without a leader does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WithoutLeader {
+    Refuses,
+    /// The backup has all entries of the node's log, as after `kvd recover`.
+    SavesOwnLog,
+}
+
+impl Service {
+    /// Returns a copy of the store. While the node has a leader, it has all writes that were acknowledged before.
+    ///
+    /// # Errors
+    /// The user does not have all permissions, or the read has failed.
+    pub(crate) async fn copy_for_backup(
+        &self,
+        user: UserId,
+        without_leader: WithoutLeader,
+    ) -> Result<Store, Refusal> {
+        let mut copy = match without_leader {
+            WithoutLeader::Refuses => self.current_copy(user).await?,
+            WithoutLeader::SavesOwnLog => tokio::select! {
+                biased;
+                _ = self.health().until(|now| now.misses_leader) => self.copy_of_own_log(user).await?,
+                copy = self.current_copy_after_election(user) => copy?,
+            },
+        };
+        // The copy gets a new signing secret, so that a reader of the backup cannot create tokens for
+        // this cluster. That step copies all users and roles.
+        let copy = self.workers().run(async move {
+            copy.replace_secret();
+            copy
+        });
+        copy.await.ok_or(Refusal::NotApplied(Reason::Stopping))
+    }
+
+    async fn current_copy(&self, user: UserId) -> Result<Store, Refusal> {
+        let copy = move |store: &Store| store.access().rights(user)?.everything().map(|()| store.clone());
+        let copied = self.parts.node.read(Consistency::Linearizable, copy).await;
+        copied.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)
+    }
+
+    async fn current_copy_after_election(&self, user: UserId) -> Result<Store, Refusal> {
+        loop {
+            match self.current_copy(user).await {
+                Err(
+                    Refusal::NoLeader
+                    | Refusal::NotLeader { .. }
+                    | Refusal::NotApplied(Reason::LeadershipLost),
+                ) => {
+                    sleep(FAILED_STEP_BACKOFF).await;
+                }
+                copy => return copy,
+            }
+        }
+    }
+
+    /// A node that has restarted without a leader has applied only its snapshot, and a follower can have acknowledged
+    /// entries that it has not applied. So the copy continues with the log.
+    async fn copy_of_own_log(&self, user: UserId) -> Result<Store, Refusal> {
+        self.access().rights(user).and_then(|rights| rights.everything()).map_err(Refusal::Access)?;
+        let copied =
+            self.parts.node.read_in_background(LogIndex::ZERO, |store, applied| (store.detached(), applied));
+        let (store, applied) = copied.await.map_err(|error| self.read_refusal(error))?;
+        let dir = self.parts.dir.clone();
+        let continued = spawn_blocking(move || continue_with_log(&dir, store, applied)).await;
+        let (store, last) =
+            continued.map_err(|_stopping| Refusal::NotApplied(Reason::Stopping))?.map_err(|error| {
+                tracing::error!("cannot save a backup without a leader: {error}");
+                Refusal::NoLeader
+            })?;
+        store.access().rights(user).and_then(|rights| rights.everything()).map_err(Refusal::Access)?;
+        tracing::warn!(
+            revision = store.stats().revision,
+            %last,
+            "this node has no leader, so the backup has the entries of its own log, and may be stale: other members can \
+             have later writes"
+        );
+        Ok(store.with_activity(Arc::clone(&self.parts.shared.activity)))
+    }
+}

@@ -1,0 +1,95 @@
+"""Runs members of etcd or of `kvd etcd` as the scripts of operators do: with variables, signals and etcd's tools."""
+
+import json
+import os
+import pathlib
+import subprocess
+from typing import Any
+
+from switching import Site, Variables, until
+
+QUICK = {"ETCD_HEARTBEAT_INTERVAL": "50", "ETCD_ELECTION_TIMEOUT": "500", "ETCD_LOG_LEVEL": "info"}
+RESTORE_FLAGS = (
+    '--name "$ETCD_NAME" --data-dir "$ETCD_DATA_DIR" --initial-cluster "$ETCD_INITIAL_CLUSTER" '
+    '--initial-advertise-peer-urls "$ETCD_INITIAL_ADVERTISE_PEER_URLS"'
+)
+
+
+class Member:
+    """One member, whose log has only its last run."""
+
+    def __init__(self, site: Site, settings: Variables, server: str) -> None:
+        self.site = site
+        self.settings = settings | QUICK | {"KV_LOG_SEGMENT": "1MiB"}
+        self.server = server
+        self.name = settings["ETCD_NAME"]
+        self.dir = pathlib.Path(settings["ETCD_DATA_DIR"])
+        self.log = self.dir.with_suffix(".log")
+        self.client_flags = ""
+
+    def start(self, flags: str = "") -> None:
+        with self.log.open("w") as log:
+            self.process = self.site.start(f"{self.server} {flags}", self.settings, stdout=log, stderr=log)
+
+    def stop(self) -> None:
+        self.process.terminate()
+        self.process.wait(60)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def refusal(self, flags: str = "") -> str:
+        """Starts the member, and returns the error with which it ends."""
+        self.start(flags)
+        assert self.process.wait(60) == 1, self.log.read_text()
+        last = json.loads(self.log.read_text().splitlines()[-1])
+        assert last["level"] == "fatal", last
+        return str(last["msg"])
+
+    def attempt(self, command: str) -> subprocess.CompletedProcess[str]:
+        line = ["bash", "-euc", command]
+        variables = os.environ | self.settings
+        return subprocess.run(
+            line, cwd=self.site.folder, env=variables, capture_output=True, text=True, timeout=60, check=False
+        )
+
+    def run(self, command: str) -> str:
+        done = self.attempt(command)
+        assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+        return done.stdout
+
+    def etcdctl(self, arguments: str) -> str:
+        """Repeats a command until it succeeds, as scripts do."""
+        attempts = []
+
+        def succeeds() -> bool:
+            attempts.append(self.attempt(self.etcdctl_line(arguments)))
+            return attempts[-1].returncode == 0
+
+        try:
+            until(arguments, succeeds, 60)
+        except TimeoutError:
+            print(attempts[-1].stderr, *self.log.read_text().splitlines()[-20:], sep="\n")
+            raise
+        return attempts[-1].stdout
+
+    def etcdctl_line(self, arguments: str) -> str:
+        return f'etcdctl --endpoints "$ETCD_ADVERTISE_CLIENT_URLS" {self.client_flags} {arguments}'
+
+    def state(self, flags: str = "") -> Any:
+        """Returns the revision, and all keys with their revisions and leases."""
+        answer = json.loads(self.etcdctl(f"get '' --from-key -w json {flags}"))
+        return answer["header"]["revision"], answer.get("kvs", [])
+
+    def id(self) -> str:
+        return f"{json.loads(self.etcdctl('get x -w json'))['header']['member_id']:x}"
+
+
+def cluster(site: Site, count: int, server: str) -> list[Member]:
+    members = [Member(site, settings, server) for settings in site.members(count)]
+    for member in members:
+        member.start()
+    for member in members:
+        member.etcdctl(f"put {member.name} first")
+    return members
