@@ -49,7 +49,7 @@ def import_programs(name: str, programs: Mapping[str, str], *changes: str) -> No
     import_image(name, with_libraries(shell() | dict(programs)), *changes)
 
 
-def import_compiler(name: str, root: pathlib.Path, scratch: pathlib.Path) -> None:
+def import_compiler(name: str, root: pathlib.Path, scratch: pathlib.Path, *changes: str) -> None:
     """Imports Rust, the C compiler and the sources of the dependencies. The build then needs no network."""
     vendored = scratch / "vendor"
     settings = output("cargo", "vendor", "--locked", f"--manifest-path={root}/Cargo.toml", str(vendored))
@@ -67,4 +67,4 @@ def import_compiler(name: str, root: pathlib.Path, scratch: pathlib.Path) -> Non
         "CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_DEBUG=false"
     )
     variables = f"ENV PATH=/rust/bin:/usr/bin:/bin CARGO_HOME=/cargo TMPDIR=/cargo {quick}"
-    import_image(name, {"/cargo/config.toml": str(scratch / "config.toml")}, variables, trees=trees)
+    import_image(name, {"/cargo/config.toml": str(scratch / "config.toml")}, variables, *changes, trees=trees)

@@ -159,22 +159,23 @@ def clean_up(scratch):
     attempt(f"docker rm --force --volumes $(docker ps -aq --filter label={OWN})")
     attempt(f"docker run --rm --network none -v {scratch}:/scratch {OWN}-tools rm -rf /scratch/data")
     attempt(f"docker rmi $(docker images --format '{{{{.Repository}}}}:{{{{.Tag}}}}' '{OWN}*')")
+    attempt(f"docker image prune --force --filter label={OWN}")
     attempt(f"docker volume rm {OWN}")
     attempt(f"docker network rm {OWN}")
 
 
 def import_images(scratch):
+    label = f"LABEL {OWN}=true"
     etcd = {name: f"{ETCD_PROGRAMS}/{name}" for name in ("etcd", "etcdctl", "etcdutl")}
     tools = {f"/usr/bin/{name}": etcd.get(name) or shutil.which(name) for name in (*etcd, "mv", "rm")}
-    import_programs(f"{OWN}-tools", tools)
+    import_programs(f"{OWN}-tools", tools, label)
     original = {f"/usr/local/bin/{name}": path for name, path in etcd.items()}
     import_programs(f"{OWN}-original", original, 'CMD ["/usr/local/bin/etcd"]')
     if "--compile" in sys.argv:
-        import_compiler(f"{OWN}-build", ROOT, scratch)
+        import_compiler(f"{OWN}-build", ROOT, scratch, label)
     else:
-        import_programs(
-            f"{OWN}-build", {f"/usr/bin/{name}": f"{PROGRAMS}/{name}" for name in ("kvd", "kvctl")}
-        )
+        programs = {f"/usr/bin/{name}": f"{PROGRAMS}/{name}" for name in ("kvd", "kvctl")}
+        import_programs(f"{OWN}-build", programs, label)
 
 
 if attempt("docker info").returncode != 0:

@@ -12,6 +12,7 @@ use raft_core::state_machine::StateMachine;
 
 use super::{Backup, BackupError, etcd};
 use crate::backup::format::{self, Contents};
+use crate::layout::{self, MEMBER};
 use crate::store::bcrypt;
 
 /// Only the owner can read the file, because it contains the values of the store.
@@ -81,6 +82,14 @@ pub fn convert(
 /// Refuses a path in the source, and a path at which a rename would replace a pipe, a device or a link.
 fn check_path(source: &Path, path: &Path, folder: &Path) -> Result<(), BackupError> {
     let whole = folder.join(path.file_name().unwrap_or_default());
+    // In a container, the data folder can be the only place that lasts.
+    let member = source.join(MEMBER);
+    let source = if matches!(layout::Contents::of(source), layout::Contents::Nested | layout::Contents::Etcd)
+    {
+        &member
+    } else {
+        source
+    };
     let problem = if source.canonicalize().is_ok_and(|source| whole.starts_with(source)) {
         "is the source, or is in its folder"
     } else if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {

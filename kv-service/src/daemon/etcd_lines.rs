@@ -32,7 +32,7 @@ pub(super) fn listening(sockets: &[Socket]) {
 /// Waits until the node has caught up with a leader.
 ///
 /// A start script of Bitnami's image runs a node until a line tells whether it is still a member, and otherwise deletes
-/// its data. So these lines need evidence. `service::removal` has the line for a removed member.
+/// its data. So these lines need evidence. `service::members` and `service::removal` have the other two.
 pub(super) async fn until_ready(service: &Arc<Service>, sockets: &[Socket]) {
     let caught_up = async {
         while service.parts().node.read(Consistency::Linearizable, |_| ()).await.is_err() {
@@ -42,9 +42,6 @@ pub(super) async fn until_ready(service: &Arc<Service>, sockets: &[Socket]) {
     tokio::select! {
         () = caught_up => {}
         never = report_mismatch(service) => match never {},
-    }
-    if !addresses_of_others(service).is_empty() {
-        tracing::info!("established TCP streaming connection with remote peer");
     }
     ready(sockets);
 }

@@ -131,11 +131,10 @@ async fn a_new_folder_has_its_data_below_member_and_all_tools_find_it() {
     node.kill();
     assert_eq!(fs::read_dir(&node.dir).unwrap().count(), 1);
     assert!(node.dir.join("member/wal").is_dir() && node.dir.join("member/snap").is_file());
-    for line in
-        ["inspect log", "inspect meta", "inspect snapshot", "snapshot verify", "recover --yes --data-dir"]
-    {
+    for line in ["inspect log", "inspect meta", "inspect snapshot", "snapshot verify"] {
         output(kvd().args(line.split(' ')).arg(&node.dir), 0);
     }
+    assert!(output(kvd().args(["recover", "--data-dir"]).arg(&node.dir), 1).contains("the only voter"));
     node.start();
     node.has_applied("key", b"old").await;
     node.kill();
@@ -253,7 +252,7 @@ async fn one_address_serves_both_schemes_and_root_needs_only_a_certificate() {
     node.says("no client can log in as root").await;
 
     let listen = format!("--listen-client-urls=http://{0},https://{0}", node.client);
-    start(node, &[&words(&certificates)[..], &[&listen, "--client-cert-auth"]].concat());
+    start(node, &[&words(&certificates)[..], &[&listen, "--client-cert-users"]].concat());
     ready(&TcpConnector, &node.client).await;
     let root = authority.client("root").flags("tls");
     let [_, certificate, _, key] = words(&root)[..] else { panic!("{root}") };
