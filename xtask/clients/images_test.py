@@ -150,7 +150,7 @@ def change_of_the_image(scratch):
         if command.startswith("mv"):
             # A container takes the place of root.
             command = private(f"docker run --rm -e DIR -v \"$DIR:$DIR\" {OWN}-tools sh -c '{command}'")
-        run(command, DIR=str(data), **MEMBER)
+        run(command, DIR=str(data), OUT=str(scratch), **MEMBER)
     start(etcd)
     assert state() == new
 

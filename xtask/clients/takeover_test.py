@@ -68,6 +68,8 @@ def a_database_that_lacks_writes_is_refused(site):
     member.kill()
     copy = site.folder / "copy"
     shutil.copytree(member.dir, copy)
+    (member.dir / "member.old-1").mkdir()
+    (member.dir / "member.old-1/earlier").touch()
     _, command = refused(member, "lacks 1 later changes", "SIGTERM")
     member.run(command)
     member.start()
@@ -120,12 +122,22 @@ def restores_of_release_3_4_form_a_cluster(site):
     assert [member.state() for member in members] == [expected] * 3
 
 
+def a_restored_member_can_be_forced_to_run_alone(site):
+    [source] = cluster(site, 1, "etcd")
+    source.etcdctl("snapshot save saved.db")
+    member = Member(site, site.members(3)[0], KVD)
+    member.run(f"etcdutl snapshot restore saved.db {RESTORE_FLAGS}")
+    member.start("--force-new-cluster")
+    assert member.state()[1] == source.state()[1]
+
+
 for test, *arguments in (
     (a_stopped_member_is_taken_over, "etcd", "", "member/etcd.old"),
     (a_stopped_member_is_taken_over, OLD_ETCD, "--upgrade-trial", "etcd.old"),
     (a_database_that_lacks_writes_is_refused,),
     (several_members_move_to_the_newest_folder,),
     (restores_of_release_3_4_form_a_cluster,),
+    (a_restored_member_can_be_forced_to_run_alone,),
 ):
     print(test.__name__, *arguments, flush=True)
     with Site() as scratch:

@@ -24,7 +24,7 @@ use crate::INITIAL_CLUSTER_VERSION;
 use crate::layout::{self, Contents};
 use crate::membership::restored::{Seed, write_state};
 use crate::node::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
-use crate::store::{LEAST_SKIPPED, Stats, Store};
+use crate::store::{LEAST_SKIPPED, Stats, Store, VERSION_5};
 
 /// The folder that contains the new files until they are complete.
 const UNFINISHED: &str = "restore.part";
@@ -85,6 +85,8 @@ pub fn restore_with(
         text += &format!("The restored data is {origin}.\n");
     }
     let keeps_revisions = keeps_revisions(&backup, options);
+    // A backup of an earlier cluster version can belong to a trial, and the previous release must open its folder.
+    let nests = options.nests && (backup.is_of_etcd || backup.store.cluster_version() >= VERSION_5);
     let store = prepare(backup, options);
     let Stats { keys, leases, revision, oldest_revision, applied_index, .. } = store.stats();
     let next = if options.initial_cluster.len() > 1 {
@@ -94,7 +96,7 @@ pub fn restore_with(
             peer_address: node.peer_address.clone(),
             join: options.initial_cluster.iter().map(|(_, address)| address.clone()).collect(),
         };
-        create(&node.dir, options.nests, |folder, unfinished| {
+        create(&node.dir, nests, |folder, unfinished| {
             write_state(
                 &DataFolder::lock(unfinished)?,
                 &LogOptions::default(),
@@ -110,7 +112,7 @@ pub fn restore_with(
         })?;
         "Restore the same file with the same options on each other member. The cluster forms when all of them run."
     } else {
-        let restored = create(&node.dir, options.nests, |_, unfinished| write(&store, node, unfinished))?;
+        let restored = create(&node.dir, nests, |_, unfinished| write(&store, node, unfinished))?;
         if !keeps_revisions {
             return Ok(text + &restored.to_string());
         }

@@ -22,6 +22,16 @@ const UNFINISHED: &str = "takeover.part";
 /// The name of etcd's folder `member` after the takeover.
 const ASIDE: &str = "etcd.old";
 
+/// The settings of a takeover.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Options<'a> {
+    /// The folder of etcd's log, if it is not the usual one.
+    pub(crate) log_dir: Option<&'a Path>,
+    pub(crate) nests: bool,
+    /// Whether a restored member leaves out the other members, as etcd does with `--force-new-cluster`.
+    pub(crate) is_alone: bool,
+}
+
 /// Whether [`run`] has work in this folder.
 pub(crate) fn is_due(dir: &Path) -> bool {
     is_decided(dir) || Contents::of(dir) == Contents::Etcd
@@ -36,10 +46,10 @@ fn aside(dir: &Path, nests: bool) -> PathBuf {
 }
 
 /// Takes over the folder of `node`. As in etcd, the recorded peer URL of the node counts, and not that of its settings.
-pub(crate) fn run(node: &NewNode, log_dir: Option<&Path>, nests: bool) -> Result<(), BackupError> {
+pub(crate) fn run(node: &NewNode, options: Options<'_>) -> Result<(), BackupError> {
     let dir = &node.dir;
     let _lock = lock(dir).map_err(failed(dir, "lock it"))?;
-    let _locked_database = if is_decided(dir) { None } else { Some(decide(node, log_dir, nests)?) };
+    let _locked_database = if is_decided(dir) { None } else { Some(decide(node, options)?) };
     complete(dir).map_err(failed(dir, "move the files of takeover.part into it"))?;
     let kept = aside(dir, layout::data(dir) != *dir);
     tracing::warn!(
@@ -59,16 +69,17 @@ fn lock(dir: &Path) -> io::Result<File> {
 }
 
 /// Fills the temporary folder, and moves etcd's files into it.
-fn decide(node: &NewNode, log_dir: Option<&Path>, nests: bool) -> Result<EtcdFolder, BackupError> {
+fn decide(node: &NewNode, options: Options<'_>) -> Result<EtcdFolder, BackupError> {
     let dir = &node.dir;
-    let folder = EtcdFolder::open(dir, log_dir)?;
-    convert(&folder, node, nests)?;
-    let moved = fs::rename(dir.join(MEMBER), aside(&dir.join(UNFINISHED), nests));
+    let folder = EtcdFolder::open(dir, options.log_dir)?;
+    convert(&folder, node, options)?;
+    let moved = fs::rename(dir.join(MEMBER), aside(&dir.join(UNFINISHED), options.nests));
     moved.map_err(failed(dir, "move its folder member, which must not be a mount point"))?;
     Ok(folder)
 }
 
-fn convert(folder: &EtcdFolder, node: &NewNode, nests: bool) -> Result<(), BackupError> {
+fn convert(folder: &EtcdFolder, node: &NewNode, options: Options<'_>) -> Result<(), BackupError> {
+    let Options { nests, is_alone, .. } = options;
     let dir = &node.dir;
     let own = folder.check_members()?;
     if !nests && aside(dir, nests).exists() {
@@ -81,7 +92,7 @@ fn convert(folder: &EtcdFolder, node: &NewNode, nests: bool) -> Result<(), Backu
     let unfinished = dir.join(UNFINISHED);
     let mut node =
         NewNode { dir: unfinished.clone(), peer_address: own.address().ok_or_else(no_url)?, ..node.clone() };
-    if folder.members.len() > 1 {
+    if folder.members.len() > 1 && !is_alone {
         node.name.clone_from(&own.name);
         for member in &folder.members {
             options.initial_cluster.push((member.name.clone(), member.address().ok_or_else(no_url)?));
@@ -98,8 +109,16 @@ fn convert(folder: &EtcdFolder, node: &NewNode, nests: bool) -> Result<(), Backu
     if let Err(error) = restore_with(backup, &node, &options) {
         // A full disk must have room for etcd again.
         _ = fs::remove_dir_all(&unfinished);
-        return Err(folder
-            .refusal(&format!("check that the disk has room for a copy of the data. The cause: {error}")));
+        // The remedy of a restore is to empty the folder.
+        let cause = match error {
+            BackupError::Write { source, .. } => source.to_string(),
+            BackupError::Store { reason, .. } => reason.to_string(),
+            other => other.to_string(),
+        };
+        return Err(folder.refusal(&format!(
+            "cannot write its copy to {UNFINISHED}: {cause}. Check that this user can write the folder, and that the disk \
+             has room for the copy"
+        )));
     }
     layout::mark(&unfinished).map_err(failed(dir, "write to it"))
 }
@@ -153,7 +172,7 @@ mod tests {
             let text = String::new;
             let node =
                 NewNode { dir: dir.to_owned(), name: text(), peer_address: text(), client_address: text() };
-            run(&node, None, !nests).unwrap();
+            run(&node, Options { nests: !nests, ..Options::default() }).unwrap();
             assert_eq!(Contents::of(dir), if nests { Contents::Nested } else { Contents::Flat });
             assert!(
                 layout::data(dir).join("log").exists() && aside(dir, nests).exists() && !unfinished.exists()

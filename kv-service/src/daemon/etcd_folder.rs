@@ -20,7 +20,12 @@ pub(super) fn prepare(config: &Config, extra: &ExtraSettings) -> Result<(), Star
             peer_address: config.peer_address.to_string(),
             client_address: config.client_address.to_string(),
         };
-        let taken = takeover::run(&node, extra.etcd_wal_dir.as_deref(), nests);
+        let options = takeover::Options {
+            log_dir: extra.etcd_wal_dir.as_deref(),
+            nests,
+            is_alone: extra.force_new_cluster,
+        };
+        let taken = takeover::run(&node, options);
         return taken.map_err(|error| refused(error.to_string()));
     }
     let contents = Contents::of(dir);
@@ -30,7 +35,7 @@ pub(super) fn prepare(config: &Config, extra: &ExtraSettings) -> Result<(), Star
     if contents == Contents::Nothing && nests {
         layout::nest(dir).map_err(|error| {
             refused(format!(
-                "{}: cannot create it: {error}; choose a folder that this user can write",
+                "{}: cannot write its folder member: {error}; allow this user to read and write all of it",
                 dir.display()
             ))
         })?;

@@ -251,8 +251,7 @@ impl<F: Fs> Daemon<F> {
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
         let server = settings::server(context, ports.client, metrics, limits, extra);
         let peers = calls::Server::start(streams, Arc::clone(&service));
-        let tasks =
-            background::run(Arc::clone(&service), folder.fs().clone(), config.limits, log_reserve, note);
+        let tasks = background::run(service.clone(), folder.fs().clone(), config.limits, log_reserve, note);
         let background = Box::pin(tasks);
         let mut daemon = Self { node, task, server, stopping, service, background, peers, archiver, folder };
         daemon.await_foundation().await.map(|()| daemon)

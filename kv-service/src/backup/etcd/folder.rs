@@ -76,12 +76,7 @@ impl EtcdFolder {
     /// Reads the database, if it has each change of the log.
     pub(in crate::backup) fn read(&self) -> Result<Backup, BackupError> {
         if let Some(doubt) = self.log.doubt() {
-            let position = self.position_among_others().map(|text| format!(" ({text})")).unwrap_or_default();
-            return Err(self.refusal(&format!(
-                "{doubt}{position}. To keep all writes, start etcd on the folder once more, without clients, and stop it \
-                 with SIGTERM. To give up the last writes instead, {}",
-                unproven(&self.dir, &self.restore_flags())
-            )));
+            return Err(self.refusal(&self.explain(&doubt)));
         }
         let path = self.dir.join(MEMBER).join(ETCD_DATABASE);
         let read = read::read(&self.database, self.length, false);
@@ -89,6 +84,24 @@ impl EtcdFolder {
         let mut backup = Backup::new(&self.dir, store, warnings);
         backup.is_of_etcd = true;
         Ok(backup)
+    }
+
+    /// Adds the remedies to a doubt about the database.
+    fn explain(&self, doubt: &str) -> String {
+        // Release 3.4 stores the position of its database only with a write.
+        let again = "once more, without clients (with etcd 3.4, write one key), and stop it with SIGTERM";
+        let flags = self.restore_flags();
+        let Some(position) = self.position_among_others() else {
+            return format!(
+                "{doubt}. To keep all writes, start etcd on the folder {again}. To give up the last writes instead, {}",
+                unproven(&self.dir, &flags)
+            );
+        };
+        format!(
+            "{doubt} ({position}). To keep all writes, start the whole cluster of etcd {again}. To give up the last writes \
+             instead, copy {MEMBER}/{ETCD_DATABASE} to each member as saved.db, and run there, with its own name and URL: {}",
+            restore(&self.dir, "saved.db --skip-hash-check", &flags)
+        )
     }
 
     /// Fails unless each member certainly starts from the same state. Returns this member.
@@ -144,16 +157,28 @@ impl EtcdFolder {
     }
 }
 
-/// The commands that restore a file in the place of etcd's data. They also work if the folder is a mount point.
+/// The commands that restore a file in the place of etcd's data. They also work as root, and if the folder is a mount point.
 fn restore(dir: &Path, file: &str, flags: &str) -> String {
+    let old = shell_word(&unused_path(dir));
     let dir = shell_word(dir);
-    format!("mv {dir}/member {dir}/member.old && kvd snapshot restore {file} --data-dir {dir} {flags}")
+    format!(
+        "mv -T {dir}/member {old} && kvd snapshot restore {file} --data-dir {dir} {flags} && chown -R --reference {old} \
+         {dir}/*"
+    )
 }
 
 /// The advice to restore the database without a proof.
 fn unproven(dir: &Path, flags: &str) -> String {
-    let file = format!("{}/member.old/{ETCD_DATABASE} --skip-hash-check", shell_word(dir));
+    let file = format!("{} --skip-hash-check", shell_word(&unused_path(dir).join(ETCD_DATABASE)));
     format!("run: {}", restore(dir, &file, flags))
+}
+
+/// A path for etcd's folder `member`. An earlier folder at the same path would supply older data.
+fn unused_path(dir: &Path) -> PathBuf {
+    let mut paths = (1..).map(|number| dir.join(format!("member.old-{number}")));
+    paths
+        .find(|path| path.symlink_metadata().is_err())
+        .expect("a folder has fewer files than there are numbers")
 }
 
 fn shell_word(dir: &Path) -> String {

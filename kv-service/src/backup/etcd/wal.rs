@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(read(&[&first, &second[..second.len() - 9]], 0).unwrap().last_index, 2);
         read(&[&first[..first.len() - 9], &second], 0).unwrap_err();
         read(&[&first, &first], 0).unwrap_err();
-        let mut damaged = second.clone();
+        let mut damaged = second;
         *damaged.iter_mut().find(|byte| **byte == b'k').unwrap() = b'x';
         let error = read(&[&first, &damaged], 0).unwrap_err().to_string();
         assert!(error.contains("1.wal at byte"), "{error}");

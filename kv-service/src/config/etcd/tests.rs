@@ -270,6 +270,8 @@ fn a_file_has_the_syntax_that_etcd_accepts() {
         ("name:\ta", "name", Some("a")),
         ("name: |\n  a", "name", Some("a\n")),
         ("cors: [\na,\nb\n]", "cors", Some("a,b")),
+        ("cors: [!b, 'c!,%']", "cors", Some("!b,c!,%")),
+        ("name: !!str 5", "name", Some("5")),
         ("max-txn-ops: 0x1e", "max-txn-ops", Some("30")),
         ("name: a\n---\nname: [", "name", Some("a")),
         ("peer-transport-security: {cert-file: c}\npeer-transport-security: {}", "peer-cert-file", None),
@@ -342,6 +344,18 @@ fn a_restore_takes_the_flags_and_the_defaults_of_etcdutl() {
 }
 
 proptest! {
+    #[test]
+    fn no_file_causes_a_panic(
+        texts in prop::collection::vec(
+            r#"(a|: |- |\? |[\[\]{},!&*|>'"\\#%<\t\r\n ]|---|\.\.\.|%ED%A0%80|%YAML|\\[xuU]|[0-9+-]|é|\u{85}|\u{feff}){0,12}"#,
+            100,
+        ),
+    ) {
+        for error in texts.iter().filter_map(|text| yaml::parse("file", text).err()) {
+            prop_assert!(error.starts_with("file: "), "{}", error);
+        }
+    }
+
     #[test]
     fn no_value_causes_a_panic(
         flag in prop::sample::select(table::flags().filter(|flag| flag.name != "config-file").collect::<Vec<_>>()),

@@ -46,6 +46,11 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
             );
         } else if matches!(DataFolder::identify(folder.fs(), folder.path())?, Some((_, Some(_)))) {
             force(folder, config, overrides, connector, new_cluster).await?;
+        } else {
+            tracing::warn!(
+                "ignoring --force-new-cluster, because this node has no cluster yet. To run alone, list only this node in \
+                 --initial-cluster, also in a restore"
+            );
         }
     }
     folder.set_mark(Mark::Forced, extra.force_new_cluster)?;

@@ -21,6 +21,7 @@ pub(super) const GREETING_PAUSE: Duration = Duration::from_millis(250);
 
 /// The state of the connection to the node at an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a node has one contact for each address of its cluster")]
 pub(crate) enum Contact {
     /// The node has not answered yet, or its connection broke after an answer.
     Dialing,

@@ -12,6 +12,9 @@ const MOST_LEVELS: usize = 32;
 /// The memory of the values that all aliases together copy.
 const MOST_COPIED_BYTES: usize = 1 << 20;
 
+/// A character for private use, which stands for `!` while the parser runs.
+const HIDDEN_MARK: &str = "\u{10fffd}";
+
 #[derive(Clone, Debug)]
 pub(super) enum Value {
     Null,
@@ -44,12 +47,22 @@ impl Value {
 
 /// Returns the first document.
 pub(super) fn parse(text: &str) -> Result<Value, String> {
+    if text.contains("%TAG") {
+        return Err("the file has a directive %TAG (expected only keys and values): remove it".to_owned());
+    }
     // The parser needs the end of the last line.
-    let text = format!("{text}\n");
+    let text = without_odd_tags(text) + "\n";
     let mut parser = Parser::new();
     parser.set_input(text.as_bytes());
     let mut builder = Builder { parser, anchors: BTreeMap::new(), copied_bytes: 0, line: 0 };
     Ok(builder.next(0)?.unwrap_or(Value::Null))
+}
+
+/// The parser panics at a tag with a comma or with an invalid escape. Such a word becomes ordinary text.
+fn without_odd_tags(text: &str) -> String {
+    let hide =
+        |word: &str| if word.contains([',', '%']) { word.replace('!', HIDDEN_MARK) } else { word.to_owned() };
+    text.split_inclusive([' ', '\t', '\n']).map(hide).collect()
 }
 
 struct Builder<'a> {
@@ -76,7 +89,14 @@ impl Builder<'_> {
             EventData::Alias { anchor } => return self.copy(&anchor, depth).map(Some),
             EventData::Scalar { anchor, value: text, plain_implicit: is_plain, .. } => {
                 let is_null = is_plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
-                (anchor, if is_null { Value::Null } else { Value::Scalar { text, is_plain } })
+                (
+                    anchor,
+                    if is_null {
+                        Value::Null
+                    } else {
+                        Value::Scalar { text: text.replace(HIDDEN_MARK, "!"), is_plain }
+                    },
+                )
             }
             EventData::SequenceStart { anchor, .. } => (anchor, Value::List(self.items(depth + 1)?)),
             EventData::MappingStart { anchor, .. } => {
