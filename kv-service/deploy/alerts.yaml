@@ -96,7 +96,7 @@ groups:
         annotations:
           summary: The store on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota.
           remedy: >-
-            Delete keys. If the nodes have enough memory and disk space, use a larger quota on all nodes.
+            Delete keys, or give all nodes more memory or a larger quota.
 
       - alert: KvdNoRoom
         expr: kv_store_lacks_room == 1
@@ -104,10 +104,20 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The cluster refuses writes, because the store or the disks are full.
+          summary: The cluster refuses writes, because the store, the memory or the disks are full.
           remedy: >-
-            Delete keys, add disk space, or use a larger quota on all nodes. The cluster then accepts writes again without
-            a restart.
+            Delete keys, add disk space or memory, or use a larger quota on all nodes. The cluster then accepts writes again
+            without a restart.
+
+      - alert: KvdMemoryTooSmall
+        expr: kv_memory_too_small == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The data does not fit into the memory of {{ $labels.instance }}, so that node serves no keys.
+          remedy: >-
+            Give the node more memory.
 
       - alert: KvdDiskAlmostFull
         expr: kv_disk_free_bytes < 2 * (kv_store_bytes + kv_store_history_bytes) or kv_disk_free_bytes < 0.1 * kv_disk_size_bytes

@@ -35,6 +35,8 @@ mod limits;
 mod log_queue;
 #[cfg(feature = "server")]
 mod membership;
+#[cfg(feature = "server")]
+mod memory;
 mod node;
 pub mod replica;
 #[cfg(feature = "server")]

@@ -36,9 +36,6 @@ use raft_net::frame::{FrameLimits, HEADER_BYTES};
 /// The default of `--history-size`.
 pub(crate) const DEFAULT_HISTORY_BYTES: u64 = 256 << 20;
 
-/// The default of `--request-memory`.
-pub(crate) const DEFAULT_REQUEST_MEMORY_BYTES: u64 = 256 << 20;
-
 /// The part of the budget that long requests cannot use. The budget is `--request-memory` plus this.
 pub(crate) const BUDGET_RESERVE_BYTES: usize = 64 << 20;
 
@@ -53,6 +50,12 @@ pub(crate) const MAX_SHORT_RESERVATION_BYTES: usize = 8 << 10;
 
 /// The memory for the long requests of all clients that have not logged in.
 pub(crate) const MAX_ANONYMOUS_REQUEST_BYTES: usize = 32 << 20;
+
+/// Under pressure, a longer request reserves its whole length before the node reads on.
+pub(crate) const MAX_UNRESERVED_REQUEST_BYTES: usize = 64 << 10;
+
+/// The reservation of such a request if its client has announced no length.
+pub(crate) const DEFAULT_EXPECTED_REQUEST_BYTES: usize = 1 << 20;
 
 /// The first pause of a connection or a read that waits for memory.
 pub(crate) const INITIAL_MEMORY_BACKOFF: Duration = Duration::from_millis(1);
@@ -88,6 +91,15 @@ pub(crate) const MAX_DECODED_PART_BYTES: usize = 1 << 20;
 
 /// The approximate memory of a running request, besides its own bytes.
 pub(crate) const REQUEST_COST_BYTES: usize = 1 << 10;
+
+/// The approximate growth of the store by one operation, besides its key and its value.
+pub(crate) const CHANGE_COST_BYTES: u64 = 256;
+
+/// Long results exist about this many times while the node builds, converts and encodes them.
+pub(crate) const RESULT_COST_PER_BYTE: u64 = 4;
+
+/// The approximate further memory of each of their records.
+pub(crate) const RESULT_RECORD_COST_BYTES: u64 = 400;
 
 /// The approximate memory of a task that serves one request.
 pub(crate) const TASK_COST_BYTES: usize = 2 << 10;
@@ -163,6 +175,9 @@ const _: () = assert!(MIN_RESULT_RESERVATION_BYTES <= MAX_RESULT_RESERVATION_BYT
 
 /// The pause before the next `accept` after one has failed, for example because of too many open files.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// A node whose memory is exhausted accepts only this many clients, so that an operator can still delete keys.
+pub(crate) const MIN_CONNECTIONS_WITHOUT_MEMORY: u32 = 64;
 
 /// The maximum lifetime of a connection that is restricted to health checks. The number of connections is
 /// limited, so long-lived restricted connections could lock out other clients.

@@ -55,6 +55,13 @@ pub trait StateMachine: Send + 'static {
         1
     }
 
+    /// Whether this entry and the later ones must wait, for example for memory. The node keeps replicating and voting,
+    /// and asks again after each of its inputs.
+    #[doc(hidden)]
+    fn defers(&self, _entry: &EntryRef<'_>) -> bool {
+        false
+    }
+
     /// Returns a copy of the state, which serves reads while a background thread applies a long entry. The
     /// entry must not change the copy. This call blocks the node, so it should take constant time.
     fn copy_for_reads(&self) -> Option<Self>

@@ -3,7 +3,6 @@
 
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use raft_core::fs::{File, Fs};
 use raft_core::snapshot::SnapshotInfo;
@@ -52,7 +51,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
         let read = Verified::read(file, &options);
         let contents = read.and_then(|snapshot| snapshot.check_name(last)).map(|snapshot| {
             let info = snapshot.info.clone();
-            let reader = BodyReader::new(path.clone(), Arc::new(snapshot), options.state_version);
+            let reader = BodyReader::new(path.clone(), &snapshot, options.state_version);
             (info, Box::new(reader) as Box<dyn Read + Send>)
         });
         let contents = contents.map_err(|flaw| flaw.of(&path));

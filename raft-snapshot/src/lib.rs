@@ -23,6 +23,7 @@ mod lock;
 mod name;
 mod options;
 mod page;
+mod preview;
 mod read_ahead;
 mod reader;
 mod recovery;
@@ -39,6 +40,8 @@ pub use error::{FsError, JobError, OpenError, OptionsError, SyncFailedBefore, Tr
 pub use flaw::{FileError, Flaw, Part};
 pub use inspect::{Inspected, inspect, reusable_bytes};
 pub use options::{MAX_CHUNK_BYTES, Options};
+#[doc(hidden)]
+pub use preview::preview;
 pub use recovery::{Damaged, Findings, OpenReport};
 pub use store::SnapshotFiles;
 pub use thread::SnapshotThread;

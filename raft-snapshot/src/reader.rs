@@ -16,24 +16,32 @@ use crate::scan::{Scan, Verified};
 /// verified the digest of the whole file. After an error, each further call returns an error too.
 pub(crate) struct BodyReader<F> {
     path: PathBuf,
-    snapshot: Arc<Verified<F>>,
+    file: Arc<F>,
+    /// The digest that an earlier pass has found.
+    digest: Option<[u8; 32]>,
     newest_state: u32,
     scan: Option<Scan<F>>,
 }
 
 impl<F: File> BodyReader<F> {
-    pub(crate) const fn new(path: PathBuf, snapshot: Arc<Verified<F>>, newest_state: u32) -> Self {
-        Self { path, snapshot, newest_state, scan: None }
+    pub(crate) fn new(path: PathBuf, snapshot: &Verified<F>, newest_state: u32) -> Self {
+        let digest = Some(snapshot.info.digest);
+        Self { digest, ..Self::of_file(path, Arc::clone(&snapshot.file), newest_state) }
+    }
+
+    pub(crate) const fn of_file(path: PathBuf, file: Arc<F>, newest_state: u32) -> Self {
+        Self { path, file, digest: None, newest_state, scan: None }
     }
 
     fn read_body(&mut self, buffer: &mut [u8]) -> Result<usize, Flaw> {
         let scan = match &mut self.scan {
             Some(scan) => scan,
-            none => none.insert(Scan::begin(Arc::clone(&self.snapshot.file), self.newest_state)?),
+            none => none.insert(Scan::begin(Arc::clone(&self.file), self.newest_state)?),
         };
         let body = scan.fill()?;
         if body.is_empty() {
-            let (found, expected) = (scan.digest(), self.snapshot.info.digest);
+            let found = scan.digest();
+            let expected = self.digest.unwrap_or(found);
             return if found == expected { Ok(0) } else { Err(Flaw::Digest { found, expected }) };
         }
         let taken = body.len().min(buffer.len());

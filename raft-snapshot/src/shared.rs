@@ -128,7 +128,7 @@ impl<F: Fs> Shared<F> {
     pub(crate) fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
         let snapshot = self.latest()?;
         let (meta, path) = (snapshot.info.meta.clone(), self.path_of(&snapshot));
-        Some((meta, Box::new(BodyReader::new(path, snapshot, self.options.state_version))))
+        Some((meta, Box::new(BodyReader::new(path, &snapshot, self.options.state_version))))
     }
 
     /// Returns the ticket of a new sink, which is higher than that of all earlier sinks.

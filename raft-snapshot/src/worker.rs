@@ -134,8 +134,7 @@ impl<F: Fs> Worker<F> {
         }
         let snapshot = Arc::new(snapshot);
         if let Some(check) = check {
-            let body =
-                BodyReader::new(part.clone(), Arc::clone(&snapshot), self.shared.options.state_version);
+            let body = BodyReader::new(part.clone(), &snapshot, self.shared.options.state_version);
             check(&mut UntilClosing { body, closing: &self.closing })
                 .map_err(|source| JobError::Unloadable { last: meta.last, source })?;
         }

@@ -36,7 +36,7 @@ ATTEMPT_LIMIT = 0.1
 VOTE_DELAY = 1.5
 # A single node of etcd waits for up to one election timeout after its start.
 QUICK_ELECTION = "--heartbeat-interval=20", "--election-timeout=100"
-HISTORY_KEYS, HISTORY_VALUE_BYTES, TRANSACTION_PUTS = 4096, 2048, 128
+RESTART_KEYS, TRANSACTION_PUTS = 1_000_000, 128
 MEMORY = {"peak memory of that restart": "VmHWM", "memory after it, without mapped files": "RssAnon"}
 
 
@@ -223,6 +223,13 @@ class Bench:
                 flags = [QUOTA, *QUICK_ELECTION] + ["--snapshot-count=100"] * (store.name == "etcd")
                 clusters.append(stack.enter_context(Cluster(self.root, store, flags, size=1)))
                 fill(clusters[-1], size * 10**6)
+                used = clusters[-1].memory_bytes(clusters[-1].names[0], "VmRSS")
+                self.add(
+                    f"memory of a running node with a million keys and {size:,} MB",
+                    store.name,
+                    used,
+                    megabytes,
+                )
             for cluster in self.turns(clusters):
                 [node], name = cluster.names, cluster.store.name
                 revision = cluster.call(node, "maintenance/status")["header"]["revision"]
@@ -231,7 +238,7 @@ class Bench:
                 began = time.monotonic()
                 cluster.start_node(node)
                 cluster.await_success(node, "kv/range")
-                self.add(f"restart of one node with {size:,} MB", name, time.monotonic() - began)
+                self.add("restart of that node", name, time.monotonic() - began)
                 cluster.settle()
                 for title, field in MEMORY.items():
                     self.add(title, name, cluster.memory_bytes(node, field), megabytes)
@@ -285,14 +292,13 @@ def traced(cluster: Cluster, pids: Sequence[int], *flags: str) -> Iterator[pathl
 
 
 def fill(cluster: Cluster, size: int) -> None:
-    """Overwrites the same keys until the values in the history have `size` bytes."""
-    value = base64.b64encode(os.urandom(HISTORY_VALUE_BYTES))
-    keys = [base64.b64encode(b"/registry/%012d" % number) for number in range(HISTORY_KEYS)]
-    puts = [b'{"request_put": {"key": "%s", "value": "%s"}}' % (key, value) for key in keys]
-    for number in range(0, size // HISTORY_VALUE_BYTES, TRANSACTION_PUTS):
-        first = number % HISTORY_KEYS
-        body = b'{"success": [%s]}' % b",".join(puts[first : first + TRANSACTION_PUTS])
-        cluster.call(cluster.names[0], "kv/txn", body)
+    """Writes keys whose values together have `size` bytes."""
+    value = base64.b64encode(os.urandom(size // RESTART_KEYS))
+    for first in range(0, RESTART_KEYS, TRANSACTION_PUTS):
+        numbers = range(first, min(first + TRANSACTION_PUTS, RESTART_KEYS))
+        keys = [base64.b64encode(b"/registry/%012d" % number) for number in numbers]
+        puts = [b'{"request_put": {"key": "%s", "value": "%s"}}' % (key, value) for key in keys]
+        cluster.call(cluster.names[0], "kv/txn", b'{"success": [%s]}' % b",".join(puts))
     cluster.settle()
 
 

@@ -141,7 +141,14 @@ fn read_many(reader: &mut Reader<'_>, bytes: &Bytes) -> Option<Vec<Record>> {
 
 /// Encodes the results of a transaction while the store runs it.
 #[derive(Clone, Debug)]
-pub struct ResultWriter(Vec<u8>, usize);
+pub struct ResultWriter {
+    bytes: Vec<u8>,
+    limit: usize,
+    /// Beyond this length, the writer only counts the values.
+    kept: usize,
+    /// The length of those values.
+    skipped: usize,
+}
 
 impl Default for ResultWriter {
     fn default() -> Self {
@@ -153,41 +160,77 @@ impl ResultWriter {
     /// Creates a writer that adds no more values once the results are longer than `limit` bytes.
     #[must_use]
     pub const fn with_limit(limit: usize) -> Self {
-        Self(Vec::new(), limit)
+        Self { bytes: Vec::new(), limit, kept: usize::MAX, skipped: 0 }
+    }
+
+    /// Makes the writer only count the values that would make the results longer than `kept` bytes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keeping(self, kept: usize) -> Self {
+        Self { kept, ..self }
+    }
+
+    /// The length of the results, with the values that were only counted.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn length(&self) -> usize {
+        self.bytes.len() + self.skipped
+    }
+
+    /// Whether the results can have further values of this length.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn keeps(&self, bytes: usize) -> bool {
+        self.skipped == 0 && self.bytes.len().saturating_add(bytes) <= self.kept
+    }
+
+    /// Whether no value was only counted.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_complete(&self) -> bool {
+        self.skipped == 0
+    }
+
+    /// Counts a list of this length like [`many`](Self::many), without its records.
+    #[doc(hidden)]
+    pub const fn skip_many(&mut self, bytes: usize) {
+        if !self.is_too_long() {
+            self.skipped += size_of::<u32>() + bytes;
+        }
     }
 
     /// The maximum length of the results in bytes. The default is [`MAX_RESULT_BYTES`].
     #[must_use]
     pub const fn limit(&self) -> usize {
-        self.1
+        self.limit
     }
 
     /// Returns the encoded results.
     #[must_use]
     pub fn into_bytes(self) -> Vec<u8> {
-        self.0
+        self.bytes
     }
 
     /// Whether the results are longer than the [limit](Self::limit). The store never returns such results.
     #[must_use]
     pub const fn is_too_long(&self) -> bool {
-        self.0.len() > self.limit()
+        self.length() > self.limit()
     }
 
     /// Writes a numeric result: a value's length after an append, the value after an increment, or
     /// the number of deleted keys.
     pub fn number(&mut self, number: u64) {
-        self.0.extend_from_slice(&number.to_le_bytes());
+        self.bytes.extend_from_slice(&number.to_le_bytes());
     }
 
     /// Writes a flag that says whether the comparisons of a nested transaction held.
     pub fn succeeded(&mut self, succeeded: bool) {
-        self.0.push(u8::from(succeeded));
+        self.bytes.push(u8::from(succeeded));
     }
 
     /// Adds the results of a nested transaction.
     pub fn append(&mut self, nested: Self) {
-        self.0.extend_from_slice(&nested.0);
+        self.bytes.extend_from_slice(&nested.bytes);
     }
 
     /// Adds one key with its value. `None` means that the key does not exist.
@@ -195,9 +238,11 @@ impl ResultWriter {
         if self.is_too_long() {
             return;
         }
-        self.0.push(u8::from(found.is_some()));
-        if let Some(found) = found {
-            found.encode(&mut self.0);
+        self.bytes.push(u8::from(found.is_some()));
+        match found {
+            Some(found) if self.keeps(found.encoded_len()) => found.encode(&mut self.bytes),
+            Some(found) => self.skipped += found.encoded_len(),
+            None => {}
         }
     }
 
@@ -210,13 +255,13 @@ impl ResultWriter {
             return;
         }
         let length = u32::try_from(records.len()).expect("a list is far below 4 GiB");
-        self.0.extend_from_slice(&length.to_le_bytes());
-        self.0.extend_from_slice(records);
+        self.bytes.extend_from_slice(&length.to_le_bytes());
+        self.bytes.extend_from_slice(records);
     }
 
     /// Adds the header of a range result: the total number of keys, and whether more keys follow the page.
     pub fn page(&mut self, total: u64, more: bool) {
         self.number(total);
-        self.0.push(u8::from(more));
+        self.bytes.push(u8::from(more));
     }
 }

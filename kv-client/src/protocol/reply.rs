@@ -173,10 +173,10 @@ pub enum Refusal {
     /// Leadership was not transferred.
     #[error("leadership was not moved: {0}")]
     LeaderNotMoved(MoveRefusal),
-    /// Too few voters have free disk space, or the store has reached its quota. The write was not applied.
+    /// Too few voters have free disk space and memory, or the store has reached its quota. The write was not applied.
     /// Deletes, reads and elections still work.
     #[error(
-        "no room: disks are full, or the store has reached its quota (see kvctl doctor); delete keys, which still works"
+        "no room: the disks or the memory are full, or the store has reached its quota (see kvctl doctor); delete keys, which still works"
     )]
     NoRoom,
     /// The command needs a higher cluster version (the format version that all members support). Some members

@@ -13,10 +13,10 @@ use super::unused::Unused;
 use super::{BackupError, data_folder, time};
 use crate::backup::format::{self, ReadError};
 use crate::layout::{self, Contents};
-use crate::limits::DEFAULT_REQUEST_MEMORY_BYTES;
+use crate::memory;
 use crate::store::journal::Moment;
 use crate::store::{SNAPSHOT_FORMAT, Store};
-use crate::tasks::{memory, retention};
+use crate::tasks::retention;
 
 /// A complete backup that was read into memory.
 #[derive(Debug)]
@@ -146,7 +146,7 @@ impl fmt::Display for Backup {
         writeln!(f, "  keys       {}", stats.keys)?;
         writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
         let (used, mebibytes) = (retention::used_bytes(&stats), |bytes: u64| bytes.div_ceil(1 << 20));
-        let needed = memory::least_limit(used, DEFAULT_REQUEST_MEMORY_BYTES);
+        let needed = memory::needed_limit(self.store.footprint());
         writeln!(
             f,
             "  memory     {} MiB of the quota; a node needs {} MiB",

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use raft_core::fs::{File as _, Fs, StdFs};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc::Sender;
+use tokio::sync::mpsc::{Permit, Sender};
 use tokio::time::timeout;
 
 use crate::backup::format::{self, Contents};
@@ -24,6 +24,9 @@ const SPARE_LENGTHS: u64 = 3;
 
 /// The spool is synced after this many bytes, so that it neither delays the log nor fills the page cache.
 const SYNCED_BYTES: u64 = 4 << 20;
+
+const UNBOUNDED: &str = "the backup is read more slowly than the keys change, and neither the memory nor the disk of the \
+    node has room for its rest: read faster, or free four times the size of the backup on that disk";
 
 pub(crate) struct Sending<'a> {
     part: Vec<u8>,
@@ -67,21 +70,21 @@ impl<'a> Sending<'a> {
         format::write(&contents, &mut sending)?;
         let Self { sender, copy, spool, .. } = sending;
         drop((contents, copy));
-        spool.map_or(Ok(()), |spool| spool.drain(&sender))
+        spool.map_or(Ok(()), |spool| spool.drain(|part| sender.blocking_send(part).map_err(cancelled)))
     }
 
     fn send(&mut self) -> io::Result<()> {
         let part = mem::take(&mut self.part);
         loop {
             if self.spool.is_none() && !self.has_failed_spool && self.copy.is_large() {
-                self.spool = Spool::create(self.dir, self.length).inspect(|_| self.copy.set_writing(true));
+                self.spool = Spool::create(self.dir, self.length);
             }
             if let Some(mut spool) = self.spool.take() {
                 if let Err(error) = spool.push(&part) {
                     tracing::warn!(%error, "cannot keep a backup on the disk, so its copy of the store stays in memory");
                     self.has_failed_spool = true;
-                    self.copy.set_writing(false);
-                    spool.drain(&self.sender)?;
+                    // The reader can stall, and the copy must not wait for that.
+                    spool.drain(|part| self.deliver(part))?;
                     continue;
                 }
                 if let Ok(place) = self.sender.try_reserve()
@@ -92,9 +95,28 @@ impl<'a> Sending<'a> {
                 self.spool = Some(spool);
                 return if self.sender.is_closed() { Err(cancelled(())) } else { Ok(()) };
             }
-            let reserved = async { timeout(COPY_CHECK_INTERVAL, self.sender.reserve()).await };
-            if let Ok(place) = Handle::current().block_on(reserved) {
-                return place.map(|place| place.send(part)).map_err(cancelled);
+            if let Some(place) = self.reserve()? {
+                place.send(part);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits a short time until the reader takes a part. Fails if the node has no memory for a longer wait.
+    fn reserve(&self) -> io::Result<Option<Permit<'_, Vec<u8>>>> {
+        if self.copy.is_too_large() {
+            tracing::warn!("{UNBOUNDED}");
+            return Err(io::Error::new(io::ErrorKind::OutOfMemory, UNBOUNDED));
+        }
+        let reserved = async { timeout(COPY_CHECK_INTERVAL, self.sender.reserve()).await };
+        Handle::current().block_on(reserved).ok().transpose().map_err(cancelled)
+    }
+
+    fn deliver(&self, part: Vec<u8>) -> io::Result<()> {
+        loop {
+            if let Some(place) = self.reserve()? {
+                place.send(part);
+                return Ok(());
             }
         }
     }
@@ -125,8 +147,8 @@ impl Spool {
         Ok(())
     }
 
-    fn drain(mut self, sender: &Sender<Vec<u8>>) -> io::Result<()> {
-        std::iter::from_fn(|| self.pop()).try_for_each(|part| sender.blocking_send(part?).map_err(cancelled))
+    fn drain(mut self, send: impl Fn(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
+        std::iter::from_fn(|| self.pop()).try_for_each(|part| send(part?))
     }
 
     fn pop(&mut self) -> Option<io::Result<Vec<u8>>> {

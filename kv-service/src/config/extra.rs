@@ -8,9 +8,9 @@ use clap::Args;
 use super::{Address, ByteSize, ListenSettings, Url};
 use crate::backup::continuous::{self, Location};
 use crate::membership::Profile;
+use crate::memory::Limit;
 use crate::service::RequestLimits;
 use crate::store::bcrypt::{LEAST_COST, MOST_COST, nearest_cost};
-use crate::tasks::memory::Memory;
 
 const MOST_THREADS: u64 = 1024;
 
@@ -26,13 +26,13 @@ pub struct ExtraSettings {
     /// consensus thread also serves the connections that cause little work]
     #[arg(long, env = "KV_CLIENT_THREADS", value_name = "COUNT")]
     pub client_threads: Option<u32>,
-    /// Memory that the node may use. It lowers the defaults of --quota and --request-memory [default: the limit of the
+    /// Memory that the node may use. Near it, the node delays clients, drops history, and then refuses writes [default: the limit of the
     /// cgroup, or the memory of the machine]
     #[arg(long, env = "KV_MEMORY_LIMIT", value_name = "SIZE")]
     pub memory_limit: Option<ByteSize>,
-    /// What follows from that limit.
+    /// That limit, or its default. A node that a program embeds shares its process, and has none.
     #[arg(skip)]
-    pub(crate) memory: Option<Memory>,
+    pub(crate) memory: Option<Limit>,
     /// Whether the operator has set `--history-size`.
     #[arg(skip)]
     pub(crate) has_history_size: bool,

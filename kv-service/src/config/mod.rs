@@ -57,7 +57,9 @@ pub use size::{ByteSize, ByteSizeError};
 pub use sources::Invocation;
 
 use crate::limits::MAX_REQUEST_FRAME_BYTES;
+use crate::memory::needed_limit;
 use crate::service::RequestLimits;
+use crate::store::Footprint;
 use crate::tasks::retention::Limits;
 
 /// The checked options of a node.
@@ -139,8 +141,9 @@ impl Config {
         let retention = extra.archive(&self.dir).map(|archive| ("backup-retention", time(archive.retention)));
         // Machines of different sizes are no problem while each one has enough memory.
         let memory = extra.memory.map(|memory| {
-            let is_enough = memory.usual_quota.is_none() && memory.needed(self.limits.quota) <= memory.limit;
-            ("memory-limit", if is_enough { "enough".to_owned() } else { format!("{} B", memory.limit) })
+            let full = Footprint { live: self.limits.quota, ..Footprint::default() };
+            let is_enough = needed_limit(full) <= memory.bytes();
+            ("memory-limit", if is_enough { "enough".to_owned() } else { format!("{} B", memory.bytes()) })
         });
         settings
             .into_iter()

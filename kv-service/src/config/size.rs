@@ -27,10 +27,6 @@ const UNITS: [(&str, u64); 8] = [
 ];
 
 impl ByteSize {
-    pub(super) const fn new(bytes: u64) -> Self {
-        Self(bytes)
-    }
-
     /// The number of bytes.
     #[must_use]
     pub const fn bytes(self) -> u64 {

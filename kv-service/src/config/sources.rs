@@ -19,12 +19,13 @@ use super::convert::{CONVERT, ConvertCommand};
 use super::etcd::{self, Translation};
 use super::file::{Kind, SettingsFile};
 use super::listing::{LIST, ListCommand, ListingArgs, PLAN_UNDO, PlanUndoCommand};
-use super::memory::{self, Fitted};
+use super::memory;
 use super::{
     Address, Cli, Command, Config, ConfigError, ConvertArgs, ExtraRecoverArgs, ExtraSettings, MomentArgs,
     RestoreArgs, Settings, SnapshotCommand, VerifyArgs, plausibility, values,
 };
 use crate::backup::time::{self, Time};
+use crate::memory::Limit;
 use crate::node::remedies::Words;
 
 /// The column at which [`Invocation::effective`] prints where each value comes from.
@@ -52,7 +53,7 @@ pub struct Invocation {
     matches: ArgMatches,
     file: Option<SettingsFile>,
     etcd: Option<Translation>,
-    fitted: Fitted,
+    memory_warning: Option<String>,
 }
 
 impl Invocation {
@@ -131,7 +132,7 @@ impl Invocation {
         let (_name, matches) = matches.remove_subcommand().expect("the command line has a subcommand");
         let (mut extra, mut restore, flags) =
             (ExtraSettings::default(), RestoreArgs::default(), innermost(&matches));
-        let (mut recover, mut fitted) = (ExtraRecoverArgs::default(), Fitted::default());
+        let (mut recover, mut memory_warning) = (ExtraRecoverArgs::default(), None);
         match &mut command {
             Command::Run(args) | Command::Config(args) => {
                 extra = ExtraSettings::from_arg_matches(flags)?.checked().map_err(invalid)?;
@@ -145,7 +146,7 @@ impl Invocation {
                     args.settings.default_to_alone();
                 }
                 extra.has_history_size = !is_default("history-size");
-                fitted = memory::fit(&mut args.settings, &mut extra, is_default);
+                memory_warning = memory::find_limit(&mut extra);
             }
             Command::Snapshot(SnapshotCommand::Verify { .. }) if listing.reads_only_names => {}
             Command::Snapshot(SnapshotCommand::Verify { .. }) => {
@@ -170,7 +171,7 @@ impl Invocation {
             }
             _ => {}
         }
-        Ok(Self { command, extra, restore, convert, listing, recover, matches, file, etcd, fitted })
+        Ok(Self { command, extra, restore, convert, listing, recover, matches, file, etcd, memory_warning })
     }
 
     /// Checks the settings together. Only the program refuses a useless quota: a test that embeds a node may
@@ -228,7 +229,7 @@ impl Invocation {
         let is_own = |name: &str| self.translated_from(name).is_none();
         let mut warnings = plausibility::warnings(innermost(&self.matches), is_own);
         warnings.extend(self.etcd.iter().flat_map(|etcd| etcd.notes.clone()).chain(self.restore.warnings()));
-        warnings.extend(self.fitted.warning.clone());
+        warnings.extend(self.memory_warning.clone());
         warnings
     }
 
@@ -254,9 +255,9 @@ impl Invocation {
 
     fn line(&self, setting: &Arg, config: Option<&Config>) -> String {
         let name = setting.get_long().expect("each setting is a flag");
-        if let Some((_, bytes)) = self.fitted.lowered.iter().find(|(lowered, _)| *lowered == name) {
+        if let ("memory-limit", Some(Limit::OfSystem(bytes))) = (name, self.extra.memory) {
             let setting = format!("# {name} = {bytes}");
-            return format!("{setting:<ORIGIN_COLUMN$}  # default, lowered to fit the memory\n");
+            return format!("{setting:<ORIGIN_COLUMN$}  # the limit of the cgroup or of the machine\n");
         }
         let Some(values) = values::clean(&self.matches, setting) else {
             return match config.and_then(|config| following(name, config)) {

@@ -81,6 +81,7 @@ async fn tasks(
         service.publish_profile(),
         service.measure_round_trips(),
         service.detect_divergence(),
+        service.follow_memory(),
         service.log_guards(),
         service.run_access_saving(),
     );

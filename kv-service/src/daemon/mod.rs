@@ -18,6 +18,7 @@ mod migration;
 mod notify;
 mod opening;
 mod ports;
+mod preload;
 pub(crate) mod recovery;
 mod settings;
 mod signals;
@@ -44,16 +45,16 @@ use crate::backup::continuous::{self, Archiver, BackupHost};
 use crate::config::{Config, ExtraSettings, port_zero};
 use crate::layout;
 use crate::limits::QUIET_START_TIME;
+use crate::memory::{Limit, Memory};
 use crate::node::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
 use crate::node::data_folder::DataFolder;
 use crate::node::wiring::{Connected, Wired, transfer_leadership};
 use crate::node::{Os, calls};
 use crate::server::{Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
-use crate::store::journal::Journal;
+use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
 use crate::store::{SharedAccess, Store};
 use crate::tasks::clock::ClusterClock;
-use crate::tasks::memory;
 use crate::tasks::retention::Quota;
 use crate::tasks::workers::Workers;
 use crate::wall_clock::WallClock;
@@ -109,7 +110,6 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
         }
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
         let service = Arc::clone(&daemon.service);
-        let copies = Arc::clone(&daemon.service.parts().shared.activity.copies);
         let stop = async {
             let signal = signals.next().await;
             supervisor.report(State::Stopping);
@@ -129,7 +129,6 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
         tokio::select! {
             ended = daemon.serve(stop) => ended,
             never = supervised => match never {},
-            never = memory::return_freed(&copies) => match never {},
         }
     })
 }
@@ -161,16 +160,26 @@ fn shared_state(
     host: &impl BackupHost,
     config: &Config,
     journal: Option<&Journal>,
-    access: SharedAccess,
+    (access, memory): (SharedAccess, &Memory),
     workers: Workers,
 ) -> Shared {
     let clock = ClusterClock::on(host.clock(), journal.map(|journal| journal.clock().clone()));
     let quota = Quota::new(config.limits.quota);
-    Shared { clock, quota, access, workers, ..Shared::default() }
+    let activity = Arc::clone(memory.activity());
+    Shared { clock, quota, access, activity, workers, ..Shared::default() }
 }
 
-fn new_journal(host: &impl BackupHost) -> Journal {
-    Journal::new(WallClock::new(host.system_clock(), host.clock()))
+fn new_journal(host: &impl BackupHost, extra: &ExtraSettings) -> Journal {
+    let clock = WallClock::new(host.system_clock(), host.clock());
+    Journal::new(clock).limited_to(Limit::fit(extra.memory, MAX_JOURNAL_BYTES, 8))
+}
+
+/// Starts to measure the memory, which the load of the store already needs.
+fn start_memory(config: &Config, extra: &ExtraSettings) -> Result<(Arc<Budget>, Arc<Memory>), StartError> {
+    let budget = Budget::new(config.request_memory);
+    let memory = Memory::new(extra.memory, Arc::default(), Arc::<Budget>::clone(&budget));
+    memory.start().map_err(StartError::Threads)?;
+    Ok((budget, memory))
 }
 
 fn start_archiver<H: BackupHost>(
@@ -196,15 +205,14 @@ impl<F: Fs> Daemon<F> {
     ) -> Result<Self, StartError> {
         let channels = node::channels();
         let (note, noted) = watch::channel(None);
-        let Opening { folder, opened, local, profile, transport, ancestors, access } =
-            Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, &note).await?;
-        let advertised = extra.listen.advertised(&config);
-        let shared_settings = config.shared_settings(extra);
-        let settings = settings::of_service(&config, extra);
+        let (budget, memory) = start_memory(&config, extra)?;
+        let Opening { folder, opened, local, profile, transport, ancestors, access, preloaded } =
+            Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, (&note, &memory))
+                .await?;
         let limits = Connections::of_process(config.max_clients, &extra.listen);
         let archive = extra.archive(&config.dir);
-        let journal = archive.as_ref().map(|_| new_journal(host));
-        let shared = shared_state(host, &config, journal.as_ref(), access, workers);
+        let journal = archive.as_ref().map(|_| new_journal(host, extra));
+        let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
         let connected = Connected {
             opened,
             files: folder.side_files(),
@@ -214,10 +222,10 @@ impl<F: Fs> Daemon<F> {
             transport,
             max_incoming: limits.peers,
             channels,
-            raft: config.raft,
-            snapshots: config.snapshots,
+            raft: settings::of_raft(&config, extra),
+            snapshots: config.snapshots.clone(),
         };
-        let store = shared_store(&shared).with_journal(journal.clone());
+        let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(preloaded);
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(host, store, node::ExtraParts::default())?;
         let archiver = start_archiver(host, &folder, archive.zip(journal), &node, &shared);
@@ -227,8 +235,8 @@ impl<F: Fs> Daemon<F> {
             node: node.clone(),
             local,
             profile,
-            advertised,
-            settings,
+            advertised: extra.listen.advertised(&config),
+            settings: settings::of_service(&config, extra),
             request_limits: extra.request_limits(),
             election_timeout: forwarder.election_timeout,
             forwarder,
@@ -241,9 +249,10 @@ impl<F: Fs> Daemon<F> {
             ancestors,
             note: noted,
             shared,
-            budget: Budget::new(config.request_memory),
+            budget,
+            memory,
             request_timeout: config.request_timeout,
-            shared_settings,
+            shared_settings: config.shared_settings(extra),
             stopping: stop.clone(),
             tls: ports.network.tls(),
             backup: archiver.as_ref().map(Archiver::health),

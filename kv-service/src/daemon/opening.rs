@@ -13,16 +13,18 @@ use raft_net::Local;
 use raft_net::connector::{Connector, Listener};
 
 use super::migration::Migration;
+use super::preload::Preload;
 use super::{Ports, StartError, access_file, recovery};
 use crate::config::{Config, ExtraSettings, Url};
 use crate::membership::Profile;
 use crate::membership::newcomer::Start;
 use crate::membership::roster::{self, Details};
+use crate::memory::Memory;
 use crate::node::bootstrap::{self, Note};
 use crate::node::data_folder::{DataFolder, Opened, Peers};
 use crate::node::{Host, promise};
 use crate::server::waiting;
-use crate::store::SharedAccess;
+use crate::store::{Preloaded, SharedAccess};
 
 /// A node whose identity is settled, with its open folder.
 pub(super) struct Opening<F: Fs> {
@@ -34,6 +36,8 @@ pub(super) struct Opening<F: Fs> {
     /// The clusters that the node has left by a recovery.
     pub(super) ancestors: Vec<ClusterId>,
     pub(super) access: SharedAccess,
+    /// The state of the newest snapshot.
+    pub(super) preloaded: Option<Preloaded>,
 }
 
 impl<F: Fs> Opening<F> {
@@ -44,28 +48,19 @@ impl<F: Fs> Opening<F> {
         extra: &ExtraSettings,
         (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
         sinks: &Sinks,
-        note: &Note,
+        (note, memory): (&Note, &Memory),
     ) -> Result<Self, StartError> {
         let (folder, connector, mut profile) =
             (host.lock(&config.dir)?, ports.network.connector(), extra.profile());
         let new_cluster = ClusterId(u128::from(host.seed()) << 64 | u128::from(host.seed()));
         recovery::force_once(&folder, config, extra, &connector, new_cluster).await?;
-        let (log, listener) = (&config.log, &mut *ports.peer);
-        let start = Start { folder: &folder, log, profile: &profile, connector: &connector, listener, note };
-        let monitors = async {
-            let Some(listener) = metrics else { return pending().await };
-            waiting::answer(&mut **listener, &config.name, note.subscribe()).await
-        };
-        tokio::select! {
-            biased;
-            prepared = start.prepare(|id| local(config, id, None)) => prepared?,
-            never = waiting::answer(&mut *ports.client, &config.name, note.subscribe()) => match never {},
-            never = monitors => match never {},
-        }
-
+        prepare(&folder, config, &profile, (ports, metrics), note).await?;
+        let log = &config.log;
         look_ahead(&folder, config, &profile, &connector).await?;
         let (migration, peers) =
             (Migration::examine(&folder)?, Peers::among(&config.join, config.peer_address.as_str()));
+        let is_recovered = !folder.recoveries()?.is_empty();
+        let preload = if is_recovered { None } else { Preload::start(&folder, memory) };
         let mut opened = folder.open(log, sinks, peers)?;
         let (mut local, members) = (
             profile.introduce(local(config, opened.node_id, opened.cluster_id())),
@@ -85,7 +80,7 @@ impl<F: Fs> Opening<F> {
         )
         .await?;
         migration.complete(&folder)?;
-        if !folder.recoveries()?.is_empty() {
+        if is_recovered {
             drop(opened);
             folder.side_files().remove(access_file::FILE);
             recovery::complete(&folder, log)?;
@@ -100,7 +95,36 @@ impl<F: Fs> Opening<F> {
         (transport.addresses_need_certificate, transport.connectors) = (is_encrypted, connectors);
         transport.further_addresses = roster::peer_addresses;
         let access = access_file::load(folder.side_files(), local.cluster_id.is_some());
-        Ok(Self { folder, opened, local, profile, transport, ancestors, access })
+        let preloaded = match preload {
+            Some(preload) => {
+                let verified = opened.newest_snapshot.last;
+                preload.finish(verified, &config.name, (&mut *ports.client, metrics), (note, memory)).await
+            }
+            None => None,
+        };
+        Ok(Self { folder, opened, local, profile, transport, ancestors, access, preloaded })
+    }
+}
+
+/// Gives a new folder its identity, which can need other nodes.
+async fn prepare(
+    folder: &DataFolder<impl Fs>,
+    config: &Config,
+    profile: &Profile,
+    (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
+    note: &Note,
+) -> Result<(), StartError> {
+    let connector = &ports.network.connector();
+    let start = Start { folder, log: &config.log, profile, connector, listener: &mut *ports.peer, note };
+    let monitors = async {
+        let Some(listener) = metrics else { return pending().await };
+        waiting::answer(&mut **listener, &config.name, note.subscribe()).await
+    };
+    tokio::select! {
+        biased;
+        prepared = start.prepare(|id| local(config, id, None)) => prepared,
+        never = waiting::answer(&mut *ports.client, &config.name, note.subscribe()) => match never {},
+        never = monitors => match never {},
     }
 }
 

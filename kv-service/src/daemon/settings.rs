@@ -6,6 +6,7 @@ use raft_net::connector::Listener;
 
 use super::descriptors::Connections;
 use crate::config::{Config, ExtraSettings};
+use crate::memory::Limit;
 use crate::server::{Monitoring, Policy, Server, ServerContext, Tokens};
 use crate::service::Settings;
 use crate::store::bcrypt;
@@ -18,9 +19,17 @@ pub(super) fn of_service(config: &Config, extra: &ExtraSettings) -> Settings {
         has_history_size: extra.has_history_size,
         etcd_snapshots: extra.etcd_snapshots,
         bcrypt_cost: extra.bcrypt_cost.map(bcrypt::nearest_cost),
-        memory: extra.memory,
         has_certificate_users: extra.listen.has_certificate_users(config),
     }
+}
+
+/// Fits the buffers of Raft into a small memory.
+pub(super) fn of_raft(config: &Config, extra: &ExtraSettings) -> raft_core::Options {
+    let mut raft = config.raft.clone();
+    raft.cache_bytes = Limit::fit(extra.memory, raft.cache_bytes, 32);
+    raft.max_inflight_bytes = Limit::fit(extra.memory, raft.max_inflight_bytes, 64);
+    raft.max_applying_bytes = Limit::fit(extra.memory, raft.max_applying_bytes, 64);
+    raft
 }
 
 pub(super) fn server(

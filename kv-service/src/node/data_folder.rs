@@ -109,7 +109,7 @@ pub(crate) struct Opened<F: Fs = StdFs> {
     pub(crate) node_id: NodeId,
     pub(crate) recovered: Recovered,
     pub(crate) findings: Findings,
-    newest_snapshot: SnapshotMeta,
+    pub(crate) newest_snapshot: SnapshotMeta,
     log: SegmentedLog<F>,
     snapshots: SnapshotFiles<F>,
 }

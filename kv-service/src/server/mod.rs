@@ -42,7 +42,7 @@ pub(crate) use rpc::policy::Policy;
 pub(crate) use rpc::tokens::Tokens;
 use rpc::{Api, Scope};
 
-use crate::limits::{ACCEPT_BACKOFF, RESTRICTED_CONNECTION_TIMEOUT};
+use crate::limits::{ACCEPT_BACKOFF, MIN_CONNECTIONS_WITHOUT_MEMORY, RESTRICTED_CONNECTION_TIMEOUT};
 use crate::service::{Client, Service};
 
 /// The data that all connections share.
@@ -147,7 +147,10 @@ impl Server {
     }
 
     fn admit(&mut self, accepted: Accepted, shared: Option<&Handle>) {
-        let most = self.max_clients;
+        let most = match self.context.service.parts().budget.is_exhausted() {
+            true => self.max_clients.min(MIN_CONNECTIONS_WITHOUT_MEMORY),
+            false => self.max_clients,
+        };
         if self.clients.connections.len() < most as usize {
             let connection = self.connection(accepted, Capacity::Free);
             let (tasks, workers) = (&mut self.clients.connections, self.context.service.workers());

@@ -4,32 +4,47 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Field, MAX_COPIED_BYTES, MAX_RESULT_BYTES, UserId};
-use kv_client::protocol::{BadRequest, Reason, Refusal};
+use kv_client::command::{Command, CommandError, Field, MAX_COPIED_BYTES, MAX_RESULT_BYTES, Outcome, UserId};
+use kv_client::protocol::{Answer, BadRequest, Reason, Refusal};
 use raft_core::node::Submitted;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout_at;
 
 use super::Service;
 use super::budget::Share;
 use super::fairness::{Permit, Work};
 use super::reply::Reply;
-use super::request::{Effect, Request};
-use crate::limits::{MAX_SHORT_WRITE_BYTES, MAX_VISITS_PER_WRITE};
-use crate::store::Store;
+use super::request::{Effect, Request, margin_before};
+use crate::limits::{
+    LONG_RESULT_PERMITS, MAX_SHORT_WRITE_BYTES, MAX_VISITS_PER_WRITE, RESULT_COST_PER_BYTE,
+    RESULT_RECORD_COST_BYTES,
+};
+use crate::memory::Growth;
+use crate::store::{MAX_WHOLE_BYTES, Store};
 
 /// What a write holds until it is answered.
 #[derive(Default)]
 pub(super) struct Admitted {
     pub(super) results: Option<Share>,
+    /// The length of the whole results for which the node has memory.
+    pub(super) result_bytes: Option<usize>,
     permits: Vec<Permit>,
 }
 
-/// Whether the request is a write that needs admission.
-pub(super) fn is_needed(request: &Request) -> bool {
-    request.is_change()
-        && (request.costs.returns_values
-            || request.costs.reads_ranges
-            || known_work(request).next().is_some())
+/// Why a write is not proposed.
+enum Rejected {
+    Refused(Refusal),
+    /// The write needs more memory than the node has.
+    TooLarge {
+        bytes: u64,
+        most: u64,
+    },
+}
+
+impl From<Refusal> for Rejected {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
 }
 
 /// The work that the command itself shows, with its size.
@@ -40,21 +55,65 @@ fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> 
 }
 
 impl Service {
+    /// Executes a request as soon as the store has memory for its growth. The leader decides that.
+    pub(super) fn admit_request(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
+        let Some(bytes) = request.growth() else { return self.admit_work(request, reply) };
+        if let Some(growth) = self.parts.memory.try_grow(bytes) {
+            return self.admit_work(request, reply.growing(growth));
+        }
+        if self.follows() || self.lacks_room() {
+            return self.admit_work(request, reply);
+        }
+        let service = Arc::clone(self);
+        self.workers().spawn(async move {
+            let must_wait = || reply.is_awaited() && !service.follows() && !service.lacks_room();
+            let deadline = margin_before(request.context.deadline);
+            match timeout_at(deadline, service.parts.memory.grow(bytes, must_wait)).await {
+                Ok(_) if !reply.is_awaited() => {}
+                Ok(growth) => {
+                    service.admit_work(request, reply.growing(growth.unwrap_or(Growth::NONE))).await
+                }
+                Err(_elapsed) => reply.send(service.refused(Refusal::NotApplied(Reason::DeadlinePassed))),
+            }
+        });
+        Submitted::done()
+    }
+
+    fn admit_work(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
+        let is_expensive = request.costs.returns_values
+            || request.costs.reads_ranges
+            || known_work(&request).next().is_some()
+            || self.may_not_fit(&request);
+        if is_expensive && request.is_change() {
+            self.admit_write(request, reply)
+        } else {
+            self.execute(request, reply)
+        }
+    }
+
+    fn may_not_fit(&self, request: &Request) -> bool {
+        request.costs.deletes_many && self.parts.memory.lacks_deletion_reserve()
+    }
+
     /// Executes an expensive write as soon as it is admitted.
-    pub(super) fn admit_write(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
+    fn admit_write(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         if let Some(admitted) = self.try_admit(&request, &reply) {
             return self.execute(request, reply.holding(admitted));
         }
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-            let late = Err(Refusal::NotApplied(Reason::DeadlinePassed));
+            let late = Err(Refusal::NotApplied(Reason::DeadlinePassed).into());
             match timeout_at(request.context.deadline, service.admitted(&request, &reply))
                 .await
                 .unwrap_or(late)
             {
                 Ok(_) if !reply.is_awaited() => {}
                 Ok(admitted) => service.execute(request, reply.holding(admitted)).await,
-                Err(refusal) => reply.send(service.refused(refusal)),
+                Err(Rejected::Refused(refusal)) => reply.send(service.refused(refusal)),
+                Err(Rejected::TooLarge { bytes, most }) => {
+                    let answer = Answer::Applied(Outcome::CopiesTooMuch { bytes, most });
+                    reply.send(service.answered(Ok(answer), Bytes::new()));
+                }
             }
         });
         Submitted::done()
@@ -66,7 +125,10 @@ impl Service {
     }
 
     fn try_admit(&self, request: &Request, reply: &Reply) -> Option<Admitted> {
-        if request.costs.reads_ranges || request.context.caller.wants_whole_results {
+        if request.costs.reads_ranges
+            || request.context.caller.wants_whole_results
+            || self.may_not_fit(request)
+        {
             return None;
         }
         let (mut admitted, client) = (Admitted::default(), reply.client());
@@ -79,8 +141,11 @@ impl Service {
         Some(admitted)
     }
 
-    async fn admitted(&self, request: &Request, reply: &Reply) -> Result<Admitted, Refusal> {
+    async fn admitted(&self, request: &Request, reply: &Reply) -> Result<Admitted, Rejected> {
         self.check(request)?;
+        if self.may_not_fit(request) {
+            self.check_deletion(request).await?;
+        }
         let (mut admitted, client, caller) = (Admitted::default(), reply.client(), request.context.caller);
         if self.reserves_results(request, reply) {
             let reserve = || match reply.is_awaited() {
@@ -90,7 +155,7 @@ impl Service {
             admitted.results = Some(client.memory.poll_until(reserve).await?);
         }
         // Such a write may also copy as much as it may return.
-        if caller.wants_whole_results && (admitted.results.is_some() || request.effect == Effect::Copies) {
+        if caller.wants_whole_results && (request.costs.returns_values || request.effect == Effect::Copies) {
             admitted.permits.push(self.permit_long_results(reply).await);
             if request.effect == Effect::Copies {
                 self.check_copies(&request.command).await?;
@@ -102,6 +167,9 @@ impl Service {
             }
             false => None,
         };
+        if caller.wants_whole_results && request.costs.returns_values {
+            admitted.result_bytes = Some(self.result_bytes(request).await?);
+        }
         for (work, size) in scan.into_iter().chain(known_work(request)) {
             admitted.permits.push(self.permits.acquire(&client.permits, work, size).await);
         }
@@ -118,6 +186,56 @@ impl Service {
                 return permit;
             }
         }
+    }
+
+    /// Returns a length up to which the node builds the whole results of a write. Rejects a write whose results do not
+    /// fit now.
+    async fn result_bytes(&self, request: &Request) -> Result<usize, Rejected> {
+        let available = self.parts.memory.spare() / LONG_RESULT_PERMITS.per_node(0) as u64;
+        if available >= 2 * RESULT_COST_PER_BYTE * MAX_WHOLE_BYTES as u64 {
+            return Ok(MAX_WHOLE_BYTES);
+        }
+        // Writes before this one can make the results longer.
+        let affordable = (available / RESULT_COST_PER_BYTE) as usize;
+        let store = self.copy().await?;
+        let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) else {
+            return Ok(0);
+        };
+        if store.is_quick(&transaction) {
+            return Ok(affordable);
+        }
+        // A rejection contains a size, so only a user who may read the keys gets it.
+        let rights = store.access().rights(request.context.caller.user);
+        rights.and_then(|rights| rights.reads(&transaction)).map_err(Refusal::Access)?;
+        let command = request.command.clone();
+        let measure = move || match Command::parse_wide(&command) {
+            Ok(Command::Transaction(transaction)) => store.result_length(&transaction),
+            _ => Default::default(),
+        };
+        let length = spawn_blocking(measure).await.map_err(|_| Refusal::NotApplied(Reason::Stopping))?;
+        let bytes = length.bytes as u64;
+        let cost = RESULT_COST_PER_BYTE * bytes + RESULT_RECORD_COST_BYTES * length.records as u64;
+        if cost <= available || length.bytes <= MAX_RESULT_BYTES {
+            return Ok(affordable);
+        }
+        Err(Rejected::TooLarge {
+            bytes,
+            most: (available / cost.div_ceil(bytes)).max(MAX_RESULT_BYTES as u64),
+        })
+    }
+
+    /// Rejects a deletion that the node could not apply.
+    async fn check_deletion(&self, request: &Request) -> Result<(), Rejected> {
+        let store = self.copy().await?;
+        let Ok(command) = Command::parse_wide(&request.command) else { return Ok(()) };
+        let bytes = store.deletion_bytes(&command);
+        // The memory can shrink until the node applies the entry.
+        let most = self.parts.shared.activity.memory.for_deletion() / 2;
+        if bytes <= most {
+            return Ok(());
+        }
+        store.permits(request.context.caller.user, &command).map_err(Refusal::Access)?;
+        Err(Rejected::TooLarge { bytes, most })
     }
 
     /// Refuses a transaction whose copies exceed both the plain limit and the free part of the quota.

@@ -1,12 +1,11 @@
 //! Raises and clears the alarm `NOSPACE`.
 //!
 //! Alarms are replicated, so each member shows the same ones. The leader raises an *automatic* alarm when the cluster
-//! runs out of room, and clears it when there is room again. That alarm only reports: the quota refuses the writes. If
+//! runs out of room, and clears it when there is room again. That alarm only reports: the quota and the memory refuse the writes. If
 //! an operator disarms it, the next refused write raises it again. An alarm that a client has raised refuses writes
 //! until a client disarms it.
 
 use std::mem;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -18,7 +17,7 @@ use super::{Service, Shared};
 use crate::limits::DEFAULT_HISTORY_BYTES;
 use crate::store::{Alarm, AlarmKind, ExtraCommand, VERSION_3};
 use crate::tasks::deletions::{UNDO_STAY, WATCH_STAY};
-use crate::tasks::retention::{self, Fitting, Limits, PAUSE};
+use crate::tasks::retention::{self, Limits, PAUSE};
 
 /// A lack of room that no replicated alarm reports yet.
 #[derive(Debug, Default)]
@@ -30,16 +29,14 @@ pub(super) struct Unreported {
 impl Service {
     /// Keeps the store within its limits, and reports a lack of room. Returns when the node has stopped.
     pub(crate) async fn run_retention(&self, limits: Limits) {
-        let Shared { quota, clock, activity, alarms, .. } = self.parts.shared.clone();
+        let Shared { quota, clock, .. } = self.parts.shared.clone();
         let revisions = self.parts.settings.history_revisions;
         // A program that embeds a node sets the limit directly.
         let is_chosen = self.parts.settings.has_history_size || limits.history_bytes != DEFAULT_HISTORY_BYTES;
         let deleted_stay = if is_chosen { WATCH_STAY } else { UNDO_STAY };
-        let fitting =
-            Fitting { memory: self.parts.settings.memory, copies: Arc::clone(&activity.copies), alarms };
         tokio::select! {
             biased;
-            () = retention::run(limits, revisions, deleted_stay, (quota, fitting), clock, self.parts.node.clone()) => {}
+            () = retention::run(limits, revisions, deleted_stay, (quota, &self.parts.memory), clock, self.parts.node.clone()) => {}
             () = self.follow_room() => {}
         }
     }
@@ -86,14 +83,25 @@ impl Service {
         self.was_full.swap(false, Relaxed) || self.is_full()
     }
 
-    /// Whether the cluster refuses writes that make the store larger.
+    /// Whether this node refuses writes that make the store larger, if it leads.
     pub(super) fn lacks_room(&self) -> bool {
         self.is_full() || self.parts.shared.alarms.is_manual(AlarmKind::NoSpace)
     }
 
-    /// Whether the store has reached its quota, or the disks are low on space.
+    /// Like [`lacks_room`](Self::lacks_room), on any member. Only the quota and the memory of the leader count.
+    pub(super) fn cluster_lacks_room(&self) -> bool {
+        if self.follows() && self.replicates_alarms() {
+            has_no_space(&self.parts.shared.alarms.list()) || self.observed.borrow().lacks_room
+        } else {
+            self.lacks_room()
+        }
+    }
+
+    /// Whether the store has reached its quota or fills the memory, or the disks are low on space.
     fn is_full(&self) -> bool {
-        self.parts.shared.quota.is_reached() || self.observed.borrow().lacks_room
+        self.parts.shared.quota.is_reached()
+            || self.parts.memory.refuses_writes()
+            || self.observed.borrow().lacks_room
     }
 
     /// Makes the leader raise `NOSPACE`, unless that alarm is active.
@@ -111,7 +119,7 @@ impl Service {
         let mut was_full = false;
         loop {
             _ = timeout(PAUSE, self.unreported.found.notified()).await;
-            // A new leader needs the alarm until it has measured the store. Without it, it raises the quota of a full store.
+            // A new leader needs the alarm until it has measured the store.
             let Observation { own_term_committed: leads, term, .. } = *self.observed.borrow();
             let is_measured = self.parts.shared.quota.is_measured_in(term);
             let (is_full, alarms) = (self.is_full(), self.parts.shared.alarms.list());
@@ -124,8 +132,10 @@ impl Service {
             let automatic = alarms.into_iter().find(|alarm| alarm.is_automatic);
             self.was_full.fetch_or(has_changed || is_full || automatic.is_some(), Relaxed);
             let command = match automatic {
-                Some(alarm) if is_measured && !is_full => ExtraCommand::ClearAlarm(alarm),
-                // While the node applies its log again, the store can exceed a quota that has not followed it yet.
+                Some(alarm) if is_measured && !is_full && !self.parts.memory.lacks_room() => {
+                    ExtraCommand::ClearAlarm(alarm)
+                }
+                // While the node applies its log again, the store can be larger than it is in the cluster.
                 None if is_measured && self.unreported.exists.load(Relaxed) => {
                     ExtraCommand::RaiseAlarm(self.own_alarm())
                 }

@@ -7,6 +7,7 @@
 //! The counters have no common lock. So each thread can exceed a limit by one request or one answer.
 
 mod eviction;
+mod pressure;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use eviction::{Lack, Stalled};
+use pressure::Pressure;
 
 use crate::limits::{
     BUDGET_RESERVE_BYTES, GUARANTEED_CONNECTION_BYTES, INITIAL_MEMORY_BACKOFF, MAX_ANONYMOUS_REQUEST_BYTES,
@@ -34,6 +36,8 @@ pub(crate) enum Use {
     Arriving,
     /// Like `Arriving`, from a client that must log in first.
     Anonymous,
+    /// The whole length of a request that is still arriving. Such a request can wait for its memory.
+    Expected,
     /// A request that the node executes.
     Running,
     /// The results that a running write may return.
@@ -44,6 +48,13 @@ pub(crate) enum Use {
     Answers,
     /// A stream, a watch or a waiting lock, which can stay open indefinitely.
     Open,
+}
+
+/// What happens to a call that does not get its memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Patience {
+    CanWait,
+    Fails,
 }
 
 /// Bytes for each [`Use`].
@@ -65,11 +76,18 @@ impl Counters {
 }
 
 impl Use {
-    const REQUESTS: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Running];
-    const CALLS: &[Self] =
-        &[Self::Arriving, Self::Anonymous, Self::Running, Self::Results, Self::Pages, Self::Answers];
+    const REQUESTS: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Expected, Self::Running];
+    const CALLS: &[Self] = &[
+        Self::Arriving,
+        Self::Anonymous,
+        Self::Expected,
+        Self::Running,
+        Self::Results,
+        Self::Pages,
+        Self::Answers,
+    ];
     /// The uses that end only when the client sends or reads.
-    const WAITING_FOR_CLIENT: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Answers];
+    const WAITING_FOR_CLIENT: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Expected, Self::Answers];
 }
 
 /// The memory for all clients of a node.
@@ -78,6 +96,7 @@ pub(crate) struct Budget {
     /// The part of the budget that long requests can use, in bytes.
     request_bytes: usize,
     used: Counters,
+    pressure: Pressure,
     accounts: Mutex<BTreeMap<u64, Weak<Account>>>,
     last_id: AtomicU64,
     /// Notified when an account does not get the memory that it asks for.
@@ -117,6 +136,7 @@ impl Budget {
         Arc::new(Self {
             request_bytes,
             used: Counters::default(),
+            pressure: Pressure::default(),
             accounts: Mutex::default(),
             last_id: AtomicU64::new(0),
             shortage: Notify::new(),
@@ -170,23 +190,23 @@ impl Account {
 
     /// Whether the clients together hold more than the budget.
     pub(super) fn is_overdrawn(&self) -> bool {
-        self.budget.used() > self.budget.total()
+        self.budget.used() > self.budget.total() || self.budget.is_exhausted()
     }
 
     /// Whether the account may hold `bytes` more.
     pub(crate) fn admits(&self, purpose: Use, bytes: usize) -> bool {
-        self.admits_part(purpose, bytes, bytes)
+        self.admits_part(purpose, bytes, bytes, Patience::CanWait)
     }
 
     /// Whether the account may hold `bytes` more of something that then has `length` bytes.
-    fn admits_part(&self, purpose: Use, bytes: usize, length: usize) -> bool {
+    fn admits_part(&self, purpose: Use, bytes: usize, length: usize, patience: Patience) -> bool {
         let (Budget { used, request_bytes, shortage, .. }, total) = (&*self.budget, self.budget.total());
         let held = bytes
             + self.held(match purpose {
                 Use::Open => &[Use::Open],
                 // Requests end only with their answers, so they must not keep these waiting.
                 Use::Results | Use::Answers => &[Use::Results, Use::Answers],
-                Use::Arriving | Use::Anonymous | Use::Running | Use::Pages => Use::CALLS,
+                Use::Arriving | Use::Anonymous | Use::Expected | Use::Running | Use::Pages => Use::CALLS,
             });
         if held <= GUARANTEED_CONNECTION_BYTES {
             return true;
@@ -199,7 +219,9 @@ impl Account {
             Use::Anonymous if length > MAX_SHORT_RESERVATION_BYTES => {
                 used.sum(&[purpose]) + bytes <= MAX_ANONYMOUS_REQUEST_BYTES && fits_requests()
             }
-            Use::Arriving | Use::Running if length > MAX_SHORT_RESERVATION_BYTES => fits_requests(),
+            Use::Arriving | Use::Expected | Use::Running if length > MAX_SHORT_RESERVATION_BYTES => {
+                fits_requests()
+            }
             _ => true,
         };
         let reserve = match held {
@@ -209,6 +231,7 @@ impl Account {
             _ => total / 32,
         };
         let missing = (held + held / 4 + reserve).saturating_sub(total.saturating_sub(self.budget.used()));
+        let missing = missing.max(self.missing_under_pressure(purpose, bytes, patience));
         let fits = fits_purpose && missing == 0;
         let lacks = if purpose == Use::Open { &self.lacks_for_open } else { &self.lacks_for_calls };
         if !fits && lacks.note((held - bytes).max(missing - missing / 5)) {
@@ -225,6 +248,11 @@ impl Account {
 
     pub(crate) fn try_take(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Share> {
         self.admits(purpose, bytes).then(|| self.charge(purpose, bytes))
+    }
+
+    /// Like [`try_take`](Self::try_take), for a call that fails without the memory.
+    pub(crate) fn try_take_now(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Share> {
+        self.admits_part(purpose, bytes, bytes, Patience::Fails).then(|| self.charge(purpose, bytes))
     }
 
     /// Waits until the account may hold `bytes` more, and reserves them.
@@ -266,7 +294,7 @@ impl Account {
 
     /// Whether the answers of all clients hold at most a quarter of the budget, so that one can be longer than necessary.
     pub(crate) fn has_spare_memory(&self) -> bool {
-        self.budget.used.sum(&[Use::Answers]) <= self.budget.total() / 4
+        self.budget.used.sum(&[Use::Answers]) <= self.budget.available() / 4
     }
 
     pub(super) fn add(&self, purpose: Use, bytes: usize) {
@@ -290,7 +318,7 @@ impl Account {
 
     /// Whether so many requests of the connection run that the node reads no further ones.
     pub(crate) fn is_saturated(&self) -> bool {
-        self.held(&[Use::Running]) > self.budget.total() / 8
+        self.held(&[Use::Running]) > self.budget.available() / 8
     }
 }
 
@@ -328,7 +356,9 @@ impl Share {
 
     /// Sets the size, if the account may hold that much.
     pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
-        let admits = |account: &Arc<Account>| account.admits_part(self.purpose, bytes - self.bytes, bytes);
+        let admits = |account: &Arc<Account>| {
+            account.admits_part(self.purpose, bytes - self.bytes, bytes, Patience::Fails)
+        };
         let fits = bytes <= self.bytes || self.account.as_ref().is_none_or(admits);
         if fits {
             self.resize(bytes);

@@ -22,9 +22,8 @@ pub(super) use old_leader::OldLeader;
 
 use super::peers::{PeerRequest, decode_answer, has_entry};
 use super::reply::{Answered, Reply};
-use super::request::{Caller, Request};
+use super::request::{Caller, Request, margin_before};
 use super::{AFTER_ALL_KEYS, Service, Stage, Work};
-use crate::limits::MAX_FORWARD_MARGIN_TIME;
 use crate::node::calls::Message;
 use crate::node::calls::forward::{Forwarded, Repeat};
 use crate::tasks::workers::spawn;
@@ -142,11 +141,6 @@ fn is_long_read(body: &Body) -> bool {
         Body::Lease { after, .. } => *after != AFTER_ALL_KEYS,
         _ => false,
     }
-}
-
-/// The time at which a wait must end, so that its answer reaches the client before `deadline`.
-pub(super) fn margin_before(deadline: Instant) -> Instant {
-    deadline - MAX_FORWARD_MARGIN_TIME.min(deadline.saturating_duration_since(Instant::now()) / 10)
 }
 
 /// The time limit of a request that must end at `deadline`. It is never 0, which means the default.

@@ -20,13 +20,17 @@ use crate::node::places;
 impl Service {
     /// The findings that make the node or its cluster unhealthy.
     pub(super) fn guard_errors(&self) -> Vec<String> {
-        [self.own_divergence(), self.stall(), self.foreign_callers()].into_iter().flatten().collect()
+        [self.own_divergence(), self.memory_shortage().or_else(|| self.stall()), self.foreign_callers()]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// The findings that need the operator, while the node serves as usual.
     pub(super) fn guard_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.parts.shared.recovered_learner.report());
         warnings.extend(self.divergence_of_others());
+        warnings.extend(self.full_memory());
         warnings.extend(self.refused_copies());
         warnings.extend(self.expiring_certificates());
         warnings.extend(self.locked_out_root());

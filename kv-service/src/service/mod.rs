@@ -25,6 +25,7 @@ mod lease_ids;
 mod leases;
 mod login;
 pub(crate) mod members;
+mod memory;
 mod metrics;
 mod peers;
 mod reads;
@@ -94,10 +95,11 @@ use crate::backup::continuous;
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::membership::Profile;
 use crate::membership::url::Advertised;
+use crate::memory::Memory;
 use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
 use crate::node::data_folder::SideFiles;
-use crate::store::{self, SharedAccess, SharedAlarms, Store, VERSION_2};
+use crate::store::{self, Awaited, SharedAccess, SharedAlarms, Store, VERSION_2};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;
 use crate::tasks::notifier::Notifier;
@@ -153,6 +155,7 @@ pub(crate) struct Parts {
     pub(crate) note: Receiver<Option<String>>,
     pub(crate) shared: Shared,
     pub(crate) budget: Arc<Budget>,
+    pub(crate) memory: Arc<Memory>,
     pub(crate) settings: Settings,
     pub(crate) request_limits: RequestLimits,
     /// The time limit for a request whose client sets no time limit.
@@ -307,11 +310,7 @@ impl Service {
     /// The service sends the answer through `reply`.
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let reply = reply.for_request(&self.requests, &request);
-        if admission::is_needed(&request) {
-            self.admit_write(request, reply)
-        } else {
-            self.execute(request, reply)
-        }
+        self.admit_request(request, reply)
     }
 
     /// Like [`perform`](Self::perform), for a request that is already measured and admitted.
@@ -400,6 +399,9 @@ impl Service {
         // The node itself reads only to catch up, and to learn its revision.
         if uses_keys && request.context.caller.user != UserId::CLUSTER {
             self.refuse_if_diverged()?;
+            if self.parts.memory.is_too_small() {
+                return Err(Refusal::NotApplied(Reason::NothingApplied));
+            }
         }
         self.admit(request.context.caller.user, &request.body).map_err(Refusal::Access)?;
         let grows = matches!(request.effect, Effect::Grows | Effect::Copies);
@@ -440,9 +442,10 @@ impl Service {
         let wall_ms = self.parts.shared.clock.wall_ms(|| self.cluster_version());
         let command = node::Command { head: store::encode_head(&envelope, is_whole, wall_ms), body };
         let service = Arc::clone(self);
+        let awaited = reply.result_bytes().map(|bytes| Awaited::new(&self.parts.shared.activity, bytes));
         let done = move |result: Result<_, _>| {
             reply.send(service.written(result));
-            drop(share);
+            drop((share, awaited));
         };
         self.parts.node.submit(command, done)
     }

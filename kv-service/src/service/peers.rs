@@ -54,6 +54,8 @@ pub(super) enum PeerRequest {
     Compare,
     /// An operator has named the recorded address of this member again, which changes no configuration.
     AdmitRecorded(NodeId),
+    /// The tail of the answer is a [`Report`](crate::memory::Report).
+    Memory,
 }
 
 impl PeerRequest {
@@ -186,6 +188,10 @@ impl Handler for Service {
             Ok(PeerRequest::AdmitRecorded(member)) if is_member => {
                 self.parts.forwarder.calls.peers().admit_recorded_address(member);
                 reply(began, false).send(self.answer_with(&()));
+            }
+            Ok(PeerRequest::Memory) if is_member => {
+                reply(began, false)
+                    .send(self.answer_with(&self.parts.memory.report(self.parts.local.node_id)));
             }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
             Err(_) => {

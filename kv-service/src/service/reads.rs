@@ -213,9 +213,12 @@ impl Service {
         if !read.is_whole {
             return run(None);
         }
+        let budget = &self.parts.budget;
         // The results exist twice while they are copied or converted, and a connection gets half of the budget.
-        let (mut limit, most) =
-            (INITIAL_WHOLE_RESULT_BYTES, MAX_WHOLE_RESULT_BYTES.min(self.parts.budget.total() / 4));
+        let (mut limit, most) = (
+            INITIAL_WHOLE_RESULT_BYTES,
+            MAX_WHOLE_RESULT_BYTES.min(budget.total() / 4).min(budget.available() / 2),
+        );
         loop {
             let _memory =
                 read.reply.client().memory.try_take(Use::Results, 2 * limit).ok_or(Refusal::Busy)?;

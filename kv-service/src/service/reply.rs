@@ -13,6 +13,7 @@ use super::client::Client;
 use super::request::Request;
 use super::top::{Stage, Trace, Watching};
 use crate::limits::TASK_COST_BYTES;
+use crate::memory::Growth;
 use crate::service::metrics::{Kind, Requests};
 
 /// The answer to a request.
@@ -73,6 +74,7 @@ pub(crate) struct Reply {
     /// Whether the request has no effect, so that the client can repeat it.
     is_read: bool,
     admitted: Option<Arc<Admitted>>,
+    _growth: Growth,
     /// See [`in_task`](Self::in_task).
     _memory: Option<Arc<Share>>,
     trace: Option<Trace>,
@@ -87,6 +89,7 @@ impl Reply {
             measured: None,
             is_read: false,
             admitted: None,
+            _growth: Growth::NONE,
             _memory: None,
             trace: None,
             _watching: None,
@@ -118,6 +121,15 @@ impl Reply {
 
     pub(super) fn holding(self, admitted: Admitted) -> Self {
         Self { admitted: Some(Arc::new(admitted)), ..self }
+    }
+
+    pub(super) fn growing(self, growth: Growth) -> Self {
+        Self { _growth: growth, ..self }
+    }
+
+    /// See [`Admitted::result_bytes`].
+    pub(super) fn result_bytes(&self) -> Option<usize> {
+        self.admitted.as_ref()?.result_bytes
     }
 
     /// Counts the memory of `request` and of the task that serves it, until the reply is dropped. The task can outlive

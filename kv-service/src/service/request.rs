@@ -2,14 +2,15 @@
 
 use bytes::Bytes;
 use kv_client::command::{
-    Command, CommandError, Delete, Keys, Limits, MAX_COMMAND_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES,
-    Operation, Put, Query, Transaction, UserId,
+    Command, CommandError, Delete, Keys, Limits, MAX_COMMAND_BYTES, MAX_COPIED_BYTES, MAX_OPERATIONS,
+    MAX_VALUE_BYTES, Operation, Put, Query, Transaction, UserId,
 };
 use kv_client::protocol::{Body, Reason, Refusal};
 use tokio::time::Instant;
 
 use super::budget::Share;
 use super::top::Touched;
+use crate::limits::{CHANGE_COST_BYTES, MAX_FORWARD_MARGIN_TIME};
 use crate::store::{ExtraCommand, VERSION_3};
 
 /// The limits that the operator sets. The node that receives a request from a client checks them.
@@ -112,12 +113,17 @@ pub(super) struct Costs {
     pub(super) returns_values: bool,
     /// Whether a comparison or a read has a range of keys.
     pub(super) reads_ranges: bool,
+    /// Whether the command can delete many keys.
+    pub(super) deletes_many: bool,
+    operations: u64,
 }
 
 impl Costs {
     fn add(&mut self, transaction: &Transaction<'_>) {
         self.reads_ranges |= transaction.compare.iter().any(|compare| matches!(compare.keys, Keys::Range(_)));
         for operation in transaction.then.iter().chain(&transaction.or_else) {
+            self.operations += 1;
+            self.deletes_many |= matches!(operation, Operation::Delete(Delete { keys: Keys::Range(_), .. }));
             match operation {
                 Operation::Transaction(nested) => self.add(nested),
                 Operation::Read(query) => {
@@ -168,6 +174,18 @@ impl Request {
         self.body.is_write() && self.effect != Effect::None
     }
 
+    /// Estimates by how much the request makes the store larger, if it can do so.
+    pub(super) fn growth(&self) -> Option<u64> {
+        let own = self.command.len() as u64 + self.costs.operations.max(1) * CHANGE_COST_BYTES;
+        match self.effect {
+            Effect::None | Effect::Shrinks => None,
+            Effect::Grows => Some(own),
+            Effect::Copies => {
+                Some(own + MAX_COPIED_BYTES.min(self.costs.operations * MAX_VALUE_BYTES as u64))
+            }
+        }
+    }
+
     /// The refusal that the client receives if the request times out.
     pub(crate) fn late_refusal(&self) -> Refusal {
         let late = Reason::DeadlinePassed;
@@ -182,6 +200,11 @@ impl Request {
             other => other.is_write(),
         }
     }
+}
+
+/// The time at which a wait must end, so that its answer reaches the client before `deadline`.
+pub(super) fn margin_before(deadline: Instant) -> Instant {
+    deadline - MAX_FORWARD_MARGIN_TIME.min(deadline.saturating_duration_since(Instant::now()) / 10)
 }
 
 /// Returns the effect and the costs of a request, and the cluster version that it needs.
@@ -215,6 +238,7 @@ fn check(
                     *touched = Touched::of_transaction(transaction);
                 }
                 Command::GrantLease { lease: 0, ttl_ms } => *unnamed_lease_ms = Some(*ttl_ms),
+                Command::RevokeLease { .. } => costs.deletes_many = true,
                 _ => {}
             }
             let version =

@@ -19,6 +19,4 @@ pub(crate) struct Settings {
     pub(crate) bcrypt_cost: Option<u8>,
     /// Whether a certificate can log a client in.
     pub(crate) has_certificate_users: bool,
-    /// `None` if the node knows no limit of its memory.
-    pub(crate) memory: Option<crate::tasks::memory::Memory>,
 }

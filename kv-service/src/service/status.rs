@@ -94,6 +94,7 @@ impl Service {
             grpc_calls: Arc::clone(&self.grpc_calls),
             log: Arc::clone(&self.parts.log),
             budget: Arc::clone(&self.parts.budget),
+            memory: Arc::clone(&self.parts.memory),
             traffic: Arc::clone(&self.parts.traffic),
             peers,
             certificate_ends: self.certificates().iter().map(|expiry| expiry.at).min(),
@@ -184,7 +185,7 @@ impl Service {
         let note = (!notes.is_empty()).then(|| notes.join("\n"));
         let fitness = Some(self.fitness(&status.raft));
         let observation = self.observed.borrow().clone();
-        let (lacks_room, quota) = (self.lacks_room(), self.parts.shared.quota.bytes());
+        let (lacks_room, quota) = (self.cluster_lacks_room(), self.parts.shared.quota.bytes());
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let status = NodeStatus {

@@ -28,6 +28,7 @@ pub(crate) struct Activity {
     pub(crate) saves: Histogram,
     pub(crate) is_restoring: AtomicBool,
     pub(crate) copies: Arc<super::Copies>,
+    pub(crate) memory: super::footprint::MemoryState,
 }
 
 impl Activity {

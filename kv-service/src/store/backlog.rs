@@ -19,6 +19,7 @@ const MOST_COPIES: usize = 16;
 pub(crate) struct Backlog {
     state: Arc<Mutex<State>>,
     replaced: Arc<Notify>,
+    outdated: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +57,16 @@ impl Backlog {
     /// Waits for [`replace`](Self::replace).
     pub(crate) async fn replaced(&self) {
         self.replaced.notified().await;
+    }
+
+    /// Tells the notifier that its copy of the history keeps memory that the store has freed without an entry.
+    pub(super) fn refresh(&self) {
+        self.outdated.notify_one();
+    }
+
+    /// Waits for [`refresh`](Self::refresh).
+    pub(crate) async fn outdated(&self) {
+        self.outdated.notified().await;
     }
 
     /// Keeps `before` if `after`, the result of a compaction, lacks changes that the notifier needs.

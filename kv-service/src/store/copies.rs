@@ -1,21 +1,18 @@
 //! Counts the memory that long-lived copies of the store keep.
 //!
 //! A copy shares all memory with the store until the store frees old versions of keys. So a copy keeps at most the freed
-//! versions that are as old as the newest copy, and at most its own size. The owners of copies keep the sum within a limit:
+//! versions that are as old as the newest copy, and at most its own size. The owners of copies keep the sum within what
+//! the memory has available. A copy is *large* from half of that, or from an eighth of the quota:
 //!
-//! | copy | from half of the limit | from the limit |
+//! | copy | if it is large | if the memory is not available |
 //! |---|---|---|
-//! | snapshot | is written without pauses | the store applies writes slowly |
-//! | backup | moves to a file | the same, until the file is complete |
+//! | snapshot | is written without pauses | writes wait until the file is complete |
+//! | backup | moves to a file | the same, or the backup ends if the disk has no space for the file |
 //! | long range or event | | the call ends |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
-
-/// The bytes of entries that the store applies in a second while it waits for the disk.
-const SLOW_BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// The copies of one node's store.
 #[derive(Debug)]
@@ -26,9 +23,10 @@ pub(crate) struct Copies {
     left: AtomicU64,
     /// The revision of the newest copy, or 0.
     revision: AtomicU64,
-    limit: AtomicU64,
-    /// The value of `left` from which on the store applies slowly.
-    slow_from: AtomicU64,
+    /// The part of the quota for copies.
+    share: AtomicU64,
+    /// What the memory allows, or `u64::MAX` if the node knows no limit. The share then takes its place.
+    available: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -38,8 +36,6 @@ struct State {
     all: BTreeSet<Key>,
     /// The revision and the id of each copy.
     revisions: BTreeSet<(u64, u64)>,
-    /// The sizes of the copies that a disk is writing.
-    writing: BTreeMap<Key, u64>,
     sum: u64,
 }
 
@@ -61,8 +57,8 @@ impl Default for Copies {
             freed: 0.into(),
             left: 0.into(),
             revision: 0.into(),
-            limit: u64::MAX.into(),
-            slow_from: u64::MAX.into(),
+            share: u64::MAX.into(),
+            available: u64::MAX.into(),
             state: Mutex::default(),
         }
     }
@@ -74,8 +70,23 @@ impl Copies {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set_limit(&self, bytes: u64) {
-        self.limit.store(bytes, Relaxed);
+    pub(crate) fn set_share(&self, bytes: u64) {
+        self.share.store(bytes, Relaxed);
+    }
+
+    pub(crate) fn set_available(&self, bytes: u64) {
+        self.available.store(bytes, Relaxed);
+    }
+
+    fn limit(&self) -> u64 {
+        match self.available.load(Relaxed) {
+            u64::MAX => self.share.load(Relaxed),
+            available => available,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.state().all.is_empty()
     }
 
     /// No copy has a version from after this revision.
@@ -114,43 +125,20 @@ impl Copies {
         state.all.first().map_or(0, |(oldest, _)| (self.left() - oldest).min(state.sum))
     }
 
-    pub(super) fn is_slow(&self) -> bool {
-        self.left() >= self.slow_from.load(Relaxed)
-    }
-
-    /// The pause before the store applies an entry of this length, while it [is slow](Self::is_slow).
-    pub(super) const fn pause(bytes: usize) -> Duration {
-        Duration::from_nanos(bytes as u64 * 1_000_000_000 / SLOW_BYTES_PER_SECOND)
-    }
-
     fn update(&self, state: &State) {
-        let limit = self.limit.load(Relaxed);
-        let oldest = state.writing.iter().find(|(_, bytes)| **bytes > limit);
-        self.slow_from.store(oldest.map_or(u64::MAX, |((left, _), _)| left.saturating_add(limit)), Relaxed);
         self.revision.store(state.revisions.last().map_or(0, |(revision, _)| *revision), Relaxed);
     }
 }
 
 impl Held {
-    /// Records whether only the speed of the disk decides how long the copy lives. The store can then wait for it.
-    pub(crate) fn set_writing(&self, is_writing: bool) {
-        let mut state = self.copies.state();
-        _ = if is_writing {
-            state.writing.insert(self.key, self.bytes)
-        } else {
-            state.writing.remove(&self.key)
-        };
-        self.copies.update(&state);
-    }
-
-    /// Whether the copies keep half of the limit, and this one is old enough to be the cause.
+    /// Whether the copies are large, and this one is old enough to be the cause.
     pub(crate) fn is_large(&self) -> bool {
-        self.exceeds(self.copies.limit.load(Relaxed) / 2)
+        self.exceeds(self.copies.limit().min(self.copies.share.load(Relaxed)) / 2)
     }
 
-    /// The same for the whole limit.
+    /// The same for all memory that is available.
     pub(crate) fn is_too_large(&self) -> bool {
-        self.exceeds(self.copies.limit.load(Relaxed))
+        self.exceeds(self.copies.limit())
     }
 
     fn exceeds(&self, bytes: u64) -> bool {
@@ -164,7 +152,6 @@ impl Drop for Held {
         state.all.remove(&self.key);
         state.sum -= self.bytes;
         state.revisions.remove(&(self.revision, self.key.1));
-        state.writing.remove(&self.key);
         self.copies.update(&state);
     }
 }
@@ -174,28 +161,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_old_copies_of_a_large_store_count_and_only_those_on_their_way_to_the_disk_slow_it() {
+    fn only_old_copies_of_a_large_store_count_and_none_is_too_large_while_memory_is_available() {
         let copies = Arc::<Copies>::default();
-        copies.set_limit(100);
+        copies.set_share(100);
         let small = copies.hold(1, 40);
-        small.set_writing(true);
         copies.add_freed((2000, 1000));
-        assert_eq!((copies.kept(), small.is_large(), copies.is_slow()), (40, false, false));
+        assert_eq!((copies.kept(), small.is_large()), (40, false));
         drop(small);
         let old = copies.hold(2, 500);
         copies.add_freed((2000, 60));
         let young = copies.hold(3, 500);
         assert_eq!((old.is_large(), old.is_too_large()), (true, false));
         copies.add_freed((2000, 45));
-        assert_eq!(
-            (copies.kept(), old.is_too_large(), young.is_large(), copies.is_slow()),
-            (105, true, false, false)
-        );
-        old.set_writing(true);
-        assert!(copies.is_slow());
+        assert_eq!((copies.kept(), old.is_too_large(), young.is_large()), (105, true, false));
+        copies.set_available(1000);
+        assert_eq!((old.is_large(), old.is_too_large()), (true, false));
+        copies.set_available(80);
+        assert_eq!((old.is_too_large(), young.is_large(), young.is_too_large()), (true, true, false));
         drop(old);
-        assert_eq!((copies.kept(), copies.is_slow()), (45, false));
-        assert_eq!(copies.revision(), 3);
+        assert_eq!((copies.kept(), copies.revision()), (45, 3));
         drop(young);
         assert_eq!((copies.revision(), copies.kept()), (0, 0));
     }

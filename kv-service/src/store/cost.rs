@@ -13,9 +13,9 @@ use raft_core::block::EntryRef;
 use raft_core::state_machine::LONG_COST;
 
 use super::keys::{Keys, Version};
-use super::query::{TINY_BYTES, TINY_KEYS, range_of};
+use super::query::{Length, TINY_BYTES, TINY_KEYS, range_of};
 use super::state::State;
-use super::{MAX_SESSIONS, Store, entry};
+use super::{MAX_SESSIONS, Store, entry, transaction};
 
 /// Copying this many bytes costs as much as visiting one key.
 const BYTES_PER_COST: u64 = 1024;
@@ -163,6 +163,16 @@ impl Store {
             .into_iter()
             .map(|(key, (copies, written))| copies * (written + bytes(self.state.keys.get(key))))
             .sum()
+    }
+
+    /// Returns the length of the values that a transaction would return now. The call can take as long as the transaction.
+    pub(crate) fn result_length(&self, transaction: &Transaction<'_>) -> Length {
+        transaction::result_length(&self.state.keys, transaction)
+    }
+
+    /// Whether a transaction visits few keys and copies short values.
+    pub(crate) fn is_quick(&self, transaction: &Transaction<'_>) -> bool {
+        is_quick(&self.state.keys, transaction)
     }
 
     /// Returns the cost of renewing a lease, with the check of the user's permissions.

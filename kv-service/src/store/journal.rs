@@ -26,8 +26,8 @@ use super::hash::HashSum;
 use super::{Access, State, Store, VERSION_5, other_command, record};
 use crate::wall_clock::WallClock;
 
-/// The memory of a journal. It determines for how long a target can be away without a gap in the backup.
-const MAX_JOURNAL_BYTES: usize = 64 << 20;
+/// The usual memory of a journal. It determines for how long a target can be away without a gap in the backup.
+pub(crate) const MAX_JOURNAL_BYTES: usize = 64 << 20;
 
 /// A segment ends when it has this size. Its buffer is then at most 8 MiB long, unless one batch is longer than the rest.
 const MAX_SEGMENT_BYTES: usize = 7 << 20;
@@ -125,6 +125,7 @@ pub(crate) struct Dropped;
 pub(crate) struct Journal {
     segments: Arc<Mutex<Segments>>,
     clock: WallClock,
+    most_bytes: usize,
 }
 
 /// Invariant: the segments follow `start` and each other without a gap, and `open` comes last.
@@ -145,7 +146,7 @@ struct Segments {
 }
 
 impl Segments {
-    fn close(&mut self) {
+    fn close(&mut self, most_bytes: usize) {
         let Some(Segment { first, last, revision, cluster_version, records, hash }) = self.open.take() else {
             return;
         };
@@ -153,7 +154,7 @@ impl Segments {
         let segment = Segment { first, last, revision, cluster_version, records: records.into(), hash };
         self.closed.push_back((segment, bytes));
         self.closed_bytes += bytes;
-        while self.closed_bytes > MAX_JOURNAL_BYTES
+        while self.closed_bytes > most_bytes
             && self.closed.len() > 1
             && let Some((dropped, bytes)) = self.closed.pop_front()
         {
@@ -165,7 +166,11 @@ impl Segments {
 
 impl Journal {
     pub(crate) fn new(clock: WallClock) -> Self {
-        Self { segments: Arc::default(), clock }
+        Self { segments: Arc::default(), clock, most_bytes: MAX_JOURNAL_BYTES }
+    }
+
+    pub(crate) fn limited_to(self, most_bytes: usize) -> Self {
+        Self { most_bytes, ..self }
     }
 
     pub(crate) const fn clock(&self) -> &WallClock {
@@ -227,7 +232,7 @@ impl Journal {
             hash: LazyHash::of(state),
         });
         if is_full {
-            segments.close();
+            segments.close(self.most_bytes);
         }
     }
 
@@ -276,7 +281,7 @@ impl Journal {
             return Ok(None);
         }
         if segments.open.as_ref().is_some_and(|open| open.first <= index) {
-            segments.close();
+            segments.close(self.most_bytes);
         }
         let at = segments.closed.partition_point(|(segment, _)| segment.last < index);
         let found = segments.closed.get(at).filter(|(segment, _)| segment.first <= index);

@@ -7,6 +7,7 @@ mod history;
 mod leases;
 pub(super) mod prefetch;
 mod queue;
+mod relocation;
 mod tree;
 mod version;
 
@@ -16,12 +17,14 @@ use std::ops::{Bound, RangeBounds};
 
 use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 
+use super::Footprint;
 use super::hash::HashSum;
 pub(super) use compaction::Horizon;
 use history::History;
 pub(super) use history::{Change, Draft};
 pub(super) use leases::Leases;
 pub use leases::{Lease, LeaseList};
+pub(crate) use relocation::Relocation;
 use tree::{Bounds, Tree};
 pub(super) use version::Version;
 
@@ -32,6 +35,9 @@ const FIRST_REVISION: u64 = 1;
 /// The estimated memory overhead of each key and each lease, in bytes.
 pub(crate) const KEY_BYTES: u64 = 100;
 
+/// The memory of a tombstone with its change and its place in the tree, besides the key.
+const DELETED_KEY_BYTES: u64 = 144;
+
 /// A version is *long* if it has more bytes than this.
 const LONG_BYTES: u64 = 16 << 10;
 
@@ -41,7 +47,7 @@ const SAMPLED: usize = 32;
 /// All keys with their versions, history and leases. A clone takes constant time: both copies share
 /// their memory until one of them changes.
 ///
-/// Invariant (sums): `sum`, `bytes` and `long_bytes` are calculated from exactly the versions in `live`.
+/// Invariant (sums): `sum`, `bytes`, `key_bytes` and `long_bytes` are calculated from exactly the versions in `live`.
 ///
 /// Invariant (gone): `gone` contains all keys that do not exist now, but were deleted after the
 /// start of the history.
@@ -54,6 +60,7 @@ pub(super) struct Keys {
     pub(super) horizon: Horizon,
     pub(super) leases: Leases,
     bytes: u64,
+    key_bytes: u64,
     /// The size of the long versions.
     pub(super) long_bytes: u64,
     sum: HashSum,
@@ -75,6 +82,7 @@ impl Keys {
             horizon: Horizon::of_version_1(revision),
             leases: Leases::default(),
             bytes: 0,
+            key_bytes: 0,
             long_bytes: 0,
             sum: HashSum::default(),
         }
@@ -354,12 +362,22 @@ impl Keys {
         self.bytes
     }
 
+    pub(super) fn footprint(&self) -> Footprint {
+        Footprint {
+            live: self.bytes + (self.len() + self.leases.len()) * KEY_BYTES,
+            history: self.changes.bytes(),
+            deletion: self.deletion_bytes(),
+        }
+    }
+
+    /// See [`Footprint::deletion`].
+    pub(super) fn deletion_bytes(&self) -> u64 {
+        self.len() * DELETED_KEY_BYTES + self.key_bytes + self.key_bytes / 8
+    }
+
     /// The estimated memory of the keys, the leases and all changes, in bytes.
     pub(super) fn memory(&self) -> u64 {
-        self.bytes
-            + (self.len() + self.leases.len()) * KEY_BYTES
-            + self.history_bytes()
-            + self.compacted_bytes()
+        self.footprint().size()
     }
 
     /// The estimated memory that the readable history uses, in bytes.
@@ -401,6 +419,7 @@ impl Keys {
         if let Some(new) = new {
             self.sum.add_hash(new.hash());
             self.bytes += new.bytes();
+            self.key_bytes += key.len() as u64;
             self.long_bytes += long_bytes(new);
         }
         let [from, to] = [old, new].map(|version| version.map_or(0, |version| version.meta().lease));
@@ -411,6 +430,7 @@ impl Keys {
     fn subtract(&mut self, old: &Version) {
         self.sum.remove_hash(old.hash());
         self.bytes -= old.bytes();
+        self.key_bytes -= old.key().len() as u64;
         self.long_bytes -= long_bytes(old);
     }
 }

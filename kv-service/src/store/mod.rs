@@ -15,7 +15,7 @@
 //!   have different hashes at the same index, their states have diverged.
 //!
 //! Invariant (deterministic): the state, the replies and the snapshots depend only on the entries,
-//! and not on the batches in which they were applied.
+//! and not on the batches in which they were applied. Only a reply for which no client waits can lack its long results.
 //!
 //! Invariant (memory of its own): the store copies all data that it keeps, and never refers to the memory of
 //! a log block (a batch of entries). So the node can always remove log blocks from memory.
@@ -36,6 +36,7 @@ mod cost;
 mod entry;
 pub(crate) mod export;
 mod extra;
+mod footprint;
 pub(crate) mod format_0;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
@@ -52,6 +53,7 @@ mod state;
 pub(crate) mod tests;
 pub(crate) mod token;
 mod transaction;
+mod upkeep;
 mod watch;
 
 use std::collections::VecDeque;
@@ -64,7 +66,7 @@ use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, O
 use raft_core::block::{Block, EntryKind, EntryRef};
 use raft_core::configuration::Configuration;
 use raft_core::snapshot::SnapshotView;
-use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
+use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
@@ -77,7 +79,8 @@ pub(crate) use entry::{
     Entry, MAX_HEAD_BYTES, VERSION_2, VERSION_3, VERSION_5, encode_head, other_command, stamps_of,
 };
 pub(crate) use extra::ExtraCommand;
-pub(crate) use keys::KEY_BYTES;
+pub(crate) use footprint::{Awaited, Footprint};
+pub(crate) use keys::{KEY_BYTES, Relocation};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub(crate) use query::Sorted;
@@ -86,7 +89,9 @@ pub(crate) use record::SNAPSHOT_FORMAT;
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
 use state::{Parsed, State};
+pub(crate) use transaction::MAX_WHOLE_BYTES;
 use transaction::{LongResults, Rules};
+pub(crate) use upkeep::Preloaded;
 pub use watch::{Changed, Position};
 pub(crate) use watch::{Encoded, Events, Feed};
 
@@ -188,8 +193,7 @@ pub struct Store {
     backlog: Backlog,
     alarms: SharedAlarms,
     journal: Option<journal::Journal>,
-    /// Whether the next entry waits for a copy. Only `apply` changes this, so that `cost` agrees with it.
-    is_slow: bool,
+    preloaded: Option<Preloaded>,
 }
 
 impl Store {
@@ -490,8 +494,9 @@ fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
 }
 
 /// Reads a snapshot of any format.
-fn read_state(reader: &mut dyn io::Read) -> Result<State, ApplyError> {
-    let mut records = snapshot::Records::new(reader);
+fn read_state(reader: &mut dyn io::Read, activity: &Activity) -> Result<State, ApplyError> {
+    let mut reader = footprint::Paced { reader, memory: &activity.memory };
+    let mut records = snapshot::Records::new(&mut reader);
     let first = records.next()?;
     let read = if format_0::is_header(&first) { format_0::read } else { snapshot::read };
     Ok(read(&first, records)?)
@@ -501,13 +506,6 @@ impl StateMachine for Store {
     type Reply = Applied;
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
-        // In that state, `cost` sends each entry to a background thread.
-        if let [block] = batch
-            && block.entry_count() == 1
-            && self.is_slow
-        {
-            std::thread::sleep(Copies::pause(block.payload().len()));
-        }
         if let Some(journal) = &self.journal {
             journal.prepare(&self.state);
         }
@@ -527,9 +525,7 @@ impl StateMachine for Store {
         // A put removes two changes: one for itself, and one for the deletion of its key. So the compacted
         // changes do not accumulate, although a large deletion removes only a few.
         let added = self.state.keys.count_changes_after(before).min(cost::RELEASED_IN_BACKGROUND);
-        let copies = &self.state.activity.copies;
-        copies.add_freed(self.state.keys.release(released + 2 * added, copies.revision()));
-        self.is_slow = copies.is_slow();
+        self.release(released + 2 * added);
         if let Some(journal) = &self.journal {
             journal.record(batch, &self.state);
         }
@@ -537,7 +533,11 @@ impl StateMachine for Store {
     }
 
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        if self.is_slow { LONG_COST } else { cost::of_entry(&self.state, entry, self.shared.is_durable()) }
+        cost::of_entry(&self.state, entry, self.shared.is_durable())
+    }
+
+    fn defers(&self, entry: &EntryRef<'_>) -> bool {
+        self.lacks_memory_for(entry)
     }
 
     fn copy_for_reads(&self) -> Option<Self> {
@@ -549,15 +549,14 @@ impl StateMachine for Store {
     }
 
     fn freeze_for(&self, _members: &Configuration) -> Box<dyn SnapshotView> {
-        let held = self.hold();
-        held.set_writing(true);
-        Box::new(snapshot::View(self.state.clone(), Some(held)))
+        Box::new(snapshot::View(self.state.clone(), Some(self.hold())))
     }
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
         let activity = Arc::clone(&self.state.activity);
         activity.is_restoring.store(true, Ordering::Relaxed);
         activity.copies.add_freed((self.state.keys.memory(), self.state.keys.memory()));
+        let preloaded = self.preloaded.take();
         // The old state is released first, so that memory never contains both states.
         *self = Self::sharing(self.shared.clone())
             .with_backlog(self.backlog.clone())
@@ -565,7 +564,10 @@ impl StateMachine for Store {
             .with_journal(self.journal.clone())
             .with_activity(Arc::clone(&activity));
         self.backlog.replace();
-        let restored = read_state(reader);
+        let restored = preloaded.map_or_else(|| read_state(reader, &activity), |state| Ok(*state.0));
+        if let Ok(state) = &restored {
+            activity.memory.publish(&state.keys);
+        }
         activity.is_restoring.store(false, Ordering::Relaxed);
         self.state = State { activity, ..restored? };
         self.alarms.set(&self.state.alarms);

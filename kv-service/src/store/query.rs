@@ -63,6 +63,28 @@ pub struct Page {
     pub total: u64,
 }
 
+/// The size of a list of records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Length {
+    pub(crate) bytes: usize,
+    pub(crate) records: usize,
+}
+
+impl Length {
+    /// The list ends after the record that exceeds `most` bytes.
+    pub(super) fn of<'a>(records: impl IntoIterator<Item = KeyValue<'a>>, most: usize) -> Self {
+        let mut length = Self::default();
+        for record in records {
+            if length.bytes > most {
+                break;
+            }
+            length.bytes += record.encoded_len();
+            length.records += 1;
+        }
+        length
+    }
+}
+
 /// The first keys of a range in the order of a query. Each key needs 8 bytes, and shares its data with the store.
 #[derive(Debug)]
 pub(crate) struct Sorted {
@@ -159,6 +181,16 @@ impl Keys {
         self.page_within(query, usize::MAX, size).expect("the number of keys is less than the limit")
     }
 
+    /// The length of [`whole_range`](Self::whole_range), without its memory.
+    pub(super) fn whole_length(&self, query: &RangeQuery, bytes: usize) -> Length {
+        let limit = if query.limit == 0 { u32::MAX } else { query.limit } as usize;
+        if query.order.by == SortBy::Key {
+            let matching = self.by_key(query).flatten().filter(|version| query.bounds.admit(&version.meta()));
+            return Length::of(matching.take(limit).map(|version| record(version, query)), bytes);
+        }
+        Length::of(self.first_in_order(query, limit).into_iter().map(|version| record(version, query)), bytes)
+    }
+
     /// Reads one page. Returns `None` if the query must visit `most` keys or more.
     fn page_within(&self, query: &RangeQuery, most: usize, size: PageSize) -> Option<Page> {
         let range = range_of(query);
@@ -218,15 +250,17 @@ pub(super) fn range_of(query: &RangeQuery) -> KeyRange<'_> {
     KeyRange { start: &query.start, end: &query.end }
 }
 
+fn record<'a>(version: &'a Version, query: &RangeQuery) -> KeyValue<'a> {
+    let pair = version.pair();
+    if query.keys_only { KeyValue { value: &[], ..pair } } else { pair }
+}
+
 /// Creates a page from the next keys, up to the limits for the number of keys and the size of a
 /// page.
 fn fill<'a>(keys: impl Iterator<Item = &'a Version>, query: &RangeQuery, size: PageSize) -> Option<Page> {
     let (mut page, limit) = (Page::default(), size.limit(query));
     for version in keys {
-        let mut record = version.pair();
-        if query.keys_only {
-            record.value = &[];
-        }
+        let record = record(version, query);
         let bytes = page.records.len() + record.encoded_len();
         let counted = if size.overshoots { page.records.len() } else { bytes };
         if page.count == limit || (counted > size.bytes && page.count > 0) {

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{AccessError, Command, CommandError, Deadline, Envelope, Outcome, UserId};
+use kv_client::command::{
+    AccessError, Command, CommandError, Deadline, Envelope, KEPT_RESULT_BYTES, MAX_RESULT_BYTES, Outcome,
+    UserId,
+};
 use raft_core::types::{EntryId, LogIndex};
 
 use super::access::{Access, Rights};
@@ -15,6 +18,9 @@ use super::keys::{Draft, Horizon, Keys};
 use super::sessions::{Admission, Sessions};
 use super::transaction::{LongResults, MAX_WHOLE_BYTES, Rules};
 use super::{Activity, Applied, ExtraCommand, Lease, Stats, record, transaction};
+
+// A session stores no results that a node may leave unbuilt, so its replies are equal on all nodes.
+const _: () = assert!(KEPT_RESULT_BYTES < MAX_RESULT_BYTES);
 
 /// The state after the entry `applied`. A clone takes constant time.
 #[derive(Clone, Debug, Default)]
@@ -69,8 +75,12 @@ impl State {
             false if self.cluster_version >= VERSION_2 => LongResults::Refused,
             false => LongResults::Dropped,
         };
-        let rules =
-            Rules { is_wide: *is_wide, is_version_3: self.cluster_version >= VERSION_3, ..Rules::new(long) };
+        let mut rules = Rules::new(long);
+        rules.is_wide = *is_wide;
+        rules.is_version_3 = self.cluster_version >= VERSION_3;
+        if *wants_whole_results {
+            rules.built_bytes = self.activity.memory.awaited_bytes().max(MAX_RESULT_BYTES);
+        }
         let Some(tag) = envelope.tag else {
             return Ok(self.execute(id, user, command, &rules));
         };

@@ -22,9 +22,10 @@ use smallvec::SmallVec;
 
 use super::Activity;
 use super::keys::{Draft, Keys, Version};
+use super::query::Length;
 
-/// The maximum length of the results of a write with [`LongResults::Whole`], in bytes. Each node encodes them.
-pub(super) const MAX_WHOLE_BYTES: usize = 256 << 20;
+/// The maximum length of the results of a write with [`LongResults::Whole`], in bytes.
+pub(crate) const MAX_WHOLE_BYTES: usize = 256 << 20;
 
 /// What happens if the results of a transaction are longer than [`MAX_RESULT_BYTES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,13 +51,15 @@ pub(super) struct Rules<'a> {
     pub(super) is_wide: bool,
     /// Whether the cluster has at least version 3.
     pub(super) is_version_3: bool,
+    /// The transaction only counts longer results, and returns none. Its outcome does not depend on that.
+    pub(super) built_bytes: usize,
     /// Returns false to stop a transaction that changes nothing.
     pub(super) is_wanted: &'a dyn Fn() -> bool,
 }
 
 impl Rules<'_> {
     pub(super) const fn new(long: LongResults) -> Self {
-        Self { long, is_wide: false, is_version_3: false, is_wanted: &|| true }
+        Self { long, is_wide: false, is_version_3: false, built_bytes: usize::MAX, is_wanted: &|| true }
     }
 
     const fn most_copied(&self) -> u64 {
@@ -102,7 +105,8 @@ pub(super) fn run(
     let past = steps.iter().any(reads_past).then(|| keys.clone());
     let before =
         (rules.is_wide || long != LongResults::Dropped && may_be_long(keys, &steps)).then(|| keys.clone());
-    let (mut draft, mut results) = (keys.draft(), ResultWriter::with_limit(long.most_bytes()));
+    let mut draft = keys.draft();
+    let mut results = ResultWriter::with_limit(long.most_bytes()).keeping(rules.built_bytes);
     draft.keeps_order = rules.is_version_3;
     for step in &steps {
         match step {
@@ -125,17 +129,44 @@ pub(super) fn run(
         }
     }
     keys.commit(draft);
-    let results = results.into_bytes();
-    let dropped = results.len() > long.most_bytes();
-    if dropped && let Some(before) = before {
+    if results.is_too_long()
+        && let Some(before) = before
+    {
         *keys = before;
-        return (
-            Outcome::CopiesTooMuch { bytes: results.len() as u64, most: long.most_bytes() as u64 },
-            Vec::new(),
-        );
+        let outcome =
+            Outcome::CopiesTooMuch { bytes: results.length() as u64, most: long.most_bytes() as u64 };
+        return (outcome, Vec::new());
     }
     activity.count(transaction.compare.len(), operations(&steps));
-    (Outcome::Ran { succeeded, dropped }, if dropped { Vec::new() } else { results })
+    let dropped = results.is_too_long() || !results.is_complete();
+    (Outcome::Ran { succeeded, dropped }, if dropped { Vec::new() } else { results.into_bytes() })
+}
+
+/// Returns the length of the values that a transaction would return now, without the effect of its own writes.
+pub(super) fn result_length(keys: &Keys, transaction: &Transaction<'_>) -> Length {
+    let mut steps = Plan::new();
+    plan(keys, transaction, &Rules::new(LongResults::Dropped), &mut steps);
+    let mut sum = Length::default();
+    for operation in operations(&steps) {
+        let most = MAX_WHOLE_BYTES.saturating_sub(sum.bytes);
+        let length = match operation {
+            Operation::Read(query) if unreadable(keys, query.revision()).is_some() => continue,
+            Operation::Read(Query::Range(query)) => keys.whole_length(query, most),
+            Operation::Read(Query::Get { key, revision }) => {
+                Length::of(keys.get_at(key, *revision).map(Version::pair), most)
+            }
+            Operation::Put(Put { key, previous: true, .. }) => {
+                Length::of(keys.get(key).map(Version::pair), most)
+            }
+            Operation::Delete(Delete { keys: selection, previous: true }) => {
+                Length::of(keys.select(selection).map(Version::pair), most)
+            }
+            _ => continue,
+        };
+        sum.bytes += length.bytes;
+        sum.records += length.records;
+    }
+    sum
 }
 
 fn operations<'t>(steps: &Plan<'t>) -> impl Iterator<Item = &'t Operation<'t>> {
@@ -276,6 +307,14 @@ fn read(keys: &Keys, query: &Query, long: LongResults, results: &mut ResultWrite
             results.one(keys.get_at(key, *revision).map(Version::pair));
         }
         Query::Range(query) => {
+            if let LongResults::Whole(most) = long
+                && !results.keeps(usize::MAX)
+                && let Length { bytes, .. } = keys.whole_length(query, most)
+                && !results.keeps(bytes)
+            {
+                results.page(0, false);
+                return results.skip_many(bytes);
+            }
             let page = match long {
                 // A page that this limit cuts is already too long for the results.
                 LongResults::Whole(bytes) => keys.whole_range(query, bytes),
@@ -288,22 +327,22 @@ fn read(keys: &Keys, query: &Query, long: LongResults, results: &mut ResultWrite
 }
 
 fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, results: &mut ResultWriter) {
-    let mut records = Vec::new();
-    if delete.previous {
-        for old in keys.select(&delete.keys) {
-            // Stops collecting old values beyond the limit, because such results are never returned.
-            if records.len() > results.limit() {
-                break;
-            }
-            old.pair().encode(&mut records);
-        }
-    }
+    let previous = || keys.select(&delete.keys).map(Version::pair);
+    // The list ends beyond the limit, because such results are never returned.
+    let length = if delete.previous { Length::of(previous(), results.limit()) } else { Length::default() };
+    let records = (delete.previous && results.keeps(length.bytes)).then(|| {
+        let mut records = Vec::with_capacity(length.bytes);
+        previous().take(length.records).for_each(|old| old.encode(&mut records));
+        records
+    });
     results.number(match delete.keys {
         Selection::One(key) => keys.delete(draft, key).is_some().into(),
         Selection::Range(range) => keys.delete_range(draft, range) as u64,
     });
-    if delete.previous {
-        results.many(&records);
+    match records {
+        Some(records) => results.many(&records),
+        None if delete.previous => results.skip_many(length.bytes),
+        None => {}
     }
 }
 

@@ -5,7 +5,6 @@
 pub mod clock;
 pub(crate) mod deletions;
 pub(crate) mod lease_expiry;
-pub(crate) mod memory;
 pub(crate) mod notifier;
 pub mod retention;
 pub(crate) mod workers;

@@ -210,7 +210,11 @@ impl Notifier {
         let (mut busy_at, mut processed, mut next_index) = (Instant::now(), None, LogIndex::ZERO);
         loop {
             let next = async {
-                drop(timeout(IDLE, node.wait_applied(next_index)).await);
+                tokio::select! {
+                    biased;
+                    _ = timeout(IDLE, node.wait_applied(next_index)) => {}
+                    () = self.0.backlog.outdated() => {}
+                }
                 let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
                 node.read(Consistency::Serializable, copy).await
             };

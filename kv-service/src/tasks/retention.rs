@@ -4,7 +4,7 @@
 //! While the cluster is low on disk space, the leader keeps at most 2 MiB of history. This makes
 //! the snapshots smaller, because they include the history.
 //!
-//! If the keys and their history reach the quota despite these compactions, the leader refuses
+//! The history also yields to the memory of the voters. If the keys and their history reach the quota despite these compactions, the leader refuses
 //! writes that can make the store larger. The leader still accepts deletes, and removes the history
 //! of the deleted keys. So deletes are enough to make room in the store again.
 
@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 
 use super::clock::ClusterClock;
 use super::deletions::Deletions;
-use super::memory::{self, Memory};
-use crate::store::{Copies, KEY_BYTES, SharedAlarms, Stats, Store};
+use crate::memory::Memory;
+use crate::store::{KEY_BYTES, Stats, Store};
 
 /// The longest and the shortest time between two measurements of the store.
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
@@ -34,6 +34,9 @@ const MOST_BYTES_PER_MICROSECOND: u64 = 500;
 
 /// From this size on, an idle store frees its compacted revisions without pauses.
 const MUCH_COMPACTED_BYTES: u64 = 16 << 20;
+
+/// The share of the copies of the store in a small quota.
+const LEAST_COPY_BYTES: u64 = 16 << 20;
 
 /// The time between two compactions by number of revisions, as in etcd. With shorter pauses, a small number would abort
 /// the scans and watches of a busy store.
@@ -85,6 +88,7 @@ impl Quota {
         Self { bytes: Arc::new(bytes.into()), ..Self::default() }
     }
 
+    /// The size that the quota and the memory allow.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -93,53 +97,14 @@ impl Quota {
         self.is_reached.load(Ordering::Relaxed)
     }
 
-    fn set_reached(&self, is_reached: bool) {
+    fn set_reached(&self, is_reached: bool, quota: u64) {
         if self.is_reached.swap(is_reached, Ordering::Relaxed) != is_reached {
-            report(is_reached, self.bytes());
+            report(is_reached, quota);
         }
     }
 
     pub(crate) fn is_measured_in(&self, term: Term) -> bool {
         self.measured_in.load(Ordering::Acquire) == term.0
-    }
-}
-
-/// Lets a store that fits into the memory keep accepting writes, although it is larger than the lowered default.
-#[derive(Debug)]
-pub(crate) struct Fitting {
-    pub(crate) memory: Option<Memory>,
-    pub(crate) copies: Arc<Copies>,
-    pub(crate) alarms: SharedAlarms,
-}
-
-impl Fitting {
-    /// Whether the store has filled the quota of its cluster. Full disks raise the same alarm.
-    fn is_full(&self, disks_are_full: bool) -> bool {
-        !disks_are_full && self.alarms.list().iter().any(|alarm| alarm.is_automatic)
-    }
-
-    /// Returns the quota for this store. A full store keeps only its size, so that restarts do not let it grow.
-    fn quota(&self, configured: u64, stats: &Stats, is_full: bool, is_final: bool) -> u64 {
-        let live = live_bytes(stats);
-        // The leader removes the history before it refuses a write.
-        let resident = || Some(memory::resident()?.saturating_sub(stats.history_bytes));
-        let raised = self
-            .memory
-            .filter(|memory| memory.usual_quota.is_some() && live >= configured)
-            .and_then(|memory| {
-                let raised = memory.raised_quota(live, resident()?)?;
-                Some(if is_full { live } else { raised })
-            });
-        let quota = raised.unwrap_or(configured);
-        if is_final && raised.is_some() && !is_full {
-            tracing::warn!(
-                quota,
-                "the store is larger than the default quota for this memory, so the quota has risen: give the node more \
-                 memory, or set --quota"
-            );
-        }
-        self.copies.set_limit(memory::for_copies(quota, self.memory));
-        quota
     }
 }
 
@@ -149,20 +114,21 @@ pub(crate) async fn run(
     limits: Limits,
     revisions: Option<u64>,
     deleted_stay: Duration,
-    (quota, fitting): (Quota, Fitting),
+    (quota, memory): (Quota, &Memory),
     clock: ClusterClock,
     node: NodeHandle<Store>,
 ) {
     let mut history = History::default();
     let mut deletions = Deletions::new(deleted_stay, Instant::now());
     let observed = node.observe();
+    memory.activity().copies.set_share(LEAST_COPY_BYTES.max(limits.quota / 4));
     let (mut checked_at, mut revision) = (Instant::now(), 0);
     loop {
         let (leads, term, lacks_room) = {
             let seen = observed.borrow();
             (seen.own_term_committed, seen.term, seen.lacks_room)
         };
-        // The quota follows the store until this node leads, and has applied the entries of earlier terms.
+        // The size of the store is final once this node leads, and has applied the entries of earlier terms.
         let follows = !quota.is_measured_in(term);
         let is_final =
             follows && leads && node.status().await.is_some_and(|status| status.applied.term == term);
@@ -175,14 +141,12 @@ pub(crate) async fn run(
                 continue;
             }
         };
-        if follows {
-            let bytes = fitting.quota(limits.quota, &stats, fitting.is_full(lacks_room), is_final);
-            quota.bytes.store(bytes, Ordering::Relaxed);
-        }
-        let (now, limits) = (Instant::now(), Limits { quota: quota.bytes(), ..limits });
+        let now = Instant::now();
         history.measured(now, &stats);
         deletions.measured(now, live_bytes(&stats), stats.revision, stats.oldest_revision);
-        quota.set_reached(history.reaches(limits.quota, &stats));
+        quota.set_reached(history.reaches(limits.quota, &stats), limits.quota);
+        let limits = Limits { quota: limits.quota.min(memory.ceiling()), ..limits };
+        quota.bytes.store(limits.quota, Ordering::Relaxed);
         if is_final {
             quota.measured_in.store(term.0, Ordering::Release);
             if deletions.may_inherit() && stats.history_bytes > limits.history_bytes {
@@ -355,18 +319,6 @@ mod tests {
 
     fn stats(bytes: u64, history_bytes: u64) -> Stats {
         Stats { bytes, history_bytes, ..Store::new().stats() }
-    }
-
-    #[test]
-    fn a_store_above_a_lowered_quota_keeps_its_size_if_it_is_full_and_gets_more_otherwise() {
-        let memory = Memory { limit: 1 << 50, request_memory: 0, archives: false, usual_quota: Some(900) };
-        let fitting =
-            Fitting { memory: Some(memory), copies: Arc::default(), alarms: SharedAlarms::default() };
-        let quota = |live, is_full| fitting.quota(100, &stats(live, 0), is_full, false);
-        assert_eq!(
-            [quota(50, true), quota(50, false), quota(300, true), quota(300, false)],
-            [100, 100, 300, 900]
-        );
     }
 
     #[test]

@@ -1,13 +1,15 @@
-//! Tests the limits of a node's memory. `xtask/clients/memory_bench.py` measures the memory itself.
+//! Tests the limits of a node's memory. `cargo xtask test --memory` runs under limits that the kernel enforces.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use kv_client::Client;
+use kv_client::etcd::etcdserverpb::PutResponse;
+use kv_client::grpc::Grpc;
+use raft_net::connector::TcpConnector;
 
 use crate::cluster::{Cluster, eventually, kvd};
-
-const MIB: u64 = 1 << 20;
+use crate::testkit::requests;
 
 /// Returns the settings and the warnings of `kvd config` with a limit of 512 MiB.
 fn settings(arguments: &[&str]) -> (String, String) {
@@ -16,12 +18,18 @@ fn settings(arguments: &[&str]) -> (String, String) {
     (String::from_utf8_lossy(&output.stdout).into(), String::from_utf8_lossy(&output.stderr).into())
 }
 
-fn metrics(address: &str) -> String {
+fn exchange(address: &str, request: &str) -> String {
     let (mut stream, mut text) = (TcpStream::connect(address).expect("the node runs"), String::new());
-    write!(stream, "GET /metrics HTTP/1.0\r\n\r\n")
-        .and_then(|()| stream.read_to_string(&mut text))
-        .expect("it answers");
+    stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut text)).expect("it answers");
     text
+}
+
+fn page(address: &str, path: &str) -> String {
+    exchange(address, &format!("GET {path} HTTP/1.0\r\n\r\n"))
+}
+
+fn post(address: &str, path: &str, body: &str) -> String {
+    exchange(address, &format!("POST {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()))
 }
 
 async fn write(client: &Client, keys: std::ops::Range<u64>, byte: u8) {
@@ -30,48 +38,141 @@ async fn write(client: &Client, keys: std::ops::Range<u64>, byte: u8) {
     }
 }
 
-#[test]
-fn a_limit_lowers_the_defaults_and_warns_of_a_quota_that_does_not_fit() {
-    let (text, warnings) = settings(&["config"]);
-    assert!(text.contains(&format!("# quota = {} ", 180 * MIB)), "{text}");
-    assert!(
-        text.contains(&format!("# request-memory = {} ", 32 * MIB)) && warnings.is_empty(),
-        "{text}{warnings}"
-    );
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("kvd.toml");
-    std::fs::write(&file, "quota = \"8GiB\"\nrequest-memory = \"256MiB\"").unwrap();
-    for given in [&["--quota=8GiB", "--request-memory=256MiB"], &["--config", file.to_str().unwrap()]] {
-        let (text, warnings) = settings(&[&["config"], &given[..]].concat());
-        assert!(
-            !text.contains("lowered") && warnings.contains("needs 13555 MiB of memory"),
-            "{text}{warnings}"
-        );
+/// Writes until the cluster refuses, and returns the number of keys.
+async fn fill(client: &Client) -> u64 {
+    for key in 0.. {
+        if let Err(error) = client.put(key.to_string().as_bytes(), &vec![0; 512 << 10]).await {
+            assert!(error.to_string().contains("no room"), "{error}");
+            return key;
+        }
     }
+    unreachable!("the memory ends")
+}
+
+fn limit(cluster: &mut Cluster, node: usize, mebibytes: u64) {
+    cluster.nodes[node].flags.retain(|flag| !flag.starts_with("--memory-limit"));
+    cluster.nodes[node].restart_with(&[&format!("--memory-limit={mebibytes}MiB")]);
+}
+
+#[test]
+fn a_limit_changes_no_default_and_one_above_that_of_the_system_causes_a_warning() {
+    let (text, warnings) = settings(&["config"]);
+    assert!(text.contains("quota = \"8GiB\"") && warnings.is_empty(), "{text}{warnings}");
+    let (_, warnings) = settings(&["config", "--memory-limit=8000GiB"]);
+    assert!(warnings.contains("the system can kill the node"), "{warnings}");
 }
 
 #[tokio::test]
-async fn a_lowered_quota_refuses_writes_but_a_larger_store_that_fits_keeps_accepting_them() {
-    let mut cluster = Cluster::start_with(1, &["--memory-limit=220MiB"]);
-    let quota = cluster.led().await.store.quota;
-    assert!((16 * MIB..40 * MIB).contains(&quota), "{quota}");
-    let (client, mut keys) = (cluster.client(), 0_u64);
-    while client.put(keys.to_string().as_bytes(), &vec![0; 512 << 10]).await.is_ok() {
-        keys += 1;
-        assert!(keys * MIB / 2 < quota + 16 * MIB, "the store grows beyond its quota");
-    }
-    assert!(cluster.led().await.store.lacks_room);
-    client.delete(b"0").await.unwrap();
+async fn full_memory_refuses_writes_and_long_answers_until_a_delete_makes_room() {
+    let mut cluster = Cluster::start_with(1, &["--memory-limit=160MiB"]);
+    cluster.led().await;
+    let keys = fill(&cluster.client()).await;
+    assert!((60..320).contains(&keys), "{keys}");
+    let status = cluster.led().await;
+    assert!(
+        status.store.lacks_room && status.notes().any(|note| note.contains("fill the memory")),
+        "{status:?}"
+    );
 
-    cluster.nodes[0].flags.retain(|flag| !flag.starts_with("--memory-limit"));
-    cluster.nodes[0].restart_with(&["--memory-limit=640MiB"]);
-    write(&cluster.client(), 0..380, 1).await;
-    cluster.nodes[0].flags.retain(|flag| !flag.starts_with("--memory-limit"));
-    cluster.nodes[0].restart_with(&["--memory-limit=400MiB"]);
-    assert_eq!(cluster.nodes[0].serves().await.shared_settings["memory-limit"], format!("{} B", 400 * MIB));
-    eventually("a higher quota", async || (cluster.led().await.store.quota > 190 * MIB).then_some(())).await;
+    let all = r#"{"key": "AA==", "range_end": "AA==""#;
+    let delete = |rest: &str| post(&cluster.nodes[0].client, "/v3/kv/deleterange", &format!("{all}{rest}}}"));
+    let refusal = delete(r#", "prev_kv": true"#);
+    assert!(refusal.contains("nothing was changed"), "{refusal}");
+    assert!(delete("").contains(&format!(r#""deleted":"{keys}""#)));
     let client = cluster.client();
     eventually("a write", async || client.put(b"new", b"value").await.ok()).await;
+    write(&client, 0..40, 1).await;
+    limit(&mut cluster, 0, 160);
+    cluster.nodes[0].has_applied("new", b"value").await;
+}
+
+#[tokio::test]
+async fn history_and_many_long_writes_cause_no_refusal() {
+    let cluster = Cluster::start_with(1, &["--memory-limit=192MiB"]);
+    cluster.led().await;
+    let grpc = Grpc::connect(&TcpConnector, &cluster.nodes[0].client).await.unwrap();
+    let writer = async |number: usize| {
+        for _ in 0..8 {
+            let put = requests::put(requests::key("key", number % 8), vec![0; 1_000_000]);
+            grpc.call::<_, PutResponse>(requests::PUT, &put).await.unwrap();
+        }
+    };
+    futures_util::future::join_all((0..32).map(writer)).await;
+    assert!(cluster.led().await.store.oldest_revision > 1);
+}
+
+#[tokio::test]
+async fn a_small_majority_limits_a_large_leader() {
+    let mut cluster = Cluster::start_with(3, &["--memory-limit=160MiB"]);
+    cluster.settle().await;
+    limit(&mut cluster, 0, 1024);
+    let id = u64::from_str_radix(&cluster.nodes[0].serves().await.node_id, 16).unwrap();
+    let client = cluster.client();
+    eventually("the large leader", async || {
+        drop(client.move_leader(Some(id)).await);
+        (cluster.leader().await == 0).then_some(())
+    })
+    .await;
+    let keys = fill(&client).await;
+    assert!((60..320).contains(&keys), "{keys}");
+    cluster.settle().await;
+}
+
+#[tokio::test]
+async fn a_small_leader_hands_over_and_waits_without_an_alarm_until_it_has_more_memory() {
+    let mut cluster = Cluster::start_with(3, &["--memory-limit=1GiB"]);
+    cluster.settle().await;
+    limit(&mut cluster, 0, 128);
+    let id = u64::from_str_radix(&cluster.nodes[0].serves().await.node_id, 16).unwrap();
+    let client = cluster.client();
+    eventually("the small leader", async || {
+        drop(client.move_leader(Some(id)).await);
+        (cluster.leader().await == 0).then_some(())
+    })
+    .await;
+    write(&client, 0..260, 1).await;
+    cluster.nodes[0].says("does not fit into the 128 MiB").await;
+    assert!(page(&cluster.nodes[0].client, "/readyz").contains("does not fit"));
+    for node in &cluster.nodes {
+        assert!(!node.status().await.unwrap().store.lacks_room);
+    }
+    limit(&mut cluster, 0, 1024);
+    cluster.settle().await;
+}
+
+#[tokio::test]
+async fn a_snapshot_that_does_not_fit_keeps_the_node_alive_and_not_ready() {
+    let mut cluster = Cluster::start_with(1, &["--snapshot-bytes=64MiB", "--snapshot-every=8"]);
+    write(&cluster.client(), 0..200, 1).await;
+    eventually("a snapshot", async || (cluster.led().await.log.snapshot_index > 120).then_some(())).await;
+    limit(&mut cluster, 0, 48);
+    cluster.nodes[0].says("does not fit into the 48 MiB").await;
+    assert!(page(&cluster.nodes[0].client, "/readyz").contains("does not fit"));
+    assert!(page(&cluster.nodes[0].client, "/livez").contains(" 200 "));
+    limit(&mut cluster, 0, 1024);
+    assert_eq!(cluster.client().get(b"199").await.map(drop).ok(), Some(()));
+}
+
+#[tokio::test]
+async fn defragment_moves_the_values_of_sparse_pages_and_changes_no_key() {
+    let cluster = Cluster::start_with(1, &["--history-size=1MiB"]);
+    cluster.led().await;
+    let (node, client) = (&cluster.nodes[0], cluster.client());
+    let grpc = Grpc::connect(&TcpConnector, &node.client).await.unwrap();
+    let key =
+        |number: usize| requests::key(if number.is_multiple_of(10) { "kept/" } else { "gone/" }, number);
+    requests::fill(&grpc, 5000, |number| requests::put(key(number), vec![1; 2000])).await.unwrap();
+    post(&node.client, "/v3/kv/deleterange", r#"{"key": "Zw==", "range_end": "aA=="}"#);
+    client.put(b"last", b"").await.unwrap();
+    let revision = cluster.led().await.store.revision;
+    post(&node.client, "/v3/kv/compaction", &format!(r#"{{"revision": {revision}}}"#));
+    let hash = || post(&node.client, "/v3/maintenance/hashkv", &format!(r#"{{"revision": {revision}}}"#));
+    let before = hash();
+    assert!(post(&node.client, "/v3/maintenance/defragment", "{}").contains(" 200 "));
+    let metrics = page(&node.client, "/metrics");
+    let moved = metrics.lines().find_map(|line| line.strip_prefix("kv_memory_moved_bytes_total "));
+    assert!(moved.unwrap().parse::<f64>().unwrap() > 500_000.0, "{moved:?}");
+    assert_eq!(hash().lines().last(), before.lines().last());
 }
 
 #[tokio::test]
@@ -88,7 +189,7 @@ async fn a_slow_backup_moves_to_the_disk_and_stays_intact() {
     write(&client, 0..60, 2).await;
     node.says("its rest waits on the disk").await;
     eventually("the end of the copy", async || {
-        metrics(&node.client).contains("\nkv_store_copies_bytes 0.0\n").then_some(())
+        page(&node.client, "/metrics").contains("\nkv_store_copies_bytes 0.0\n").then_some(())
     })
     .await;
 
@@ -98,26 +199,4 @@ async fn a_slow_backup_moves_to_the_disk_and_stays_intact() {
     let backup = kv_service::backup::Backup::read(&folder.path().join("backup")).unwrap();
     assert_eq!(backup.store().keys().filter(|pair| pair.value[0] == 1).count(), 60);
     assert!(backup.to_string().contains("memory     31 MiB of the quota"), "{backup}");
-}
-
-#[tokio::test]
-async fn restarts_do_not_raise_the_quota_of_a_full_store() {
-    let mut cluster = Cluster::start_with(1, &["--memory-limit=256MiB"]);
-    cluster.led().await;
-    let (client, mut keys) = (cluster.client(), 0_u64);
-    while client.put(keys.to_string().as_bytes(), &vec![0; 512 << 10]).await.is_ok() {
-        keys += 1;
-    }
-    let applied = async |cluster: &Cluster| {
-        cluster.client().get(b"0").await.unwrap();
-        // The node measures its store, and changes the alarm, ten times per second.
-        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-        cluster.nodes[0].serves().await.store
-    };
-    let before = applied(&cluster).await;
-    for _ in 0..5 {
-        cluster.nodes[0].restart_with(&[]);
-        let store = applied(&cluster).await;
-        assert!(store.lacks_room && store.quota <= before.quota_used, "{store:?}");
-    }
 }

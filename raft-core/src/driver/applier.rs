@@ -294,6 +294,9 @@ impl<M: StateMachine> Applier<M> {
 
     /// Takes what is next in the queue, if that is a snapshot, an expensive entry, or entries for a state on disk.
     fn next_change(&mut self) -> Option<(EntryId, Work<M>)> {
+        if self.is_deferred() {
+            return None;
+        }
         let last = if self.is_on_disk { self.merge_batches() } else { self.applied.index.next() };
         let state = self.state.as_ref()?;
         let takes_long = |job: &mut Job| match job {
@@ -353,7 +356,18 @@ impl<M: StateMachine> Applier<M> {
 
     /// Whether entries can be applied now.
     pub(super) fn has_work(&self) -> bool {
-        self.state.is_some() && matches!(self.queue.front(), Some(Job::Apply(_)))
+        self.state.is_some() && matches!(self.queue.front(), Some(Job::Apply(_))) && !self.is_deferred()
+    }
+
+    /// Whether the state machine [defers](StateMachine::defers) the next entry.
+    fn is_deferred(&self) -> bool {
+        let (Some(state), Some(Job::Apply(blocks))) = (&self.state, self.queue.front()) else { return false };
+        blocks.iter().flat_map(Block::entries).next().is_some_and(|first| state.defers(&first))
+    }
+
+    #[cfg(feature = "node")]
+    pub(super) const fn state_mut(&mut self) -> Option<&mut M> {
+        self.state.as_mut()
     }
 
     /// The state after the last applied entry, or a copy of it.
@@ -382,8 +396,8 @@ impl<M: StateMachine> Applier<M> {
 }
 
 /// Returns the first entry that the next batch must not contain, unless `boundary` ends the batch first. An
-/// entry is excluded if it needs a background thread, if it follows a request for a snapshot, or if the
-/// remaining cost budget `left` is zero. Subtracts the cost of each included entry from `left`.
+/// entry is excluded if it needs a background thread or is deferred, if it follows a request for a snapshot, or if
+/// the remaining cost budget `left` is zero. Subtracts the cost of each included entry from `left`.
 ///
 /// All estimates use the state before the batch. But each read of an entry can also visit all that the earlier
 /// entries write. So the batch ends before this work could exceed [`HIDDEN_COST`].
@@ -399,7 +413,7 @@ fn first_excluded(
         if cost > 1 {
             hidden = hidden.saturating_add(cost.saturating_mul(written));
         }
-        if *left == 0 || cost >= LONG_COST || hidden > HIDDEN_COST {
+        if *left == 0 || cost >= LONG_COST || hidden > HIDDEN_COST || state.defers(&entry) {
             return Some(entry.id.index);
         }
         written += cost + (entry.payload.len() / BYTES_PER_COST) as u64;

@@ -42,6 +42,12 @@ where
         self.applier.is_on_disk
     }
 
+    /// `None` while a [`StateJob`] owns the state machine.
+    #[cfg(feature = "node")]
+    pub(crate) const fn state_mut(&mut self) -> Option<&mut M> {
+        self.applier.state_mut()
+    }
+
     /// Whether a snapshot is taken, and the store has not finished it yet.
     pub const fn is_creating_snapshot(&self) -> bool {
         self.applier.schedule.creating().is_some()

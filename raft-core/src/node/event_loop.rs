@@ -317,6 +317,11 @@ where
                 };
                 answer(asker, status);
             }
+            Request::Maintain(step) => {
+                if let Some(state) = self.driver.state_mut() {
+                    step(state);
+                }
+            }
             Request::TriggerSnapshot => self.driver.trigger_snapshot(),
             Request::SetLowOnRoom(is_low) => self.driver.set_low_on_room(now, is_low),
             Request::Shutdown => return ControlFlow::Break(()),

@@ -157,6 +157,7 @@ pub(super) enum Request<M: StateMachine> {
     ChangeMembers(Vec<MemberChange>, ExtraChange, ProposalDone<M>),
     Transfer(Option<NodeId>, oneshot::Sender<Result<NodeId, TransferError>>),
     Status(oneshot::Sender<NodeStatus>),
+    Maintain(Box<dyn FnOnce(&mut M) + Send>),
     TriggerSnapshot,
     SetLowOnRoom(bool),
     Shutdown,
@@ -466,6 +467,20 @@ impl<M: StateMachine> NodeHandle<M> {
         status.await.ok()
     }
 
+    /// Lets `step` rearrange the memory of the state machine, on the node's task. `step` must be short, and must change
+    /// nothing that entries, reads or snapshots can see. Returns `None` while a background job has the state machine,
+    /// and if the node has stopped.
+    #[doc(hidden)]
+    pub async fn maintain<R: Send + 'static>(
+        &self,
+        step: impl FnOnce(&mut M) -> R + Send + 'static,
+    ) -> Option<R> {
+        let (done, result) = oneshot::channel();
+        let request = Request::Maintain(Box::new(move |state| answer(done, step(state))));
+        self.requests.send(request).await.ok()?;
+        result.await.ok()
+    }
+
     /// Requests a snapshot of the applied state.
     pub async fn trigger_snapshot(&self) {
         // If the send fails, the node has stopped, and the request has no effect.
@@ -506,6 +521,7 @@ pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
         // returns an error or `None`.
         Request::Transfer(..)
         | Request::Status(_)
+        | Request::Maintain(_)
         | Request::TriggerSnapshot
         | Request::SetLowOnRoom(_)
         | Request::Shutdown => {}

@@ -44,6 +44,8 @@ enum Step {
     Conformance,
     /// The images, in real containers
     Images,
+    /// Limits of memory that the kernel enforces
+    Memory,
     /// Search: the simulator of raft-core
     Consensus,
     /// Search: the simulations of the store and of whole nodes
@@ -75,6 +77,7 @@ impl Step {
         let service = xtask("test -p kv-service --");
         match self {
             Self::Images => vec![xtask("test --images --compile")],
+            Self::Memory => vec![xtask("test --memory")],
             Self::Advisories => vec![".ci/deny advisories".to_owned()],
             Self::Features => vec![xtask("lint --feature-sets")],
             Self::Bugs => vec![xtask("bugs --quick"), xtask("bugs --service")],

@@ -183,6 +183,11 @@ pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
     command::status(test.args(compiles.then_some("--compile")))
 }
 
+/// Runs clusters in containers with a limited memory.
+pub(crate) fn run_memory(bin_dir: &Path) -> Result<ExitCode> {
+    command::status(Command::new("python3").arg("-B").arg(scripts().join("memory_test.py")).arg(bin_dir))
+}
+
 impl Worker<'_> {
     /// Starts the cluster, runs the client, and stops the cluster.
     fn test(&self, client: &Client, options: &[String], end: Instant) -> Result<Outcome> {

@@ -23,7 +23,7 @@ use crate::{build, command, help, parallel, workspace};
 const WAITING_TESTS: usize = 4;
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("programs").args(["upgrade", "conformance", "clients", "images"]))]
+#[command(group = clap::ArgGroup::new("programs").args(["upgrade", "conformance", "clients", "images", "memory"]))]
 pub(crate) struct Args {
     /// Test only this crate; can be repeated
     #[arg(short, long = "package", value_name = "CRATE")]
@@ -41,7 +41,10 @@ pub(crate) struct Args {
     /// With --images, let the build stage of the Dockerfile compile the programs
     #[arg(long, requires = "images")]
     compile: bool,
-    /// With --upgrade, --conformance, --clients or --images, test the programs in this folder [default: build this tree]
+    /// Run clusters under limits of memory that the kernel enforces instead. Needs Docker, 20 minutes and 40 GB of disk
+    #[arg(long, conflicts_with_all = ["packages", "arguments"])]
+    memory: bool,
+    /// With --upgrade, --conformance, --clients, --images or --memory, test the programs in this folder [default: build this tree]
     #[arg(long, value_name = "DIR", requires = "programs")]
     bin_dir: Option<PathBuf>,
     /// Build and run the program of docs/library.md instead, from the last commit
@@ -106,6 +109,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     if args.images {
         return clients::run_images(&args.programs()?, args.compile);
+    }
+    if args.memory {
+        return clients::run_memory(&args.programs()?);
     }
     if args.guide {
         return library::run();
@@ -215,6 +221,7 @@ mod tests {
     fn the_simulation_runs_unless_other_crates_or_particular_tests_are_selected() {
         let args = |packages: &[&str], arguments: &[&str]| Args {
             images: false,
+            memory: false,
             compile: false,
             clients: clients::ClientArgs::default(),
             upgrade: upgrade::UpgradeArgs::default(),

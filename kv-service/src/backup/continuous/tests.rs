@@ -476,7 +476,7 @@ fn a_target_that_hangs_keeps_no_copy_of_the_store() {
     }
 
     let (place, activity) = (Place::new(), Arc::<Activity>::default());
-    activity.copies.set_limit(10_000);
+    activity.copies.set_share(10_000);
     let mut node = Node::from(&Store::new().with_activity(Arc::clone(&activity)));
     node.put(7, &vec![0; 500_000]);
     node.ship(&place);

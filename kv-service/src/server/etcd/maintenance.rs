@@ -16,7 +16,7 @@ use super::cluster::id;
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::status::{Code, Status};
-use crate::service::WritesFail;
+use crate::service::{Parts, WritesFail};
 use crate::store::{Alarm, AlarmKind, ExtraCommand};
 
 /// Returns the status of this node.
@@ -135,9 +135,13 @@ async fn disarm(call: &mut Call, named: Alarm) -> Result<Option<Alarm>, Status> 
     Ok(found)
 }
 
-/// Does nothing, because the store has no file that could be fragmented.
+/// Returns the memory that holds no data to the system. The node keeps serving meanwhile.
 pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
     call.api.check_operator().await?;
+    let Parts { memory, node, .. } = call.api.service.parts();
+    let unavailable =
+        || Status::new(Code::Unavailable, "the node loads a snapshot, or stops: try again later");
+    memory.defragment(node).await.ok_or_else(unavailable)?;
     Ok(DefragmentResponse { header: None })
 }
 

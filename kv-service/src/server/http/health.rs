@@ -54,6 +54,7 @@ impl Check {
             }
             Self::SerializableRead => call.header().await.map(drop).map_err(|status| status.text.into()),
             Self::LinearizableRead => {
+                service.memory_shortage().map_or(Ok(()), Err)?;
                 call.catch_up().await.map_err(|status| status.text)?;
                 call.api.service.check_writes(call.deadline).await.map_err(|reason| reason.to_string())
             }

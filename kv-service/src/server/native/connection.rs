@@ -81,7 +81,7 @@ impl Connection {
         let Introduced { stream, inbox, mut decoder, caller, protocol, secret } = introduced;
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
-        let arriving = if context.service.needs_login(caller.user) { Use::Anonymous } else { Use::Arriving };
+        let arriving = if context.service.needs_login(caller.user) { Use::Anonymous } else { Use::Expected };
         let (limits, largest_frame) = request_frames(context.service.parts().request_limits, protocol);
         decoder.set_limits(limits);
         let admission = Admission::new(Arc::clone(&client.memory), arriving, largest_frame);

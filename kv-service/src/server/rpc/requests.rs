@@ -2,6 +2,7 @@
 //!
 //! The node reserves memory for a request as its bytes arrive, and refuses the request if the connection gets no more.
 //! The node does not wait for that memory, because partly received requests could then wait for each other.
+//! Under pressure, a long request first waits until its whole length is reserved, so it is delayed and not refused.
 //! A complete short request (at most `MAX_SHORT_MESSAGE_BYTES`) waits for the memory that its execution needs.
 
 use std::future::poll_fn;
@@ -21,8 +22,9 @@ use super::gzip::Gunzip;
 use super::status::{Code, Status};
 use super::{Api, json};
 use crate::limits::{
-    MAX_JSON_STREAM_MESSAGE_BYTES, MAX_SHORT_MESSAGE_BYTES, MAX_UNCHARGED_REQUEST_BYTES,
-    PARTIAL_MESSAGE_TIMEOUT, REQUEST_ARRIVAL_TIMEOUT, REQUEST_COST_BYTES,
+    DEFAULT_EXPECTED_REQUEST_BYTES, MAX_JSON_STREAM_MESSAGE_BYTES, MAX_SHORT_MESSAGE_BYTES,
+    MAX_UNCHARGED_REQUEST_BYTES, MAX_UNRESERVED_REQUEST_BYTES, PARTIAL_MESSAGE_TIMEOUT,
+    REQUEST_ARRIVAL_TIMEOUT, REQUEST_COST_BYTES,
 };
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Account, Share, Use};
@@ -34,6 +36,8 @@ pub(crate) struct Requests {
     account: Arc<Account>,
     /// The memory of `rest`.
     reserved: Share,
+    /// Under pressure, the memory that the first request in `rest` needs when it is complete.
+    expected: Option<Share>,
     /// The bytes that have arrived, but are not decoded yet.
     rest: BytesMut,
     /// The maximum length of a request, before and after its decompression.
@@ -51,6 +55,7 @@ impl Requests {
             encoding,
             account: Arc::clone(&api.client.memory),
             reserved: api.client.memory.charge(api.arriving, 0),
+            expected: None,
             rest: BytesMut::new(),
             most_bytes: api.service.parts().request_limits.message_bytes(),
             arriving: api.arriving,
@@ -128,6 +133,7 @@ impl Requests {
         let Some(length) = announced(&self.rest, self.most_bytes)? else { return Ok(None) };
         let rest = async {
             while self.rest.len() < length {
+                self.expect(length).await;
                 self.continue_request().await?;
             }
             Ok::<_, Status>(())
@@ -141,6 +147,7 @@ impl Requests {
             (self.share(length).await, Bytes::copy_from_slice(&self.rest[PREFIX_BYTES..length]))
         };
         self.gunzip = None;
+        self.expected = None;
         self.rest.advance(length);
         self.shrink();
         Ok(Some((message, share)))
@@ -188,6 +195,16 @@ impl Requests {
         Ok(message.map(|message| (message, share)))
     }
 
+    /// Waits until the node has the memory for a request of this length.
+    async fn expect(&mut self, length: usize) {
+        if length > MAX_UNRESERVED_REQUEST_BYTES
+            && self.expected.is_none()
+            && self.account.is_under_pressure()
+        {
+            self.expected = Some(self.account.take(Use::Expected, running_bytes(length)).await);
+        }
+    }
+
     /// Waits for more bytes of an incomplete request.
     async fn continue_request(&mut self) -> Result<(), Status> {
         let data = self.data().await?;
@@ -195,7 +212,8 @@ impl Requests {
     }
 
     async fn text(&mut self) -> Result<(Bytes, Share), Status> {
-        let length = self.body.length().map_or(self.most_bytes, |exact| exact as usize);
+        let announced = self.body.length().map(|exact| exact as usize);
+        let length = announced.unwrap_or(self.most_bytes);
         if length > self.most_bytes {
             return Err(too_long(length, self.most_bytes));
         }
@@ -203,6 +221,9 @@ impl Requests {
             self.append(&data)?;
             if self.rest.len() > self.most_bytes {
                 return Err(too_long(self.rest.len(), self.most_bytes));
+            }
+            if self.rest.len() > MAX_UNRESERVED_REQUEST_BYTES {
+                self.expect(announced.unwrap_or(DEFAULT_EXPECTED_REQUEST_BYTES)).await;
             }
         }
         let share = self.share(self.rest.len()).await;

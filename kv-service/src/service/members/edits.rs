@@ -15,8 +15,9 @@ use crate::limits::{MEMBER_CHANGE_BACKOFF, PROFILE_PUBLISH_BACKOFF};
 use crate::membership::roster::{Applicant, ClaimAnswer, Denial, Details, Edit, Edited, HAS_NOTES};
 use crate::node::calls::forward::Repeat;
 use crate::node::reconfiguration::{Unchanged, change_members, is_early};
-use crate::service::forward::{Route, margin_before, millis_until};
+use crate::service::forward::{Route, millis_until};
 use crate::service::peers::{PeerRequest, is_temporary};
+use crate::service::request::margin_before;
 use crate::service::upgrade::without_raise;
 use crate::service::{Answered, Service};
 

@@ -18,6 +18,7 @@ use super::writer::{Writer, to_prometheus_text};
 use super::{GrpcCalls, Kind, Node, REASONS, Requests};
 use crate::backup::continuous::Report;
 use crate::log_queue;
+use crate::memory::Memory;
 use crate::service::Budget;
 use crate::store::Activity;
 
@@ -38,6 +39,7 @@ pub(crate) struct Page {
     /// The size of the store as the quota counts it.
     pub(crate) used_bytes: u64,
     pub(crate) budget: Arc<Budget>,
+    pub(crate) memory: Arc<Memory>,
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
     pub(crate) peers: Vec<(NodeId, Arc<PeerStatistics>)>,
@@ -182,7 +184,27 @@ impl Page {
         to.gauge("kv_backup_lag_seconds", help, backup.map_or(Duration::ZERO, |backup| backup.lag))
     }
 
+    fn memory(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let memory = &self.memory;
+        let help = "The memory that the node may use, or 0 if it knows no limit";
+        to.gauge("kv_memory_limit_bytes", help, memory.limit().unwrap_or(0))?;
+        to.gauge("kv_memory_used_bytes", "The memory that counts towards that limit", Memory::used())?;
+        let help = "1 if the node has stopped applying, because the data does not fit into its memory";
+        to.gauge("kv_memory_too_small", help, memory.is_too_small())?;
+        to.counter(
+            "kv_memory_delayed_writes",
+            "Writes that have waited for memory",
+            memory.delayed_writes.get(),
+        )?;
+        to.counter(
+            "kv_memory_moved_bytes",
+            "Values that were moved out of sparse pages",
+            memory.moved_bytes.get(),
+        )
+    }
+
     fn store(&self, to: &mut Writer<'_>) -> fmt::Result {
+        self.memory(to)?;
         let store = &self.status.store;
         to.gauge("kv_store_revision", "The revision of the store", store.revision)?;
         to.gauge("kv_store_oldest_revision", "The oldest revision that can be read", store.oldest_revision)?;
@@ -192,7 +214,7 @@ impl Page {
         let help =
             "An upper bound of the old versions that only snapshots, backups and long reads keep in memory";
         to.gauge("kv_store_copies_bytes", help, self.activity.copies.kept())?;
-        to.gauge("kv_store_quota_bytes", "The maximum size of all keys and values", store.quota)?;
+        to.gauge("kv_store_quota_bytes", "The size that the quota and the memory allow", store.quota)?;
         let help = "The part of the quota that keys and leases use";
         to.gauge("kv_store_quota_used_bytes", help, store.quota_used)?;
         let help = "1 if the cluster refuses writes that make the store larger";

@@ -16,7 +16,7 @@ use super::version::Version;
 const CHANGE_BYTES: u64 = 128;
 
 /// A position before all changes.
-const NOWHERE: u64 = 0;
+pub(super) const NOWHERE: u64 = 0;
 
 /// The number of new changes whose `earlier` links are computed together.
 const LINKED_AT_ONCE: u64 = AT_ONCE as u64;
@@ -112,8 +112,13 @@ impl History {
         self.ends.get(revision).map_or(0, |end| self.added - end.added)
     }
 
+    /// The estimated memory of all changes that are not released, in bytes.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.added - self.released
+    }
+
     pub(super) fn compacted_bytes(&self) -> u64 {
-        self.added - self.released - self.bytes_after(self.oldest)
+        self.bytes() - self.bytes_after(self.oldest)
     }
 
     /// Returns the oldest readable revision after which the changes need at most `bytes` bytes.
@@ -316,6 +321,22 @@ impl History {
             released(change);
         }
         bytes
+    }
+
+    /// The readable changes with their positions.
+    pub(super) fn positioned(&self) -> impl Iterator<Item = (u64, &Change)> {
+        (self.end_of(self.oldest)..).map_while(|position| Some((position, self.get(position)?)))
+    }
+
+    /// The version that the change at this position has replaced.
+    pub(super) fn replaced_version(&mut self, position: u64) -> Option<&mut Version> {
+        self.changes.get_mut(position)?.as_mut()?.old.as_mut()
+    }
+
+    /// The version that the last change of this key at this revision has created, if that change is readable.
+    pub(super) fn created_version(&mut self, like: &Version) -> Option<&mut Version> {
+        let position = self.position(like.revision(), like.key());
+        Some(&mut self.changes.get_mut(position)?.as_mut()?.new)
     }
 
     fn get(&self, position: u64) -> Option<&Change> {

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Version(ThinArc<Header, u8>);
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct Header {
     /// The revision that created the key, or 0 in a tombstone.
     create_revision: u64,
@@ -79,6 +79,25 @@ impl Version {
     /// The length of the key and the value together.
     pub(super) fn bytes(&self) -> u64 {
         self.0.slice.len() as u64
+    }
+
+    /// Whether both share one allocation.
+    pub(super) fn is(&self, other: &Self) -> bool {
+        self.address() == other.address()
+    }
+
+    pub(super) fn address(&self) -> usize {
+        self.0.heap_ptr().addr()
+    }
+
+    /// The address and the length of the allocation, which also has a count of references and the length of the slice.
+    pub(super) fn allocation(&self) -> (usize, usize) {
+        (self.address(), 2 * size_of::<usize>() + size_of::<Header>() + self.0.slice.len())
+    }
+
+    /// Returns an equal version in a new allocation.
+    pub(super) fn duplicate(&self) -> Self {
+        Self(ThinArc::from_header_and_slice(*self.header(), &self.0.slice))
     }
 
     /// Returns the value without copying it. The returned bytes share the memory of this version.

@@ -260,13 +260,19 @@ fn of_one(node: &Measured) -> Vec<Finding> {
     let needed = (2 * store.bytes).max(disk.size_bytes / 20);
     let problem = format!("the disk has only {} MB free", disk.free_bytes >> 20);
     find(disk.size_bytes > 0 && disk.free_bytes < needed, problem, "Add disk space, or delete keys.");
-    let problem = "the cluster refuses writes: disks are full, or the store has reached its quota".to_owned();
-    find(store.lacks_room, problem, "Delete keys, add disk space, or start all nodes with a larger --quota.");
+    let problem =
+        "the cluster refuses writes: the disks or the memory are full, or the store has reached its quota"
+            .to_owned();
+    find(
+        store.lacks_room,
+        problem,
+        "Delete keys, add disk space or memory, or start all nodes with a larger --quota.",
+    );
     let problem = format!("the store uses {} of {} MB", store.quota_used >> 20, store.quota >> 20);
     find(
         store.quota_used > store.quota / 10 * 8,
         problem,
-        "Delete keys, or start all nodes with a larger --quota.",
+        "Delete keys, or give all nodes more memory or a larger --quota.",
     );
     let Range { start, end } = node.own_clock_ms;
     let difference = start.saturating_sub(*clock_ms).max(clock_ms.saturating_sub(end));

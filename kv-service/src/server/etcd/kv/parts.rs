@@ -42,7 +42,9 @@ impl Received {
         let memory = match parts {
             ..=MAX_UNCHARGED_TXN_PARTS => Share::none(),
             _ if parts <= MAX_INLINE_TXN_PARTS => account.charge(Use::Running, parts * TXN_PART_COST_BYTES),
-            _ => account.try_take(Use::Running, parts * TXN_PART_COST_BYTES).ok_or_else(too_many_requests)?,
+            _ => account
+                .try_take_now(Use::Running, parts * TXN_PART_COST_BYTES)
+                .ok_or_else(too_many_requests)?,
         };
         decode(self.encoded, &mut self.decoded)
             .map_err(|error| invalid(format!("the request is not valid: {error}")))?;

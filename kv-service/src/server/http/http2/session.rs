@@ -272,7 +272,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         };
         let request = head.into_request().map_err(|status| refuse(status, &HeaderMap::new()))?;
         let counted = count_start(&self.resources.calls, request.uri().path());
-        let Some(memory) = self.resources.account.try_take(Use::Arriving, bytes) else {
+        let Some(memory) = self.resources.account.try_take_now(Use::Arriving, bytes) else {
             let status = errors::too_many_requests();
             if let Some(call) = counted {
                 call.end(status.code as usize);

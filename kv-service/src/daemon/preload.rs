@@ -1,0 +1,72 @@
+//! Loads the store on its own threads, while the node verifies its snapshot and its log.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use raft_core::fs::Fs;
+use raft_core::types::EntryId;
+use raft_net::connector::Listener;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::memory::Memory;
+use crate::node::bootstrap::Note;
+use crate::node::data_folder::{DataFolder, SNAPSHOTS};
+use crate::server::waiting;
+use crate::store::Preloaded;
+
+/// The time between two checks whether the load waits for memory.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// A running load of the newest snapshot.
+pub(super) struct Preload {
+    last: EntryId,
+    state: oneshot::Receiver<Option<Preloaded>>,
+}
+
+impl Preload {
+    /// Returns `None` without a snapshot, and for a node that a program embeds: only the end of its process stops a load.
+    pub(super) fn start(folder: &DataFolder<impl Fs>, memory: &Memory) -> Option<Self> {
+        memory.limit()?;
+        let dir = folder.path().join(SNAPSHOTS);
+        let (last, mut reader) =
+            raft_snapshot::preview(&dir, folder.fs(), raft_snapshot::Options::default())?;
+        let (done, state) = oneshot::channel();
+        let activity = Arc::clone(memory.activity());
+        let load = move || drop(done.send(Preloaded::read(&mut *reader, &activity)));
+        thread::Builder::new().name("kv-load".into()).spawn(load).ok()?;
+        Some(Self { last, state })
+    }
+
+    /// Returns the state if it is that of the snapshot `verified`. If it does not fit into the memory, the node waits for
+    /// a higher limit, and tells the reason on its ports.
+    pub(super) async fn finish(
+        self,
+        verified: EntryId,
+        name: &str,
+        (clients, metrics): (&mut dyn Listener, &mut Option<Box<dyn Listener>>),
+        (note, memory): (&Note, &Memory),
+    ) -> Option<Preloaded> {
+        let monitors = async {
+            let Some(listener) = metrics else { return pending().await };
+            waiting::answer(&mut **listener, name, note.subscribe()).await
+        };
+        let explain = async {
+            while !memory.activity().memory.is_waiting() {
+                sleep(PAUSE).await;
+            }
+            tracing::error!("{}", memory.shortage());
+            note.send_replace(Some(memory.shortage()));
+            tokio::join!(waiting::answer(clients, name, note.subscribe()), monitors).0
+        };
+        let state = tokio::select! {
+            biased;
+            state = self.state => state,
+            never = explain => match never {},
+        };
+        note.send_replace(None);
+        state.ok()?.filter(|_| self.last == verified)
+    }
+}

@@ -1,0 +1,117 @@
+//! Delays the writes that make the store larger, so that they never take more memory than the last measurement has left.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use tokio::sync::{Mutex, Notify};
+
+/// With this much left, all running writes together fit, so the gate does not count them.
+const AMPLE_BYTES: u64 = 1 << 30;
+
+/// Invariant: a write starts only while `admitted` is below `allowed`. The running writes thus count against each new
+/// measurement, which may not contain them yet.
+#[derive(Debug)]
+pub(super) struct Gate {
+    /// The growth of all writes that have started, and of those that have ended.
+    admitted: AtomicU64,
+    finished: AtomicU64,
+    allowed: AtomicU64,
+    has_waiters: AtomicBool,
+    /// Writes wait in their order, and only the first one watches `measured`.
+    queue: Mutex<()>,
+    measured: Notify,
+}
+
+/// Counts a write until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Growth(Option<(Arc<Gate>, u64)>);
+
+impl Growth {
+    pub(crate) const NONE: Self = Self(None);
+}
+
+impl Drop for Growth {
+    fn drop(&mut self) {
+        if let Some((gate, bytes)) = &self.0 {
+            gate.finished.fetch_add(*bytes, Relaxed);
+        }
+    }
+}
+
+impl Default for Gate {
+    fn default() -> Self {
+        Self {
+            admitted: 0.into(),
+            finished: 0.into(),
+            allowed: u64::MAX.into(),
+            has_waiters: false.into(),
+            queue: Mutex::default(),
+            measured: Notify::new(),
+        }
+    }
+}
+
+impl Gate {
+    /// `measure` returns the bytes by which the store may grow from now on.
+    pub(super) fn refill(&self, measure: impl FnOnce() -> u64) {
+        let finished = self.finished.load(Relaxed);
+        let left = measure();
+        self.allowed.store(if left >= AMPLE_BYTES { u64::MAX } else { finished + left }, Relaxed);
+        self.measured.notify_waiters();
+    }
+
+    /// Whether a write has waited since the last call.
+    pub(super) fn take_has_waiters(&self) -> bool {
+        self.has_waiters.swap(false, Relaxed)
+    }
+
+    pub(super) fn try_admit(self: &Arc<Self>, bytes: u64) -> Option<Growth> {
+        let allowed = self.allowed.load(Relaxed);
+        if allowed == u64::MAX {
+            return Some(Growth::NONE);
+        }
+        let add = |admitted| (admitted < allowed).then_some(admitted + bytes);
+        self.admitted.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(Growth(Some((Arc::clone(self), bytes))))
+    }
+
+    /// Waits until the write may start. Returns `None` as soon as `must_wait` returns false.
+    pub(super) async fn admit(self: &Arc<Self>, bytes: u64, must_wait: impl Fn() -> bool) -> Option<Growth> {
+        let _turn = self.queue.lock().await;
+        loop {
+            let measured = self.measured.notified();
+            if !must_wait() {
+                return None;
+            }
+            if let Some(growth) = self.try_admit(bytes) {
+                return Some(growth);
+            }
+            self.has_waiters.store(true, Relaxed);
+            measured.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn running_writes_count_against_each_measurement() {
+        let gate = Arc::<Gate>::default();
+        gate.refill(|| 100);
+        let running = [gate.try_admit(60).unwrap(), gate.try_admit(60).unwrap()];
+        let mut waiting = Box::pin(gate.admit(1, || true));
+        assert!((&mut waiting).now_or_never().is_none() && gate.take_has_waiters());
+        gate.refill(|| 100);
+        assert!((&mut waiting).now_or_never().is_none());
+        drop(running);
+        assert!(gate.try_admit(1).is_none(), "no measurement contains the finished writes");
+        gate.refill(|| 1);
+        assert!(waiting.now_or_never().flatten().is_some());
+        assert!(gate.admit(1, || false).now_or_never().unwrap().is_none());
+    }
+}

@@ -1,0 +1,125 @@
+//! Decides from the memory of all voters how large the store may become, and which member should lead.
+
+use std::collections::BTreeMap;
+
+use raft_core::configuration::Configuration;
+use raft_core::types::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// A member outside the majority gets less history for its sake, but no less than this.
+const LEAST_HISTORY_BYTES: u64 = 16 << 20;
+
+/// What a member tells the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) id: NodeId,
+    pub(crate) limit: u64,
+    /// The size of the store that the member can hold, or `u64::MAX` if it does not know.
+    pub(crate) capacity: u64,
+}
+
+/// The last report of each member. A member without one, such as an older release, limits nothing.
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    last: BTreeMap<NodeId, Report>,
+    /// The members that have answered the last request.
+    reachable: Vec<NodeId>,
+}
+
+impl Reports {
+    pub(crate) fn update(&mut self, reports: impl IntoIterator<Item = Report>) {
+        self.reachable.clear();
+        for report in reports {
+            self.reachable.push(report.id);
+            self.last.insert(report.id, report);
+        }
+    }
+
+    fn capacity(&self, id: NodeId) -> u64 {
+        self.last.get(&id).map_or(u64::MAX, |report| report.capacity)
+    }
+
+    /// The largest store that a majority of the voters can hold.
+    fn of_majority(&self, members: &Configuration) -> u64 {
+        let quorum = members.quorum();
+        let capacities = quorum.voters().into_iter().map(|id| self.capacity(id));
+        capacities.filter(|size| quorum.agrees(|id| self.capacity(id) >= *size)).max().unwrap_or(u64::MAX)
+    }
+
+    /// The size that the store may reach, if its keys and leases have the size `live`.
+    pub(crate) fn ceiling(&self, members: &Configuration, live: u64) -> u64 {
+        let capacities = members.quorum().voters().into_iter().map(|id| self.capacity(id));
+        let for_history =
+            capacities.filter(|size| *size > live).map(|size| size.max(live + LEAST_HISTORY_BYTES));
+        for_history.fold(self.of_majority(members), u64::min)
+    }
+
+    /// Returns a voter to which a leader with this report should hand over: the cluster can then hold clearly more.
+    pub(crate) fn successor(&self, members: &Configuration, own: Report) -> Option<NodeId> {
+        let clearly_more = |bytes: u64| bytes.saturating_add(bytes / 8);
+        let voters = self.reachable.iter().filter(|id| members.quorum().contains(**id));
+        let best = voters.map(|id| self.last[id]).max_by_key(|report| report.capacity)?;
+        // A leader uses more memory than a follower, so equal members must not pass the lead around. One that cannot
+        // apply stops the whole cluster.
+        let gains = match own.capacity {
+            0 => best.capacity > 0,
+            _ => {
+                best.limit >= clearly_more(own.limit)
+                    && self.of_majority(members) >= clearly_more(own.capacity)
+            }
+        };
+        (gains && best.id != own.id).then_some(best.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::configuration::{Member, MemberRole};
+
+    use super::*;
+
+    /// Each node has a limit and a capacity in MiB. The first one leads, and the fourth is a learner. Returns the
+    /// ceiling and the successor.
+    fn judge(nodes: &[(u64, u64)], live: u64) -> (u64, Option<u64>) {
+        let id = |number| NodeId::new(number).unwrap();
+        let member = |number: u64| Member {
+            id: id(number),
+            role: if number <= 3 { MemberRole::Voter } else { MemberRole::Learner },
+            newest_version: 1,
+            name: number.to_string(),
+            peer_address: number.to_string(),
+            client_address: number.to_string(),
+        };
+        let members = Configuration::new(1, (1..=4).map(member).collect()).unwrap();
+        let report = |(&(limit, capacity), number): (&(u64, u64), u64)| Report {
+            id: id(number),
+            limit: limit << 20,
+            capacity: capacity << 20,
+        };
+        let all: Vec<_> = nodes.iter().zip(1..).map(report).collect();
+        let mut reports = Reports::default();
+        reports.update(all.clone());
+        (reports.ceiling(&members, live << 20) >> 20, reports.successor(&members, all[0]).map(NodeId::get))
+    }
+
+    #[test]
+    fn the_majority_limits_the_keys_and_each_voter_that_can_hold_them_limits_the_history() {
+        let (small, large) = ((128, 50), (512, 300));
+        assert_eq!(judge(&[large, small, small], 60), (50, None));
+        assert_eq!(judge(&[large, large, small], 10), (50, None));
+        assert_eq!(judge(&[large, large, small], 45), (61, None));
+        assert_eq!(judge(&[large, large, small], 60), (300, None));
+        assert_eq!(judge(&[large, large, large, small], 10), (300, None));
+        assert_eq!(judge(&[large, small], 60), (300, None), "a member without a report limits nothing");
+    }
+
+    #[test]
+    fn a_leader_hands_over_only_if_the_cluster_can_then_hold_clearly_more() {
+        let (small, large) = ((128, 50), (512, 300));
+        assert_eq!(judge(&[small, large, (512, 301)], 45).1, Some(3));
+        assert_eq!(judge(&[small, large, small], 45).1, None);
+        assert_eq!(judge(&[(128, 30), small, small], 25).1, None);
+        assert_eq!(judge(&[(128, 0), small, (128, 0)], 25).1, Some(2));
+        assert_eq!(judge(&[(128, 0), (128, 0), (128, 0), large], 25).1, None);
+    }
+}

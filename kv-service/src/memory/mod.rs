@@ -1,0 +1,219 @@
+//! Knows the limit and the real use of the memory of a node, and keeps the use below the limit.
+//!
+//! Without pressure, the node cuts and refuses nothing. Under pressure, it takes these steps in their order:
+//!
+//! | step | where |
+//! |---|---|
+//! | returns free memory, and moves values out of sparse pages | [`reclaim`] |
+//! | delays long requests and answers, and ends the copies of slow readers | [`Clients`], `store::Copies` |
+//! | delays the writes that make the store larger | [`gate`] |
+//! | drops history | `tasks::retention`, by the [`ceiling`](Memory::ceiling) |
+//! | refuses these writes | [`Memory::refuses_writes`] |
+//! | stops applying, if the other members hold more than this one can | `store::footprint` |
+//!
+//! [`pressure`] has the thresholds, [`monitor`] measures, and [`members`] adds the memory of the other voters.
+//!
+//! Invariant (deterministic): memory decides only what the leader proposes, and when a node applies. The effect of an
+//! entry never depends on it.
+
+mod gate;
+mod members;
+mod monitor;
+mod pressure;
+mod reclaim;
+pub(crate) mod system;
+
+use std::fmt::Debug;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+use std::sync::{Arc, OnceLock};
+use std::thread::Thread;
+
+use raft_core::metrics::Counter;
+use raft_core::types::NodeId;
+use tokio::sync::Mutex;
+
+use gate::Gate;
+pub(crate) use gate::Growth;
+pub(crate) use members::{Report, Reports};
+use pressure::Reading;
+pub(crate) use pressure::needed_limit;
+
+use crate::store::Activity;
+
+/// The limit at the start of a node, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Limit {
+    /// The operator has set it.
+    Given(u64),
+    /// The node follows its changes.
+    OfSystem(u64),
+}
+
+impl Limit {
+    pub(crate) const fn bytes(self) -> u64 {
+        // The thresholds are signed.
+        const MOST: u64 = 1 << 56;
+        let (Self::Given(bytes) | Self::OfSystem(bytes)) = self;
+        if bytes < MOST { bytes } else { MOST }
+    }
+
+    /// The size of a buffer that gets at most the `parts`-th part of the memory.
+    pub(crate) fn fit(limit: Option<Self>, usual_bytes: usize, parts: u64) -> usize {
+        let part = limit.and_then(|limit| usize::try_from(limit.bytes() / parts).ok());
+        part.map_or(usual_bytes, |part| part.max(1 << 20).min(usual_bytes))
+    }
+}
+
+/// The memory that a node holds for its clients.
+pub(crate) trait Clients: Debug + Send + Sync {
+    /// The bytes that end with the running calls.
+    fn transient_bytes(&self) -> u64;
+
+    /// Delays calls beyond `available` bytes. If the memory `is_exhausted`, also refuses what cannot wait.
+    fn limit_to(&self, available: u64, is_exhausted: bool);
+
+    /// Ends the calls whose clients neither read nor send, because writes wait for their memory.
+    fn release_hoarded(&self);
+}
+
+/// The memory of a node. Without a limit, it measures nothing and allows everything.
+#[derive(Debug)]
+pub(crate) struct Memory {
+    source: Option<Limit>,
+    limit: AtomicU64,
+    activity: Arc<Activity>,
+    clients: Arc<dyn Clients>,
+    gate: Arc<Gate>,
+    monitor: OnceLock<Thread>,
+    spare: AtomicI64,
+    /// The size of the store that this node can hold, measured after it has freed what it can.
+    capacity: AtomicU64,
+    /// The size that the voters allow, while this node leads.
+    of_members: AtomicU64,
+    is_under_pressure: AtomicBool,
+    is_full: AtomicBool,
+    /// Whether this node leads, and knows that no other member would do better.
+    decides: AtomicBool,
+    is_too_small: AtomicBool,
+    defragmenting: Mutex<()>,
+    pub(crate) delayed_writes: Counter,
+    pub(crate) moved_bytes: Counter,
+}
+
+impl Memory {
+    pub(crate) fn new(
+        source: Option<Limit>,
+        activity: Arc<Activity>,
+        clients: Arc<dyn Clients>,
+    ) -> Arc<Self> {
+        activity.memory.build_only_awaited();
+        Arc::new(Self {
+            source,
+            limit: source.map_or(0, Limit::bytes).into(),
+            activity,
+            clients,
+            gate: Arc::default(),
+            monitor: OnceLock::new(),
+            spare: i64::MAX.into(),
+            capacity: u64::MAX.into(),
+            of_members: u64::MAX.into(),
+            is_under_pressure: false.into(),
+            is_full: false.into(),
+            decides: false.into(),
+            is_too_small: false.into(),
+            defragmenting: Mutex::default(),
+            delayed_writes: Counter::default(),
+            moved_bytes: Counter::default(),
+        })
+    }
+
+    pub(crate) fn activity(&self) -> &Arc<Activity> {
+        &self.activity
+    }
+
+    pub(crate) fn limit(&self) -> Option<u64> {
+        self.source.map(|_| self.limit.load(Relaxed))
+    }
+
+    /// The memory that counts towards the limit.
+    pub(crate) fn used() -> u64 {
+        system::resident().unwrap_or(0)
+    }
+
+    fn read(&self) -> Option<Reading> {
+        let limit = self.limit()?;
+        let transient = self.clients.transient_bytes() + self.activity.copies.kept();
+        let store = self.activity.memory.footprint();
+        Some(Reading { limit, resident: system::resident()?, transient, store })
+    }
+
+    /// The memory that one more long answer may take.
+    pub(crate) fn spare(&self) -> u64 {
+        self.spare.load(Relaxed).max(0).cast_unsigned()
+    }
+
+    /// Whether a deletion can need more memory than the node has. That is so only if the limit has fallen, or if an
+    /// older release has filled the store.
+    pub(crate) fn lacks_deletion_reserve(&self) -> bool {
+        self.spare() == 0 && self.activity.memory.footprint().deletion > self.activity.memory.for_deletion()
+    }
+
+    /// The size that the store may reach with its history, as the quota counts it.
+    pub(crate) fn ceiling(&self) -> u64 {
+        self.capacity.load(Relaxed).min(self.of_members.load(Relaxed))
+    }
+
+    /// Whether the keys alone reach the ceiling. Writes then wait, or are refused.
+    pub(crate) fn lacks_room(&self) -> bool {
+        self.ceiling() <= self.activity.memory.footprint().live || self.is_full.load(Relaxed)
+    }
+
+    pub(crate) fn refuses_writes(&self) -> bool {
+        self.is_full.load(Relaxed) && self.decides.load(Relaxed)
+    }
+
+    pub(crate) fn is_under_pressure(&self) -> bool {
+        self.is_under_pressure.load(Relaxed)
+    }
+
+    /// Whether the node has stopped applying, because the data does not fit.
+    pub(crate) fn is_too_small(&self) -> bool {
+        self.is_too_small.load(Relaxed)
+    }
+
+    /// Tells the operator about a node that [is too small](Self::is_too_small).
+    pub(crate) fn shortage(&self) -> String {
+        format!(
+            "the data does not fit into the {} MiB of memory of this node, so it has stopped applying and serves no keys. \
+             Nothing is lost: give it more memory, or correct --memory-limit. It follows a higher limit of its cgroup \
+             without a restart",
+            self.limit.load(Relaxed) >> 20
+        )
+    }
+
+    pub(crate) fn report(&self, id: NodeId) -> Report {
+        let capacity = if self.is_too_small() { 0 } else { self.capacity.load(Relaxed) };
+        Report { id, limit: self.limit().unwrap_or(0), capacity }
+    }
+
+    /// Sets the [ceiling of the voters](Reports::ceiling), and whether this node refuses writes at it.
+    pub(crate) fn follow_members(&self, ceiling: u64, decides: bool) {
+        self.of_members.store(ceiling, Relaxed);
+        self.decides.store(decides, Relaxed);
+    }
+
+    /// Lets a write make the store larger by this many bytes, if that is possible now.
+    pub(crate) fn try_grow(&self, bytes: u64) -> Option<Growth> {
+        self.gate.try_admit(bytes)
+    }
+
+    /// Like [`try_grow`](Self::try_grow), but waits. Returns `None` as soon as `must_wait` returns false.
+    pub(crate) async fn grow(&self, bytes: u64, must_wait: impl Fn() -> bool) -> Option<Growth> {
+        self.delayed_writes.add(1);
+        if let Some(monitor) = self.monitor.get() {
+            monitor.unpark();
+        }
+        self.gate.admit(bytes, must_wait).await
+    }
+}

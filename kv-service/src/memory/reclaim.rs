@@ -1,0 +1,211 @@
+//! Frees the memory that holds no data, and only then tells the node how large its store can be.
+
+use std::convert::Infallible;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use raft_core::node::{Consistency, NodeHandle};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use super::pressure::Reading;
+use super::{Memory, system};
+use crate::store::{Relocation, Store};
+
+const MIB: u64 = 1 << 20;
+
+/// The time between two rounds.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The pause before a step is repeated, while a long entry has the store.
+const BUSY_PAUSE: Duration = Duration::from_millis(5);
+
+/// The time without freed data after which the allocator returns its free memory, even without pressure.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// The buffers of clients also leave free memory. A node without pressure returns it after this much growth.
+const BUFFER_BYTES: u64 = 16 * MIB;
+
+/// The store must lack room for this long before the node refuses writes. They wait meanwhile.
+const FULL_AFTER: Duration = Duration::from_secs(1);
+
+/// The store must wait for memory for this long before the node counts as too small.
+const TOO_SMALL_AFTER: Duration = Duration::from_secs(2);
+
+/// What the earlier rounds have done. Each `…_freed` is the sum of the bytes that the store had freed at that time.
+struct Rounds {
+    checked_at: Instant,
+    checked_freed: u64,
+    collected_freed: u64,
+    collected_resident: u64,
+    defragmented_at: Instant,
+    defragmented_freed: u64,
+    defragmentation_time: Duration,
+    had_room_at: Instant,
+    applied_at: Instant,
+}
+
+impl Memory {
+    /// Runs on the consensus thread, because the heap of that thread has the keys.
+    pub(crate) async fn reclaim(&self, node: &NodeHandle<Store>) -> Infallible {
+        if self.source.is_none() {
+            return std::future::pending().await;
+        }
+        let now = Instant::now();
+        let mut rounds = Rounds {
+            checked_at: now,
+            checked_freed: 0,
+            collected_freed: 0,
+            collected_resident: 0,
+            defragmented_at: now,
+            defragmented_freed: 0,
+            defragmentation_time: Duration::ZERO,
+            had_room_at: now,
+            applied_at: now,
+        };
+        loop {
+            if let Some(reading) = self.read() {
+                rounds.free(self, node, &reading).await;
+            }
+            if let Some(reading) = self.read() {
+                rounds.publish(self, &reading);
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Returns all memory that holds no data to the system. Returns `None` if the store is not available.
+    pub(crate) async fn defragment(&self, node: &NodeHandle<Store>) -> Option<()> {
+        self.move_values(node, 0).await
+    }
+
+    /// Moves values only if the sparse pages have at least `least_gain` bytes free.
+    async fn move_values(&self, node: &NodeHandle<Store>, least_gain: u64) -> Option<()> {
+        let _alone = self.defragmenting.lock().await;
+        release_compacted(node).await;
+        let store = node.read(Consistency::Serializable, Store::clone).await.ok()?;
+        let plan = spawn_blocking(move || store.plan_relocation()).await.ok()?;
+        if plan.gap_bytes >= least_gain {
+            self.carry_out(node, plan).await?;
+        } else {
+            spawn_blocking(move || drop(plan)).await.ok()?;
+        }
+        collect(node).await;
+        Some(())
+    }
+
+    async fn carry_out(&self, node: &NodeHandle<Store>, plan: Relocation) -> Option<()> {
+        // The node drops a step if a long entry has the store, and the plan must outlive that.
+        let plan = Arc::new(Mutex::new(plan));
+        loop {
+            let plan = Arc::clone(&plan);
+            let step = move |store: &mut Store| {
+                let mut plan = plan.lock().unwrap_or_else(PoisonError::into_inner);
+                (store.relocate(&mut plan), plan.is_done())
+            };
+            if let Some((bytes, is_done)) = node.maintain(step).await {
+                self.moved_bytes.add(bytes);
+                if is_done {
+                    return Some(());
+                }
+            } else if self.activity.is_restoring.load(Relaxed) || node.status().await.is_none() {
+                // A plan keeps its values, which must not stay beside a snapshot that the node loads.
+                return None;
+            } else {
+                sleep(BUSY_PAUSE).await;
+            }
+        }
+    }
+}
+
+async fn release_compacted(node: &NodeHandle<Store>) {
+    while node.maintain(Store::release_compacted).await == Some(true) {}
+}
+
+/// Makes the allocator return its free memory. By itself, it does that only during later allocations.
+async fn collect(node: &NodeHandle<Store>) {
+    node.maintain(|_| mimalloc::collect(false)).await;
+    // The system calls for much memory take long.
+    drop(spawn_blocking(|| mimalloc::collect(true)).await);
+}
+
+impl Rounds {
+    async fn free(&mut self, memory: &Memory, node: &NodeHandle<Store>, reading: &Reading) {
+        let copies = &memory.activity.copies;
+        if memory.activity.is_restoring.load(Relaxed) {
+            return;
+        }
+        if reading.is_under_pressure() {
+            release_compacted(node).await;
+            collect(node).await;
+        } else if self.is_quiet_after_change(copies.freed(), reading) {
+            collect(node).await;
+            // A copy of the store can still have the freed data.
+            if copies.kept() == 0 && system::resident().unwrap_or(0) + MIB > reading.resident {
+                self.collected_freed = self.checked_freed;
+                self.collected_resident = reading.resident;
+            }
+        }
+        // A moved value would exist twice while a copy has it.
+        if copies.is_empty()
+            && let Some(least_gain) = memory.read().and_then(|now| self.least_gain(copies.freed(), &now))
+        {
+            let began = Instant::now();
+            self.defragmented_freed = copies.freed();
+            memory.move_values(node, least_gain).await;
+            self.defragmentation_time = began.elapsed();
+            self.defragmented_at = Instant::now();
+        }
+    }
+
+    fn is_quiet_after_change(&mut self, freed: u64, reading: &Reading) -> bool {
+        if self.checked_at.elapsed() < QUIET {
+            return false;
+        }
+        self.checked_at = Instant::now();
+        let is_quiet = std::mem::replace(&mut self.checked_freed, freed) + MIB > freed;
+        let has_changed =
+            freed > self.collected_freed + MIB || reading.resident > self.collected_resident + BUFFER_BYTES;
+        is_quiet && has_changed
+    }
+
+    /// If the node should look for sparse pages now, returns the gain for which it moves values. Only freed data makes
+    /// pages sparse. A search takes at most a fiftieth of the time, or more as the pressure grows.
+    fn least_gain(&self, freed: u64, reading: &Reading) -> Option<u64> {
+        let size = reading.store.size();
+        let (gain, rest) = if reading.capacity() <= reading.store.live || reading.free() < 0 {
+            (size / 64, Duration::ZERO)
+        } else if reading.is_under_pressure() {
+            (size / 16, 10 * self.defragmentation_time)
+        } else if reading.unexplained() > size / 4 {
+            (size / 4, QUIET.max(50 * self.defragmentation_time))
+        } else {
+            return None;
+        };
+        let gain = gain.max(MIB);
+        (freed - self.defragmented_freed >= gain && self.defragmented_at.elapsed() >= rest).then_some(gain)
+    }
+
+    fn publish(&mut self, memory: &Memory, reading: &Reading) {
+        let now = Instant::now();
+        // The end of a copy frees its memory.
+        if !memory.activity.memory.is_waiting() || memory.activity.copies.kept() > MIB {
+            self.applied_at = now;
+        }
+        memory.is_too_small.store(now >= self.applied_at + TOO_SMALL_AFTER, Relaxed);
+        memory.is_under_pressure.store(reading.is_under_pressure(), Relaxed);
+        // While the node loads a snapshot, its memory does not belong to the size that it knows.
+        if memory.activity.is_restoring.load(Relaxed) {
+            self.had_room_at = now;
+            return;
+        }
+        memory.capacity.store(reading.capacity(), Relaxed);
+        // The margin keeps a full store from accepting and refusing writes in turns.
+        let margin = if memory.is_full.load(Relaxed) { reading.headroom().cast_unsigned() / 32 } else { 0 };
+        if memory.ceiling() > reading.store.live + margin {
+            self.had_room_at = now;
+        }
+        memory.is_full.store(now >= self.had_room_at + FULL_AFTER, Relaxed);
+    }
+}

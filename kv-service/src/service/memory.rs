@@ -1,0 +1,86 @@
+//! Lets the leader follow the memory of all voters.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use kv_client::protocol::decode_head;
+use tokio::time::{Instant, sleep};
+
+use super::Service;
+use super::peers::{PeerRequest, decode_answer};
+use crate::memory::Reports;
+
+/// The shortest and the longest time between two requests for the reports.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// No store grows faster.
+const MOST_BYTES_PER_MICROSECOND: u64 = 500;
+
+/// The pause between two attempts to hand over.
+const HAND_OVER_BACKOFF: Duration = Duration::from_secs(5);
+
+impl Service {
+    pub(crate) async fn follow_memory(&self) -> Infallible {
+        tokio::select! {
+            biased;
+            never = self.parts.memory.reclaim(&self.parts.node) => never,
+            never = self.follow_voters() => never,
+        }
+    }
+
+    async fn follow_voters(&self) -> Infallible {
+        let (memory, id) = (&self.parts.memory, self.parts.local.node_id);
+        if memory.limit().is_none() {
+            return std::future::pending().await;
+        }
+        let mut reports = Reports::default();
+        let mut hand_over_from = Instant::now();
+        let mut was_refusing = false;
+        loop {
+            if self.follows() {
+                memory.follow_members(u64::MAX, false);
+                sleep(SHORTEST_PAUSE).await;
+                continue;
+            }
+            let answers = self.call_members(&PeerRequest::Memory).await.into_iter();
+            let others = answers.filter_map(|answer| decode_head(&decode_answer(answer)?.data).ok());
+            reports.update(others.chain([memory.report(id)]));
+            let members = self.observed.borrow().configuration.clone();
+            let store = memory.activity().memory.footprint();
+            if let Some(members) = members {
+                let is_due = memory.is_under_pressure() && Instant::now() >= hand_over_from;
+                if let Some(successor) = reports.successor(&members, memory.report(id)).filter(|_| is_due) {
+                    tracing::warn!(to = %successor, "transferring leadership, because this node is short of memory");
+                    if let Err(error) = self.parts.node.transfer_leadership(Some(successor)).await {
+                        tracing::debug!(%error, "cannot hand over yet; retrying");
+                        hand_over_from = Instant::now() + HAND_OVER_BACKOFF;
+                    }
+                }
+                memory.follow_members(reports.ceiling(&members, store.live), !self.follows());
+            }
+            if std::mem::replace(&mut was_refusing, memory.refuses_writes()) != was_refusing {
+                match self.full_memory() {
+                    Some(text) => tracing::warn!("{text}"),
+                    None => tracing::info!("this node no longer refuses writes for lack of memory"),
+                }
+            }
+            let left = memory.ceiling().saturating_sub(store.size());
+            sleep(
+                Duration::from_micros(left / MOST_BYTES_PER_MICROSECOND).clamp(SHORTEST_PAUSE, LONGEST_PAUSE),
+            )
+            .await;
+        }
+    }
+
+    pub(super) fn full_memory(&self) -> Option<String> {
+        let text = "the keys fill the memory of this leader or of a majority, so the cluster refuses writes that make the \
+            store larger: delete keys, or give the members more memory";
+        self.parts.memory.refuses_writes().then(|| text.to_owned())
+    }
+
+    /// Why this node serves no keys, if they do not fit into its memory.
+    pub(crate) fn memory_shortage(&self) -> Option<String> {
+        self.parts.memory.is_too_small().then(|| self.parts.memory.shortage())
+    }
+}

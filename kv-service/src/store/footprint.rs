@@ -1,0 +1,203 @@
+//! What the store and the [memory](crate::memory) of its node tell each other.
+//!
+//! Invariant (no entry kills): the store [defers](raft_core::StateMachine::defers) an entry for which the node has no
+//! memory, and pauses the load of a snapshot in the same way. That changes when the store applies, and never what.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
+use std::time::Duration;
+
+use kv_client::command::{AccessError, Command, Delete, Keys as Selection, Operation, Transaction, UserId};
+use raft_core::block::EntryRef;
+
+use super::keys::Keys;
+use super::{Activity, Content, Entry, Store, parse};
+
+/// A deletion that needs at most this much memory never waits, so that an operator can always make room.
+const SMALL_DELETION_BYTES: u64 = 256 << 10;
+
+/// The time between two checks of a load that waits for memory.
+const LOAD_PAUSE: Duration = Duration::from_millis(10);
+
+/// The sizes of a store, in the bytes that the quota counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Footprint {
+    /// The keys, values and leases.
+    pub(crate) live: u64,
+    /// The changes that are in memory, also the compacted ones.
+    pub(crate) history: u64,
+    /// The memory that a deletion of all keys adds until it is compacted.
+    pub(crate) deletion: u64,
+}
+
+impl Footprint {
+    pub(crate) const fn size(self) -> u64 {
+        self.live + self.history
+    }
+}
+
+/// Shared between the store and other threads.
+#[derive(Debug)]
+pub(crate) struct MemoryState {
+    live: AtomicU64,
+    history: AtomicU64,
+    deletion: AtomicU64,
+    /// The memory that the store may still take.
+    free: AtomicI64,
+    is_waiting: AtomicBool,
+    /// The length of the long results for which clients of this node wait.
+    awaited: AtomicUsize,
+    /// Whether the store builds long results only up to that length.
+    builds_only_awaited: AtomicBool,
+}
+
+impl Default for MemoryState {
+    fn default() -> Self {
+        Self {
+            live: 0.into(),
+            history: 0.into(),
+            deletion: 0.into(),
+            free: i64::MAX.into(),
+            is_waiting: false.into(),
+            awaited: 0.into(),
+            builds_only_awaited: false.into(),
+        }
+    }
+}
+
+impl MemoryState {
+    pub(super) fn publish(&self, keys: &Keys) {
+        let Footprint { live, history, deletion } = keys.footprint();
+        self.live.store(live, Relaxed);
+        self.history.store(history, Relaxed);
+        self.deletion.store(deletion, Relaxed);
+    }
+
+    /// The footprint after the last batch.
+    pub(crate) fn footprint(&self) -> Footprint {
+        Footprint {
+            live: self.live.load(Relaxed),
+            history: self.history.load(Relaxed),
+            deletion: self.deletion.load(Relaxed),
+        }
+    }
+
+    pub(crate) fn set_free(&self, bytes: i64) {
+        self.free.store(bytes, Relaxed);
+    }
+
+    /// The memory that one deletion may take.
+    pub(crate) fn for_deletion(&self) -> u64 {
+        self.free.load(Relaxed).max(0).cast_unsigned().max(SMALL_DELETION_BYTES)
+    }
+
+    /// Whether an entry or a snapshot waits for memory.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.is_waiting.load(Relaxed)
+    }
+
+    fn set_waiting(&self, is_waiting: bool) -> bool {
+        // The store asks for each entry, and a write would take the cache line from the other threads.
+        if self.is_waiting() != is_waiting {
+            self.is_waiting.store(is_waiting, Relaxed);
+        }
+        is_waiting
+    }
+
+    pub(crate) fn build_only_awaited(&self) {
+        self.builds_only_awaited.store(true, Relaxed);
+    }
+
+    /// The length up to which the store builds long results.
+    pub(super) fn awaited_bytes(&self) -> usize {
+        if self.builds_only_awaited.load(Relaxed) { self.awaited.load(Relaxed) } else { usize::MAX }
+    }
+}
+
+/// Makes the store build results of this length, until the value is dropped.
+#[derive(Debug)]
+pub(crate) struct Awaited {
+    activity: Arc<Activity>,
+    bytes: usize,
+}
+
+impl Awaited {
+    pub(crate) fn new(activity: &Arc<Activity>, bytes: usize) -> Self {
+        activity.memory.awaited.fetch_add(bytes, Relaxed);
+        Self { activity: Arc::clone(activity), bytes }
+    }
+}
+
+impl Drop for Awaited {
+    fn drop(&mut self) {
+        self.activity.memory.awaited.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+/// A snapshot that yields its bytes only while the node has memory.
+pub(super) struct Paced<'a> {
+    pub(super) reader: &'a mut dyn Read,
+    pub(super) memory: &'a MemoryState,
+}
+
+impl Read for Paced<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.memory.set_waiting(self.memory.free.load(Relaxed) < 0) {
+            std::thread::sleep(LOAD_PAUSE);
+        }
+        self.reader.read(buffer)
+    }
+}
+
+impl Store {
+    pub(crate) fn footprint(&self) -> Footprint {
+        self.state.keys.footprint()
+    }
+
+    /// Whether the entry must wait for memory.
+    pub(super) fn lacks_memory_for(&self, entry: &EntryRef<'_>) -> bool {
+        let memory = &self.state.activity.memory;
+        let free = memory.free.load(Relaxed);
+        if free >= self.state.keys.deletion_bytes().cast_signed() {
+            return memory.set_waiting(false);
+        }
+        let lacks = match parse(entry) {
+            Content::Command(Ok(Entry { command, .. })) => {
+                (free < 0 && command.needs_room()) || self.deletion_bytes(&command) > memory.for_deletion()
+            }
+            Content::Format0(_) => free < 0,
+            _ => false,
+        };
+        memory.set_waiting(lacks)
+    }
+
+    /// Whether the user may run the command now.
+    pub(crate) fn permits(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
+        self.state.access.rights(user)?.command(command, &self.state.keys.leases)
+    }
+
+    /// Estimates the memory that the deletions of a command add until they are compacted.
+    pub(crate) fn deletion_bytes(&self, command: &Command<'_>) -> u64 {
+        let keys = &self.state.keys;
+        let of_lease = |lease: u64| keys.leases.key_count(lease) as u64;
+        let count = match command {
+            Command::Transaction(transaction) => deleted_by(keys, transaction),
+            Command::RevokeLease { lease } => of_lease(*lease),
+            Command::ExpireLeases { leases, .. } => leases.iter().map(|(lease, _)| of_lease(*lease)).sum(),
+            _ => 0,
+        };
+        count.min(keys.len()) * (keys.deletion_bytes() / keys.len().max(1))
+    }
+}
+
+/// The keys in the deleted ranges of both branches.
+fn deleted_by(keys: &Keys, transaction: &Transaction<'_>) -> u64 {
+    let count = |operation: &Operation<'_>| match operation {
+        Operation::Delete(Delete { keys: Selection::Range(range), .. }) => keys.count_visited(*range, 0).0,
+        Operation::Transaction(nested) => deleted_by(keys, nested),
+        _ => 0,
+    };
+    transaction.then.iter().chain(&transaction.or_else).map(count).sum()
+}

@@ -1,0 +1,190 @@
+//! Moves versions out of the sparse pages of the allocator, so that the system gets these pages back.
+//!
+//! The allocator puts blocks of one size into a page, and returns only empty pages. So one value that stays can keep a
+//! whole page. A plan lists the versions of all sparse pages, page by page. The allocator puts their copies into the
+//! gaps of other pages, and the plan then leaves those pages alone.
+
+use foldhash::{HashMap, HashSet};
+
+use super::history::NOWHERE;
+use super::{Keys, Version};
+
+/// The pages of mimalloc, for blocks up to these sizes. A larger block has its own page.
+const PAGES: [PageKind; 2] = [
+    PageKind { largest_block: 10 << 10, bytes: 64 << 10 },
+    PageKind { largest_block: 80 << 10, bytes: 512 << 10 },
+];
+
+/// The work of one step, for which the consensus thread has time.
+const VERSIONS_PER_STEP: usize = 512;
+const BYTES_PER_STEP: usize = 1 << 20;
+
+struct PageKind {
+    largest_block: usize,
+    bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+struct Page {
+    number: usize,
+    bytes: usize,
+}
+
+impl Page {
+    /// Returns the page of a version, and the size of its block.
+    fn of(version: &Version) -> Option<(Self, usize)> {
+        let (address, length) = version.allocation();
+        let block = mimalloc::good_size(length);
+        let kind = PAGES.iter().find(|kind| block <= kind.largest_block)?;
+        Some((Self { number: address / kind.bytes, bytes: kind.bytes }, block))
+    }
+
+    const fn is_sparse(self, used: usize, block: usize) -> bool {
+        let free = self.bytes.saturating_sub(used);
+        free >= self.bytes / 16 && free >= 2 * block
+    }
+}
+
+/// The versions that are still to be moved. The plan keeps them in memory.
+#[derive(Debug, Default)]
+pub(crate) struct Relocation {
+    /// Each version with the position of the change that has replaced it. The sparsest page comes last.
+    versions: Vec<(Version, u64)>,
+    /// The pages that have received a version.
+    filled: HashSet<Page>,
+    /// The size of the gaps in all sparse pages.
+    pub(crate) gap_bytes: u64,
+}
+
+impl Relocation {
+    pub(crate) const fn is_done(&self) -> bool {
+        self.versions.is_empty()
+    }
+}
+
+impl Keys {
+    /// Visits all versions twice, so it needs its own thread.
+    pub(in crate::store) fn plan_relocation(&self) -> Relocation {
+        let mut used = HashMap::<Page, (usize, usize)>::default();
+        for (page, block) in self.versions().filter_map(|(version, _)| Page::of(version)) {
+            let (bytes, largest) = used.entry(page).or_default();
+            *bytes += block;
+            *largest = block.max(*largest);
+        }
+        used.retain(|page, (bytes, block)| page.is_sparse(*bytes, *block));
+        let rank = |version: &Version| {
+            let (page, _) = Page::of(version)?;
+            let (bytes, _) = used.get(&page)?;
+            Some((100 * page.bytes.saturating_sub(*bytes) / page.bytes, page))
+        };
+        let mut versions = Vec::new();
+        if !used.is_empty() {
+            let sparse = self.versions().filter(|(version, _)| rank(version).is_some());
+            versions.extend(sparse.map(|(version, position)| (version.clone(), position)));
+        }
+        // The first sort needs no access to the versions, and brings those of a page together.
+        versions.sort_unstable_by_key(|(version, _)| version.address());
+        let page = |(version, _): &(Version, u64)| Page::of(version).map(|(page, _)| page);
+        let mut runs: Vec<_> = versions.chunk_by(|left, right| page(left) == page(right)).collect();
+        runs.sort_by_cached_key(|run| rank(&run[0].0));
+        let gap_bytes = used.iter().map(|(page, (bytes, _))| (page.bytes - bytes) as u64).sum();
+        Relocation { versions: runs.concat(), gap_bytes, ..Relocation::default() }
+    }
+
+    /// Each readable version once, with the position of the change that has replaced it.
+    fn versions(&self) -> impl Iterator<Item = (&Version, u64)> {
+        let past = self.changes.positioned().flat_map(|(position, change)| {
+            let tombstone = change.new.is_tombstone().then_some((&change.new, NOWHERE));
+            change.old.as_ref().map(|old| (old, position)).into_iter().chain(tombstone)
+        });
+        self.current().map(|version| (version, NOWHERE)).chain(past)
+    }
+
+    /// Moves the next versions of a plan, and returns their size.
+    pub(in crate::store) fn relocate(&mut self, plan: &mut Relocation) -> u64 {
+        let mut bytes = 0;
+        for _ in 0..VERSIONS_PER_STEP {
+            let Some((old, replaced_at)) = plan.versions.pop_if(|_| bytes < BYTES_PER_STEP) else { break };
+            if Page::of(&old).is_some_and(|(page, _)| plan.filled.contains(&page)) {
+                continue;
+            }
+            if let Some(new) = self.move_version(&old, replaced_at) {
+                plan.filled.extend(Page::of(&new).map(|(page, _)| page));
+                bytes += new.allocation().1;
+            }
+        }
+        bytes as u64
+    }
+
+    /// Replaces all references to a version by a copy. Returns `None` if a later write has changed them.
+    fn move_version(&mut self, old: &Version, replaced_at: u64) -> Option<Version> {
+        let tree = if old.is_tombstone() { &mut self.gone } else { &mut self.live };
+        let new = if tree.get(old.key()).is_some_and(|found| found.is(old)) {
+            tree.set(old.key(), |_| old.duplicate()).1
+        } else if old.is_tombstone() {
+            old.duplicate()
+        } else {
+            let slot = self.changes.replaced_version(replaced_at).filter(|found| found.is(old))?;
+            *slot = old.duplicate();
+            slot.clone()
+        };
+        if let Some(slot) = self.changes.created_version(old).filter(|found| found.is(old)) {
+            *slot = new.clone();
+        }
+        Some(new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn contents(keys: &Keys) -> impl PartialEq + std::fmt::Debug {
+        let history: Vec<_> = keys
+            .history()
+            .map(|change| (change.new.pair(), change.old.as_ref().map(Version::pair)))
+            .collect();
+        let past: Vec<_> = (1..=keys.revision()).map(|revision| keys.sum_at(revision)).collect();
+        (keys.current().map(Version::pair).collect::<Vec<_>>(), history, past, keys.footprint())
+    }
+
+    #[test]
+    fn a_move_replaces_each_reference_and_changes_no_content() {
+        let mut keys = Keys::default();
+        for round in 0..40_u8 {
+            let mut draft = keys.draft();
+            match round % 4 {
+                3 => _ = keys.delete(&mut draft, &[round % 5]),
+                _ => _ = keys.put(&mut draft, &[round % 5], Some(&[round; 300]), None),
+            }
+            keys.commit(draft);
+        }
+        let before = keys.clone();
+        let all: Vec<_> = before.versions().collect();
+        for (version, replaced_at) in &all {
+            assert!(keys.move_version(version, *replaced_at).is_some());
+        }
+        assert_eq!(contents(&keys), contents(&before));
+        let changed = keys.history().flat_map(|change| change.old.iter().chain([&change.new]));
+        let addresses: HashSet<_> = changed.chain(keys.current()).map(Version::address).collect();
+        assert_eq!(addresses.len(), all.len(), "the references share their copies");
+        assert!(all.iter().all(|(old, _)| !addresses.contains(&old.address())));
+    }
+
+    #[test]
+    fn a_plan_skips_what_later_writes_have_changed() {
+        let mut keys = Keys::default();
+        let put = |keys: &mut Keys, value: &[u8]| {
+            let mut draft = keys.draft();
+            keys.put(&mut draft, b"key", Some(value), None);
+            keys.commit(draft);
+        };
+        put(&mut keys, b"old");
+        let mut plan = keys.plan_relocation();
+        assert!(!plan.is_done());
+        put(&mut keys, b"new");
+        let before = keys.clone();
+        assert_eq!((keys.relocate(&mut plan), plan.is_done()), (0, true));
+        assert_eq!(contents(&keys), contents(&before));
+    }
+}

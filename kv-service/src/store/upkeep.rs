@@ -1,0 +1,49 @@
+//! Changes where the store has its data in memory, and nothing that a client or a snapshot can see.
+
+use std::io::Read;
+use std::sync::Arc;
+
+use super::keys::Relocation;
+use super::{Activity, State, Store, cost, read_state};
+
+/// The state of a snapshot, which was read before the store exists.
+#[derive(Clone, Debug)]
+pub(crate) struct Preloaded(pub(super) Box<State>);
+
+impl Preloaded {
+    /// Returns `None` if the snapshot is not valid. The usual restore then reports why.
+    pub(crate) fn read(reader: &mut dyn Read, activity: &Arc<Activity>) -> Option<Self> {
+        read_state(reader, activity).ok().map(Box::new).map(Self)
+    }
+}
+
+impl Store {
+    /// Makes the next restore use this state instead of its reader. Both must be of the same snapshot.
+    pub(crate) fn with_preloaded(self, preloaded: Option<Preloaded>) -> Self {
+        Self { preloaded, ..self }
+    }
+
+    /// Frees some compacted changes. Returns whether further ones remain.
+    pub(crate) fn release_compacted(&mut self) -> bool {
+        if self.state.keys.count_compacted() > 0 {
+            self.release(cost::RELEASED_ON_LOOP);
+            self.backlog.refresh();
+        }
+        self.state.keys.count_compacted() > 0
+    }
+
+    pub(super) fn release(&mut self, most: usize) {
+        let Activity { copies, memory, .. } = &*self.state.activity;
+        copies.add_freed(self.state.keys.release(most, copies.revision()));
+        memory.publish(&self.state.keys);
+    }
+
+    pub(crate) fn plan_relocation(&self) -> Relocation {
+        self.state.keys.plan_relocation()
+    }
+
+    pub(crate) fn relocate(&mut self, plan: &mut Relocation) -> u64 {
+        self.backlog.refresh();
+        self.state.keys.relocate(plan)
+    }
+}
