@@ -341,6 +341,21 @@ def small_member_follows_its_limit():
         print("a member that is too small waits, and follows a higher limit", flush=True)
 
 
+def lease_expires_after_the_limit_has_fallen():
+    with Cluster([256]) as cluster:
+        [node] = cluster.nodes
+        lease = {"ID": int(cluster.insist("lease/grant", {"TTL": 8})["ID"])}
+        group = Group("leased", lease["ID"])
+        while not group.is_refused:
+            group.fill([node], 0, 0, 1)
+            node.call("lease/keepalive", lease)
+        docker(f"update --memory 140m --memory-swap 140m {node.name}")
+        count = under(group.prefix) | {"count_only": True}
+        until("the keys end", lambda: "count" not in cluster.insist("kv/range", count), 120)
+        cluster.await_room()
+        print("a large lease expires after the limit has fallen", flush=True)
+
+
 def create_network():
     """Only a network with a given subnet allows fixed addresses. Docker chooses a free one first."""
     docker(f"network create --internal {OWN}")
@@ -371,6 +386,7 @@ try:
     import_programs(OWN, {"/bin/kvd": f"{PROGRAMS}/kvd"})
     wrong_limit_is_killed()
     small_member_follows_its_limit()
+    lease_expires_after_the_limit_has_fallen()
     for size in options.limits:
         ERRORS.clear()
         within_limit(size, options.seed, options.seconds)

@@ -209,6 +209,10 @@ impl Fake {
         if reader.read_exact(&mut preamble).await.is_err() || writer.write_all(&PREAMBLE).await.is_err() {
             return;
         }
+        // kvctl asks for a page if it reaches only some members.
+        if preamble == *b"GET " {
+            return;
+        }
         assert_eq!(preamble, PREAMBLE);
         let (mut decoder, mut buffer) = (FrameDecoder::new(FRAME_LIMITS), BytesMut::new());
         let mut out = WriteBuffer::new(FRAME_LIMITS);

@@ -46,12 +46,14 @@ pub(super) async fn until_ready(service: &Arc<Service>, sockets: &[Socket]) {
     ready(sockets);
 }
 
-/// Logs while other nodes answer at the addresses of the members, and all of them belong to another cluster.
+/// Logs while nodes of another cluster answer at so many addresses of the members that the rest is no majority.
 async fn report_mismatch(service: &Arc<Service>) -> Infallible {
     loop {
         sleep(MISMATCH_CHECK_INTERVAL).await;
         let mut greetings = JoinSet::new();
-        for address in addresses_of_others(service) {
+        let addresses = addresses_of_others(service);
+        let members = addresses.len() + 1;
+        for address in addresses {
             let service = Arc::clone(service);
             greetings.spawn(async move {
                 let connector = &*service.parts().connector;
@@ -61,7 +63,7 @@ async fn report_mismatch(service: &Arc<Service>) -> Infallible {
         }
         let found: Vec<_> = greetings.join_all().await.into_iter().flatten().collect();
         let Some((own, other)) = service.cluster_id().zip(found.first()) else { continue };
-        if !found.contains(&own) {
+        if !found.contains(&own) && 2 * found.len() >= members {
             tracing::warn!(
                 error = "cluster ID mismatch",
                 "this node has the data of cluster {own}, but the nodes at the addresses of its members belong to cluster \

@@ -41,6 +41,12 @@ pub(crate) use pressure::needed_limit;
 
 use crate::store::Activity;
 
+/// The memory of the kernel for an idle socket.
+const SOCKET_BYTES: u64 = 4 << 10;
+
+/// The approximate memory of a connection with its socket and one watch.
+const CONNECTION_BYTES: u64 = 20 << 10;
+
 /// The limit at the start of a node, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
@@ -70,6 +76,11 @@ pub(crate) trait Clients: Debug + Send + Sync {
     /// The bytes that end with the running calls.
     fn transient_bytes(&self) -> u64;
 
+    fn connections(&self) -> u64;
+
+    /// Closes a part of the connections, because the memory stays exhausted.
+    fn close_some(&self);
+
     /// Delays calls beyond `available` bytes. If the memory `is_exhausted`, also refuses what cannot wait.
     fn limit_to(&self, available: u64, is_exhausted: bool);
 
@@ -87,6 +98,8 @@ pub(crate) struct Memory {
     gate: Arc<Gate>,
     monitor: OnceLock<Thread>,
     spare: AtomicI64,
+    /// The buffers of sockets that the kernel counts towards the limit.
+    socket_bytes: AtomicU64,
     /// The size of the store that this node can hold, measured after it has freed what it can.
     capacity: AtomicU64,
     /// The size that the voters allow, while this node leads.
@@ -116,6 +129,7 @@ impl Memory {
             gate: Arc::default(),
             monitor: OnceLock::new(),
             spare: i64::MAX.into(),
+            socket_bytes: 0.into(),
             capacity: u64::MAX.into(),
             of_members: u64::MAX.into(),
             is_under_pressure: false.into(),
@@ -137,15 +151,22 @@ impl Memory {
     }
 
     /// The memory that counts towards the limit.
-    pub(crate) fn used() -> u64 {
-        system::resident().unwrap_or(0)
+    pub(crate) fn used(&self) -> u64 {
+        self.read().map_or(0, |reading| reading.resident)
     }
 
     fn read(&self) -> Option<Reading> {
         let limit = self.limit()?;
-        let transient = self.clients.transient_bytes() + self.activity.copies.kept();
-        let store = self.activity.memory.footprint();
-        Some(Reading { limit, resident: system::resident()?, transient, store })
+        let socket_bytes = self.socket_bytes.load(Relaxed);
+        let resident = system::resident()? + socket_bytes + self.clients.connections() * SOCKET_BYTES;
+        let transient = self.clients.transient_bytes() + self.activity.copies.kept() + socket_bytes;
+        Some(Reading { limit, resident, transient, store: self.activity.memory.footprint() })
+    }
+
+    /// The number of connections, if they take a large part of the memory from the store.
+    pub(crate) fn many_connections(&self) -> Option<u64> {
+        let live = self.activity.memory.footprint().live;
+        Some(self.clients.connections()).filter(|count| count * CONNECTION_BYTES > live / 4)
     }
 
     /// The memory that one more long answer may take.
@@ -185,8 +206,8 @@ impl Memory {
     /// Tells the operator about a node that [is too small](Self::is_too_small).
     pub(crate) fn shortage(&self) -> String {
         format!(
-            "the data does not fit into the {} MiB of memory of this node, so it has stopped applying and serves no keys. \
-             Nothing is lost: give it more memory, or correct --memory-limit. It follows a higher limit of its cgroup \
+            "the data does not fit into the {} MiB of memory of this node, with the history at its place in the log. So \
+             the node has stopped applying, and serves no keys. Nothing is lost: give it more memory, or correct --memory-limit. It follows a higher limit of its cgroup \
              without a restart",
             self.limit.load(Relaxed) >> 20
         )

@@ -22,12 +22,17 @@ const LIMIT_PAUSE: Duration = Duration::from_secs(1);
 /// The shortest time between two requests to the allocator.
 const COLLECT_PAUSE: Duration = Duration::from_millis(20);
 
+/// The time for which the memory is exhausted before the node closes connections, or further ones.
+const CLOSE_PAUSE: Duration = Duration::from_millis(100);
+
 /// Huge pages make writes faster, and cost too much once the node has less than this to spare.
 const HUGE_PAGE_BYTES: i64 = 512 << 20;
 
 struct Monitor {
     limit_read_at: Instant,
     collected_at: Instant,
+    /// The last time at which the memory was not exhausted, or the node closed connections.
+    relieved_at: Instant,
     has_huge_pages: bool,
 }
 
@@ -38,7 +43,8 @@ impl Memory {
             return Ok(());
         }
         let now = Instant::now();
-        let mut monitor = Monitor { limit_read_at: now, collected_at: now, has_huge_pages: true };
+        let mut monitor =
+            Monitor { limit_read_at: now, collected_at: now, relieved_at: now, has_huge_pages: true };
         monitor.step(self);
         let memory = Arc::downgrade(self);
         let thread = thread::Builder::new().name("kv-memory".into()).spawn(move || {
@@ -73,6 +79,12 @@ impl Monitor {
         if has_waiters && reading.spare() < reading.headroom() / 8 {
             memory.clients.release_hoarded();
         }
+        if !reading.is_exhausted() {
+            self.relieved_at = Instant::now();
+        } else if self.relieved_at.elapsed() >= CLOSE_PAUSE {
+            memory.clients.close_some();
+            self.relieved_at = Instant::now();
+        }
         self.spare_allocator(&reading);
         if has_waiters {
             return 2 * SHORTEST_PAUSE;
@@ -86,6 +98,7 @@ impl Monitor {
             return;
         }
         self.limit_read_at = Instant::now();
+        memory.socket_bytes.store(system::socket_bytes().unwrap_or(0), Relaxed);
         if let Some(limit) = system::limit()
             && memory.limit.swap(limit, Relaxed) != limit
         {

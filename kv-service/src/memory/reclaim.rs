@@ -9,8 +9,8 @@ use raft_core::node::{Consistency, NodeHandle};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use super::Memory;
 use super::pressure::Reading;
-use super::{Memory, system};
 use crate::store::{Relocation, Store};
 
 const MIB: u64 = 1 << 20;
@@ -42,6 +42,9 @@ struct Rounds {
     defragmented_at: Instant,
     defragmented_freed: u64,
     defragmentation_time: Duration,
+    /// The size of the store in the last round, and its largest size since this task last requested a snapshot.
+    size: u64,
+    peak: u64,
     had_room_at: Instant,
     applied_at: Instant,
 }
@@ -61,6 +64,8 @@ impl Memory {
             defragmented_at: now,
             defragmented_freed: 0,
             defragmentation_time: Duration::ZERO,
+            size: 0,
+            peak: 0,
             had_room_at: now,
             applied_at: now,
         };
@@ -70,6 +75,9 @@ impl Memory {
             }
             if let Some(reading) = self.read() {
                 rounds.publish(self, &reading);
+                if rounds.has_shrunk(&reading) {
+                    node.trigger_snapshot().await;
+                }
             }
             sleep(PAUSE).await;
         }
@@ -142,7 +150,7 @@ impl Rounds {
         } else if self.is_quiet_after_change(copies.freed(), reading) {
             collect(node).await;
             // A copy of the store can still have the freed data.
-            if copies.kept() == 0 && system::resident().unwrap_or(0) + MIB > reading.resident {
+            if copies.kept() == 0 && memory.used() + MIB > reading.resident {
                 self.collected_freed = self.checked_freed;
                 self.collected_resident = reading.resident;
             }
@@ -185,6 +193,20 @@ impl Rounds {
         };
         let gain = gain.max(MIB);
         (freed - self.defragmented_freed >= gain && self.defragmented_at.elapsed() >= rest).then_some(gain)
+    }
+
+    /// Whether the log has a far larger store than the present one. A restart passes through it, unless a snapshot comes
+    /// first, and must fit wherever the running store fits.
+    fn has_shrunk(&mut self, reading: &Reading) -> bool {
+        let size = reading.store.size();
+        let is_shrinking = size < std::mem::replace(&mut self.size, size);
+        self.peak = self.peak.max(size);
+        let fitting = (2 * size).min(reading.capacity().max(size) + reading.headroom().cast_unsigned() / 4);
+        let has_shrunk = !is_shrinking && self.peak > fitting.max(size + BUFFER_BYTES);
+        if has_shrunk {
+            self.peak = size;
+        }
+        has_shrunk
     }
 
     fn publish(&mut self, memory: &Memory, reading: &Reading) {

@@ -44,6 +44,19 @@ fn limit_below(root: &Path) -> Option<u64> {
     limits.into_iter().min()
 }
 
+/// The buffers of the sockets of the cgroup of this process, if that group has a limit of cgroup v2, which counts them.
+pub(super) fn socket_bytes() -> Option<u64> {
+    socket_bytes_below("/".as_ref())
+}
+
+fn socket_bytes_below(root: &Path) -> Option<u64> {
+    let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
+    let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    let read = |name| fs::read_to_string(root.join("sys/fs/cgroup").join(own).join(name)).unwrap_or_default();
+    ["memory.max", "memory.high"].into_iter().find_map(|name| number(&read(name), ""))?;
+    number(&read("memory.stat"), "sock ")
+}
+
 /// The memory of this process that the kernel cannot reclaim. The page cache is not part of it.
 pub(super) fn resident() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
@@ -82,7 +95,10 @@ mod tests {
         assert_eq!(write("proc/meminfo", "MemTotal:  8140000 kB\nMemFree: 1 kB\n"), Some(7936));
         assert_eq!(write("sys/fs/cgroup/pods/one/memory.max", "max\n"), Some(7936));
         assert_eq!(write("sys/fs/cgroup/pods/memory.max", "1073741824\n"), Some(1024));
+        write("sys/fs/cgroup/pods/one/memory.stat", "anon 1\nsock 4096\n");
+        assert_eq!(socket_bytes_below(root.path()), None, "other programs can share a group without a limit");
         assert_eq!(write("sys/fs/cgroup/pods/one/memory.high", "805306368\n"), Some(768));
+        assert_eq!(socket_bytes_below(root.path()), Some(4096));
         assert_eq!(write("sys/fs/cgroup/memory/memory.limit_in_bytes", "536870912\n"), Some(512));
         let statistics = "rss 0\nhierarchical_memory_limit 268435456\n";
         assert_eq!(write("sys/fs/cgroup/memory/memory.stat", statistics), Some(256));

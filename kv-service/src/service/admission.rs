@@ -228,12 +228,11 @@ impl Service {
     async fn check_deletion(&self, request: &Request) -> Result<(), Rejected> {
         let store = self.copy().await?;
         let Ok(command) = Command::parse_wide(&request.command) else { return Ok(()) };
-        let bytes = store.deletion_bytes(&command);
-        // The memory can shrink until the node applies the entry.
-        let most = self.parts.shared.activity.memory.for_deletion() / 2;
-        if bytes <= most {
+        if store.can_delete(&command) {
             return Ok(());
         }
+        let bytes = store.deletion_bytes(&command);
+        let most = self.parts.shared.activity.memory.for_deletion() / 2;
         store.permits(request.context.caller.user, &command).map_err(Refusal::Access)?;
         Err(Rejected::TooLarge { bytes, most })
     }

@@ -59,7 +59,8 @@ impl Service {
                 }
                 memory.follow_members(reports.ceiling(&members, store.live), !self.follows());
             }
-            if std::mem::replace(&mut was_refusing, memory.refuses_writes()) != was_refusing {
+            if was_refusing != memory.refuses_writes() {
+                was_refusing = !was_refusing;
                 match self.full_memory() {
                     Some(text) => tracing::warn!("{text}"),
                     None => tracing::info!("this node no longer refuses writes for lack of memory"),
@@ -74,9 +75,15 @@ impl Service {
     }
 
     pub(super) fn full_memory(&self) -> Option<String> {
-        let text = "the keys fill the memory of this leader or of a majority, so the cluster refuses writes that make the \
-            store larger: delete keys, or give the members more memory";
-        self.parts.memory.refuses_writes().then(|| text.to_owned())
+        let memory = Some(&self.parts.memory).filter(|memory| memory.refuses_writes())?;
+        let (cause, remedy) = match memory.many_connections() {
+            Some(count) => (format!("the keys and {count} connections"), "close connections, delete keys"),
+            None => ("the keys".to_owned(), "delete keys"),
+        };
+        Some(format!(
+            "{cause} fill the memory of this leader or of a majority, so the cluster refuses writes that make the store \
+             larger: {remedy}, or give the members more memory"
+        ))
     }
 
     /// Why this node serves no keys, if they do not fit into its memory.

@@ -178,6 +178,12 @@ impl Store {
         self.state.access.rights(user)?.command(command, &self.state.keys.leases)
     }
 
+    /// Whether a leader may propose the deletions of a command. The memory can shrink until the node applies them.
+    pub(crate) fn can_delete(&self, command: &Command<'_>) -> bool {
+        let available = self.state.activity.memory.for_deletion();
+        self.state.keys.deletion_bytes() <= available || self.deletion_bytes(command) <= available / 2
+    }
+
     /// Estimates the memory that the deletions of a command add until they are compacted.
     pub(crate) fn deletion_bytes(&self, command: &Command<'_>) -> u64 {
         let keys = &self.state.keys;

@@ -1,6 +1,7 @@
 mod commands;
 mod conformance;
 mod costs;
+mod memory;
 mod random_logs;
 mod reading;
 pub(crate) mod samples;

@@ -1,6 +1,7 @@
 //! Expires the client leases that were not renewed. Only the leader does this. The rules are in the
 //! module `times`.
 
+mod parts;
 #[cfg(test)]
 mod tests;
 mod times;
@@ -108,20 +109,25 @@ impl LeaseTimes {
                     wait_for_long_entries(&node).await;
                 }
                 let (times, clock) = (self.clone(), clock.clone());
-                let look = move |store: &Store| times.times().next_command(term, clock.micros(term), store);
+                let look = move |store: &Store| {
+                    let next = times.times().next_command(term, clock.micros(term), store);
+                    next.map(|command| (store.can_delete(&command), command))
+                };
                 match node.read(Consistency::Serializable, look).await {
                     Ok(next) => (command, lags) = (next, self.times().lags()),
                     Err(ReadError::Stopped) => return,
                     Err(_busy) => {}
                 }
             }
-            let Some(command) = command else {
+            let Some((fits, command)) = command else {
                 if !lags {
                     sleep(TICK).await;
                 }
                 continue;
             };
-            if let Err(error) = clock.propose(&node, term, &command).await {
+            if !fits && parts::shrink(&node, &clock, term, &command).await.is_none() {
+                sleep(TICK).await;
+            } else if let Err(error) = clock.propose(&node, term, &command).await {
                 tracing::debug!(%error, "cannot end leases yet; retrying");
                 sleep(TICK).await;
             } else if matches!(&command, Command::SetDeadlines { deadlines, .. } if deadlines.len() == times::RECORDED_AT_ONCE)

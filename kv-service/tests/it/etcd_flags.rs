@@ -183,10 +183,16 @@ async fn only_a_node_with_the_data_of_an_earlier_cluster_logs_a_mismatch() {
     put(&cluster.nodes[2], "new").await;
     cluster.nodes[2].wipe();
     fs::rename(&earlier, &cluster.nodes[2].dir).unwrap();
+    // One node against another is no evidence, and a script deletes the data of a node that logs the line.
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+    start(&mut cluster.nodes[0], &[&list]);
     start(&mut cluster.nodes[2], &[&list]);
-    cluster.nodes[1].kill();
+    cluster.nodes[0].serves().await;
+    cluster.nodes[0].stays_leaderless(std::time::Duration::from_secs(6)).await;
+    assert!(cluster.nodes.iter().all(|node| !node.log().contains("ID mismatch")));
+    start(&mut cluster.nodes[1], &[&list]);
     cluster.nodes[2].says(r#""error":"cluster ID mismatch""#).await;
-    assert!(!cluster.nodes[0].log().contains("ID mismatch"));
+    assert!(cluster.nodes[..2].iter().all(|node| !node.log().contains("ID mismatch")));
 }
 
 #[tokio::test]

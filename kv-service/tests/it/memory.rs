@@ -154,6 +154,26 @@ async fn a_snapshot_that_does_not_fit_keeps_the_node_alive_and_not_ready() {
 }
 
 #[tokio::test]
+async fn a_restart_fits_where_the_compacted_store_fits() {
+    let mut cluster = Cluster::start_with(1, &[]);
+    for round in 0..45 {
+        write(&cluster.client(), 0..4, round).await;
+    }
+    let status = cluster.led().await;
+    post(
+        &cluster.nodes[0].client,
+        "/v3/kv/compaction",
+        &format!(r#"{{"revision": {}}}"#, status.store.revision),
+    );
+    eventually("a snapshot", async || {
+        (cluster.led().await.log.snapshot_index > status.log.last_index).then_some(())
+    })
+    .await;
+    limit(&mut cluster, 0, 96);
+    cluster.nodes[0].has_applied("3", &vec![44; 512 << 10]).await;
+}
+
+#[tokio::test]
 async fn defragment_moves_the_values_of_sparse_pages_and_changes_no_key() {
     let cluster = Cluster::start_with(1, &["--history-size=1MiB"]);
     cluster.led().await;

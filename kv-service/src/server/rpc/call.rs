@@ -213,7 +213,12 @@ impl Call {
         let header = self.api.header(answered.revision, answered.term);
         let answer = answered.result.map_err(|refusal| match self.api.service.refuse_if_diverged() {
             Err(diverged) if diverged == refusal => errors::diverged(),
-            _ => errors::refused(&refusal),
+            _ => match self.api.service.memory_shortage() {
+                Some(text) if refusal == Refusal::NotApplied(Reason::NothingApplied) => {
+                    Status::new(Code::Unavailable, text)
+                }
+                _ => errors::refused(&refusal),
+            },
         })?;
         Ok(Served { answer, data: answered.data, header })
     }

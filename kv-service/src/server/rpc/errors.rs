@@ -214,7 +214,7 @@ pub(crate) fn outcome(outcome: Outcome) -> Status {
         Outcome::CopiesTooMuch { bytes, most } => Status::new(
             Code::ResourceExhausted,
             format!(
-                "the request would copy or return {bytes} bytes or more (expected at most {most}); nothing was changed: divide it"
+                "the request would copy, return or need {bytes} bytes or more (expected at most {most}); nothing was changed: divide it into smaller ranges of keys"
             ),
         ),
         other => Status::new(Code::Internal, format!("the store answered {other:?}")),

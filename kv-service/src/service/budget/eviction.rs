@@ -93,7 +93,7 @@ impl Account {
         self.stalled.must_end.notify_one();
     }
 
-    fn evict(&self) {
+    pub(super) fn evict(&self) {
         if self.budget.accounts().remove(&self.id).is_some() {
             self.budget.evictions.fetch_add(1, Relaxed);
             self.evicted.notify_one();
@@ -151,7 +151,7 @@ impl Budget {
         }
     }
 
-    fn open_accounts(&self) -> impl Iterator<Item = Arc<Account>> + use<> {
+    pub(super) fn open_accounts(&self) -> impl Iterator<Item = Arc<Account>> + use<> {
         // Dropping an account takes the lock, so the accounts are upgraded without it.
         let accounts: Vec<Weak<Account>> = self.accounts().values().cloned().collect();
         accounts.into_iter().filter_map(|account| account.upgrade())

@@ -3,11 +3,14 @@
 //! Long requests and long answers wait, and each kind gets half of that memory. Short calls, and bytes that have already
 //! arrived, are refused only if the memory is exhausted. So pressure delays neither a delete nor the renewal of a lease.
 
+use std::cmp::Reverse;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use super::{Account, Budget, Patience, Use};
-use crate::limits::{MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES};
+use crate::limits::{
+    MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES, MIN_CONNECTIONS_WITHOUT_MEMORY,
+};
 use crate::memory::Clients;
 
 #[derive(Debug)]
@@ -36,7 +39,29 @@ impl Budget {
 impl Clients for Budget {
     fn transient_bytes(&self) -> u64 {
         // The other uses are reservations, or can stay indefinitely.
-        self.used.sum(&[Use::Arriving, Use::Running, Use::Pages, Use::Answers]) as u64
+        let requests = self.used.sum(&[Use::Arriving, Use::Running]);
+        // The encoding of an answer leaves buffers of about its own size.
+        (requests + 2 * self.used.sum(&[Use::Pages, Use::Answers])) as u64
+    }
+
+    fn connections(&self) -> u64 {
+        self.accounts().len() as u64
+    }
+
+    fn close_some(&self) {
+        let mut all: Vec<_> = self.open_accounts().collect();
+        let count = all.len().saturating_sub(MIN_CONNECTIONS_WITHOUT_MEMORY as usize / 2).div_ceil(8);
+        // Of equal connections, the newest ones go first.
+        all.sort_by_cached_key(|account| {
+            Reverse((account.held(Use::CALLS) + account.held(&[Use::Open]), account.id))
+        });
+        all.iter().take(count).for_each(|account| account.evict());
+        if count > 0 {
+            tracing::warn!(
+                connections = count,
+                "the memory is exhausted, so the node closes connections: give it more memory, or lower --max-clients"
+            );
+        }
     }
 
     fn limit_to(&self, available: u64, is_exhausted: bool) {
@@ -104,5 +129,15 @@ mod tests {
         assert!(busy.try_take_now(Use::Arriving, MIB).is_none() && other.admits(Use::Running, 1024));
         budget.limit_to(1 << 30, false);
         assert!(other.admits(Use::Expected, 50 * MIB));
+    }
+
+    #[test]
+    fn exhausted_memory_closes_the_largest_connections_and_leaves_places_for_operators() {
+        let budget = Budget::new(256 * MIB);
+        let accounts: Vec<_> = (0..1000).map(|_| budget.open_account()).collect();
+        let _watches = accounts[0].charge(Use::Open, MIB);
+        (0..100).for_each(|_| budget.close_some());
+        assert_eq!(budget.connections(), u64::from(MIN_CONNECTIONS_WITHOUT_MEMORY / 2));
+        assert!(!budget.accounts().contains_key(&accounts[0].id));
     }
 }

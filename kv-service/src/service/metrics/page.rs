@@ -188,7 +188,7 @@ impl Page {
         let memory = &self.memory;
         let help = "The memory that the node may use, or 0 if it knows no limit";
         to.gauge("kv_memory_limit_bytes", help, memory.limit().unwrap_or(0))?;
-        to.gauge("kv_memory_used_bytes", "The memory that counts towards that limit", Memory::used())?;
+        to.gauge("kv_memory_used_bytes", "The memory that counts towards that limit", memory.used())?;
         let help = "1 if the node has stopped applying, because the data does not fit into its memory";
         to.gauge("kv_memory_too_small", help, memory.is_too_small())?;
         to.counter(

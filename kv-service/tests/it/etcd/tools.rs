@@ -66,7 +66,7 @@ async fn a_member_is_ready_only_when_it_serves_and_its_log_has_the_fields_of_etc
     start(&mut second, &flags);
     second.ended().await;
     let all = lines(first);
-    for level in ["debug", "info", "warn", "error"] {
+    for level in ["debug", "info", "warn", "fatal"] {
         assert!(all.iter().any(|line| line["level"] == level), "no line with the level {level}");
     }
     for line in all {

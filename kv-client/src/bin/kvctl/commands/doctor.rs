@@ -270,7 +270,7 @@ fn of_one(node: &Measured) -> Vec<Finding> {
     );
     let problem = format!("the store uses {} of {} MB", store.quota_used >> 20, store.quota >> 20);
     find(
-        store.quota_used > store.quota / 10 * 8,
+        store.quota > 0 && store.quota_used > store.quota / 10 * 8,
         problem,
         "Delete keys, or give all nodes more memory or a larger --quota.",
     );
@@ -293,6 +293,9 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
             let remedy = match name.as_str() {
                 upgrade::SETTING => {
                     "Give all nodes the setting. The upgrade becomes final when no member has it."
+                }
+                "memory-limit" => {
+                    "Give all nodes the same memory. The cluster holds what a majority can hold."
                 }
                 _ => "Restart the nodes one after the other with the same value.",
             };

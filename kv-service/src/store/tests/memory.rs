@@ -1,0 +1,88 @@
+//! Tests that the memory of a node changes when the store applies and what it builds, and never its state.
+
+use std::sync::Arc;
+
+use kv_client::command::{
+    Command, Delete, Envelope, KeyRange, Keys, Operation, Outcome, Put, Query, RangeQuery, SessionTag,
+    Transaction,
+};
+use raft_core::block::{Block, BlockBuilder, EntryKind};
+use raft_core::state_machine::StateMachine;
+use raft_core::types::Term;
+
+use crate::store::{Activity, Applied, Awaited, Store, encode_head};
+
+fn block(store: &Store, tag: Option<SessionTag>, command: &Command<'_>) -> Block {
+    let mut body = Vec::new();
+    command.encode(&mut body).expect("the command is valid");
+    let mut block = BlockBuilder::new();
+    block.push(
+        EntryKind::Normal,
+        &[&encode_head(&Envelope { tag, ..Envelope::default() }, true, None), &body],
+    );
+    block.finish(store.stats().applied_index.next(), Term(1)).expect("the block has an entry")
+}
+
+fn apply(store: &mut Store, tag: Option<SessionTag>, command: &Command<'_>) -> Applied {
+    let mut replies = Vec::new();
+    store.apply(&[block(store, tag, command)], &mut replies).expect("the entry is known");
+    replies.remove(0)
+}
+
+fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Command<'a> {
+    Command::Transaction(Transaction::of(Operation::Put(Put {
+        key,
+        value: Some(value),
+        lease: Some(0),
+        previous: false,
+    })))
+}
+
+fn delete_all() -> Operation<'static> {
+    Operation::Delete(Delete { keys: Keys::Range(KeyRange::default()), previous: true })
+}
+
+#[test]
+fn only_a_node_whose_client_waits_builds_long_results() {
+    let read = || Operation::Read(Query::Range(RangeQuery::default()));
+    for then in [vec![delete_all()], vec![read(), delete_all()]] {
+        let command = Command::Transaction(Transaction { then, ..Transaction::default() });
+        let run = |awaited| {
+            let activity = Arc::<Activity>::default();
+            activity.memory.build_only_awaited();
+            let mut store = Store::new().with_activity(Arc::clone(&activity));
+            apply(&mut store, None, &Command::OpenSession);
+            (0..5).for_each(|key| _ = apply(&mut store, None, &put(&[key], &vec![key; 1 << 20])));
+            let _client = Awaited::new(&activity, awaited);
+            let tag = SessionTag { session: 1, sequence: 1, lowest_unacknowledged: 1 };
+            (apply(&mut store, Some(tag), &command), store.checkpoint())
+        };
+        let ((built, leader), (counted, follower)) = (run(16 << 20), run(0));
+        assert!(built.results.len() > 5 << 20 && counted.results.is_empty());
+        assert_eq!(counted.outcome, Outcome::Ran { succeeded: true, dropped: true });
+        assert_eq!((built.revision, leader), (counted.revision, follower));
+    }
+}
+
+#[test]
+fn a_store_without_memory_defers_growth_and_large_deletions_only() {
+    let activity = Arc::<Activity>::default();
+    let mut store = Store::new().with_activity(Arc::clone(&activity));
+    (0..3000_u32).for_each(|key| _ = apply(&mut store, None, &put(&key.to_be_bytes(), b"")));
+    let one = Operation::Delete(Delete { keys: Keys::One(b"key"), previous: false });
+    let commands = [
+        put(b"key", b""),
+        Command::Transaction(Transaction::of(delete_all())),
+        Command::Transaction(Transaction::of(one)),
+        Command::Compact { revision: 2 },
+    ];
+    let deferred = |free| {
+        activity.memory.set_free(free);
+        commands
+            .each_ref()
+            .map(|command| block(&store, None, command).entries().any(|entry| store.defers(&entry)))
+    };
+    assert_eq!(deferred(-1), [true, true, false, false]);
+    assert_eq!(deferred(1000), [false, true, false, false]);
+    assert_eq!(deferred(1 << 20), [false; 4]);
+}

@@ -1,0 +1,73 @@
+//! Deletes the keys of expired leases in several revisions, if the node has no memory to delete them in one.
+//!
+//! A node keeps a reserve for deleting all keys. So this happens only after its limit has fallen.
+
+use std::time::Duration;
+
+use kv_client::command::{Command, Comparison, Delete, Keys, Operation, Relation, Target, Transaction};
+use raft_core::node::{Consistency, NodeHandle};
+use raft_core::types::Term;
+use tokio::time::{Instant, sleep};
+
+use crate::store::Store;
+use crate::tasks::clock::ClusterClock;
+
+/// A shortage that ends within this time must not divide an expiry.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The pause before each part, in which the leader compacts the earlier ones.
+const PAUSE: Duration = Duration::from_millis(2);
+
+const KEYS_PER_PART: usize = 500;
+const BYTES_PER_PART: usize = 64 << 10;
+
+/// Returns when the rest of `expiry` fits, or `None` if this node no longer leads.
+pub(super) async fn shrink(
+    node: &NodeHandle<Store>,
+    clock: &ClusterClock,
+    term: Term,
+    expiry: &Command<'static>,
+) -> Option<()> {
+    let began = Instant::now();
+    let mut has_warned = false;
+    loop {
+        sleep(PAUSE).await;
+        let expiry = expiry.clone();
+        let part = node.read(Consistency::Serializable, move |store| next_part(store, &expiry)).await.ok()?;
+        let Some(part) = part else { return Some(()) };
+        if node.observe().borrow().term != term {
+            return None;
+        }
+        if began.elapsed() >= PATIENCE {
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!("memory is short, so the keys of an expired lease end in several revisions");
+            }
+            clock.propose_encoded(node, term, part).await.ok()?;
+        }
+    }
+}
+
+/// Returns a transaction that deletes some keys of the largest lease, unless a write moves one of them first.
+fn next_part(store: &Store, expiry: &Command<'_>) -> Option<Vec<u8>> {
+    let Command::ExpireLeases { leases, .. } = expiry else { return None };
+    if store.can_delete(expiry) {
+        return None;
+    }
+    let same =
+        leases.iter().filter(|(id, granted)| store.lease(*id).is_some_and(|it| it.granted == *granted));
+    let (lease, _) = *same.max_by_key(|(id, _)| store.count_keys_of_lease(*id))?;
+    let mut part = Transaction::default();
+    let mut bytes = 0;
+    for key in store.keys_of_lease(lease).take(KEYS_PER_PART) {
+        let keys = Keys::One(key);
+        part.compare.push(Comparison { keys, relation: Relation::Equal, target: Target::Lease(lease) });
+        part.then.push(Operation::Delete(Delete { keys, previous: false }));
+        bytes += key.len();
+        if bytes > BYTES_PER_PART {
+            break;
+        }
+    }
+    let mut encoded = Vec::new();
+    Command::Transaction(part).encode_wide(&mut encoded).ok().filter(|()| bytes > 0)?;
+    Some(encoded)
+}
