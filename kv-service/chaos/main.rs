@@ -167,10 +167,12 @@ fn torment(
     let historian = runtime.spawn(Historian::new(Arc::clone(&shared)).run());
 
     let mut nemesis = Nemesis::new(cluster, args.seed);
-    nemesis.cluster.wait(Duration::from_secs(1))?;
-    let faults = nemesis.run(&args.kinds, Duration::from_secs(args.seconds))?;
+    let waited = nemesis.cluster.wait(Duration::from_secs(1));
+    let faults = waited.and_then(|()| nemesis.run(&args.kinds, Duration::from_secs(args.seconds)));
     let length = shared.now();
+    // The runtime waits for the threads of the clients, so they must stop after an error too.
     shared.stop();
+    let faults = faults?;
     let mut record = runtime.block_on(clients.stopped())?;
     record.calms = nemesis.calms;
     let historian = runtime.block_on(historian)?;

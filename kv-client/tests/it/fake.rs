@@ -205,15 +205,9 @@ impl Fake {
 
     pub(crate) async fn serve(self, node: usize, stream: impl ByteStream) {
         let (mut reader, mut writer) = split(stream);
-        let mut preamble = [0; PREAMBLE.len()];
-        if reader.read_exact(&mut preamble).await.is_err() || writer.write_all(&PREAMBLE).await.is_err() {
+        if !is_native(&mut reader).await || writer.write_all(&PREAMBLE).await.is_err() {
             return;
         }
-        // kvctl asks for a page if it reaches only some members.
-        if preamble == *b"GET " {
-            return;
-        }
-        assert_eq!(preamble, PREAMBLE);
         let (mut decoder, mut buffer) = (FrameDecoder::new(FRAME_LIMITS), BytesMut::new());
         let mut out = WriteBuffer::new(FRAME_LIMITS);
         let (replies, mut replied) = mpsc::unbounded_channel();
@@ -434,4 +428,14 @@ impl Connector for Fake {
         }
         Ok(Box::new(near))
     }
+}
+
+/// Reads the first bytes of a connection. kvctl asks for a page instead if it reaches only some members.
+async fn is_native(reader: &mut (impl AsyncReadExt + Unpin)) -> bool {
+    let mut preamble = [0; PREAMBLE.len()];
+    if reader.read_exact(&mut preamble).await.is_err() || preamble == *b"GET " {
+        return false;
+    }
+    assert_eq!(preamble, PREAMBLE);
+    true
 }

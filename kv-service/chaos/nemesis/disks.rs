@@ -20,6 +20,9 @@ use crate::sandbox;
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
 /// A node counts as caught up if it lags by fewer than this many committed entries.
 const MAX_LAG: u64 = 200;
+/// The place of the data in a new folder of `kvd etcd`.
+const BELOW_MEMBER: &str = "member/kvd";
+
 /// The time after which `strace` has attached, and the writes that were already durable have their answers.
 const HANG_BEGUN: Duration = Duration::from_secs(4);
 
@@ -130,7 +133,10 @@ impl Nemesis {
         self.cluster.kill(&[node]);
         // A node refuses to start with some kinds of damage.
         self.cluster.may_exit = Some(node);
-        let folder = self.cluster.folder(node).join("data");
+        let mut folder = self.cluster.folder(node).join("data");
+        if folder.join(BELOW_MEMBER).exists() {
+            folder.push(BELOW_MEMBER);
+        }
         let mut files: Vec<PathBuf> = Vec::new();
         for part in ["log", "snap"] {
             for entry in fs::read_dir(folder.join(part))? {
