@@ -79,11 +79,11 @@ impl Watcher {
         id: i64,
     ) -> Result<Self, String> {
         let newest = feed.revision();
-        let (start, least_report) = match u64::try_from(request.start_revision) {
-            Ok(0) => (newest + 1, newest),
-            Ok(start) => (start, start),
-            // As in etcd since 3.5.24 and 3.6.6.
-            Err(_negative) => return Err("etcdserver: mvcc: required revision has been compacted".to_owned()),
+        // A negative start revision means the start of the history. Newer releases of etcd refuse it, and released
+        // clients can rely on it.
+        let (start, least_report) = match u64::try_from(request.start_revision).unwrap_or(1) {
+            0 => (newest + 1, newest),
+            start => (start, start),
         };
         let query = WatchQuery { revision: start, ..query(request) };
         Limits::WIDE
