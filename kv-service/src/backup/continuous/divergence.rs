@@ -8,6 +8,7 @@ use std::io;
 
 use super::catalog::{Catalog, History};
 use super::names::DIVERGED;
+use super::shipping::{Writer, journal_continues};
 use super::target::Target;
 use crate::backup::time::shown;
 
@@ -18,6 +19,22 @@ pub(super) fn find(target: &dyn Target, catalog: &Catalog, own: &History) -> io:
         let end = other.end().index;
         let is_comparable = end > own.end().index || own.entries_between(end, end).next().is_some();
         if other.path != own.path && (other.is_flagged || is_comparable) && !own.continues(&other, target)? {
+            diverged.push(other);
+        }
+    }
+    Ok(diverged)
+}
+
+/// Leaves out the histories of earlier leaders that have stored more of this log than the own history, which ends at
+/// `own_end`. The journal must have every entry that was committed when the catalog was listed.
+pub(super) fn without_predecessors(
+    writer: Writer<'_>,
+    own_end: u64,
+    found: Vec<History>,
+) -> io::Result<Vec<History>> {
+    let mut diverged = Vec::new();
+    for other in found {
+        if other.end().index <= own_end || !journal_continues(writer, &other)? {
             diverged.push(other);
         }
     }

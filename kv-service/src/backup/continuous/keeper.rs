@@ -85,12 +85,11 @@ impl Keeper<'_> {
             let diverged = own.as_ref().map(|own| divergence::find(target, &catalog, own)).transpose()?;
             Ok((catalog, own, diverged))
         };
-        let (catalog, own, mut diverged) = self.shared.with_target(list).await?;
-        if let Some(found) = &diverged
-            && !self.report(leadership, found).await
-        {
-            diverged = None;
-        }
+        let (catalog, own, found) = self.shared.with_target(list).await?;
+        let diverged = match own.as_ref().zip(found) {
+            Some((own, found)) => self.report(leadership, own.end().index, found).await?,
+            None => None,
+        };
         let listed = current.clone();
         let checks = Arc::clone(&self.checks);
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
@@ -129,15 +128,26 @@ impl Keeper<'_> {
         }
     }
 
-    /// Returns `false` if this node no longer leads, so that the other history can be that of its successor.
-    async fn report(&self, leadership: &Leadership, diverged: &[History]) -> bool {
-        let is_leading = || self.shared.leadership().is_some_and(|now| now.term == leadership.term);
-        let is_certain = diverged.is_empty()
-            || (self.shared.read(Consistency::Linearizable, |_| ()).await.is_some() && is_leading());
-        if is_certain {
-            self.shared.health.set_concern(Concern::Divergence, divergence::describe(diverged));
+    /// Returns the histories that have diverged, or `None` if this node no longer leads, so that one of them can be that
+    /// of its successor.
+    async fn report(
+        &self,
+        leadership: &Leadership,
+        own_end: u64,
+        mut found: Vec<History>,
+    ) -> io::Result<Option<Vec<History>>> {
+        if !found.is_empty() {
+            let is_leading = || self.shared.leadership().is_some_and(|now| now.term == leadership.term);
+            if self.shared.read(Consistency::Linearizable, |_| ()).await.is_none() || !is_leading() {
+                return Ok(None);
+            }
+            let check = move |_: &Shared, writer: Writer<'_>| {
+                divergence::without_predecessors(writer, own_end, found)
+            };
+            found = self.shared.with_target(check).await?;
         }
-        is_certain
+        self.shared.health.set_concern(Concern::Divergence, divergence::describe(&found));
+        Ok(Some(found))
     }
 
     async fn store(&mut self, current: &Arc<Current>) -> io::Result<u64> {

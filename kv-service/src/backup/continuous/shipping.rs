@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, History};
 use super::entries::{self, Dates, Fingerprints, Mark};
 use super::names::{Folder, Kind, Object, Parent};
 use super::target::Target;
@@ -65,24 +65,31 @@ fn own_entries(journal: &Journal, first: u64, last: u64) -> io::Result<Fingerpri
     Ok(found)
 }
 
+/// Whether the entries of a history are the start of those that this node has applied.
+pub(super) fn journal_continues(
+    Writer { target, journal, .. }: Writer<'_>,
+    history: &History,
+) -> io::Result<bool> {
+    let Some(last) = history.entries().next_back() else { return Ok(false) };
+    match journal.hash_before(last.end.index + 1) {
+        // The journal starts after a snapshot of that entry.
+        Some(hash) => match entries::load(target, last) {
+            Err(error) if entries::is_unusable(&error) => Ok(false),
+            stored => Ok(stored?.hash == hash),
+        },
+        None => entries::continues(target, history.entries().rev(), |range| {
+            own_entries(journal, *range.start(), *range.end())
+        }),
+    }
+}
+
 impl Position {
     /// Returns the end of a history of the cluster that the journal continues. The journal must have every entry that was
     /// committed when the catalog was listed.
     pub(super) fn find(writer: Writer<'_>, cluster: &str, catalog: &Catalog) -> io::Result<Option<Self>> {
-        let Writer { target, journal, .. } = writer;
         for history in catalog.ends().into_iter().rev() {
             let Some(last) = history.entries().next_back() else { continue };
-            let is_continued = match journal.hash_before(last.end.index + 1) {
-                // The journal starts after a snapshot of that entry.
-                Some(hash) => match entries::load(target, last) {
-                    Err(error) if entries::is_unusable(&error) => false,
-                    stored => stored?.hash == hash,
-                },
-                None => entries::continues(target, history.entries().rev(), |range| {
-                    own_entries(journal, *range.start(), *range.end())
-                })?,
-            };
-            if is_continued {
+            if journal_continues(writer, &history)? {
                 let at_last = history.objects.iter().filter(|object| object.end.index <= last.end.index);
                 return Ok(Some(Self {
                     path: history.path.clone(),

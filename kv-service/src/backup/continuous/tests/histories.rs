@@ -188,3 +188,27 @@ fn a_full_target_loses_entries_only_if_they_have_expired_and_make_space_for_a_fu
     assert!(make_space(15_000, Some(5)));
     assert_eq!(place.ranges(), (vec![(2, 3)], Vec::new()));
 }
+
+#[test]
+fn an_earlier_leader_that_has_stored_more_of_the_same_log_has_not_diverged() {
+    let place = Place::new();
+    let mut old = Node::leading(&place, 5);
+    let mut new = Node::from(&old.store);
+    new.follow(&old.put(1, b"value"));
+    new.ship(&place);
+    new.follow(&old.put(2, b"value"));
+    let diverged = |new: &Node| {
+        let (target, catalog) = (&*place.target, place.catalog());
+        let own = catalog.history(&new.position.as_ref().unwrap().path).unwrap();
+        let found = divergence::find(target, &catalog, &own).unwrap();
+        assert_eq!(found.len(), 1);
+        let writer =
+            Writer { target, journal: &new.journal, clock: new.journal.clock(), random: &rand::random };
+        divergence::without_predecessors(writer, own.end().index, found).unwrap().len()
+    };
+    old.ship(&place);
+    assert_eq!(diverged(&new), 0);
+    old.put(3, b"of a copy");
+    old.ship(&place);
+    assert_eq!(diverged(&new), 1);
+}
