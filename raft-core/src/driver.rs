@@ -256,7 +256,8 @@ where
         let (last, on_disk) = (snapshot.last, state_machine.durably_applied());
         let resumed = on_disk.filter(|applied| applied.index >= last.index);
         if let Some(mut reader) = reader.filter(|_| resumed.is_none()) {
-            state_machine.restore(&mut *reader).map_err(|source| StartError::Restore { last, source })?;
+            state_job::restore(&mut state_machine, &mut *reader, last)
+                .map_err(|source| StartError::Restore { last, source })?;
         }
         let snapshot_bytes = snapshots.latest().map_or(0, |info| info.length);
         let schedule = Schedule::new(policy, snapshot_bytes, recovered.last.index);
@@ -265,6 +266,9 @@ where
         let base_at_start = recovered.base.index;
         let mut raft = Raft::new(id, options, seed, now, recovered, snapshot)?;
         resumed.map_or(Ok(()), |applied| raft.resume_after(applied))?;
+        if state_machine.application_version() > 1 {
+            raft.start_peers_from_snapshot();
+        }
         Ok(Self {
             base_at_start,
             raft,

@@ -175,6 +175,12 @@ pub enum ProposeError {
         /// True if the configuration is joint. False if this node is not a voter in the configuration.
         joint: bool,
     },
+    /// The command was not proposed, because replicas would apply it as another command.
+    #[error(
+        "propose: replicas would decode the command as another one: look for #[serde(skip)] on a variant before it, or for \
+         members with other types in `problem()`"
+    )]
+    Misread,
 }
 
 fn cluster_text(cluster_id: Option<ClusterId>) -> String {

@@ -38,6 +38,7 @@ use crate::error::{Halt, StartError};
 use crate::state_machine::StateMachine;
 use crate::storage::{LogEvent, LogStore, Sink, SnapshotEvent, SnapshotStore};
 use crate::transport::{Transport, TransportEvent};
+use crate::types::{EntryId, LogIndex};
 use event_loop::EventLoop;
 
 #[doc(hidden)]
@@ -125,11 +126,23 @@ pub struct ExtraParts<M: StateMachine> {
     pub applied: Option<Sink<Block>>,
     /// Whether a background thread calls [`StateMachine::freeze`]. Set it if a copy of the state can take long.
     pub freezes_in_background: bool,
+    /// Like [`NodeHandle::read_in_background`], but the node gets the read before it applies any entry.
+    #[doc(hidden)]
+    pub first_look: Option<FirstLook<M>>,
 }
+
+/// The function is `Sync`, so that [`ExtraParts`] is.
+type FirstLook<M> = (LogIndex, Box<dyn FnOnce(&M, EntryId) + Send + Sync>);
 
 impl<M: StateMachine> Default for ExtraParts<M> {
     fn default() -> Self {
-        Self { clock: Clock::new(), unclaimed: None, applied: None, freezes_in_background: false }
+        Self {
+            clock: Clock::new(),
+            unclaimed: None,
+            applied: None,
+            freezes_in_background: false,
+            first_look: None,
+        }
     }
 }
 

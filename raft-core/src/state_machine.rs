@@ -1,5 +1,6 @@
 //! Defines the trait of the replicated state machine, which an application implements.
 
+use std::any::Any;
 use std::error::Error;
 use std::io;
 
@@ -81,15 +82,23 @@ pub trait StateMachine: Send + 'static {
         self.freeze()
     }
 
-    /// The version of the commands and of the state that this program has. It has no meaning for Raft. A `Replica` of
-    /// kv-service raises the version of its cluster when all members have it.
+    /// The version of the commands and of the state that this program has. A `Replica` of
+    /// kv-service raises the version of its cluster when all members have it. Above 1, a new member gets the newest snapshot
+    /// instead of the entries that it covers, because those can have a version that the member no longer reads.
     fn application_version(&self) -> u32 {
         1
     }
 
-    /// Returns `Some` if the state is on disk: the last entry that this state contains, or [`EntryId::ZERO`]. The node
-    /// asks once, at its start. It continues after that entry, and loads its snapshot only if the snapshot is newer.
-    /// It calls [`apply`](Self::apply) on a background thread, so `apply` may wait for the disk.
+    /// Returns what a `Replica` of kv-service knows about the types of its own state machines.
+    #[doc(hidden)]
+    fn reflection(&self) -> Option<Box<dyn Any>> {
+        None
+    }
+
+    /// Returns `Some` if the state is on disk: the last entry that this state contains, or [`EntryId::ZERO`]. A starting
+    /// node continues after that entry, and loads its snapshot only if the snapshot is newer. It calls
+    /// [`apply`](Self::apply) on a background thread, so `apply` may wait for the disk. The node stops if
+    /// [`restore`](Self::restore) changes the result to another entry than that of the snapshot.
     ///
     /// `apply` must store the id of its last entry in the same transaction as its changes. A snapshot must contain that
     /// id, and [`restore`](Self::restore) must replace the state and the id in one transaction. A job outlives an

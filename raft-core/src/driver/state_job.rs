@@ -48,6 +48,26 @@ pub(super) fn freeze(state: &impl StateMachine, meta: &SnapshotMeta) -> Box<dyn 
     meta.configuration.as_ref().map_or_else(|| state.freeze(), |members| state.freeze_for(members))
 }
 
+/// Loads the snapshot that ends at `last`. A state on disk must then be at that entry, or the node would repeat or skip
+/// entries. An unchanged position passes, because a state machine may know only the position of its start.
+pub(super) fn restore(
+    state: &mut impl StateMachine,
+    reader: &mut dyn io::Read,
+    last: EntryId,
+) -> Result<(), ApplyError> {
+    let before = state.durably_applied();
+    state.restore(reader)?;
+    match state.durably_applied() {
+        Some(found) if found != last && Some(found) != before => Err(format!(
+            "the snapshot of entry {last} contains the state after entry {found}: `freeze` must fix the state before it \
+             returns, so read from a transaction that begins lazily. Correct the program, and let a member with the \
+             right state take a new snapshot"
+        )
+        .into()),
+        _ => Ok(()),
+    }
+}
+
 impl<M: StateMachine> StateJob<M> {
     /// Runs the operation. The call may block for a long time.
     #[must_use]
@@ -66,7 +86,7 @@ impl<M: StateMachine> StateJob<M> {
 impl<M: StateMachine> Work<M> {
     fn run(self, state: &mut M, at: EntryId) -> Result<Done<M::Reply>, ApplyError> {
         match self {
-            Self::Restore(Some(mut reader)) => state.restore(&mut *reader).map(|()| Done::Restored),
+            Self::Restore(Some(mut reader)) => restore(state, &mut *reader, at).map(|()| Done::Restored),
             Self::Restore(None) => {
                 Err(io::Error::new(io::ErrorKind::NotFound, "the published snapshot is not the newest one")
                     .into())

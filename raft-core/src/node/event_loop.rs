@@ -66,6 +66,7 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     applied: watch::Sender<LogIndex>,
     /// The last automatic transfer that the node has logged.
     reported_transfer: Option<AutomaticTransfer>,
+    snapshot_failure: Option<String>,
     stopwatch: Stopwatch,
     metrics: Arc<Metrics>,
 }
@@ -79,7 +80,7 @@ where
 {
     pub(super) fn new(
         mut driver: Driver<L, T, S, M>,
-        ExtraParts { clock, unclaimed, applied: blocks, freezes_in_background }: ExtraParts<M>,
+        ExtraParts { clock, unclaimed, applied: blocks, freezes_in_background, first_look }: ExtraParts<M>,
         (sender, requests): (mpsc::Sender<Request<M>>, mpsc::Receiver<Request<M>>),
         events: Events,
     ) -> (Self, NodeHandle<M>) {
@@ -96,6 +97,9 @@ where
         }
         if freezes_in_background {
             driver.freeze_in_background();
+        }
+        if let Some((at, look)) = first_look {
+            driver.look_in_background(at, look);
         }
         driver.report_discarded(Arc::new(|copy| drop(tokio::task::spawn_blocking(move || drop(copy)))));
         let event_loop = Self {
@@ -115,6 +119,7 @@ where
             observed,
             applied,
             reported_transfer: None,
+            snapshot_failure: None,
             stopwatch: Stopwatch::default(),
             metrics: Arc::clone(&metrics),
         };
@@ -307,12 +312,14 @@ where
                 self.driver.transfer_leadership(now, ticket, to);
             }
             Request::Status(asker) => {
+                let failed_snapshots = self.driver.failed_snapshots();
                 let status = NodeStatus {
                     raft: self.driver.raft().status(),
                     applied: self.driver.applied(),
                     snapshot_bytes: self.driver.snapshot_bytes(),
                     next_snapshot_bytes: self.driver.next_snapshot_bytes(),
-                    failed_snapshots: self.driver.failed_snapshots(),
+                    failed_snapshots,
+                    snapshot_failure: self.snapshot_failure.clone().filter(|_| failed_snapshots > 0),
                     is_creating_snapshot: self.driver.is_creating_snapshot(),
                 };
                 answer(asker, status);
@@ -390,6 +397,7 @@ where
         }
         if let Some(reason) = self.driver.take_snapshot_failure() {
             tracing::warn!(%reason, "snapshot failed; the log keeps growing until one succeeds");
+            self.snapshot_failure = Some(reason.to_string());
         }
         has_reads
     }

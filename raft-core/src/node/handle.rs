@@ -137,6 +137,8 @@ pub struct NodeStatus {
     pub next_snapshot_bytes: u64,
     /// The number of failed attempts to write a snapshot since the newest one was published.
     pub failed_snapshots: u64,
+    /// The reason for the last of these failures.
+    pub snapshot_failure: Option<String>,
     /// Whether a snapshot is taken, and the store has not finished it yet.
     pub is_creating_snapshot: bool,
 }

@@ -73,6 +73,7 @@ impl Raft {
             next_fetch: _,
             next_request,
             disk_is_full,
+            starts_peers_from_snapshot: _,
             snapshot,
             snapshot_is_outdated,
             installing,

@@ -66,6 +66,8 @@ pub(super) struct Server {
     pub(super) next_request: u64,
     /// Whether the disk of the log is full or nearly full.
     pub(super) disk_is_full: bool,
+    /// Whether a peer with an empty log gets the snapshot, even if the log still starts at the first entry.
+    pub(super) starts_peers_from_snapshot: bool,
     /// The newest snapshot that the snapshot store has published (made durable and available).
     pub(super) snapshot: SnapshotMeta,
     /// See [`Input::SnapshotOutdated`](crate::Input::SnapshotOutdated).

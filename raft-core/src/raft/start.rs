@@ -67,6 +67,7 @@ impl Raft {
             // Enforces invariant `request-once`: a random first `ReadIndex` id avoids reuse after a restart.
             next_request: rng.next_u64(),
             disk_is_full: false,
+            starts_peers_from_snapshot: false,
             rng,
             now,
             hard_state,
@@ -122,6 +123,11 @@ impl Raft {
         }
         *applying = Applying::new(applied.index);
         Ok(())
+    }
+
+    /// Lets a peer with an empty log get the newest snapshot instead of the entries that it covers.
+    pub(crate) const fn start_peers_from_snapshot(&mut self) {
+        self.server.starts_peers_from_snapshot = true;
     }
 
     /// Creates a cluster with this first configuration. The node must not belong to a cluster yet. Returns

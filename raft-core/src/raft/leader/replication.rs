@@ -58,7 +58,9 @@ impl Leader {
             return Next::Nothing;
         }
         let prev = progress.next_index.prev();
-        let Some(term) = server.terms.term_at(prev) else {
+        let is_empty = prev == LogIndex::ZERO && progress.match_index == LogIndex::ZERO;
+        let skips_log = server.starts_peers_from_snapshot && is_empty && server.snapshot.last.index > prev;
+        let Some(term) = server.terms.term_at(prev).filter(|_| !skips_log) else {
             // A silent peer gets no offer, because the snapshot may be outdated when the peer returns.
             let waits = !progress.is_heard(server) || self.awaits_renewal(server, progress);
             return if waits { Next::Nothing } else { Next::Snapshot };
