@@ -1,21 +1,12 @@
 //! Creates the data folder of a member of a new cluster from a backup.
-//!
-//! The restore writes all files to a temporary folder, and then moves them into the data folder:
-//! first the snapshot, then the log. `kvd run` refuses a folder with a snapshot but no log, so a
-//! node never starts from a partly restored state.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::{fs, io};
+use std::{fmt, io};
 
 use kv_client::escape::{printable, shell_option};
-use raft_core::configuration::{Configuration, Member, MemberRole};
-use raft_core::fs::{Fs, StdFs};
-use raft_core::snapshot::SnapshotMeta;
+use raft_core::configuration::{Member, MemberRole};
 use raft_core::state_machine::StateMachine;
-use raft_core::storage::Write;
-use raft_core::types::{ClusterId, EntryId, HardState, LogIndex, Term, WriteId};
+use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 use raft_log::LogOptions;
 
 use super::unused::Unused;
@@ -23,11 +14,9 @@ use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::layout::{self, Contents};
 use crate::membership::restored::{Seed, write_state};
-use crate::node::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
+use crate::node::data_folder::DataFolder;
+use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
 use crate::store::{LEAST_SKIPPED, Stats, Store, VERSION_5};
-
-/// The folder that contains the new files until they are complete.
-const UNFINISHED: &str = "restore.part";
 
 /// The Raft term in which the restored cluster starts.
 const TERM: Term = Term(1);
@@ -189,64 +178,30 @@ fn create<T>(
     Ok(restored)
 }
 
-fn fill<T>(
-    dir: &Path,
-    write: impl FnOnce(&DataFolder, &Path) -> Result<T, BackupError>,
-) -> Result<T, BackupError> {
-    if DataFolder::identify(&StdFs, dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists()
-    {
-        return Err(BackupError::NotEmpty { path: dir.to_owned() });
-    }
-    let folder = DataFolder::lock(dir)?;
-    let failed = |doing| move |source| BackupError::Write { doing, path: dir.to_owned(), source };
-    let unfinished = dir.join(UNFINISHED);
-    if unfinished.exists() {
-        fs::remove_dir_all(&unfinished).map_err(failed("remove the files of an earlier restore"))?;
-    }
-    let restored = write(&folder, &unfinished)?;
-    folder.add_format(FORMAT)?;
-    for name in [SNAPSHOTS, LOG] {
-        fs::rename(unfinished.join(name), dir.join(name)).map_err(failed("rename the new files"))?;
-        StdFs.sync_dir(dir).map_err(failed("sync the folder"))?;
-    }
-    fs::remove_dir_all(&unfinished).map_err(failed("remove the temporary folder"))?;
-    Ok(restored)
-}
-
-/// Writes the term, the id of the new cluster, and the snapshot.
 fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let stats = store.stats();
-    let folder = DataFolder::lock(dir)?;
-    let (sinks, errors) = error_sinks();
-    let check = || match errors.try_iter().next() {
-        Some(reason) => Err(BackupError::Store { path: dir.to_owned(), reason }),
-        None => Ok(()),
-    };
-    let open = || folder.open(&LogOptions::default(), &sinks, Peers::Unknown);
-    // The hard state is written first, so that the snapshot's term never exceeds the stored current term.
-    let opened = open()?;
-    let member = Member {
-        id: opened.node_id,
+    let member = |id| Member {
+        id,
         role: MemberRole::Voter,
         newest_version: INITIAL_CLUSTER_VERSION,
         name: node.name.clone(),
         peer_address: node.peer_address.clone(),
         client_address: node.client_address.clone(),
     };
-    let cluster = mint_cluster_id()?;
-    let hard_state = HardState { cluster_id: Some(cluster), current_term: TERM, voted_for: Some(member.id) };
-    opened.write(Write { id: WriteId::default().next(), hard_state: Some(hard_state), ..Write::default() });
-    check()?;
-    let alone =
-        Configuration::new(INITIAL_CLUSTER_VERSION, vec![member.clone()]).expect("one voter is valid");
     let last = EntryId::new(TERM, stats.applied_index);
-    let (configuration_index, configuration) = (last.index, Some(Arc::new(alone)));
-    open()?.save(SnapshotMeta { last, configuration_index, configuration }, store.freeze());
-    check()?;
-    // Opening the folder again resets the empty log, so that it starts after the snapshot's last entry.
-    open()?;
-    check()?;
+    let (member, cluster) = write_alone(dir, &LogOptions::default(), member, last, store.freeze())?;
     Ok(Restored { member, cluster, stats })
+}
+
+impl From<FoundingError> for BackupError {
+    fn from(error: FoundingError) -> Self {
+        match error {
+            FoundingError::Folder(error) => error.into(),
+            FoundingError::NotEmpty { path } => Self::NotEmpty { path },
+            FoundingError::Write { doing, path, source } => Self::Write { doing, path, source },
+            FoundingError::Store { path, reason } => Self::Store { path, reason },
+        }
+    }
 }
 
 impl fmt::Display for Restored {

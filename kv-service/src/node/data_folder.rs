@@ -15,9 +15,11 @@
 //!       restored     the other restored nodes, until the node has met them
 //!       access       the newest users and roles (this and the following are `side_files`)
 //!       addresses    where members have moved, and the addresses of their copies
+//!       digest       the last digest on which the replicas of an application have agreed
 //!       diverged     the entry after which the node's data differs from that of the majority
 //!       outlived     the recoveries of learners beside which the cluster has kept its quorum
 //!       promise      the election timeout, if the node grants leases for reads
+//!       types        the shapes of an application's types, here and on the other members
 //! ```
 //! The program locks the folder first. The program then reads the snapshots, opens the log (which must
 //! continue from the newest valid snapshot), and opens the snapshots for writing. A folder without a log and
@@ -34,6 +36,7 @@
 
 mod error;
 pub(crate) mod format;
+pub(crate) mod founding;
 mod identity;
 mod recoveries;
 mod side_files;

@@ -48,6 +48,15 @@ pub enum StartError {
         /// Both versions, and what to do.
         reason: String,
     },
+    /// The types of the application would misread the data in the folder.
+    #[error("data folder {}: {reason}", dir.display())]
+    #[non_exhaustive]
+    ChangedTypes {
+        /// The data folder.
+        dir: PathBuf,
+        /// The fields that have changed, and what to do.
+        reason: String,
+    },
     /// The certificates cannot be used.
     #[cfg(feature = "tls")]
     #[error(transparent)]

@@ -3,10 +3,12 @@
 use std::io;
 use std::sync::Arc;
 
+use raft_core::types::NodeId;
 use raft_net::PeerConnectors;
 use raft_net::connector::{Connector, Listener, PeerConnector, TcpListener};
 #[cfg(feature = "tls")]
 use raft_net::tls::{Callers, Tls, TlsConnector, TlsError, TlsFiles, TlsListener};
+use raft_net::{ConnectionError, Local};
 
 use super::address::Address;
 
@@ -94,4 +96,25 @@ impl Network {
     pub(crate) fn for_peers(files: Option<TlsFiles>) -> Result<Self, TlsError> {
         Self::new(files.map(|files| Encryption { files, clients: Callers::Nodes }).as_ref())
     }
+}
+
+/// The identity of a tool that asks other nodes. The id of its folder could belong to a running original.
+pub(crate) fn anonymous(name: &str) -> Local {
+    let node_id = NodeId::new(u64::MAX).expect("not zero");
+    let (peer_address, client_address, cluster_id, join) = Default::default();
+    Local { node_id, name: name.to_owned(), peer_address, client_address, cluster_id, join }
+}
+
+/// Whether no program answers at the address of a node.
+pub(crate) fn is_unanswered(error: &ConnectionError) -> bool {
+    match error {
+        ConnectionError::HandshakeTimeout(_) | ConnectionError::Stalled(_) => true,
+        ConnectionError::Connect { source, .. } => !has_answered(source),
+        _ => false,
+    }
+}
+
+/// An error of the TLS handshake means that a program has answered.
+pub(crate) fn has_answered(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }

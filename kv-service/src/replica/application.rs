@@ -1,20 +1,25 @@
 //! A simple interface for the state machine of an application.
 
+use std::any::Any;
 use std::cmp::Ordering;
 use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Configuration;
+use raft_core::error::ProposeError;
 use raft_core::snapshot::{SnapshotCheck, SnapshotView};
 use raft_core::state_machine::{ApplyError, Digester, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::copies::Copied;
-use super::encoding::{Stored, UNSUPPORTED, encode};
+use super::digest::variants;
+use super::encoding::{SKIPPED_VARIANT, Stored, UNSUPPORTED, Unencodable, encode};
 use super::ending::panic_text;
 use super::old_version::{OldVersion, Own, StateForm};
+use super::schemas::Reflection;
+use super::shape::{Shape, Shapes};
 use super::state_stream::StateReader;
 use super::versions;
 
@@ -68,7 +73,7 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// that supports `version`.
     ///
     /// The default is [`digest_of`](super::digest_of) the state, in its type of that version. It ignores the order in
-    /// all collections, even in a `Vec`.
+    /// all collections, even in a `Vec`. With the default, the replicas also compare the order in strings of bytes.
     fn state_digest(&self, version: u32) -> Option<u64> {
         state_form::<Self>(version).ok()?.digest(self)
     }
@@ -104,6 +109,10 @@ impl<A: Application> StateMachine for Simple<A> {
     fn application_version(&self) -> u32 {
         const { assert!(A::VERSION > 0, "the first version is 1") };
         A::VERSION
+    }
+
+    fn reflection(&self) -> Option<Box<dyn Any>> {
+        Some(Box::new(Reflection(shapes::<A>)))
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
@@ -145,6 +154,14 @@ fn state_form<A: Application>(version: u32) -> Result<Box<dyn StateForm<A>>, Str
     Ok(conversions(version)?.map_or(Box::new(Own), |old| old.form))
 }
 
+/// Returns `None` if the program does not support this version.
+pub(super) fn shapes<A: Application>(version: u32) -> Option<Shapes> {
+    Some(match conversions::<A>(version).ok()? {
+        Some(old) => Shapes { command: (old.command_shape)(), state: old.form.shape() },
+        None => Shapes { command: Shape::of::<A::Command>(), state: Shape::of::<A>() },
+    })
+}
+
 fn undecodable(version: u32, reason: &str) -> String {
     format!("does not decode as version {version} ({reason}): {CHANGED_TYPE}")
 }
@@ -171,16 +188,22 @@ pub(super) fn decode_command<A: Application>(payload: &[u8]) -> Result<(u32, A::
     read(stored).or_else(|reason| stored.whole().and_then(|whole| read(whole).ok()).ok_or(reason))
 }
 
-/// Returns `None` if the command does not exist in this version.
-pub(super) fn encode_command<A: Application>(command: &A::Command, version: u32) -> Option<Vec<u8>> {
+/// Returns the bytes of a command in this version.
+pub(super) fn encode_command<A: Application>(
+    command: &A::Command,
+    version: u32,
+) -> Result<Vec<u8>, ProposeError> {
     let encoded = if version == A::VERSION {
-        encode(command)
+        Some(encode(command))
     } else {
-        (A::old_version(version)?.write_command)(command)?
+        A::old_version(version).and_then(|old| (old.write_command)(command))
     };
-    Some(encoded.unwrap_or_else(|error| {
-        panic!("postcard cannot encode and decode the command: {error}. {UNSUPPORTED}")
-    }))
+    match encoded {
+        Some(Ok(bytes)) => Ok(bytes),
+        Some(Err(Unencodable::OtherVariant)) => Err(ProposeError::Misread),
+        Some(Err(error)) => panic!("postcard cannot encode and decode the command: {error}"),
+        None => Err(ProposeError::TooNew { version }),
+    }
 }
 
 /// Returns the view that writes `state` in its form of `version`.
@@ -194,27 +217,34 @@ struct Frozen<A> {
     version: u32,
 }
 
-fn check<A: Application>(written: &mut dyn Read) -> io::Result<()> {
-    read_state::<A>(written)
-        .map(|state| drop(Copied::new(state)))
-        .map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))
+/// `expected` is the sum of the variants of the state.
+fn check<A: Application>(written: &mut dyn Read, expected: Option<u64>) -> io::Result<()> {
+    let state =
+        read_state::<A>(written).map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))?;
+    let state = Copied::new(state);
+    if expected.is_some() && variants(&*state) != expected {
+        return Err(io::Error::other(format!("in the state, {SKIPPED_VARIANT}")));
+    }
+    Ok(())
 }
 
 impl<A: Application> SnapshotView for Frozen<A> {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut bytes = Vec::new();
-        self.write_unchecked(&mut bytes)?;
-        check::<A>(&mut &bytes[..])?;
+        if let Some(check) = self.write_unchecked(&mut bytes)? {
+            check(&mut &bytes[..])?;
+        }
         out.write_all(&bytes)
     }
 
     fn write_unchecked(&self, out: &mut dyn Write) -> io::Result<Option<SnapshotCheck>> {
-        match state_form::<A>(self.version) {
-            Ok(form) => form.write(&*self.state, self.version, out)?,
+        let expected = match conversions::<A>(self.version) {
+            // The old type can lack variants of the new one.
+            Ok(Some(old)) => old.form.write(&*self.state, self.version, out).map(|()| None)?,
             // A new cluster has version 1 for a moment, even if its program has never supported that version.
-            Err(_) => Own.write(&*self.state, A::VERSION, out)?,
-        }
-        Ok(Some(Box::new(check::<A>)))
+            Ok(None) | Err(_) => Own.write(&*self.state, A::VERSION, out).map(|()| variants(&*self.state))?,
+        };
+        Ok(Some(Box::new(move |written| check::<A>(written, expected))))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Carries out, on the leader, a change of the members that a replica has requested.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::configuration::{ChangeError, Configuration, Member, MemberChange, MemberRole};
@@ -9,21 +10,32 @@ use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
 use tokio::time::Instant;
 
+use super::old_entries::OldEntries;
 use super::protocol::{Change, NewMember};
 use super::versions;
 use crate::node::reconfiguration::{Unchanged, change_members, is_early};
 
-impl Change {
-    /// Performs what is left of the change. Returns `None` if the caller must retry, or else the text of a refusal.
-    pub(super) async fn perform<M: StateMachine>(
-        self,
-        node: &NodeHandle<M>,
-        election_timeout: Duration,
-    ) -> Option<Result<(), String>> {
+pub(super) struct Changer<M: StateMachine> {
+    pub(super) node: NodeHandle<M>,
+    pub(super) election_timeout: Duration,
+    pub(super) old_entries: Arc<OldEntries>,
+}
+
+impl<M: StateMachine> Changer<M> {
+    /// Performs what is left of the change. `goal` is the role of a new member in the end. Returns `None` if the caller
+    /// must retry, or else the text of a refusal.
+    pub(super) async fn perform(&self, change: &Change, goal: MemberRole) -> Option<Result<(), String>> {
+        let Self { node, election_timeout, old_entries } = self;
+        let election_timeout = *election_timeout;
+        // The program of the new member can lack the conversions for the entries before the rise.
+        if change.add.is_some() && old_entries.is_snapshot_due(node).await {
+            return None;
+        }
         let notes = |members: &Configuration| {
-            versions::notes(versions::of(members).unwrap_or(1), self.add.iter().map(|new| new.id))
+            versions::notes(versions::of(members).unwrap_or(1), change.add.iter().map(|new| new.id))
         };
-        let plan = |members: &Configuration| Ok::<_, Infallible>((self.left_of(members), notes(members)));
+        let plan =
+            |members: &Configuration| Ok::<_, Infallible>((change.left_of(members, goal), notes(members)));
         match change_members(node, Some(election_timeout), Instant::now() + election_timeout, plan).await {
             Ok(_) | Err(Unchanged::Propose(ProposeError::Change(ChangeError::Unchanged))) => Some(Ok(())),
             Err(Unchanged::Propose(ProposeError::Change(error))) if !is_early(&error) => {
@@ -33,12 +45,17 @@ impl Change {
             Err(refusal) => Some(Err(refusal.to_string())),
         }
     }
+}
 
-    fn left_of(&self, members: &Configuration) -> Vec<MemberChange> {
+impl Change {
+    fn left_of(&self, members: &Configuration, goal: MemberRole) -> Vec<MemberChange> {
         let remove = self.remove.filter(|id| members.member(*id).is_some()).map(MemberChange::Remove);
         let add = self.add.clone().map(|NewMember { id, name, address, newest_version }| {
             // A new member votes only after it has caught up, so it never delays a commit. `[Ongaro §4.2.1]`
-            let role = if members.quorum().contains(id) { MemberRole::Voter } else { MemberRole::Promotable };
+            let role = match goal {
+                MemberRole::Voter if !members.quorum().contains(id) => MemberRole::Promotable,
+                goal => goal,
+            };
             let (peer_address, client_address) = (address.clone(), address);
             MemberChange::Put(Member { id, role, newest_version, name, peer_address, client_address })
         });

@@ -4,32 +4,39 @@
 //! That writes nothing to the log. In an idle cluster the entry is the last one. Under load it is a future one, and its
 //! distance grows until the members get the request in time.
 //!
-//! A replica also does that after its start. In a quick upgrade, the replicas with the old program are gone before the
-//! leader's next comparison.
+//! A replica also does that after its start and before its stop. In a quick upgrade, the replicas with the old program
+//! are gone before the leader's next comparison.
+
+mod round;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft_core::RoleName;
 use raft_core::configuration::Configuration;
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, LogIndex, NodeId};
-use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::fingerprint::Fingerprint;
+use super::proof::{Proof, Replay};
 use super::protocol::{Difference, Question, Request};
-use super::versions;
+use super::{lock, versions};
 use crate::node::calls::forward::Forwarder;
+use round::Answer;
+pub(super) use round::Round;
 
 /// A member waits this long for the entry.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The leader waits this long for the digest of a large state.
 const DIGEST_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// The longest time by which a comparison delays a stop.
+const LAST_ROUND: Duration = Duration::from_millis(250);
 
 /// The pause while a starting replica waits for a leader.
 const START_PAUSE: Duration = Duration::from_millis(50);
@@ -40,19 +47,12 @@ const FIRST_ATTEMPTS: u32 = 3;
 /// The pause after a comparison is at least this multiple of the time that the slowest digest took.
 const PAUSE_FACTOR: u32 = 100;
 
-/// The order of the fields is part of the protocol.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Answer {
-    /// The entry that the member has reached. It has a digest only if that is the entry of the question.
-    applied: LogIndex,
-    digest: Option<u64>,
-    took: Duration,
-}
-
 pub(super) struct Comparison<M: StateMachine> {
     node: NodeHandle<M>,
+    forwarder: Forwarder,
     /// `None` if this replica takes no part.
     interval: Option<Duration>,
+    pub(super) proof: Proof,
     state: Mutex<State>,
     /// Held while a digest runs, so that at most one copy of the state exists for digests.
     digests: Arc<tokio::sync::Mutex<()>>,
@@ -61,32 +61,59 @@ pub(super) struct Comparison<M: StateMachine> {
 #[derive(Default)]
 struct State {
     /// The newest digest, so that an idle replica computes it only once.
-    known: Option<(Question, u64)>,
+    known: Option<(Question, Fingerprint)>,
+    /// How long that digest took.
+    took: Duration,
+    /// The number of entries by which the next question is ahead of the log.
+    distance: u64,
     difference: Option<Difference>,
 }
 
 impl<M: StateMachine> Comparison<M> {
-    pub(super) fn new(node: NodeHandle<M>, interval: Option<Duration>) -> Self {
-        Self { node, interval, state: Mutex::default(), digests: Arc::default() }
+    pub(super) fn new(
+        node: NodeHandle<M>,
+        forwarder: Forwarder,
+        interval: Option<Duration>,
+        proof: Proof,
+    ) -> Self {
+        Self { node, forwarder, interval, proof, state: Mutex::default(), digests: Arc::default() }
+    }
+
+    pub(super) const fn is_enabled(&self) -> bool {
+        self.interval.is_some()
+    }
+
+    /// Lets the proof cover the newest commands, if the digest is fast.
+    pub(super) async fn before_stop(self: &Arc<Self>) {
+        let is_fast = lock(&self.state).took < LAST_ROUND;
+        let last_round = async {
+            let applied = self.node.status().await?.applied.index;
+            (applied > self.proof.covers()).then_some(())?;
+            self.compare().await
+        };
+        if self.is_enabled() && is_fast {
+            drop(timeout(LAST_ROUND, last_round).await);
+        }
     }
 
     /// Waits for a running digest, which can have the files of a state on disk open.
     pub(super) async fn finish(&self) {
         drop(self.digests.lock().await);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.proof.close().await;
     }
 
     pub(super) fn difference(&self) -> Option<Difference> {
-        self.state().difference.clone()
+        lock(&self.state).difference.clone()
+    }
+
+    /// Why the state of this replica may be wrong.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.difference().map(|found| found.to_string()).or_else(|| self.proof.problem())
     }
 
     /// Keeps the result of a comparison. While the groups stay the same, the first report stands.
     pub(super) fn record(&self, found: Option<Difference>) {
-        let known = &mut self.state().difference;
+        let known = &mut lock(&self.state).difference;
         match (&*known, &found) {
             (Some(known), Some(found)) if known.groups == found.groups => return,
             (_, Some(found)) => tracing::error!("{found}"),
@@ -96,15 +123,27 @@ impl<M: StateMachine> Comparison<M> {
         *known = found;
     }
 
+    /// Stores this replica's answer to a question on which a majority has agreed.
+    pub(super) async fn record_agreement(&self, question: Question) {
+        if let Some(fingerprint) = self.known(question) {
+            self.proof.record(question, fingerprint).await;
+        }
+    }
+
+    fn known(&self, question: Question) -> Option<Fingerprint> {
+        lock(&self.state).known.filter(|(asked, _)| *asked == question).map(|(_, fingerprint)| fingerprint)
+    }
+
+    /// Returns `None` if the replica cannot answer now.
     pub(super) async fn answer(&self, question: Question) -> Option<Answer> {
         let running = Arc::clone(&self.digests).lock_owned().await;
         let (Question { at, version }, status) = (question, self.node.status().await?);
-        let known = self.state().known.filter(|(asked, _)| *asked == question);
-        if let Some((_, digest)) = known {
-            return Some(Answer { applied: at, digest: Some(digest), took: Duration::ZERO });
+        let known = self.known(question);
+        if known.is_some() || !self.is_enabled() {
+            return Some(Answer { applied: at, fingerprint: known, took: Duration::ZERO });
         }
         // A snapshot and a digest together would need two copies of the state.
-        if self.interval.is_none() || status.is_creating_snapshot {
+        if status.is_creating_snapshot {
             return None;
         }
         let prepare = move |state: &M, applied: EntryId| {
@@ -117,17 +156,31 @@ impl<M: StateMachine> Comparison<M> {
             Err(_elapsed) = timeout(ENTRY_TIMEOUT, self.node.wait_applied(at)) => return None,
         };
         let (applied, began, Some(digester)) = prepared else {
-            return Some(Answer { applied: prepared.0, ..Answer::default() });
+            return Some(Answer { applied: prepared.0, fingerprint: None, took: Duration::ZERO });
         };
-        let (digest, _running) = spawn_blocking(move || (digester(), running)).await.ok()?;
-        self.state().known = digest.map(|digest| (question, digest));
-        Some(Answer { applied, digest, took: began.elapsed() })
+        let (fingerprint, _running) =
+            spawn_blocking(move || (Fingerprint::compute(digester), running)).await.ok()?;
+        let mut state = lock(&self.state);
+        state.known = fingerprint.map(|fingerprint| (question, fingerprint));
+        state.took = began.elapsed();
+        Some(Answer { applied, fingerprint, took: state.took })
+    }
+
+    async fn check_replay(&self, replay: Replay) {
+        let mut replayed = None;
+        if let Ok(digester) = replay.await {
+            let running = Arc::clone(&self.digests).lock_owned().await;
+            let computed = spawn_blocking(move || (Fingerprint::compute(digester), running)).await;
+            replayed = computed.ok().and_then(|(fingerprint, _)| fingerprint);
+        }
+        self.proof.check(replayed).await;
     }
 
     /// Compares the states after the start, and whenever this replica leads, until the node stops.
-    pub(super) async fn run(self: Arc<Self>, forwarder: Forwarder) -> Option<()> {
+    pub(super) async fn run(self: Arc<Self>, replay: Replay) -> Option<()> {
+        self.check_replay(replay).await;
         let (interval, mut observed) = (self.interval?, self.node.observe());
-        let (mut pause, mut distance, mut attempts) = (interval, 0, 0..FIRST_ATTEMPTS);
+        let (mut pause, mut attempts) = (interval, 0..FIRST_ATTEMPTS);
         while self.node.read_index().await.is_err() {
             observed.has_changed().ok()?;
             sleep(START_PAUSE).await;
@@ -137,48 +190,65 @@ impl<M: StateMachine> Comparison<M> {
                 sleep(pause).await;
                 observed.wait_for(|seen| seen.role == RoleName::Leader).await.ok()?;
             }
-            let members = observed.borrow().configuration.clone()?;
-            if members.members().len() == 1 {
-                self.record(None);
-                continue;
-            }
-            let at = LogIndex(self.node.status().await?.raft.last.index.0 + distance);
-            let version = versions::of(&members).unwrap_or(1);
-            let answers = self.ask(&forwarder, &members, Question { at, version }).await;
-            pause = answers
-                .values()
-                .map(|answer| answer.took.saturating_mul(PAUSE_FACTOR))
-                .fold(interval, Duration::max);
-            distance = match answers.values().map(|answer| answer.applied).max() {
-                Some(furthest) if furthest > at => 2 * (distance + furthest.0 - at.0),
-                Some(_) => distance,
-                None => 0,
-            };
-            if let Some(found) = judge(&members, at, &answers) {
+            let round = self.compare().await?;
+            pause = self.pause_after(&round);
+            if round.verdict().is_some() {
                 attempts = 0..0;
-                self.record(found.clone());
-                let others = answers.keys().filter(|id| **id != forwarder.id);
-                let told = others.map(|id| call(forwarder.clone(), *id, Request::Compared(found.clone())));
-                told.collect::<JoinSet<_>>().join_all().await;
             }
         }
     }
 
-    async fn ask(
-        self: &Arc<Self>,
-        forwarder: &Forwarder,
-        members: &Configuration,
-        question: Question,
-    ) -> BTreeMap<NodeId, Answer> {
+    pub(super) fn pause_after(&self, round: &Round) -> Duration {
+        round.slowest().saturating_mul(PAUSE_FACTOR).max(self.interval.unwrap_or_default())
+    }
+
+    /// Compares the states once, and tells the members the result. Returns `None` if the node has stopped, or has no cluster.
+    pub(super) async fn compare(self: &Arc<Self>) -> Option<Round> {
+        let round = self.round(None).await?;
+        let mut told = JoinSet::new();
+        let mut tell = |request: &dyn Fn() -> Request| {
+            for id in round.answering().filter(|id| *id != self.forwarder.id) {
+                told.spawn(request().ask(self.forwarder.clone(), id, DIGEST_TIMEOUT));
+            }
+        };
+        if let Some(found) = round.verdict() {
+            self.record(found.clone());
+            tell(&|| Request::Compared(found.clone()));
+        }
+        if round.is_agreed() {
+            tell(&|| Request::Agreed(round.question));
+            self.record_agreement(round.question).await;
+        }
+        while told.join_next().await.is_some() {}
+        Some(round)
+    }
+
+    /// Asks all members for the digest of the state in its form of `version`. The default is the version of the cluster.
+    pub(super) async fn round(self: &Arc<Self>, version: Option<u32>) -> Option<Round> {
+        let members = self.node.observe().borrow().configuration.clone()?;
+        let last = self.node.status().await?.raft.last.index;
+        let distance = lock(&self.state).distance;
+        let at = LogIndex(last.0 + distance);
+        let question = Question { at, version: version.or(versions::of(&members)).unwrap_or(1) };
+        let answers = self.ask(&members, question).await;
+        lock(&self.state).distance = match answers.values().map(|answer| answer.applied).max() {
+            Some(furthest) if furthest > at => 2 * (distance + furthest.0 - at.0),
+            Some(_) => distance,
+            None => 0,
+        };
+        Some(Round { question, members, answers })
+    }
+
+    async fn ask(self: &Arc<Self>, members: &Configuration, question: Question) -> BTreeMap<NodeId, Answer> {
         let mut asked = JoinSet::new();
         for id in members.members().iter().map(|member| member.id) {
-            let (this, forwarder) = (Arc::clone(self), forwarder.clone());
+            let this = Arc::clone(self);
             asked.spawn(async move {
-                if id == forwarder.id {
+                if id == this.forwarder.id {
                     return Some((id, this.answer(question).await?));
                 }
-                // An earlier release of this crate answers without a head.
-                Some((id, postcard::from_bytes(&call(forwarder, id, Request::Digest(question)).await?).ok()?))
+                let head = Request::Digest(question).ask(this.forwarder.clone(), id, DIGEST_TIMEOUT).await?;
+                Some((id, Answer::decode(&head)?))
             });
         }
         let mut answers = BTreeMap::new();
@@ -186,34 +256,5 @@ impl<M: StateMachine> Comparison<M> {
             answers.extend(answer.ok().flatten());
         }
         answers
-    }
-}
-
-/// Returns the head of the answer.
-async fn call(forwarder: Forwarder, to: NodeId, request: Request) -> Option<Bytes> {
-    let cluster = forwarder.observed.borrow().cluster_id;
-    let answer = forwarder.calls.call(to, cluster, request.encode(Bytes::new()), sleep(DIGEST_TIMEOUT)).await;
-    answer.ok().map(|answer| answer.message.head)
-}
-
-/// Returns `None` if the digests are equal, but one is missing. That member could be the different one.
-fn judge(
-    members: &Configuration,
-    index: LogIndex,
-    answers: &BTreeMap<NodeId, Answer>,
-) -> Option<Option<Difference>> {
-    let mut groups = BTreeMap::<u64, Vec<String>>::new();
-    for member in members.members() {
-        if let Some(digest) = answers.get(&member.id).and_then(|answer| answer.digest) {
-            groups.entry(digest).or_default().push(member.name.clone());
-        }
-    }
-    let mut groups: Vec<_> = groups.into_values().collect();
-    groups.iter_mut().for_each(|names| names.sort());
-    groups.sort_by(|one, other| other.len().cmp(&one.len()).then_with(|| one.cmp(other)));
-    match &groups[..] {
-        [_, _, ..] => Some(Some(Difference { index, groups })),
-        [all] if all.len() == members.members().len() => Some(None),
-        _ => None,
     }
 }

@@ -2,49 +2,95 @@
 //!
 //! Like postcard, it ignores the names of types and fields, and the widths of integers. It also ignores the order in
 //! sequences and maps, because serde does not tell a `HashSet` from a `Vec`. It does not resist an attacker.
+//!
+//! Two other readings of a value use the same serializer: one sees the order in strings of bytes, and one only the variants.
 
+use std::any::type_name;
+use std::collections::VecDeque;
 use std::fmt::Error;
 
-use serde::ser::{self, Serialize, Serializer};
+use serde::ser::{self, Serialize, SerializeSeq, Serializer};
 
 /// Returns a digest of a value that ignores the order in its sequences and maps. `None` if serde cannot encode the value.
 /// See [`Application::state_digest`](super::Application::state_digest).
 pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Option<u64> {
-    let mut digest = Digest(0);
-    value.serialize(&mut digest).ok().map(|()| digest.0)
+    read::<UNORDERED, T>(value).map(|digest| digest.value)
 }
 
-struct Digest(u64);
+/// Returns the result of [`digest_of`], and the number of strings of bytes in the value.
+pub(super) fn unordered<T: Serialize>(value: &T) -> Option<(u64, u64)> {
+    read::<UNORDERED, T>(value).map(|digest| (digest.value, digest.byte_strings))
+}
 
-impl Digest {
+/// Like [`digest_of`], but the order in each string of bytes counts.
+pub(super) fn with_byte_order<T: Serialize>(value: &T) -> Option<u64> {
+    read::<BYTE_ORDER, T>(value).map(|digest| digest.value)
+}
+
+/// Returns the sum of the positions of all variants in the value. After a variant with `#[serde(skip)]`, serde reads
+/// each variant as a later one, so the sum of the decoded value differs.
+pub(super) fn variants<T: Serialize>(value: &T) -> Option<u64> {
+    read::<VARIANTS, T>(value).map(|digest| digest.value)
+}
+
+const UNORDERED: u8 = 0;
+const BYTE_ORDER: u8 = 1;
+const VARIANTS: u8 = 2;
+
+fn read<const READING: u8, T: Serialize + ?Sized>(value: &T) -> Option<Digest<READING>> {
+    let mut digest = Digest::default();
+    value.serialize(&mut digest).ok().map(|()| digest)
+}
+
+/// Whether `I` is a collection of bytes whose order is part of its value.
+fn is_byte_string<I>() -> bool {
+    [type_name::<&[u8]>(), type_name::<&Vec<u8>>(), type_name::<&VecDeque<u8>>()].contains(&type_name::<I>())
+}
+
+#[derive(Default)]
+struct Digest<const READING: u8> {
+    value: u64,
+    byte_strings: u64,
+}
+
+impl<const READING: u8> Digest<READING> {
     /// One step of SplitMix64.
     const fn add(&mut self, word: u64) -> &mut Self {
-        let mut mixed = (self.0 ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        self.0 = mixed ^ mixed >> 31;
+        if READING != VARIANTS {
+            let mut mixed = (self.value ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
+            mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+            self.value = mixed ^ mixed >> 31;
+        }
         self
+    }
+
+    fn add_variant(&mut self, position: u32) -> &mut Self {
+        if READING == VARIANTS {
+            self.value += u64::from(position);
+        }
+        self.add(position.into())
     }
 }
 
 /// Adds the sum of the digests of its elements, and their number.
-struct Unordered<'a> {
-    whole: &'a mut Digest,
-    element: Digest,
+struct Unordered<'a, const READING: u8> {
+    whole: &'a mut Digest<READING>,
+    element: Digest<READING>,
     sum: u64,
     count: u64,
 }
 
-impl Unordered<'_> {
+impl<const READING: u8> Unordered<'_, READING> {
     fn end_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         value.serialize(&mut self.element)?;
-        self.sum = self.sum.wrapping_add(std::mem::take(&mut self.element.0));
+        self.sum = self.sum.wrapping_add(std::mem::take(&mut self.element.value));
         self.count += 1;
         Ok(())
     }
 }
 
-impl ser::SerializeSeq for Unordered<'_> {
+impl<const READING: u8> SerializeSeq for Unordered<'_, READING> {
     type Ok = ();
     type Error = Error;
 
@@ -53,12 +99,16 @@ impl ser::SerializeSeq for Unordered<'_> {
     }
 
     fn end(self) -> Result<(), Error> {
+        self.whole.byte_strings += self.element.byte_strings;
+        if READING == VARIANTS {
+            self.whole.value += self.sum;
+        }
         self.whole.add(self.count).add(self.sum);
         Ok(())
     }
 }
 
-impl ser::SerializeMap for Unordered<'_> {
+impl<const READING: u8> ser::SerializeMap for Unordered<'_, READING> {
     type Ok = ();
     type Error = Error;
 
@@ -71,14 +121,14 @@ impl ser::SerializeMap for Unordered<'_> {
     }
 
     fn end(self) -> Result<(), Error> {
-        ser::SerializeSeq::end(self)
+        SerializeSeq::end(self)
     }
 }
 
 /// Implements the traits for values whose fields have a fixed order.
 macro_rules! ordered {
     ($($kind:ident :: $method:ident ($($name:ty)?)),*) => {$(
-        impl ser::$kind for &mut Digest {
+        impl<const READING: u8> ser::$kind for &mut Digest<READING> {
             type Ok = ();
             type Error = Error;
 
@@ -110,11 +160,11 @@ macro_rules! widened {
     )*};
 }
 
-impl<'a> Serializer for &'a mut Digest {
+impl<'a, const READING: u8> Serializer for &'a mut Digest<READING> {
     type Ok = ();
     type Error = Error;
-    type SerializeSeq = Unordered<'a>;
-    type SerializeMap = Unordered<'a>;
+    type SerializeSeq = Unordered<'a, READING>;
+    type SerializeMap = Unordered<'a, READING>;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
@@ -184,7 +234,8 @@ impl<'a> Serializer for &'a mut Digest {
     }
 
     fn serialize_unit_variant(self, _: &str, variant: u32, _: &str) -> Result<(), Error> {
-        self.serialize_u32(variant)
+        self.add_variant(variant);
+        Ok(())
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<(), Error> {
@@ -198,14 +249,28 @@ impl<'a> Serializer for &'a mut Digest {
         _: &str,
         value: &T,
     ) -> Result<(), Error> {
-        value.serialize(self.add(variant.into()))
+        value.serialize(self.add_variant(variant))
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'a>, Error> {
-        Ok(Unordered { whole: self, element: Digest(0), sum: 0, count: 0 })
+    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'a, READING>, Error> {
+        Ok(Unordered { whole: self, element: Digest::default(), sum: 0, count: 0 })
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Unordered<'a>, Error> {
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<(), Error> {
+        if is_byte_string::<I>() {
+            self.byte_strings += 1;
+            if READING != UNORDERED {
+                items.into_iter().try_for_each(|byte| byte.serialize(&mut *self))?;
+                // No byte has this value, so it marks the end.
+                return self.serialize_u64(u64::MAX);
+            }
+        }
+        let mut sequence = self.serialize_seq(None)?;
+        items.into_iter().try_for_each(|item| sequence.end_element(&item))?;
+        sequence.end()
+    }
+
+    fn serialize_map(self, length: Option<usize>) -> Result<Unordered<'a, READING>, Error> {
         self.serialize_seq(length)
     }
 
@@ -218,7 +283,7 @@ impl<'a> Serializer for &'a mut Digest {
     }
 
     fn serialize_tuple_variant(self, _: &str, variant: u32, _: &str, _: usize) -> Result<Self, Error> {
-        Ok(self.add(variant.into()))
+        Ok(self.add_variant(variant))
     }
 
     fn serialize_struct(self, _: &str, _: usize) -> Result<Self, Error> {
@@ -226,7 +291,7 @@ impl<'a> Serializer for &'a mut Digest {
     }
 
     fn serialize_struct_variant(self, _: &str, variant: u32, _: &str, _: usize) -> Result<Self, Error> {
-        Ok(self.add(variant.into()))
+        Ok(self.add_variant(variant))
     }
 
     fn is_human_readable(&self) -> bool {
@@ -255,6 +320,17 @@ mod tests {
         let ordered: BTreeMap<u64, BTreeSet<u64>> = (0..50).map(|key| (key, (0..key).collect())).collect();
         assert_eq!(digest_of(&hashed), digest_of(&ordered));
         assert_eq!(digest_of(&std::ffi::CString::new("text").unwrap()), digest_of(&b"text".to_vec()));
+    }
+
+    #[test]
+    fn the_order_of_bytes_counts_only_outside_sets() {
+        let text = |bytes: &[u8]| with_byte_order(&BTreeMap::from([(1, bytes)]));
+        assert_ne!(text(b"19"), text(b"91"));
+        assert_eq!(text(b"19"), Some(9_088_135_982_433_089_781));
+        assert_eq!(text(b"19"), with_byte_order(&[(1, VecDeque::from(*b"19"))].to_vec()));
+        assert_eq!(digest_of(&b"19".to_vec()), digest_of(&b"91".to_vec()));
+        let set = || with_byte_order(&(0..=u8::MAX).collect::<HashSet<_>>());
+        assert_eq!(set(), set());
     }
 
     #[test]

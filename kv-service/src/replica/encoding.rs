@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::digest::variants;
 use super::tags::TAG_BYTES;
 
 /// Marks the trailer of format 1.
@@ -26,13 +27,26 @@ pub(super) const TRAILER_BYTES: usize = 12 + TAG_BYTES;
 pub(super) const UNSUPPORTED: &str =
     "postcard does not support serde's attributes flatten, tag, untagged and skip_serializing_if";
 
-/// Encodes a value, and checks that the bytes can be decoded. Bytes that cannot be decoded would stop all
+/// Why a value must not be stored.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unencodable {
+    #[error("{0}. {UNSUPPORTED}")]
+    Postcard(#[from] postcard::Error),
+    #[error("{SKIPPED_VARIANT}")]
+    OtherVariant,
+}
+
+pub(super) const SKIPPED_VARIANT: &str = "a variant decodes as another one. With #[serde(skip)] on a variant, serde \
+    numbers the later ones differently for writing and reading: move the skipped variant to the end";
+
+/// Encodes a value, and checks that the bytes decode as the same variants. Bytes that cannot be decoded would stop all
 /// replicas permanently, once they are in the log.
-pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> postcard::Result<Vec<u8>> {
+pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, Unencodable> {
     let bytes = postcard::to_stdvec(value)?;
     match postcard::take_from_bytes::<T>(&bytes)? {
-        (_, []) => Ok(bytes),
-        _ => Err(postcard::Error::DeserializeBadEncoding),
+        (decoded, []) if variants(&decoded) == variants(value) => Ok(bytes),
+        (_, []) => Err(Unencodable::OtherVariant),
+        _ => Err(postcard::Error::DeserializeBadEncoding.into()),
     }
 }
 
@@ -77,9 +91,14 @@ impl<'a> Stored<'a> {
         Self { version, bytes, end }
     }
 
+    /// Whether the entry states its version.
+    pub(super) fn is_sealed(self) -> bool {
+        self.end != End::Tag
+    }
+
     /// The same bytes as a command from `Replica::propose`, whose own end can look like a trailer.
     pub(super) fn whole(self) -> Option<Self> {
-        (self.end != End::Tag).then_some(Self { version: 1, bytes: self.bytes, end: End::Trailer(0) })
+        self.is_sealed().then_some(Self { version: 1, bytes: self.bytes, end: End::Trailer(0) })
     }
 
     pub(super) fn decode<T: DeserializeOwned>(self) -> Result<T, String> {
@@ -142,6 +161,6 @@ mod tests {
 
     #[test]
     fn a_value_that_cannot_be_decoded_is_not_encoded() {
-        assert_eq!(encode(&serde_json::json!({ "a": 1 })), Err(postcard::Error::WontImplement));
+        assert_eq!(encode(&serde_json::json!({ "a": 1 })), Err(postcard::Error::WontImplement.into()));
     }
 }

@@ -15,8 +15,8 @@ use super::protocol::{Change, NewMember, Program, Request};
 use super::versions;
 use super::{Address, Replica};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction};
-use crate::node::calls::call_once;
 use crate::node::calls::forward::{Forwarded, Repeat};
+use crate::node::calls::{Message, call_once};
 
 /// Why a change of the members is not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,7 +52,17 @@ impl<M: StateMachine> Replica<M> {
     /// [`MemberError`] states whether the members may have changed.
     pub async fn add_member(&self, address: &str) -> Result<(), MemberError> {
         let members = self.configuration().await?;
-        self.put_member(&members, None, address).await
+        self.put_member(&members, None, address, MemberRole::Voter).await
+    }
+
+    /// Like [`add_member`](Self::add_member), but the replica gets no vote, so it never delays a commit. It serves
+    /// commands and reads like any other. The call returns before it has caught up. `add_member` makes it a voter.
+    ///
+    /// # Errors
+    /// [`MemberError`] states whether the members may have changed.
+    pub async fn add_learner(&self, address: &str) -> Result<(), MemberError> {
+        let members = self.configuration().await?;
+        self.put_member(&members, None, address, MemberRole::Learner).await
     }
 
     /// Replaces the member with this name by the replica that runs at `address`. Use it after a member has lost
@@ -62,7 +72,7 @@ impl<M: StateMachine> Replica<M> {
     /// [`MemberError`] states whether the members may have changed.
     pub async fn replace_member(&self, name: &str, address: &str) -> Result<(), MemberError> {
         let members = self.configuration().await?;
-        self.put_member(&members, Some(id_of(&members, name)?), address).await
+        self.put_member(&members, Some(id_of(&members, name)?), address, MemberRole::Voter).await
     }
 
     /// Removes the member with this name, which is its address by default. The leader refuses a removal after
@@ -72,7 +82,7 @@ impl<M: StateMachine> Replica<M> {
     /// [`MemberError`] states whether the members may have changed.
     pub async fn remove_member(&self, name: &str) -> Result<(), MemberError> {
         let id = id_of(&*self.configuration().await?, name)?;
-        self.change(Change { remove: Some(id), add: None }).await
+        self.change(Change { remove: Some(id), add: None }, MemberRole::Voter).await
     }
 
     async fn configuration(&self) -> Result<Arc<Configuration>, MemberError> {
@@ -86,6 +96,7 @@ impl<M: StateMachine> Replica<M> {
         members: &Configuration,
         old: Option<NodeId>,
         address: &str,
+        goal: MemberRole,
     ) -> Result<(), MemberError> {
         let mut new = self.new_member(address).await?;
         // The version can rise while the new replica starts.
@@ -95,6 +106,7 @@ impl<M: StateMachine> Replica<M> {
             // A greeting states no cluster version above 3.
             new.newest_version = now.cluster_version();
         }
+        self.check_types(address, &now).await?;
         let (id, name) = (new.id, new.name.clone());
         if members.member_named(&name).is_some_and(|member| member.id != id && Some(member.id) != old) {
             let reason = format!(
@@ -102,7 +114,13 @@ impl<M: StateMachine> Replica<M> {
             );
             return Err(MemberError::Refused(reason));
         }
-        self.change(Change { remove: old.filter(|old| *old != id), add: Some(new) }).await?;
+        if goal == MemberRole::Learner && now.quorum().contains(id) {
+            return Err(MemberError::Refused(format!("{name} is a voter; remove it first")));
+        }
+        self.change(Change { remove: old.filter(|old| *old != id), add: Some(new) }, goal).await?;
+        if goal == MemberRole::Learner {
+            return Ok(());
+        }
         let votes = |seen: &Observation| {
             let member = seen.configuration.as_ref().and_then(|members| members.member(id));
             seen.configuration_committed && member.is_some_and(|member| member.role == MemberRole::Voter)
@@ -114,16 +132,29 @@ impl<M: StateMachine> Replica<M> {
         is_voter.then_some(()).ok_or(MemberError::CatchingUp(name))
     }
 
+    /// Asks a replica that is no member. An earlier release of this crate gives an empty answer.
+    async fn ask_newcomer(&self, address: &str, request: Message) -> Result<Message, MemberError> {
+        let stream = Dialer::new(&*self.connector, &self.local, GREETING_TIMEOUT).open_stream(address).await;
+        let stream =
+            stream.map_err(|why| MemberError::Refused(format!("no replica answers at {address} ({why})")))?;
+        let Some(stream) = stream else { return Ok(Message::default()) };
+        Ok(call_once(stream, &request, GREETING_TIMEOUT).await.unwrap_or_default())
+    }
+
     /// Refuses the replica at `address` unless its application has at least the version of these members.
     async fn check_program(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
-        let stream = Dialer::new(&*self.connector, &self.local, GREETING_TIMEOUT).open_stream(address).await;
-        let answer = match stream
-            .map_err(|why| MemberError::Refused(format!("no replica answers at {address} ({why})")))?
-        {
-            Some(stream) => call_once(stream, &Request::Version.encode(Bytes::new()), GREETING_TIMEOUT).await,
-            None => None,
-        };
-        let refusal = Program::answered(answer).too_old_for(members);
+        let answer = self.ask_newcomer(address, Request::Version.encode(Bytes::new())).await?;
+        let refusal = Program::answered(&answer.head).too_old_for(members);
+        refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
+    }
+
+    /// Refuses the replica at `address` if it would misread the data.
+    async fn check_types(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
+        if address == self.local.peer_address {
+            return Ok(());
+        }
+        let request = Request::Shapes(self.local.node_id).encode(self.schemas.offer(Some(members)));
+        let refusal = self.schemas.objection(&self.ask_newcomer(address, request).await?.tail);
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }
 
@@ -157,9 +188,13 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    async fn change(&self, change: Change) -> Result<(), MemberError> {
+    async fn change(&self, change: Change, goal: MemberRole) -> Result<(), MemberError> {
         let (forwarder, deadline) = (&self.proposer.forwarder, self.proposer.deadline());
-        let request = Request::ChangeMembers(change.clone()).encode(Bytes::new());
+        let request = match (goal, change.add.clone()) {
+            (MemberRole::Learner, Some(new)) => Request::AddLearner(new),
+            _ => Request::ChangeMembers(change.clone()),
+        };
+        let request = request.encode(Bytes::new());
         loop {
             match forwarder.forward(request.clone(), Repeat::IsHarmless, deadline).await {
                 Forwarded::Done(answer, _) if answer.head.is_empty() => return Ok(()),
@@ -167,7 +202,7 @@ impl<M: StateMachine> Replica<M> {
                     return Err(MemberError::Refused(String::from_utf8_lossy(&answer.head).into_owned()));
                 }
                 Forwarded::Leads => {
-                    let performed = change.clone().perform(self.node(), forwarder.election_timeout);
+                    let performed = self.changer.perform(&change, goal);
                     if let Ok(Some(result)) = timeout_at(deadline, performed).await {
                         return result.map_err(MemberError::Refused);
                     }

@@ -31,43 +31,55 @@
 //! ```
 
 mod application;
+mod backup;
 mod changes;
 mod comparison;
 mod copies;
 mod digest;
 mod encoding;
 mod ending;
+mod fingerprint;
+mod health;
 mod members;
+mod old_entries;
 mod old_version;
 mod options;
+mod prometheus;
+mod proof;
 mod proposals;
 mod protocol;
+mod records;
+mod recovery;
 mod replies;
 mod requests;
+mod schemas;
+mod shape;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulation;
+mod start;
 mod state_stream;
 mod streams;
 mod tags;
 mod versions;
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use raft_core::fs::StdFs;
-use raft_core::node::{self, ExtraParts, NodeHandle};
+use raft_core::node::{self, NodeHandle};
 use raft_log::LogStats;
 use raft_net::connector::Connector;
 use raft_net::{Local, Statistics};
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
 pub use crate::node::StartError;
 pub use crate::node::address::{Address, AddressError};
 pub use crate::node::data_folder::FolderError;
 pub use application::{Application, Simple};
+pub use backup::{Backup, BackupError, restore_backup};
 pub use digest::digest_of;
 pub use ending::Stopped;
+pub use health::CompareError;
 pub use members::MemberError;
 pub use old_version::OldVersion;
 pub use options::{ExtraOptions, Options};
@@ -82,22 +94,17 @@ pub use raft_core::state_machine::{ApplyError, Digester, StateMachine};
 pub use raft_core::types::{EntryId, LogIndex, Term};
 #[cfg(feature = "tls")]
 pub use raft_net::tls::TlsFiles;
+pub use recovery::{RecoverError, Survivor};
 pub use streams::{Event, Events, Leaders, Leadership};
 
-use crate::node::bootstrap::{self, Newcomer, RecoveredLearner, Rules, SurvivorSearch};
-use crate::node::calls::forward::Forwarder;
-use crate::node::data_folder::{DataFolder, FORMAT, Peers};
-use crate::node::network::Network;
-use crate::node::remedies::Words;
-use crate::node::wiring::{self, Connected, Wired};
-use crate::node::{Host, Os, calls, disk_space, promise};
+use crate::node::data_folder::DataFolder;
+use crate::node::{calls, wiring};
+use changes::Changer;
 use comparison::Comparison;
 use ending::Ending;
+use health::Health;
 use proposals::Proposer;
-use protocol::Program;
-use replies::Replies;
-use requests::Requests;
-use tags::{Admissions, Tags};
+use schemas::Schemas;
 use versions::Versions;
 
 /// A running replica. Its methods take `&self`, so tasks can share it in an `Arc`.
@@ -107,8 +114,11 @@ use versions::Versions;
 pub struct Replica<M: StateMachine> {
     proposer: Proposer<M>,
     ending: Ending,
-    versions: Versions,
+    versions: Arc<Versions<M>>,
     comparison: Arc<Comparison<M>>,
+    schemas: Arc<Schemas>,
+    health: Arc<Health>,
+    changer: Arc<Changer<M>>,
     local: Local,
     connector: Arc<dyn Connector>,
     applied: broadcast::Sender<Block>,
@@ -141,8 +151,8 @@ impl<A: Application> Replica<Simple<A>> {
     /// replicas. Returns before the cluster has a leader.
     ///
     /// # Errors
-    /// [`StartError`] if the folder or the address cannot be used. A failed start can create or
-    /// repair the folder, but changes nothing else in it.
+    /// [`StartError`] if the folder or the address cannot be used, or if the types of the program would misread the
+    /// data. A failed start can create or repair the folder, but changes nothing else in it.
     pub async fn start(options: Options, application: A) -> Result<Self, StartError> {
         Self::start_with(options, Simple(application)).await
     }
@@ -153,7 +163,9 @@ impl<A: Application> Replica<Simple<A>> {
     /// # Errors
     /// * [`ProposeError::Unknown`]: the command may be applied, now or later. Either no majority has answered
     ///   within [`ExtraOptions::timeout`], or this replica has caught up with a snapshot meanwhile.
-    /// * [`ProposeError::TooNew`]: the version of the cluster lacks the command, see [`Application::VERSION`].
+    /// * [`ProposeError::TooNew`]: the version of the cluster or the program of a member lacks the command, see
+    ///   [`Application::VERSION`].
+    /// * [`ProposeError::Misread`]: the command would be applied as another one.
     /// * All other errors: the command is never applied.
     ///
     /// # Panics
@@ -166,12 +178,14 @@ impl<A: Application> Replica<Simple<A>> {
         };
         loop {
             let version = self.versions.current(&self.proposer, deadline).await.map_err(unavailable)?;
-            if let Some(bytes) = application::encode_command::<A>(command, version) {
-                let applied = self.proposer.execute(bytes, version, deadline).await?;
-                return Ok(applied.reply.expect("each command has a reply"));
-            }
-            if !self.versions.rises(&self.proposer, version, deadline).await {
-                return Err(ProposeError::TooNew { version });
+            match application::encode_command::<A>(command, version) {
+                Ok(bytes) => {
+                    self.schemas.admit(&bytes, version, &self.proposer.forwarder, deadline).await?;
+                    let applied = self.proposer.execute(bytes, version, deadline).await?;
+                    return Ok(applied.reply.expect("each command has a reply"));
+                }
+                Err(ProposeError::TooNew { .. }) if self.versions.rises(version, deadline).await => {}
+                Err(refusal) => return Err(refusal),
             }
         }
     }
@@ -220,66 +234,7 @@ impl<M: StateMachine> Replica<M> {
         extra: ExtraOptions,
         state_machine: M,
     ) -> Result<Self, StartError> {
-        let (dir, max_entry_bytes) = (options.dir.clone(), options.raft.max_entry_bytes);
-        let newest = state_machine.application_version();
-        let program = Program { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
-        let (connected, folder, port) = connect(options, &extra, program).await?;
-        let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
-        let (replies, tags) = (Arc::new(Replies::new()), Arc::new(Tags::new(Os.seed())));
-        let (parts, applied) = extra_parts(Arc::clone(&replies), Arc::clone(&tags));
-        let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
-            connected.start(&Os, state_machine, parts)?;
-
-        let mut tasks = JoinSet::new();
-        tasks.spawn(disk_space::run(StdFs, dir, node.clone(), log_reserve));
-        let (admissions, election_timeout) = (Admissions::default(), forwarder.election_timeout);
-        let comparison = Arc::new(Comparison::new(node.clone(), extra.compare_interval));
-        let comparing = Arc::clone(&comparison).run(forwarder.clone());
-        tasks.spawn(async move { _ = comparing.await });
-        let requests = Requests {
-            node: node.clone(),
-            admissions,
-            election_timeout,
-            program,
-            comparison: Arc::clone(&comparison),
-        };
-        let callers = calls::Server::start(streams, Arc::new(requests));
-        let ((note, waiting), folder) = (watch::channel(None), Arc::new(folder));
-        let newcomer = Newcomer {
-            rules: Rules::LIBRARY,
-            words: Words::LIBRARY,
-            local: local.clone(),
-            connector: Arc::clone(&connector),
-            peers: forwarder.calls.peers().clone(),
-            creates_at_once: extra.create_at_once,
-            newest_version: versions::FIRST_CLUSTER_VERSION,
-        };
-        let versioning = (program, forwarder.clone());
-        tasks.spawn(follow_cluster(newcomer, node.clone(), versioning, Arc::downgrade(&folder), note));
-        let (seen, noted) = (Arc::clone(&tags), waiting.clone());
-        let observed = node.observe();
-        let ended = move || noted.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
-        let ending = Ending::watch(task, port, move || seen.last_seen(), ended);
-        let proposer = Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout };
-        let replica = Self {
-            proposer,
-            ending,
-            versions: Versions::new(program),
-            comparison,
-            local,
-            connector,
-            applied,
-            waiting,
-            log_stats,
-            traffic,
-            callers,
-            tasks,
-            folder,
-        };
-        if let Some(status) = replica.node().status().await {
-            replica.proposer.tags.start_after(status.applied.index);
-        }
-        Ok(replica)
+        start::start(options, &extra, state_machine).await
     }
 
     /// Replicates an encoded command, and returns its reply when this replica has applied it. The call works on
@@ -318,12 +273,6 @@ impl<M: StateMachine> Replica<M> {
         self.node().read_in_background(LogIndex::ZERO, |state, _| look(state)).await
     }
 
-    /// Returns the members whose states differ, according to their [digests](Application::state_digest). The replicas keep
-    /// running. The result is `None` again when all members have the same digest.
-    pub fn difference(&self) -> Option<Difference> {
-        self.comparison.difference()
-    }
-
     /// Whether this replica leads. Waits until a leader has confirmed its leadership. The answer can be outdated
     /// at once, so use a command to decide which process may act.
     ///
@@ -332,35 +281,6 @@ impl<M: StateMachine> Replica<M> {
     pub async fn is_leader(&self) -> Result<bool, ReadError> {
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await?;
         Ok(self.node().observe().borrow().leader == Some(self.local.node_id))
-    }
-
-    /// Explains why this replica cannot execute commands now, and what to do. If it knows a leader, the result is
-    /// `None`, or the text of a [`difference`](Self::difference).
-    pub fn problem(&self) -> Option<String> {
-        let observed = self.node().observe();
-        if observed.has_changed().is_err() {
-            let stopping = || "the replica is stopping: `stopped` returns the reason".to_owned();
-            return Some(self.ending.reason().map_or_else(stopping, |stopped| stopped.to_string()));
-        }
-        let seen = observed.borrow();
-        let Some(members) = &seen.configuration else {
-            let reason = self.waiting.borrow().clone().unwrap_or_else(|| "it waits for a leader".to_owned());
-            return Some(format!("the replica has no cluster yet: {reason}"));
-        };
-        let addresses: Vec<_> = members.members().iter().map(|member| &*member.peer_address).collect();
-        match members.member(self.local.node_id) {
-            None => Some("the replica is not a member: call add_member on a member".to_owned()),
-            Some(_) if seen.leader.is_some() => self.difference().map(|found| found.to_string()),
-            Some(own) if own.peer_address != self.local.peer_address => Some(format!(
-                "no leader, and the folder belongs to the member at {}: use that address, or list the current \
-                 addresses of the other replicas",
-                own.peer_address
-            )),
-            Some(_) => Some(format!(
-                "no leader: a majority of {} must run and reach each other, and this replica must still be a member",
-                addresses.join(", ")
-            )),
-        }
     }
 
     /// Returns the [version of the application](Application::VERSION) that the cluster has. The call waits for a leader,
@@ -403,11 +323,13 @@ impl<M: StateMachine> Replica<M> {
     /// # Panics
     /// If the task of the node has panicked, for example in a [`StateMachine`].
     pub async fn stop(mut self) -> Result<(), Halt> {
+        self.comparison.before_stop().await;
         wiring::transfer_leadership(self.node(), self.proposer.forwarder.election_timeout).await;
         self.callers.close().await;
         self.node().shutdown().await;
         self.tasks.shutdown().await;
         self.comparison.finish().await;
+        self.schemas.close().await;
         self.ending.finish(self.folder.path()).await
     }
 }
@@ -418,102 +340,7 @@ impl<M: StateMachine> Drop for Replica<M> {
     }
 }
 
-/// Lets the node report what it applies, and copy the state in the background.
-fn extra_parts<M: StateMachine>(
-    replies: Arc<Replies<M::Reply>>,
-    tags: Arc<Tags>,
-) -> (ExtraParts<M>, broadcast::Sender<Block>) {
-    let (mut parts, applied) = (ExtraParts::default(), broadcast::Sender::new(streams::KEPT_BLOCKS));
-    let blocks = applied.clone();
-    parts.freezes_in_background = true;
-    parts.unclaimed = Some(Arc::new(move |applied| replies.offer(applied)));
-    parts.applied = Some(Arc::new(move |block| {
-        tags.observe(&block);
-        // The send fails while no stream exists.
-        drop(blocks.send(block));
-    }));
-    (parts, applied)
-}
-
-/// Joins a cluster, and raises its version. Stops the replica if that cluster is recovered without it, or has become
-/// too new for it.
-async fn follow_cluster<M: StateMachine>(
-    newcomer: Newcomer,
-    node: NodeHandle<M>,
-    (program, forwarder): (Program, Forwarder),
-    folder: Weak<DataFolder>,
-    note: bootstrap::Note,
-) {
-    let Some(files) = folder.upgrade().map(|folder| folder.side_files()) else { return };
-    let search = SurvivorSearch {
-        connector: Arc::clone(&newcomer.connector),
-        local: newcomer.local.clone(),
-        peers: newcomer.peers.clone(),
-        observed: node.observe(),
-        election_timeout: forwarder.election_timeout,
-        files,
-        words: Words::LIBRARY,
-        learner: RecoveredLearner::default(),
-    };
-    if newcomer.local.cluster_id.is_none() {
-        bootstrap::join_cluster(newcomer, node.clone(), &note).await;
-    }
-    note.send_replace(tokio::select! {
-        ended = search.run() => folder.upgrade().map(|folder| ended.record(&folder, Words::LIBRARY)),
-        reason = program.follow(&node, &forwarder) => reason,
-    });
-    node.shutdown().await;
-}
-
-/// Binds the port, and then opens the folder. The receiver completes when the port is closed again.
-async fn connect(
-    options: Options,
-    extra: &ExtraOptions,
-    program: Program,
-) -> Result<(Connected<StdFs>, DataFolder, oneshot::Receiver<()>), StartError> {
-    let Options { dir, name, address, replicas, raft, snapshots } = options;
-    #[cfg(feature = "tls")]
-    let network = Network::for_peers(extra.tls.clone())?;
-    #[cfg(not(feature = "tls"))]
-    let network = Network::plain();
-    let listen = extra.listen.as_ref().unwrap_or(&address);
-    let listener = network.listen_for_peers(listen).await;
-    let listener =
-        listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
-    let (listener, port) = ending::report_closing(listener);
-    let (folder, channels) = (DataFolder::lock(&dir)?, node::channels());
-    let opened = folder.open(&extra.log, &channels.0, Peers::among(&replicas, address.as_str()))?;
-    let mut local = Local {
-        node_id: opened.node_id,
-        name,
-        peer_address: address.to_string(),
-        client_address: address.to_string(),
-        cluster_id: opened.cluster_id(),
-        join: replicas,
-    };
-    let (connector, transport) = (network.connector(), raft_net::ExtraOptions::default());
-    let members = opened.configuration().cloned();
-    if let Some(reason) = members.as_ref().and_then(|members| program.too_old_for(members)) {
-        return Err(StartError::OldApplication { dir, reason });
-    }
-    bootstrap::resume(&folder, members.as_ref(), &mut local, Rules::LIBRARY, Words::LIBRARY, &connector)
-        .await?;
-    folder.add_format(FORMAT)?;
-    promise::outlast_earlier(&folder.side_files(), &raft).await;
-    Ok((
-        Connected {
-            max_incoming: raft_net::Options::default().max_incoming,
-            opened,
-            files: folder.side_files(),
-            local,
-            connector,
-            listener,
-            transport,
-            channels,
-            raft,
-            snapshots,
-        },
-        folder,
-        port,
-    ))
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A panic never leaves the state of a replica's parts invalid, so a poisoned lock is safe to use.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,18 +6,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::application::Application;
-use super::digest::digest_of;
-use super::encoding::{Stored, encode};
+use super::encoding::{Stored, Unencodable, encode};
+use super::fingerprint::Fingerprint;
+use super::shape::Shape;
 use super::state_stream::{self, StateReader};
 
 type ReadCommand<C> = Box<dyn Fn(Stored<'_>) -> Result<C, String>>;
-type WriteCommand<C> = Box<dyn Fn(&C) -> Option<postcard::Result<Vec<u8>>>>;
+type WriteCommand<C> = Box<dyn Fn(&C) -> Option<Result<Vec<u8>, Unencodable>>>;
 
 /// The state in its form of one version.
 pub(super) trait StateForm<A> {
     fn read(&self, from: &mut StateReader<'_>) -> Result<A, String>;
     fn write(&self, state: &A, version: u32, out: &mut dyn io::Write) -> io::Result<()>;
     fn digest(&self, state: &A) -> Option<u64>;
+    fn shape(&self) -> Shape;
 }
 
 /// The form of the program's own type.
@@ -33,7 +35,11 @@ impl<A: Application> StateForm<A> for Own {
     }
 
     fn digest(&self, state: &A) -> Option<u64> {
-        digest_of(state)
+        Fingerprint::note(state)
+    }
+
+    fn shape(&self) -> Shape {
+        Shape::of::<A>()
     }
 }
 
@@ -54,7 +60,11 @@ impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old
     }
 
     fn digest(&self, state: &A) -> Option<u64> {
-        digest_of(&(self.to_old)(state))
+        Fingerprint::note(&(self.to_old)(state))
+    }
+
+    fn shape(&self) -> Shape {
+        Shape::of::<Old>()
     }
 }
 
@@ -65,6 +75,7 @@ impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old
 pub struct OldVersion<A: Application> {
     pub(super) read_command: ReadCommand<A::Command>,
     pub(super) write_command: WriteCommand<A::Command>,
+    pub(super) command_shape: fn() -> Shape,
     pub(super) form: Box<dyn StateForm<A>>,
 }
 
@@ -79,6 +90,7 @@ impl<A: Application> OldVersion<A> {
         Self {
             read_command: Box::new(move |stored| stored.decode().map(&from_old)),
             write_command: Box::new(move |command| to_old(command).map(|old| encode(&old))),
+            command_shape: Shape::of::<Old>,
             form: Box::new(Own),
         }
     }

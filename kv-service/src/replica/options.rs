@@ -8,7 +8,9 @@ use std::time::Duration;
 use raft_core::driver::SnapshotPolicy;
 use raft_log::LogOptions;
 
+use crate::node::StartError;
 use crate::node::address::Address;
+use crate::node::network::Network;
 
 /// The options of a [`Replica`](super::Replica). [`ExtraOptions`] has further ones.
 #[derive(Clone, Debug)]
@@ -117,5 +119,15 @@ impl Default for ExtraOptions {
             hold_version: None,
             compare_interval: Some(Duration::from_secs(2)),
         }
+    }
+}
+
+impl ExtraOptions {
+    /// Reads the certificates, if the replica uses TLS.
+    pub(super) fn network(&self) -> Result<Network, StartError> {
+        #[cfg(feature = "tls")]
+        return Ok(Network::for_peers(self.tls.clone())?);
+        #[cfg(not(feature = "tls"))]
+        Ok(Network::plain())
     }
 }

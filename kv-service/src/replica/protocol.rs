@@ -1,13 +1,16 @@
 //! The messages between replicas.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::types::{LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
 use super::tags::Attempt;
-use crate::node::calls::Message;
+use crate::node::calls::forward::Forwarder;
+use crate::node::calls::{Answer, Message, Verdict};
 
 /// The head of a request. The order of the variants is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]
@@ -22,6 +25,14 @@ pub(super) enum Request {
     Digest(Question),
     /// The result of a comparison of the digests.
     Compared(Option<Difference>),
+    /// A majority has the same digest for this question. Earlier releases ask to repeat this request and all later ones.
+    Agreed(Question),
+    /// The tails of the request and of the answer are `schemas::ByVersion`. A replica that is no member yet answers it too.
+    Shapes(NodeId),
+    /// The head of the answer is empty, or the leader's reason why the cluster is stuck.
+    Stuck,
+    /// Like `ChangeMembers`, but the new member gets no vote.
+    AddLearner(NewMember),
 }
 
 impl Request {
@@ -30,6 +41,24 @@ impl Request {
             head: postcard::to_stdvec(self).expect("plain data written to memory cannot fail").into(),
             tail,
         }
+    }
+
+    /// Returns the answer of a member, if it arrives within `limit`.
+    pub(super) async fn send(
+        self,
+        tail: Bytes,
+        forwarder: Forwarder,
+        to: NodeId,
+        limit: Duration,
+    ) -> Option<Answer> {
+        let cluster = forwarder.observed.borrow().cluster_id;
+        forwarder.calls.call(to, cluster, self.encode(tail), sleep(limit)).await.ok()
+    }
+
+    /// Returns the head of the member's final answer.
+    pub(super) async fn ask(self, forwarder: Forwarder, to: NodeId, limit: Duration) -> Option<Bytes> {
+        let answer = self.send(Bytes::new(), forwarder, to, limit).await?;
+        matches!(answer.verdict, Verdict::Done { .. }).then_some(answer.message.head)
     }
 }
 

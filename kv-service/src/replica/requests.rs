@@ -1,27 +1,76 @@
 //! Answers the requests of other replicas.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use raft_core::configuration::MemberRole;
 use raft_core::driver::Applied;
 use raft_core::error::ProposeError;
 use raft_core::node::{NodeHandle, Submitted};
 use raft_core::state_machine::StateMachine;
 use serde::Serialize;
 
+use super::changes::Changer;
 use super::comparison::Comparison;
-use super::protocol::{Program, Request};
+use super::health::Health;
+use super::old_entries::OldEntries;
+use super::protocol::{Change, Program, Request};
+use super::schemas::Schemas;
 use super::tags::Admissions;
+use super::versions::Versions;
+use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{Handler, Message, Origin, Responder, Verdict};
 
 /// Executes the requests of other replicas.
 pub(super) struct Requests<M: StateMachine> {
-    pub(super) node: NodeHandle<M>,
-    pub(super) admissions: Admissions,
-    pub(super) election_timeout: Duration,
-    pub(super) program: Program,
+    node: NodeHandle<M>,
+    forwarder: Forwarder,
+    admissions: Admissions,
+    pub(super) changer: Arc<Changer<M>>,
+    pub(super) versions: Arc<Versions<M>>,
     pub(super) comparison: Arc<Comparison<M>>,
+    pub(super) schemas: Arc<Schemas>,
+    pub(super) health: Arc<Health>,
+}
+
+impl<M: StateMachine> Requests<M> {
+    pub(super) fn new(
+        node: &NodeHandle<M>,
+        forwarder: &Forwarder,
+        program: Program,
+        comparison: Comparison<M>,
+        schemas: Arc<Schemas>,
+        old_entries: Arc<OldEntries>,
+    ) -> Self {
+        let comparison = Arc::new(comparison);
+        let versions = Versions::new(
+            program,
+            node.clone(),
+            forwarder.clone(),
+            Arc::clone(&comparison),
+            Arc::clone(&schemas),
+        );
+        let changer =
+            Changer { node: node.clone(), election_timeout: forwarder.election_timeout, old_entries };
+        Self {
+            node: node.clone(),
+            forwarder: forwarder.clone(),
+            admissions: Admissions::default(),
+            changer: Arc::new(changer),
+            versions: Arc::new(versions),
+            comparison,
+            schemas,
+            health: Arc::default(),
+        }
+    }
+
+    async fn change(self: Arc<Self>, change: Change, role: MemberRole, responder: Responder) {
+        let (verdict, head) = match self.changer.perform(&change, role).await {
+            Some(result) => (Verdict::Done { committed: None }, result.err().unwrap_or_default().into()),
+            None => (Verdict::Unknown, Bytes::new()),
+        };
+        responder.send(verdict, Message { head, tail: Bytes::new() });
+    }
 }
 
 impl<M: StateMachine> Handler for Requests<M> {
@@ -30,16 +79,16 @@ impl<M: StateMachine> Handler for Requests<M> {
         let this = Arc::clone(self);
         match postcard::from_bytes(&request.head)
             .ok()
-            .filter(|request| is_member || matches!(request, Request::Version))
+            .filter(|request| is_member || matches!(request, Request::Version | Request::Shapes(_)))
         {
             None => responder.send(Verdict::Retry, Message::default()),
-            Some(Request::Version) => drop(tokio::spawn(async move {
-                let mut program = this.program.of_running(&this.node).await;
-                // The old program may be the way back to the right state.
-                if this.comparison.difference().is_some() {
-                    program.allowed = 1;
-                }
-                answer(responder, Some(program));
+            Some(Request::Version) => {
+                drop(tokio::spawn(async move { answer(responder, Some(this.versions.stated().await)) }));
+            }
+            Some(Request::Shapes(from)) => drop(tokio::spawn(async move {
+                let tail =
+                    this.schemas.answer(is_member.then_some(from), &request.tail, &this.forwarder).await;
+                responder.send(Verdict::Done { committed: None }, Message { head: Bytes::new(), tail });
             })),
             Some(Request::Digest(question)) => {
                 drop(tokio::spawn(async move { answer(responder, this.comparison.answer(question).await) }));
@@ -48,6 +97,11 @@ impl<M: StateMachine> Handler for Requests<M> {
                 self.comparison.record(found);
                 answer(responder, None::<()>);
             }
+            Some(Request::Agreed(question)) => drop(tokio::spawn(async move {
+                this.comparison.record_agreement(question).await;
+                answer(responder, None::<()>);
+            })),
+            Some(Request::Stuck) => answer(responder, self.health.of_cluster()),
             Some(Request::Propose(None)) => {
                 let done = move |outcome| responder.send(verdict(&outcome), Message::default());
                 return self.node.submit(request.tail.into(), done);
@@ -62,15 +116,13 @@ impl<M: StateMachine> Handler for Requests<M> {
                 });
             }
             Some(Request::Propose(Some(_repeated))) => responder.send(Verdict::Unknown, Message::default()),
-            Some(Request::ChangeMembers(change)) => drop(tokio::spawn(async move {
-                let (verdict, head) = match change.perform(&this.node, this.election_timeout).await {
-                    Some(result) => {
-                        (Verdict::Done { committed: None }, result.err().unwrap_or_default().into())
-                    }
-                    None => (Verdict::Unknown, Bytes::new()),
-                };
-                responder.send(verdict, Message { head, tail: Bytes::new() });
-            })),
+            Some(Request::ChangeMembers(change)) => {
+                drop(tokio::spawn(this.change(change, MemberRole::Voter, responder)));
+            }
+            Some(Request::AddLearner(new)) => {
+                let change = Change { remove: None, add: Some(new) };
+                drop(tokio::spawn(this.change(change, MemberRole::Learner, responder)));
+            }
         }
         Submitted::done()
     }

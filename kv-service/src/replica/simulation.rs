@@ -52,6 +52,7 @@ pub use raft_core::testing::dice::Dice;
 use raft_core::testing::world::{Plan, RecordedRun, record_seed};
 
 use super::Application;
+use compatibility::Pair;
 use history::{Comparable, Finding, Subject};
 use node::Nodes;
 pub use upgrade::Upgrade;
@@ -119,7 +120,7 @@ pub enum Cause {
     Nondeterminism,
     /// A state differs after it is encoded and decoded, or cannot be encoded or decoded.
     Snapshot,
-    /// A command cannot be encoded or decoded.
+    /// A command cannot be encoded or decoded, or decodes as another one.
     Encoding,
     /// An invariant does not hold: one of yours, or that each state and reply equals itself.
     Invariant,
@@ -211,7 +212,12 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
             let mut plan = plan(seed);
             plan.setup.application = Some(Arc::new(Nodes::checked_by(Arc::clone(&witness))));
             let RecordedRun { outcome, recording } = record_seed(seed, &plan);
-            let finding = match (witness.finding(), outcome) {
+            let changed_type = old.and_then(|_| Pair::<Old, A>::check_shapes().err());
+            let found = match (changed_type, witness.finding()) {
+                (Some(changed), Some(effect)) => Some(changed.with_effect(&effect)),
+                (changed, effect) => changed.or(effect),
+            };
+            let finding = match (found, outcome) {
                 (Some(finding), _) => finding,
                 (None, Err(violation)) if violation.rule == Rule::NoPanic => Finding::panic(&violation.what),
                 (None, Err(violation)) => {

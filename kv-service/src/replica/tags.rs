@@ -14,11 +14,13 @@
 //! attempt can be applied any more. `[Raft §5.3]`
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use raft_core::block::Block;
 use raft_core::types::{EntryId, LogIndex, Term};
 use serde::{Deserialize, Serialize};
+
+use super::lock;
 
 /// The length of a tag in bytes.
 pub(super) const TAG_BYTES: usize = 16;
@@ -168,11 +170,6 @@ impl Admissions {
             window.admitted.remove(&attempt.sequence);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

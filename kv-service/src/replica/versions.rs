@@ -1,7 +1,7 @@
 //! The version of the application in a cluster.
 //!
 //! The configuration has the version in the notes of its members, and before the first rise it is 1. The leader asks
-//! all members which version they allow, and raises it in one change. The same change raises the cluster version to 4,
+//! all members which version they allow, compares their states in the new form, and raises it in one change. The same change raises the cluster version to 4,
 //! so that programs with an earlier release of this crate, which ignore the notes, refuse to start.
 //!
 //! Invariant (raised first): a command gets a version only after the entry that raises it is committed. So the log has
@@ -9,21 +9,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft_core::RoleName;
 use raft_core::configuration::{Configuration, MemberChange};
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle, Observation};
 use raft_core::state_machine::StateMachine;
-use raft_core::types::NodeId;
+use raft_core::types::{NodeId, Term};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::comparison::Comparison;
+use super::lock;
 use super::proposals::Proposer;
-use super::protocol::{Program, Request};
-use crate::node::calls::Message;
+use super::protocol::{Difference, Program, Request};
+use super::schemas::Schemas;
 use crate::node::calls::forward::Forwarder;
 use crate::node::reconfiguration::change_members;
 
@@ -31,13 +33,16 @@ use crate::node::reconfiguration::change_members;
 pub(super) const FIRST_CLUSTER_VERSION: u32 = 3;
 
 /// The cluster version from which on the application can have a later version.
-const VERSIONED_CLUSTER_VERSION: u32 = 4;
+pub(super) const VERSIONED_CLUSTER_VERSION: u32 = 4;
 
 /// The time between two attempts of the leader to raise the version.
 const RAISE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A member that needs longer to state its version counts as one with version 1.
+/// The time limit for a member to state its version.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The time after which a silent member is reported as the obstacle of a rise. A restart is usually shorter.
+const SILENCE: Duration = Duration::from_secs(10);
 
 /// Returns `None` if the version has risen, but the notes are lost, as after a recovery. Each replica then assumes
 /// the version of its program, because an earlier one could drop fields of the state.
@@ -53,26 +58,17 @@ pub(super) fn notes(version: u32, members: impl Iterator<Item = NodeId>) -> BTre
     members.filter(|_| version > 1).map(|id| (id, note.clone())).collect()
 }
 
-fn committed(seen: &Observation) -> Option<&Configuration> {
+pub(super) fn committed(seen: &Observation) -> Option<&Configuration> {
     seen.configuration.as_deref().filter(|_| seen.configuration_committed)
 }
 
 impl Program {
     /// An earlier release of this crate answers without a head.
-    pub(super) fn answered(answer: Option<Message>) -> Self {
-        answer
-            .and_then(|answer| postcard::from_bytes(&answer.head).ok())
-            .unwrap_or(Self { newest: 1, allowed: 1 })
+    pub(super) fn answered(head: &[u8]) -> Self {
+        postcard::from_bytes(head).unwrap_or(Self { newest: 1, allowed: 1 })
     }
 
-    /// The answer of a running replica. It allows a rise only after it has applied the log. So a program that cannot
-    /// apply the log stops while the old one can still replace it.
-    pub(super) async fn of_running<M: StateMachine>(self, node: &NodeHandle<M>) -> Self {
-        let has_applied = matches!(timeout(ANSWER_TIMEOUT / 2, node.read_index()).await, Ok(Ok(_)));
-        Self { allowed: if has_applied { self.allowed } else { 1 }, ..self }
-    }
-
-    fn version_in(self, members: &Configuration) -> u32 {
+    pub(super) fn version_in(self, members: &Configuration) -> u32 {
         of(members).unwrap_or(self.newest)
     }
 
@@ -85,110 +81,211 @@ impl Program {
             )
         })
     }
-
-    /// Returns the highest version that all members allow now, or the current one if that is higher.
-    async fn allowed_by_all(self, forwarder: &Forwarder, members: &Configuration) -> u32 {
-        let (mut allowed, cluster) = (self.allowed, forwarder.observed.borrow().cluster_id);
-        for member in members.members().iter().filter(|member| member.id != forwarder.id) {
-            if allowed > self.version_in(members) {
-                let request = Request::Version.encode(Bytes::new());
-                let answer = forwarder.calls.call(member.id, cluster, request, sleep(ANSWER_TIMEOUT)).await;
-                allowed = allowed.min(Self::answered(answer.ok().map(|answer| answer.message)).allowed);
-            }
-        }
-        allowed.max(self.version_in(members))
-    }
-
-    /// Raises the version while this replica leads. Returns the reason if the cluster has become too new for this program.
-    pub(super) async fn follow<M: StateMachine>(
-        self,
-        node: &NodeHandle<M>,
-        forwarder: &Forwarder,
-    ) -> Option<String> {
-        let mut observed = node.observe();
-        let is_due = |seen: &Observation| {
-            let can_rise = |members| of(members).map_or(self.newest > 1, |version| version < self.allowed);
-            committed(seen).is_some_and(|members| {
-                self.version_in(members) > self.newest || seen.role == RoleName::Leader && can_rise(members)
-            })
-        };
-        loop {
-            let members = observed.wait_for(is_due).await.ok()?.configuration.clone()?;
-            if let Some(reason) = self.too_old_for(&members) {
-                return Some(reason);
-            }
-            let version = self.of_running(node).await.allowed_by_all(forwarder, &members).await;
-            if Some(version) > of(&members) {
-                let ids = || members.members().iter().map(|member| member.id);
-                let raise = |id| MemberChange::Upgrade { id, newest_version: VERSIONED_CLUSTER_VERSION };
-                // A member that has joined meanwhile was not asked.
-                let plan = |now: &Configuration| {
-                    (*now == *members).then(|| (ids().map(raise).collect(), notes(version, ids()))).ok_or(())
-                };
-                if change_members(node, None, Instant::now(), plan).await.is_ok() {
-                    tracing::info!(version, "raised the version of the application");
-                }
-            }
-            sleep(RAISE_INTERVAL).await;
-        }
-    }
 }
 
-/// Tells the commands of a replica which version they get.
-pub(super) struct Versions {
-    program: Program,
+/// What the members have answered about the next version.
+struct Poll {
+    /// The highest version that the answering members allow, or the current one if that is higher.
+    allowed: u32,
+    silent: Vec<String>,
+}
+
+/// Why the leader does not raise the version, although the programs allow it.
+enum Obstacle {
+    Silent { members: Vec<String>, since: Instant },
+    Different(Difference),
+}
+
+/// Raises the version, and tells the commands of a replica which version they get.
+pub(super) struct Versions<M: StateMachine> {
+    pub(super) program: Program,
+    node: NodeHandle<M>,
+    forwarder: Forwarder,
+    comparison: Arc<Comparison<M>>,
+    schemas: Arc<Schemas>,
     /// Whether the cluster has reached the version of the program.
     is_newest: AtomicBool,
     /// Set after the first call has waited for a rise that was due.
     first_look: OnceCell<bool>,
+    /// The obstacle for a version, and the term in which this replica has found it as the leader.
+    obstacle: Mutex<Option<(Term, u32, Obstacle)>>,
 }
 
-impl Versions {
-    pub(super) fn new(program: Program) -> Self {
-        Self { program, is_newest: AtomicBool::new(program.newest == 1), first_look: OnceCell::new() }
+impl<M: StateMachine> Versions<M> {
+    pub(super) fn new(
+        program: Program,
+        node: NodeHandle<M>,
+        forwarder: Forwarder,
+        comparison: Arc<Comparison<M>>,
+        schemas: Arc<Schemas>,
+    ) -> Self {
+        let is_newest = AtomicBool::new(program.newest == 1);
+        let (first_look, obstacle) = Default::default();
+        Self { program, node, forwarder, comparison, schemas, is_newest, first_look, obstacle }
+    }
+
+    /// A replica allows a rise only after it has applied the log, and while its state and its types agree with the
+    /// others. So a wrong program is noticed while the old one can still replace it.
+    async fn allowed_here(&self) -> u32 {
+        let checked = async {
+            self.node.read_index().await.ok()?;
+            self.comparison.proof.checked().await;
+            self.schemas.exchanged().await;
+            Some(())
+        };
+        let is_checked = matches!(timeout(ANSWER_TIMEOUT / 2, checked).await, Ok(Some(())));
+        let problem = self.comparison.problem().or_else(|| self.schemas.problem());
+        if is_checked && problem.is_none() { self.program.allowed } else { 1 }
+    }
+
+    /// The answer of this replica. A leader that has found different states tells callers not to wait for the rise.
+    pub(super) async fn stated(&self) -> Program {
+        let term = self.forwarder.observed.borrow().term;
+        let is_held = matches!(&*lock(&self.obstacle), Some((at, _, Obstacle::Different(_))) if *at == term);
+        Program { allowed: if is_held { 1 } else { self.allowed_here().await }, ..self.program }
+    }
+
+    /// `own` is the version that this replica allows.
+    async fn poll(&self, own: u32, members: &Configuration) -> Poll {
+        let current = self.program.version_in(members);
+        let mut poll = Poll { allowed: own.max(current), silent: Vec::new() };
+        for member in members.members().iter().filter(|member| member.id != self.forwarder.id) {
+            if poll.allowed == current {
+                break;
+            }
+            let answer =
+                Request::Version.send(Default::default(), self.forwarder.clone(), member.id, ANSWER_TIMEOUT);
+            match answer.await {
+                Some(answer) => {
+                    poll.allowed =
+                        poll.allowed.min(Program::answered(&answer.message.head).allowed).max(current);
+                }
+                None => poll.silent.push(member.name.clone()),
+            }
+        }
+        poll
+    }
+
+    /// Raises the version while this replica leads. Returns the reason if the cluster has become too new for this program.
+    pub(super) async fn follow(&self) -> Option<String> {
+        let (program, mut observed) = (self.program, self.node.observe());
+        let is_due = |seen: &Observation| {
+            let can_rise =
+                |members| of(members).map_or(program.newest > 1, |version| version < program.allowed);
+            committed(seen).is_some_and(|members| {
+                program.version_in(members) > program.newest
+                    || seen.role == RoleName::Leader && can_rise(members)
+            })
+        };
+        loop {
+            let seen = observed.wait_for(is_due).await.ok()?.clone();
+            let members = seen.configuration?;
+            if let Some(reason) = program.too_old_for(&members) {
+                return Some(reason);
+            }
+            sleep(self.try_to_raise(&members, seen.term).await).await;
+        }
+    }
+
+    /// Returns the pause until the next attempt.
+    async fn try_to_raise(&self, members: &Configuration, term: Term) -> Duration {
+        let Poll { allowed: version, mut silent } = self.poll(self.allowed_here().await, members).await;
+        if Some(version) <= of(members) {
+            *lock(&self.obstacle) = None;
+            return RAISE_INTERVAL;
+        }
+        // A new field that commands of the old version change differs between the members, but the old form hides it.
+        if silent.is_empty() && self.comparison.is_enabled() {
+            let Some(round) = self.comparison.round(Some(version)).await else { return RAISE_INTERVAL };
+            if let Some(difference) = round.difference() {
+                let before = lock(&self.obstacle).replace((term, version, Obstacle::Different(difference)));
+                if !matches!(before, Some((_, _, Obstacle::Different(_)))) {
+                    self.obstacle().iter().for_each(|text| tracing::error!("{text}"));
+                }
+                return self.comparison.pause_after(&round).max(RAISE_INTERVAL);
+            }
+            silent = round.missing();
+        }
+        if !silent.is_empty() {
+            let obstacle = &mut *lock(&self.obstacle);
+            let since = match obstacle {
+                Some((at, _, Obstacle::Different(_))) if *at == term => return RAISE_INTERVAL,
+                Some((at, _, Obstacle::Silent { since, .. })) if *at == term => *since,
+                _ => Instant::now(),
+            };
+            *obstacle = Some((term, version, Obstacle::Silent { members: silent, since }));
+            return RAISE_INTERVAL / 5;
+        }
+        let ids = || members.members().iter().map(|member| member.id);
+        let raise = |id| MemberChange::Upgrade { id, newest_version: VERSIONED_CLUSTER_VERSION };
+        // A member that has joined meanwhile was not asked.
+        let plan = |now: &Configuration| {
+            (now == members).then(|| (ids().map(raise).collect(), notes(version, ids()))).ok_or(())
+        };
+        *lock(&self.obstacle) = None;
+        if change_members(&self.node, None, Instant::now(), plan).await.is_ok() {
+            tracing::info!(version, "raised the version of the application");
+        }
+        RAISE_INTERVAL
+    }
+
+    /// Why this replica, as the leader, does not raise the version.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        let term = self.forwarder.observed.borrow().term;
+        match lock(&self.obstacle).as_ref().filter(|(at, ..)| *at == term)? {
+            (_, version, Obstacle::Silent { members, since }) => (since.elapsed() >= SILENCE).then(|| {
+                let members = members.join(", ");
+                format!("version {version} waits for an answer of {members}: start or remove that member")
+            }),
+            (_, version, Obstacle::Different(Difference { index, groups })) => {
+                let groups: Vec<_> = groups.iter().map(|names| names.join(", ")).collect();
+                Some(format!(
+                    "the version does not rise to {version}, because the replicas would have different states after entry \
+                     {index} (one at {}): commands of the old version change a new field. Change it only if `apply_at` \
+                     gets the new version. The old program can still return",
+                    groups.join("; another at ")
+                ))
+            }
+        }
     }
 
     /// Returns the version, including each rise that was complete before the call. Once the cluster has the version of
     /// the program, that needs no message.
-    pub(super) async fn current<M: StateMachine>(
-        &self,
-        proposer: &Proposer<M>,
-        deadline: Instant,
-    ) -> Result<u32, ReadError> {
+    pub(super) async fn current(&self, proposer: &Proposer<M>, deadline: Instant) -> Result<u32, ReadError> {
         if self.is_newest.load(Ordering::Relaxed) {
             return Ok(self.program.newest);
         }
         proposer.read(Consistency::Linearizable, |_, _| ()).await?;
-        let before = self.at_least(proposer, 1, deadline).await?;
-        // The first commands of a new cluster must not get the old rules.
-        self.first_look.get_or_init(|| self.rises(proposer, before, deadline)).await;
-        let version = self.at_least(proposer, 1, deadline).await?.min(self.program.newest);
+        let before = self.at_least(1, deadline).await?;
+        // The first commands of a new cluster must not get the old rules. The digest of a large state delays the rise,
+        // so the command keeps half of its time.
+        let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        self.first_look.get_or_init(|| self.rises(before, halfway)).await;
+        let version = self.at_least(1, deadline).await?.min(self.program.newest);
         self.is_newest.fetch_or(version == self.program.newest, Ordering::Relaxed);
         Ok(version)
     }
 
-    /// Waits for a later version than `version`, if all members allow one. Returns whether it has come.
-    pub(super) async fn rises<M: StateMachine>(
-        &self,
-        proposer: &Proposer<M>,
-        version: u32,
-        deadline: Instant,
-    ) -> bool {
-        let Some(members) = proposer.node.observe().borrow().configuration.clone() else { return false };
-        let allowed = timeout_at(deadline, self.program.allowed_by_all(&proposer.forwarder, &members)).await;
-        allowed.is_ok_and(|allowed| allowed > version)
-            && self.at_least(proposer, version + 1, deadline).await.is_ok()
+    /// Waits for a later version than `version`, while all members allow one. Returns whether it has come.
+    pub(super) async fn rises(&self, version: u32, deadline: Instant) -> bool {
+        let waiting = async {
+            loop {
+                let members = self.node.observe().borrow().configuration.clone()?;
+                let poll = self.poll(self.stated().await.allowed, &members).await;
+                (poll.allowed > version && poll.silent.is_empty()).then_some(())?;
+                match self.at_least(version + 1, Instant::now() + RAISE_INTERVAL).await {
+                    Err(ReadError::NotLeader { .. }) => {}
+                    risen => return risen.ok(),
+                }
+            }
+        };
+        version < self.program.newest && matches!(timeout_at(deadline, waiting).await, Ok(Some(_)))
     }
 
     /// Waits until the configuration is committed, and has at least this version.
-    async fn at_least<M: StateMachine>(
-        &self,
-        proposer: &Proposer<M>,
-        least: u32,
-        deadline: Instant,
-    ) -> Result<u32, ReadError> {
+    async fn at_least(&self, least: u32, deadline: Instant) -> Result<u32, ReadError> {
         let version = |seen: &Observation| committed(seen).map(|members| self.program.version_in(members));
-        let mut observed = proposer.node.observe();
+        let mut observed = self.node.observe();
         match timeout_at(deadline, observed.wait_for(|seen| version(seen) >= Some(least))).await {
             Ok(seen) => seen.ok().and_then(|seen| version(&seen)).ok_or(ReadError::Stopped),
             Err(_elapsed) => Err(ReadError::NotLeader { leader: None }),

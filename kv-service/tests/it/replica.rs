@@ -1,8 +1,10 @@
 //! Tests replicas of an application's own state machine.
 
 mod digests;
+mod disasters;
 mod failures;
 mod large_states;
+mod mistakes;
 mod on_disk;
 mod versions;
 

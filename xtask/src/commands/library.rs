@@ -15,6 +15,7 @@ use anyhow::{Context, Result, ensure};
 use crate::scratch::{KillOnDrop, TemporaryFolder, free_addresses};
 use crate::{command, workspace};
 
+const LAST_RELEASE: &str = "f6d7e4df";
 const MOST_LINES: usize = 50;
 const MOST_CRATES: usize = 60;
 /// The number of payments. The leader is killed after a tenth of them.
@@ -31,12 +32,16 @@ pub(crate) fn run() -> Result<ExitCode> {
     let lines = program.lines().count();
     ensure!(lines <= MOST_LINES, "the program has {lines} lines (expected at most {MOST_LINES})");
 
-    let bank = Crate::new(&dependencies.replace("REPOSITORY", &format!("file://{}", root.display())))?;
+    let bank =
+        Crate::new("bank", &dependencies.replace("REPOSITORY", &format!("file://{}", root.display())))?;
     fs::write(bank.dir.join("src/main.rs"), program)?;
     command::run(&mut bank.cargo(["build"]))?;
     let crates = bank.count_dependencies()?;
     ensure!(crates <= MOST_CRATES, "the program builds {crates} crates (expected at most {MOST_CRATES})");
     survive_a_killed_leader(&bank)?;
+
+    share_a_cluster_with_the_last_release(&bank, &dependencies, &extended(program, &guide)?)?;
+    continue_after_disasters(&bank)?;
 
     let second = blocks(&guide, "rust src/main.rs of version 2");
     upgrade_under_load(&bank, second.first().context("docs/library.md has no version 2")?)?;
@@ -51,7 +56,8 @@ pub(crate) fn run() -> Result<ExitCode> {
     fs::write(bank.dir.join("src/main.rs"), code.join("\n"))?;
     command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
     println!(
-        "library: {lines} lines, {crates} crates; {PAYMENTS} payments applied once each across a killed leader, and across an upgrade"
+        "library: {lines} lines, {crates} crates; {PAYMENTS} payments applied once each across a killed leader, and across an upgrade; \
+         the last release, a backup and a recovery keep the state"
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -69,10 +75,10 @@ struct Crate {
 }
 
 impl Crate {
-    fn new(dependencies: &str) -> Result<Self> {
-        let dir = TemporaryFolder::new("library", "src")?;
+    fn new(name: &str, dependencies: &str) -> Result<Self> {
+        let dir = TemporaryFolder::new(&format!("library-{name}"), "src")?;
         let new = Self { dir, target: workspace::target()?.join("library") };
-        let package = "[package]\nname = \"bank\"\nversion = \"0.1.0\"\nedition = \"2024\"\n";
+        let package = format!("[package]\nname = \"{name}\"\nversion = \"0.1.0\"\nedition = \"2024\"\n");
         fs::write(new.dir.join("Cargo.toml"), format!("{package}\n{dependencies}"))?;
         // The lock file keeps a new version of a dependency from changing the result.
         fs::copy(workspace::root().join("Cargo.lock"), new.dir.join("Cargo.lock"))?;
@@ -121,6 +127,77 @@ fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
     // Two of three members remain, so the answer needs the new one.
     drop(replicas.remove(0));
     replicas[1].expect("show", &format!("Ok(Bank({{\"ann\": {PAYMENTS}, \"bob\": 7}}))"))
+}
+
+/// Returns the first program with the lines that the guide adds for production.
+fn extended(program: &str, guide: &str) -> Result<String> {
+    let mut program = program.to_owned();
+    for (label, before) in
+        [("rust in the match", "            _ => "), ("rust before the start", "    let started = ")]
+    {
+        let at = program.find(before).with_context(|| format!("the program has no place for `{label}`"))?;
+        program.insert_str(at, &blocks(guide, label).concat());
+    }
+    Ok(program)
+}
+
+/// Runs the first program with the last release of the library, and replaces it by `source` with this one.
+fn share_a_cluster_with_the_last_release(bank: &Crate, dependencies: &str, source: &str) -> Result<()> {
+    let repository = format!("file://{}\", rev = \"{LAST_RELEASE}", workspace::root().display());
+    let released = Crate::new("released", &dependencies.replace("REPOSITORY", &repository))?;
+    fs::copy(bank.dir.join("src/main.rs"), released.dir.join("src/main.rs"))?;
+    command::run(&mut released.cargo(["build"]))?;
+    let (old, new) = (bank.dir.join("bank-released"), bank.target.join("debug/bank"));
+    fs::copy(released.target.join("debug/released"), &old)?;
+    fs::write(bank.dir.join("src/main.rs"), source)?;
+    command::run(&mut bank.cargo(["build"]))?;
+
+    let addresses = free_addresses(3)?;
+    let founders = addresses.join(",");
+    let start = |program: &Path, at: usize| {
+        Replica::start(program, &bank.dir.join(format!("releases/{at}")), &addresses[at], &founders)
+    };
+    let mut replicas = (0..3).map(|at| start(&old, at)).collect::<Result<Vec<_>>>()?;
+    let mut balance = 0;
+    // The first replica returns to the last release in the end.
+    for (at, program) in [(0, &new), (1, &new), (2, &new), (0, &old)] {
+        for replica in &mut replicas {
+            balance += 1;
+            replica.expect("pay ann 1", &format!("Ok(Some({balance}))"))?;
+        }
+        drop(replicas.remove(at));
+        replicas.insert(at, start(program, at)?);
+        replicas[at].expect("show", &format!("Ok(Bank({{\"ann\": {balance}}}))"))?;
+        replicas[if program == &new { at } else { 1 }].expect("compared", "Ok(())")?;
+    }
+    Ok(())
+}
+
+/// Destroys all folders and continues from a backup. Then destroys two of three, and recovers the last one.
+fn continue_after_disasters(bank: &Crate) -> Result<()> {
+    let addresses = free_addresses(3)?;
+    let (program, founders) = (bank.target.join("debug/bank"), addresses.join(","));
+    let dir = |at: usize| bank.dir.join(format!("disasters/{at}"));
+    let start = |at: usize| Replica::start(&program, &dir(at), &addresses[at], &founders);
+    let start_all = || (0..3).map(start).collect::<Result<Vec<_>>>();
+    let backup = bank.dir.join("bank.backup");
+    let mut replicas = start_all()?;
+    replicas[0].expect("pay ann 7", "Ok(Some(7))")?;
+    let saved = replicas[1].ask(&format!("backup {}", backup.display()))?;
+    ensure!(saved.starts_with("Ok("), "the backup is not saved: {saved}");
+    for (variable, survivors, balance) in [("RESTORE", 0, 8), ("RECOVER", 1, 9)] {
+        replicas.clear();
+        (survivors..3).try_for_each(|at| fs::remove_dir_all(dir(at)))?;
+        let mut rescue = Command::new(&program);
+        command::run(rescue.arg(dir(0)).args([&addresses[0], &founders]).env(variable, &backup))?;
+        replicas = start_all()?;
+        for address in &addresses[1..] {
+            replicas[0].expect(&format!("add {address}"), "Ok(())")?;
+        }
+        replicas[2].expect("pay ann 1", &format!("Ok(Some({balance}))"))?;
+        replicas[0].expect("compared", "Ok(())")?;
+    }
+    Ok(())
 }
 
 /// Replaces the program that was built last by `source`, on one replica after the other.

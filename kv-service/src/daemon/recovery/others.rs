@@ -1,7 +1,6 @@
 //! Checks the status of the other members before a recovery, to find out whether the cluster still
 //! works.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +10,12 @@ use kv_client::{Client, NodeError, Options, Problem};
 use raft_core::configuration::Configuration;
 use raft_core::lone_survivor::Report;
 use raft_core::types::NodeId;
+use raft_net::Dialer;
 use raft_net::connector::Connector;
-use raft_net::{ConnectionError, Dialer, Local};
 use tokio::task::JoinSet;
 
 use crate::node::Address;
+use crate::node::network::{anonymous, has_answered, is_unanswered};
 use crate::service::{Told, ask_status};
 
 /// The time limit for each member's answer.
@@ -173,18 +173,14 @@ async fn ask_node(
     peer: String,
     client: String,
 ) -> Result<Option<Told>, Alive> {
-    // The node's own id could belong to a running original of this folder.
-    let (node_id, name) = (NodeId::new(u64::MAX).expect("not zero"), "kvd recover".to_owned());
-    let (peer_address, client_address, cluster_id, join) = Default::default();
-    let local = Local { node_id, name, peer_address, client_address, cluster_id, join };
+    let local = anonymous("kvd recover");
     let problem = match Dialer::new(&*connector, &local, TIMEOUT).open_stream(&peer).await {
         Ok(Some(stream)) => match ask_status(stream).await {
             Some(status) => return Ok(Some(status)),
             None => Some("it has no status".to_owned()),
         },
         Ok(None) => Some("its program is too old".to_owned()),
-        Err(ConnectionError::HandshakeTimeout(_) | ConnectionError::Stalled(_)) => None,
-        Err(ConnectionError::Connect { source, .. }) if !has_answered(&source) => None,
+        Err(error) if is_unanswered(&error) => None,
         Err(error) => Some(error.to_string()),
     };
     let unclear = problem.map_or(Ok(None), |problem| Err(Alive::Unclear { address: peer, problem }));
@@ -211,11 +207,6 @@ fn is_silence(problem: &Problem) -> bool {
         Problem::ConnectTimeout(_) | Problem::Silent(_) | Problem::NoReply(_) => true,
         _ => false,
     }
-}
-
-/// An error of the TLS handshake means that a program has answered.
-fn has_answered(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 /// Checks `told`, the status that another node has reported. Returns why it prevents the recovery, or `None`.

@@ -10,7 +10,7 @@ use raft_core::testing::dice::Dice;
 use super::Cause;
 use super::history::{Comparable, Finding, History, REPEATS, apply, entry_bytes, panic_in_apply, read, save};
 use super::text::{name, shown, sorted};
-use crate::replica::application::{Application, decode_command, encode_command};
+use crate::replica::application::{Application, decode_command, encode_command, shapes};
 
 /// The number of old commands that the new program must read before an unknown variant counts as a new command.
 const PROBES: usize = 256;
@@ -49,6 +49,23 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
             "In the new program,".to_owned()
         };
         Finding { cause, description: format!("{what}{lines}\n{first} {remedy}") }
+    }
+
+    /// Compares the shapes of the types, as a starting replica does. Values can hide such a change, because the wrong
+    /// program writes the same bytes again.
+    pub(super) fn check_shapes() -> Result<(), Finding> {
+        let Some((old, new)) = shapes::<Old>(Old::VERSION).zip(shapes::<A>(Old::VERSION)) else {
+            return Ok(());
+        };
+        let (cause, misread, remedy) =
+            match (old.command_changes(&new).misread(), old.state_changes(&new).misread()) {
+                (Some(misread), _) => (Cause::ChangedCommand, misread, CONVERT_COMMAND),
+                (None, Some(misread)) => (Cause::ChangedState, misread, CONVERT_STATE),
+                (None, None) => return Ok(()),
+            };
+        let what =
+            format!("a type has changed, so the new program misreads the data of the old one: {misread}");
+        Err(Self::mistake(cause, &what, &[], remedy))
     }
 
     /// Checks the versions and the initial states.
@@ -218,8 +235,8 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         let values = [("new command", shown(&command)), ("error", format!("the command {reason}"))];
         // Serde reports an unknown variant with a custom error.
         Err(if reason.contains(&postcard::Error::SerdeDeCustom.to_string()) {
-            let what = "a command is new, but is proposed while the cluster has the old version: each replica with the \
-                        old program halts at it";
+            let what = "a command is new, but is proposed while the cluster has the old version: the old program cannot \
+                        read it, so no replica can return to that program";
             Self::mistake(Cause::NewCommand, what, &values, REFUSE_COMMAND)
         } else {
             let what = "the fields of a command have changed: the old program cannot read a command of the new one, so \

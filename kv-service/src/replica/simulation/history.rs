@@ -54,6 +54,10 @@ impl Finding {
         }
     }
 
+    pub(super) fn with_effect(self, effect: &Self) -> Self {
+        Self { description: format!("{}\nIn this run, {}", self.description, effect.description), ..self }
+    }
+
     pub(super) fn in_old_program(self) -> Self {
         Self { description: format!("in the old program, {}", self.description), ..self }
     }
@@ -113,7 +117,7 @@ impl<A: Comparable> History<A> {
         encode(&command).map_err(|error| Finding {
             cause: Cause::Encoding,
             description: format!(
-                "postcard cannot encode and decode the command {}: {error}. {UNSUPPORTED}",
+                "postcard cannot encode and decode the command {}: {error}",
                 shown(&command)
             ),
         })?;
@@ -233,7 +237,7 @@ pub(super) fn save<A: Application>(state: &A, version: u32) -> Result<Vec<u8>, S
 
 /// Returns the entry that `execute` proposes in a cluster of this version, or `None` if it refuses the command.
 pub(super) fn entry_bytes<A: Application>(command: &A::Command, version: u32) -> Option<Vec<u8>> {
-    let mut bytes = encode_command::<A>(command, version)?;
+    let mut bytes = encode_command::<A>(command, version).ok()?;
     seal_entry(&mut bytes, version, [0xA5; TAG_BYTES]);
     Some(bytes)
 }

@@ -91,6 +91,11 @@ impl StateMachine for Machine {
         Ok(())
     }
 
+    /// New members of an application with a later version start from a snapshot.
+    fn application_version(&self) -> u32 {
+        2
+    }
+
     fn freeze(&self) -> Box<dyn SnapshotView> {
         self.process.freeze(self.position);
         Box::new(Position(self.position as u64))

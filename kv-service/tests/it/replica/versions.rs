@@ -70,7 +70,7 @@ impl Application for New {
     }
 }
 
-async fn start<A: Application + Default>(
+pub(super) async fn start<A: Application + Default>(
     site: &Site,
     at: usize,
     hold: Option<u32>,
@@ -83,11 +83,11 @@ async fn start<A: Application + Default>(
         .await
 }
 
-async fn state<A: Application>(replica: &Replica<Simple<A>>) -> A {
+pub(super) async fn state<A: Application>(replica: &Replica<Simple<A>>) -> A {
     replica.read(Consistency::Linearizable, A::clone).await.expect("the read succeeds")
 }
 
-async fn take_snapshot<A: Application>(replica: &Replica<Simple<A>>) {
+pub(super) async fn take_snapshot<A: Application>(replica: &Replica<Simple<A>>) {
     let applied = replica.node().read_index().await.expect("the read succeeds");
     replica.node().trigger_snapshot().await;
     eventually("a snapshot", async || {
@@ -196,6 +196,9 @@ async fn a_forgotten_conversion_is_an_error_that_names_the_data() {
     replica.execute(&(1, 2)).await.unwrap();
     let entry = format!("the command in entry {}", replica.node().read_index().await.unwrap());
     replica.stop().await.unwrap();
+    // A folder of release 0.1.3 has no record of the types.
+    let forget_types = || std::fs::remove_file(site.dir.path().join("types")).unwrap();
+    forget_types();
     async fn reason<A: Application + Default>(site: &Site) -> String {
         let replica = alone(site, Simple(A::default())).await;
         let reason = replica.stopped().await.reason;
@@ -215,6 +218,7 @@ async fn a_forgotten_conversion_is_an_error_that_names_the_data() {
     assert_eq!(state(&replica).await.0, [(1, 2)]);
     take_snapshot(&replica).await;
     replica.stop().await.unwrap();
+    forget_types();
     let options = Options::new(site.dir.path(), site.addresses[0].parse().unwrap(), &site.addresses);
     let refusal = Replica::start(options, Careless::<u8, 1>::default()).await.err().unwrap().to_string();
     assert!(refusal.contains("the state in the snapshot does not decode"), "{refusal}");

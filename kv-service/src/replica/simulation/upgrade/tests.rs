@@ -382,3 +382,59 @@ fn replies_of_different_types_are_compared_only_on_request() {
     let negated = || upgrade().replies(|old, new| f64::from(*old) == -new);
     fails(negated, Cause::ChangedRule, &["different replies"]);
 }
+
+/// Stores the last command. So a program with other types writes the same bytes as it has read.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Last<T>(Option<T>);
+
+impl<T: Data> Application for Last<T> {
+    type Command = T;
+    type Reply = ();
+
+    fn apply(&mut self, command: T) {
+        self.0 = Some(command);
+    }
+}
+
+fn retyped<O: Data, N: Data>(old: fn(u64) -> O, new: fn(u64) -> N) -> Upgrade<Last<O>, Last<N>> {
+    Simulation::new(|| Last(None), move |dice, _| new(dice.below(100)))
+        .upgrade_from(|| Last(None), move |dice, _| old(dice.below(100)))
+}
+
+#[test]
+fn a_change_that_keeps_the_bytes_is_named() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Role {
+        Member,
+        Guest,
+    }
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Inserted {
+        Member,
+        Admin,
+        Guest,
+    }
+    let signed = || retyped(|number| number, u64::cast_signed);
+    fails(signed, Cause::ChangedCommand, &["`command` was u64, and is i64", RAISE]);
+    let inserted = || retyped(|_| Role::Guest, |_| Inserted::Admin);
+    fails(inserted, Cause::ChangedCommand, &["the variant `Guest` of `command` has another position"]);
+    assert_eq!(retyped(|number| number as u32, |number| number).seeds(0..1).run().map(drop), Ok(()));
+}
+
+#[test]
+fn a_skipped_variant_is_named() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Order {
+        Deposit(u64),
+        Withdraw(u64),
+    }
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Skipping {
+        #[serde(skip)]
+        #[expect(dead_code, reason = "only its position matters")]
+        Tick,
+        Deposit(u64),
+        Withdraw(u64),
+    }
+    fails(|| retyped(Order::Deposit, Skipping::Deposit), Cause::Encoding, &["Deposit(", "#[serde(skip)]"]);
+}

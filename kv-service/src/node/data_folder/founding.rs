@@ -1,0 +1,106 @@
+//! Creates the data folder of a new cluster from a saved state.
+//!
+//! All files are written to a temporary folder, and then moved into the data folder: first the snapshot, then the log.
+//! A node refuses a folder with a snapshot but no log, so it never starts from a partly restored state.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use raft_core::configuration::{Configuration, Member};
+use raft_core::fs::{Fs, StdFs};
+use raft_core::snapshot::{SnapshotMeta, SnapshotView};
+use raft_core::storage::{StoreError, Write};
+use raft_core::types::{ClusterId, EntryId, HardState, NodeId, WriteId};
+use raft_log::LogOptions;
+
+use super::{DataFolder, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
+
+/// The folder that contains the new files until they are complete.
+const UNFINISHED: &str = "restore.part";
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FoundingError {
+    #[error(transparent)]
+    Folder(#[from] FolderError),
+    #[error("data folder {}: has data; nothing was changed: move it away, or choose another folder", path.display())]
+    NotEmpty { path: PathBuf },
+    #[error("data folder {}: cannot {doing}: {source}; check the disk, and empty the folder", path.display())]
+    Write { doing: &'static str, path: PathBuf, source: io::Error },
+    #[error("data folder {}: {reason}; check the disk, and repeat the restore", path.display())]
+    Store { path: PathBuf, reason: StoreError },
+}
+
+/// Creates the data folder `dir`. `write` gets this folder, and the temporary one for the log and the snapshot.
+pub(crate) fn fill<T, E: From<FoundingError>>(
+    dir: &Path,
+    write: impl FnOnce(&DataFolder, &Path) -> Result<T, E>,
+) -> Result<T, E> {
+    let folder = begin(dir)?;
+    let written = write(&folder, &dir.join(UNFINISHED))?;
+    publish(&folder)?;
+    Ok(written)
+}
+
+fn failed(doing: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> FoundingError {
+    move |source| FoundingError::Write { doing, path: dir.to_owned(), source }
+}
+
+fn begin(dir: &Path) -> Result<DataFolder, FoundingError> {
+    if DataFolder::identify(&StdFs, dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists()
+    {
+        return Err(FoundingError::NotEmpty { path: dir.to_owned() });
+    }
+    let folder = DataFolder::lock(dir)?;
+    let unfinished = dir.join(UNFINISHED);
+    if unfinished.exists() {
+        fs::remove_dir_all(&unfinished).map_err(failed("remove the files of an earlier restore", dir))?;
+    }
+    Ok(folder)
+}
+
+fn publish(folder: &DataFolder) -> Result<(), FoundingError> {
+    let dir = folder.path();
+    let unfinished = dir.join(UNFINISHED);
+    folder.add_format(FORMAT)?;
+    for name in [SNAPSHOTS, LOG] {
+        fs::rename(unfinished.join(name), dir.join(name)).map_err(failed("rename the new files", dir))?;
+        StdFs.sync_dir(dir).map_err(failed("sync the folder", dir))?;
+    }
+    fs::remove_dir_all(&unfinished).map_err(failed("remove the temporary folder", dir))
+}
+
+/// Writes the term, the id of a new cluster, and the state after `last`. `member` describes the only voter, whose newest
+/// version becomes that of the cluster.
+pub(crate) fn write_alone(
+    dir: &Path,
+    log: &LogOptions,
+    member: impl FnOnce(NodeId) -> Member,
+    last: EntryId,
+    state: Box<dyn SnapshotView>,
+) -> Result<(Member, ClusterId), FoundingError> {
+    let folder = DataFolder::lock(dir)?;
+    let (sinks, errors) = error_sinks();
+    let check = || match errors.try_iter().next() {
+        Some(reason) => Err(FoundingError::Store { path: dir.to_owned(), reason }),
+        None => Ok(()),
+    };
+    let open = || folder.open(log, &sinks, Peers::Unknown);
+    let opened = open()?;
+    let member = member(opened.node_id);
+    let alone = Configuration::new(member.newest_version, vec![member.clone()])
+        .map_err(|reason| FoundingError::Store { path: dir.to_owned(), reason: Arc::new(reason) })?;
+    let cluster = mint_cluster_id()?;
+    // The hard state is written first, so that the snapshot's term never exceeds the stored current term.
+    let hard_state =
+        HardState { cluster_id: Some(cluster), current_term: last.term, voted_for: Some(member.id) };
+    opened.write(Write { id: WriteId::default().next(), hard_state: Some(hard_state), ..Write::default() });
+    check()?;
+    let meta = SnapshotMeta { last, configuration_index: last.index, configuration: Some(Arc::new(alone)) };
+    open()?.save(meta, state);
+    check()?;
+    // Opening the folder again resets the empty log, so that it starts after the snapshot's last entry.
+    open()?;
+    check()?;
+    Ok((member, cluster))
+}

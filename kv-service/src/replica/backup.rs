@@ -1,0 +1,144 @@
+//! Saves the state of a replica in a file, and starts a new cluster from such a file.
+
+mod file;
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use raft_core::configuration::{Member, MemberRole};
+use raft_core::error::ReadError;
+use raft_core::node::Consistency;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::EntryId;
+use tokio::task::spawn_blocking;
+
+use super::versions::{FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
+use super::{ExtraOptions, Options, Replica, recovery, schemas};
+use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
+use file::Head;
+
+/// Describes a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backup {
+    /// The last entry that the state contains.
+    pub last: EntryId,
+    /// The [version of the application](super::Application::VERSION) in whose form the state is stored.
+    pub version: u32,
+}
+
+/// Why a backup is not saved or restored.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// No leader has confirmed that this replica is up to date.
+    #[error("backup: {0}; check that a majority of the replicas runs")]
+    Unavailable(#[source] ReadError),
+    /// The file cannot be written or read, or is damaged. An earlier file at the path is unchanged.
+    #[error("backup {}: {source}", path.display())]
+    #[non_exhaustive]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What has failed.
+        source: io::Error,
+    },
+    /// No file and no replica were created. The text names the cause, and what to do.
+    #[error("backup: {0}")]
+    Refused(String),
+}
+
+impl From<FoundingError> for BackupError {
+    fn from(error: FoundingError) -> Self {
+        Self::Refused(error.to_string())
+    }
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Saves a state with all commands that completed before the call. The call works on every replica. It returns when
+    /// the file is durable and has been read back, and only then replaces an earlier file. Only its owner can read it.
+    ///
+    /// # Errors
+    /// [`BackupError`], also if this replica has not reproduced its state after a restart.
+    pub async fn save_backup(&self, path: impl AsRef<Path>) -> Result<Backup, BackupError> {
+        self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(BackupError::Unavailable)?;
+        self.comparison.proof.checked().await;
+        if let Some(problem) = self.comparison.proof.problem() {
+            return Err(BackupError::Refused(problem));
+        }
+        let observed = self.node().observe();
+        let program = self.versions.program;
+        let freeze = move |state: &M, last| {
+            let members = observed.borrow().configuration.clone()?;
+            Some((Backup { last, version: program.version_in(&members) }, state.freeze_for(&members)))
+        };
+        let frozen = self.node().read_in_background(Default::default(), freeze).await;
+        let (backup, view) =
+            frozen.and_then(|frozen| frozen.ok_or(ReadError::StateLost)).map_err(BackupError::Unavailable)?;
+        let shapes = self.schemas.of_versions([backup.version]);
+        let head = Head { last: backup.last, version: backup.version, shapes };
+        let path = path.as_ref().to_owned();
+        blocking(move || {
+            file::write(&path, &head, view).map_err(|source| BackupError::File { path, source })
+        })
+        .await?;
+        Ok(backup)
+    }
+}
+
+/// Creates the folder of a replica from a backup. The replica is the only member of a new cluster. Start it as usual,
+/// start the others with empty folders, and [add](Replica::add_member) them.
+///
+/// Only the first of [`Options::replicas`] can be restored, because each restore creates a cluster of its own.
+///
+/// # Errors
+/// [`BackupError`], also if the folder has data, or a listed replica belongs to a cluster.
+pub async fn restore_backup(
+    path: impl AsRef<Path>,
+    options: &Options,
+    extra: &ExtraOptions,
+) -> Result<Backup, BackupError> {
+    let address = options.address.to_string();
+    if let Some(first) = options.replicas.first().filter(|first| **first != address) {
+        return Err(BackupError::Refused(format!(
+            "restore only the first listed replica, {first}. Start this one with an empty folder, and call add_member there"
+        )));
+    }
+    let running = recovery::running(options.replicas.iter(), extra).await.map_err(BackupError::Refused)?;
+    if let Some((address, _)) = running.iter().find(|(_, other)| other.cluster_id.is_some()) {
+        return Err(BackupError::Refused(format!(
+            "the replica at {address} belongs to a cluster: stop it, and move its folder away"
+        )));
+    }
+    let path = path.as_ref().to_owned();
+    let Options { dir, name, .. } = options.clone();
+    let log = extra.log;
+    blocking(move || {
+        let (Head { last, version, shapes }, state) =
+            file::read(&path).map_err(|source| BackupError::File { path, source })?;
+        let newest_version = if version > 1 { VERSIONED_CLUSTER_VERSION } else { FIRST_CLUSTER_VERSION };
+        let member = |id| Member {
+            id,
+            role: MemberRole::Voter,
+            newest_version,
+            name,
+            peer_address: address.clone(),
+            client_address: address,
+        };
+        fill(&dir, |folder, unfinished| {
+            schemas::record_in(&folder.side_files(), shapes);
+            write_alone(unfinished, &log, member, last, Box::new(state))
+        })?;
+        Ok(Backup { last, version })
+    })
+    .await
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, BackupError> {
+    spawn_blocking(work).await.unwrap_or_else(|error| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_cancelled) => Err(BackupError::Unavailable(ReadError::Stopped)),
+    })
+}

@@ -1,0 +1,160 @@
+//! The file of a backup.
+//!
+//! ```text
+//! MAGIC [8] | format u32 = 1 | length of the head u32 | head (postcard) | state | CRC-32 of all before it, u32
+//! ```
+//! The numbers are little-endian. The state has the bytes that the state machine writes for a snapshot.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use raft_core::snapshot::SnapshotView;
+use raft_core::types::EntryId;
+use serde::{Deserialize, Serialize};
+
+use crate::replica::schemas::ByVersion;
+
+const MAGIC: &[u8; 8] = b"kv-appbk";
+const FORMAT: u32 = 1;
+const START_BYTES: u64 = 16;
+const CHECKSUM_BYTES: u64 = 4;
+
+/// The order of the fields is fixed.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Head {
+    pub(super) last: EntryId,
+    pub(super) version: u32,
+    pub(super) shapes: ByVersion,
+}
+
+/// The state in a file whose checksum is right.
+pub(super) struct State {
+    file: File,
+    offset: u64,
+    length: u64,
+}
+
+impl State {
+    fn reader(&self) -> io::Result<impl Read> {
+        (&self.file).seek(SeekFrom::Start(self.offset))?;
+        Ok(BufReader::new(&self.file).take(self.length))
+    }
+}
+
+impl SnapshotView for State {
+    fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        let copied = io::copy(&mut self.reader()?, out)?;
+        (copied == self.length).then_some(()).ok_or_else(|| ErrorKind::UnexpectedEof.into())
+    }
+}
+
+struct Summing<W> {
+    out: W,
+    sum: crc32fast::Hasher,
+}
+
+impl<W: Write> Write for Summing<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.out.write(bytes)?;
+        self.sum.update(&bytes[..count]);
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+/// Replaces the file at `path` atomically and durably.
+pub(super) fn write(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {
+    let part = path.with_added_extension(format!("{:08x}.part", rand::random::<u32>()));
+    let written = write_checked(&part, head, view).and_then(|()| fs::rename(&part, path));
+    written.inspect_err(|_| drop(fs::remove_file(&part)))?;
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+}
+
+fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    let head = postcard::to_stdvec(head).map_err(io::Error::other)?;
+    let length = u32::try_from(head.len()).map_err(io::Error::other)?;
+    let mut out = Summing { out: BufWriter::new(&file), sum: crc32fast::Hasher::new() };
+    out.write_all(&[MAGIC, &FORMAT.to_le_bytes()[..], &length.to_le_bytes(), &head].concat())?;
+    let check = view.write_unchecked(&mut out)?;
+    // The check decodes the state, which needs the memory of this copy.
+    drop(view);
+    let checksum = out.sum.clone().finalize();
+    out.write_all(&checksum.to_le_bytes())?;
+    out.flush()?;
+    file.sync_all()?;
+    let (_, state) = read(path)?;
+    check.map_or(Ok(()), |check| check(&mut state.reader()?))
+}
+
+pub(super) fn read(path: &Path) -> io::Result<(Head, State)> {
+    let invalid = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
+    let damaged = || invalid("is incomplete or damaged; copy the whole file, or use another backup");
+    let mut file = File::open(path)?;
+    let covered = file.metadata()?.len().checked_sub(CHECKSUM_BYTES).filter(|bytes| *bytes >= START_BYTES);
+    let covered = covered.ok_or_else(damaged)?;
+    if take(&mut file)? != *MAGIC {
+        return Err(invalid("is not a file from `save_backup`"));
+    }
+    let format = u32::from_le_bytes(take(&mut file)?);
+    if format != FORMAT {
+        return Err(invalid(&format!(
+            "has format {format} (expected {FORMAT}); use the program that has saved it"
+        )));
+    }
+    let head_bytes = u32::from_le_bytes(take(&mut file)?);
+    file.rewind()?;
+    let mut summed = Summing { out: io::sink(), sum: crc32fast::Hasher::new() };
+    io::copy(&mut BufReader::new((&file).take(covered)), &mut summed)?;
+    let offset = START_BYTES + u64::from(head_bytes);
+    if summed.sum.finalize() != u32::from_le_bytes(take(&mut file)?) || offset > covered {
+        return Err(damaged());
+    }
+    let mut head = vec![0; head_bytes as usize];
+    file.seek(SeekFrom::Start(START_BYTES))?;
+    file.read_exact(&mut head)?;
+    let head = postcard::from_bytes(&head).map_err(|_| damaged())?;
+    Ok((head, State { file, offset, length: covered - offset }))
+}
+
+fn take<const N: usize>(file: &mut File) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    file.read_exact(&mut bytes).map(|()| bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::types::{LogIndex, Term};
+
+    use super::*;
+
+    const FORMAT_1: &[u8] = b"kv-appbk\x01\0\0\0\x04\0\0\0\x02\x07\x01\0state\xc7\xae\x3d\x62";
+
+    #[test]
+    fn format_1_is_read_wholly_or_not_at_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, copy) = (dir.path().join("backup"), dir.path().join("copy"));
+        fs::write(&path, FORMAT_1).unwrap();
+        let (head, state) = read(&path).unwrap();
+        assert_eq!(
+            head,
+            Head { last: EntryId::new(Term(2), LogIndex(7)), version: 1, shapes: ByVersion::new() }
+        );
+        write(&copy, &head, Box::new(state)).unwrap();
+        assert_eq!(fs::read(&copy).unwrap(), FORMAT_1);
+        for at in 0..FORMAT_1.len() {
+            let mut flipped = FORMAT_1.to_vec();
+            flipped[at] ^= 1;
+            for bytes in [&flipped[..], &FORMAT_1[..at]] {
+                fs::write(&path, bytes).unwrap();
+                assert_eq!(read(&path).err().map(|error| error.kind()), Some(ErrorKind::InvalidData));
+            }
+        }
+    }
+}

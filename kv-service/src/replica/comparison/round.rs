@@ -1,0 +1,123 @@
+//! The answers of the members to one question, and what follows from them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::configuration::Configuration;
+use raft_core::types::{LogIndex, NodeId};
+use serde::{Serialize, Serializer};
+
+use crate::replica::fingerprint::Fingerprint;
+use crate::replica::protocol::{Difference, Question};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(in crate::replica) struct Answer {
+    /// The entry that the member has reached. It has a digest only if that is the entry of the question.
+    pub(super) applied: LogIndex,
+    pub(super) fingerprint: Option<Fingerprint>,
+    pub(super) took: Duration,
+}
+
+/// The order of the bytes is last, because earlier releases neither write nor read it.
+impl Serialize for Answer {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let digest = self.fingerprint.map(|fingerprint| fingerprint.digest);
+        let byte_order = self.fingerprint.and_then(|fingerprint| fingerprint.byte_order);
+        (self.applied, digest, self.took, byte_order).serialize(to)
+    }
+}
+
+impl Answer {
+    pub(super) fn decode(head: &[u8]) -> Option<Self> {
+        let ((applied, digest, took), rest) = postcard::take_from_bytes::<(_, Option<u64>, _)>(head).ok()?;
+        let byte_order = postcard::from_bytes(rest).unwrap_or(None);
+        Some(Self { applied, fingerprint: digest.map(|digest| Fingerprint { digest, byte_order }), took })
+    }
+}
+
+pub(in crate::replica) struct Round {
+    pub(super) question: Question,
+    pub(super) members: Arc<Configuration>,
+    pub(super) answers: BTreeMap<NodeId, Answer>,
+}
+
+impl Round {
+    pub(super) fn answering(&self) -> impl Iterator<Item = NodeId> {
+        self.answers.keys().copied()
+    }
+
+    pub(super) fn slowest(&self) -> Duration {
+        self.answers.values().map(|answer| answer.took).max().unwrap_or_default()
+    }
+
+    pub(in crate::replica) fn has_digest_of(&self, id: NodeId) -> bool {
+        self.fingerprint(id).is_some()
+    }
+
+    fn fingerprint(&self, id: NodeId) -> Option<Fingerprint> {
+        self.answers.get(&id)?.fingerprint
+    }
+
+    /// The names of the members that have not answered at the entry of the question.
+    pub(in crate::replica) fn missing(&self) -> Vec<String> {
+        let has_answered =
+            |id| self.answers.get(&id).is_some_and(|answer| answer.applied == self.question.at);
+        let missing = self.members.members().iter().filter(|member| !has_answered(member.id));
+        missing.map(|member| member.name.clone()).collect()
+    }
+
+    /// The names of the members with the same state. The largest group is first.
+    fn groups(&self) -> Vec<Vec<String>> {
+        let known = self.members.members().iter().filter_map(|member| {
+            self.fingerprint(member.id).map(|fingerprint| (fingerprint, member.name.clone()))
+        });
+        let mut known: Vec<_> = known.collect();
+        // A member without the order of its bytes fits several groups, so it must not be the first of one.
+        known.sort_by_key(|(fingerprint, name)| (fingerprint.byte_order.is_none(), name.clone()));
+        let mut groups = Vec::<(Fingerprint, Vec<String>)>::new();
+        for (fingerprint, name) in known {
+            match groups.iter_mut().find(|(first, _)| !first.differs_from(fingerprint)) {
+                Some((_, names)) => names.push(name),
+                None => groups.push((fingerprint, vec![name])),
+            }
+        }
+        let mut groups: Vec<_> = groups.into_iter().map(|(_, names)| names).collect();
+        groups.iter_mut().for_each(|names| names.sort());
+        groups.sort_by(|one, other| other.len().cmp(&one.len()).then_with(|| one.cmp(other)));
+        groups
+    }
+
+    pub(in crate::replica) fn difference(&self) -> Option<Difference> {
+        let groups = self.groups();
+        (groups.len() > 1).then_some(Difference { index: self.question.at, groups })
+    }
+
+    /// Returns `None` if the digests are equal, but one is missing. That member could be the different one.
+    pub(super) fn verdict(&self) -> Option<Option<Difference>> {
+        let difference = self.difference();
+        let is_complete = self.members.members().iter().all(|member| self.has_digest_of(member.id));
+        (difference.is_some() || is_complete).then_some(difference)
+    }
+
+    /// Whether a majority has answered, and all answers are equal.
+    pub(in crate::replica) fn is_agreed(&self) -> bool {
+        self.difference().is_none() && self.members.quorum().agrees(|id| self.has_digest_of(id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_releases_read_an_answer_and_write_one_without_the_order() {
+        let fingerprint = Fingerprint::compute(Box::new(|| Fingerprint::note(&b"19".to_vec()))).unwrap();
+        let answer = Answer { applied: LogIndex(7), fingerprint: Some(fingerprint), took: Duration::ZERO };
+        let released = (LogIndex(7), Some(fingerprint.digest), Duration::ZERO);
+        let bytes = postcard::to_stdvec(&answer).unwrap();
+        assert_eq!((postcard::from_bytes(&bytes), Answer::decode(&bytes)), (Ok(released), Some(answer)));
+        let earlier = Answer::decode(&postcard::to_stdvec(&released).unwrap()).unwrap();
+        assert_eq!(earlier.fingerprint, Some(Fingerprint { byte_order: None, ..fingerprint }));
+    }
+}

@@ -1,0 +1,237 @@
+//! Finds out why a replica or its cluster is stuck, and which member causes it.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raft_core::RoleName;
+use raft_core::configuration::Configuration;
+use raft_core::node::{Consistency, NodeHandle, NodeStatus, Observation};
+use raft_core::state_machine::StateMachine;
+use raft_core::types::LogIndex;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::protocol::Request;
+use super::versions::Versions;
+use super::{Difference, ReadError, Replica, lock};
+use crate::node::bootstrap::RecoveredLearner;
+use crate::node::calls::forward::Forwarder;
+
+const CHECK: Duration = Duration::from_millis(500);
+
+/// Entries are stuck after this time without progress, or after five election timeouts if they are longer.
+const STALL: Duration = Duration::from_secs(5);
+
+/// Why [`Replica::compared`] does not confirm the state.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum CompareError {
+    /// The state or the types differ from those of a member, or from those before the restart.
+    #[error("{0}")]
+    Different(String),
+    /// No leader has confirmed that this replica is up to date.
+    #[error("the state is not compared: {0}")]
+    Unavailable(#[source] ReadError),
+    /// Too few members have computed a digest in time. The text names them.
+    #[error("the state is not compared: {0}")]
+    Incomplete(String),
+}
+
+/// The results of the last check.
+#[derive(Default)]
+pub(super) struct Health {
+    own: Mutex<Option<String>>,
+    /// The report of the leader.
+    cluster: Mutex<Option<String>>,
+    pub(super) learner: RecoveredLearner,
+}
+
+/// Measures how long a position has stood still while entries wait.
+#[derive(Default)]
+struct Stall(Option<(LogIndex, Instant)>);
+
+impl Stall {
+    fn lasts(&mut self, position: LogIndex, goal: LogIndex) -> Duration {
+        self.0.take_if(|(earlier, _)| *earlier != position || position >= goal);
+        if position >= goal {
+            return Duration::ZERO;
+        }
+        self.0.get_or_insert_with(|| (position, Instant::now())).1.elapsed()
+    }
+}
+
+impl Health {
+    pub(super) fn of_cluster(&self) -> Option<String> {
+        lock(&self.cluster).clone()
+    }
+
+    pub(super) async fn run<M: StateMachine>(
+        self: Arc<Self>,
+        node: NodeHandle<M>,
+        forwarder: Forwarder,
+        versions: Arc<Versions<M>>,
+    ) {
+        let limit = STALL.max(5 * forwarder.election_timeout);
+        let (mut commits, mut applies) = (Stall::default(), Stall::default());
+        while let Some(status) = node.status().await {
+            let raft = &status.raft;
+            let is_applying_stuck = applies.lasts(status.applied.index, raft.commit_index) >= limit;
+            *lock(&self.own) = of_replica(&status, is_applying_stuck);
+            let is_commit_stuck = commits.lasts(raft.commit_index, raft.last.index) >= limit;
+            let members = forwarder.observed.borrow().configuration.clone();
+            let of_cluster = match (raft.leader, members) {
+                (_, Some(members)) if raft.role == RoleName::Leader => {
+                    is_commit_stuck.then(|| uncommitted(&status, &members)).or_else(|| versions.obstacle())
+                }
+                (Some(leader), _) => {
+                    let head = Request::Stuck.ask(forwarder.clone(), leader, 2 * CHECK).await;
+                    head.and_then(|head| postcard::from_bytes(&head).ok())
+                }
+                (None, _) => None,
+            };
+            *lock(&self.cluster) = of_cluster;
+            sleep(CHECK).await;
+        }
+    }
+}
+
+fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<String> {
+    let raft = &status.raft;
+    let problem = if raft.has_lost_snapshot() {
+        "has lost its snapshot, and serves nothing until the leader has sent one: check its disk".to_owned()
+    } else if !raft.may_vote {
+        "has lost entries, and never votes again: start it with an empty folder, and call replace_member"
+            .to_owned()
+    } else if let Some(index) = raft.first_hole {
+        format!(
+            "waits for an intact copy of its damaged entry {index}: check its disk, and start the other members"
+        )
+    } else if raft.disk_hangs {
+        "has a disk that completes no write: repair the disk, or replace the member".to_owned()
+    } else if let Some(reason) = &status.snapshot_failure {
+        format!("cannot take a snapshot, so its log grows until the disk is full: {reason}")
+    } else if raft.disk_is_full {
+        "has too little disk space for its log and its next snapshot: free some, or enlarge the disk"
+            .to_owned()
+    } else if is_applying_stuck {
+        format!(
+            "has not got past entry {} for seconds: `apply`, `restore` or a background read is slow, or hangs",
+            status.applied.index
+        )
+    } else {
+        return None;
+    };
+    Some(format!("this replica {problem}"))
+}
+
+/// Describes a leader whose entries do not commit.
+fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
+    let raft = &status.raft;
+    let peers = raft.peers.iter().map(|peer| (peer.id, peer.match_index));
+    let lacking = peers.chain([(raft.id, raft.durable_index)]);
+    let lacking =
+        lacking.filter(|(id, stored)| *stored <= raft.commit_index && members.quorum().contains(*id));
+    let names: Vec<_> =
+        lacking.filter_map(|(id, _)| members.member(id)).map(|member| &*member.name).collect();
+    format!(
+        "no command commits, because entry {} is not stored at {}: check whether their disks are full or hang, and \
+         `problem()` there",
+        raft.commit_index.next(),
+        names.join(", ")
+    )
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Explains why this replica or its cluster is stuck or may give wrong answers, which member causes it, and what
+    /// to do. A member that is down, and an upgrade in progress, are no problem while the cluster works.
+    pub fn problem(&self) -> Option<String> {
+        let observed = self.node().observe();
+        if observed.has_changed().is_err() {
+            let stopping = || "the replica is stopping: `stopped` returns the reason".to_owned();
+            return Some(self.ending.reason().map_or_else(stopping, |stopped| stopped.to_string()));
+        }
+        let seen = observed.borrow().clone();
+        let problems = [
+            self.without_leader(&seen),
+            self.wrong_state(),
+            lock(&self.health.own).clone(),
+            self.health.of_cluster().filter(|_| seen.leader.is_some()),
+            self.health.learner.report(),
+        ];
+        problems.into_iter().flatten().reduce(|all, next| format!("{all}\n{next}"))
+    }
+
+    pub(super) fn wrong_state(&self) -> Option<String> {
+        self.schemas.problem().or_else(|| self.comparison.problem())
+    }
+
+    fn without_leader(&self, seen: &Observation) -> Option<String> {
+        let Some(members) = &seen.configuration else {
+            let reason = self.waiting.borrow().clone().unwrap_or_else(|| "it waits for a leader".to_owned());
+            return Some(format!("the replica has no cluster yet: {reason}"));
+        };
+        let Some(own) = members.member(self.local.node_id) else {
+            return Some("the replica is not a member: call add_member on a member".to_owned());
+        };
+        if seen.leader.is_some() {
+            return None;
+        }
+        if own.peer_address != self.local.peer_address {
+            return Some(format!(
+                "no leader, and the folder belongs to the member at {}: use that address, or list the current \
+                 addresses of the other replicas",
+                own.peer_address
+            ));
+        }
+        let addresses: Vec<_> = members.members().iter().map(|member| &*member.peer_address).collect();
+        let mut text = format!(
+            "no leader: a majority of {} must run and reach each other, and this replica must still be a member",
+            addresses.join(", ")
+        );
+        let peers = self.proposer.forwarder.calls.peers();
+        let absent =
+            members.members().iter().filter(|member| member.id != own.id && !peers.is_connected(member.id));
+        let absent: Vec<_> = absent.map(|member| &*member.name).collect();
+        if !absent.is_empty() {
+            text += &format!(". It has no connection to {}", absent.join(", "));
+        }
+        Some(text)
+    }
+
+    /// Returns the members whose states differ, according to their [digests](super::Application::state_digest). The
+    /// replicas keep running. The result is `None` again when all members have the same digest.
+    pub fn difference(&self) -> Option<Difference> {
+        self.comparison.difference()
+    }
+
+    /// Waits until this replica is up to date, has reproduced the state from before its start, and has the same state
+    /// and types as all members that answer. Those must be a majority. In a rolling upgrade, await this before you stop
+    /// the next replica.
+    ///
+    /// # Errors
+    /// [`CompareError`]. A digest that has begun within [`ExtraOptions::timeout`](super::ExtraOptions::timeout) can take longer.
+    pub async fn compared(&self) -> Result<(), CompareError> {
+        let deadline = self.proposer.deadline();
+        self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(CompareError::Unavailable)?;
+        self.comparison.proof.checked().await;
+        _ = timeout_at(deadline, self.schemas.exchanged()).await;
+        loop {
+            let round =
+                self.comparison.compare().await.ok_or(CompareError::Unavailable(ReadError::Stopped))?;
+            if let Some(problem) = self.wrong_state() {
+                return Err(CompareError::Different(problem));
+            }
+            if round.is_agreed() && round.has_digest_of(self.local.node_id) {
+                return Ok(());
+            }
+            let missing = round.missing();
+            if missing.is_empty() {
+                let reason = "members have no digest: see `compare_interval` and `prepare_digest`";
+                return Err(CompareError::Incomplete(reason.to_owned()));
+            }
+            if Instant::now() >= deadline {
+                return Err(CompareError::Incomplete(format!("no digest of {} in time", missing.join(", "))));
+            }
+            self.proposer.pause().await;
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Takes a snapshot after the version has risen, so that no start and no new member needs a conversion.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use raft_core::block::Block;
+use raft_core::node::{NodeHandle, NodeStatus};
+use raft_core::state_machine::StateMachine;
+use raft_core::types::LogIndex;
+use tokio::time::sleep;
+
+use super::comparison::Comparison;
+use super::encoding::Stored;
+use super::versions;
+
+const CHECK: Duration = Duration::from_millis(250);
+
+/// The pause after a failed snapshot.
+const RETRY: Duration = Duration::from_secs(30);
+
+pub(super) struct OldEntries {
+    newest: u32,
+    /// The last entry that needs a conversion, or that raises the version.
+    last: AtomicU64,
+    /// Whether the version has risen, and no problem keeps the replica from taking the snapshot.
+    is_taking: AtomicBool,
+}
+
+impl OldEntries {
+    pub(super) const fn new(newest: u32) -> Self {
+        Self { newest, last: AtomicU64::new(0), is_taking: AtomicBool::new(false) }
+    }
+
+    /// A command that was proposed before the rise can follow it. The bytes of `Replica::propose` state no version, so
+    /// they cause no snapshot.
+    pub(super) fn observe(&self, block: &Block) {
+        if self.newest == 1 {
+            return;
+        }
+        for entry in block.entries() {
+            let stored = Stored::entry(entry.payload);
+            if stored.is_sealed() && stored.version < self.newest {
+                self.last.fetch_max(entry.id.index.0, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Whether the newest snapshot precedes such an entry.
+    fn need_snapshot(&self, status: &NodeStatus) -> bool {
+        status.raft.snapshot.index < LogIndex(self.last.load(Ordering::Relaxed))
+    }
+
+    /// Whether the snapshot after the rise is due, and can be expected.
+    pub(super) async fn is_snapshot_due<M: StateMachine>(&self, node: &NodeHandle<M>) -> bool {
+        self.is_taking.load(Ordering::Relaxed)
+            && node
+                .status()
+                .await
+                .is_some_and(|status| self.need_snapshot(&status) && status.failed_snapshots == 0)
+    }
+
+    /// `at_start` is the version of the newest snapshot.
+    pub(super) async fn run<M: StateMachine>(
+        self: Arc<Self>,
+        at_start: u32,
+        node: NodeHandle<M>,
+        comparison: Arc<Comparison<M>>,
+    ) -> Option<()> {
+        (self.newest > 1).then_some(())?;
+        let mut observed = node.observe();
+        let risen =
+            observed.wait_for(|seen| versions::committed(seen).and_then(versions::of) == Some(self.newest));
+        let rise = risen.await.ok()?.configuration_index;
+        // The snapshot of an empty cluster, or of a state that was converted, must have the new form too.
+        if at_start < self.newest {
+            self.last.fetch_max(rise.0, Ordering::Relaxed);
+        }
+        self.is_taking.store(true, Ordering::Relaxed);
+        node.wait_applied(rise).await.ok()?;
+        comparison.proof.checked().await;
+        loop {
+            let status = node.status().await?;
+            // A correct program gets the right state from the log only while no snapshot has the wrong one.
+            let is_right = comparison.problem().is_none();
+            self.is_taking.store(is_right, Ordering::Relaxed);
+            if is_right && self.need_snapshot(&status) && !status.is_creating_snapshot {
+                if status.failed_snapshots > 0 {
+                    sleep(RETRY).await;
+                }
+                node.trigger_snapshot().await;
+            }
+            sleep(CHECK).await;
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Writes the metrics of a replica in the text format of Prometheus, under the names that `kvd` uses.
+//!
+//! The encoder of `kvd` is a further crate with its own dependencies, which a program on the library should not build.
+
+use std::fmt::Display;
+
+use raft_core::RoleName;
+use raft_core::metrics::Histogram;
+use raft_core::node::NodeStatus;
+use raft_core::state_machine::StateMachine;
+
+use super::{Metrics, Replica};
+
+#[derive(Default)]
+struct Page(String);
+
+impl Page {
+    fn describe(&mut self, name: &str, kind: &str, help: &str) {
+        self.0 += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+    }
+
+    fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
+        let escape = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let labels: Vec<_> =
+            labels.iter().map(|(label, text)| format!("{label}=\"{}\"", escape(text))).collect();
+        self.0 += &match labels.join(",").as_str() {
+            "" => format!("{name} {value}\n"),
+            labels => format!("{name}{{{labels}}} {value}\n"),
+        };
+    }
+
+    fn gauge(&mut self, name: &str, help: &str, value: impl Into<u64>) {
+        self.describe(name, "gauge", help);
+        self.sample(name, &[], value.into());
+    }
+
+    fn counter(&mut self, name: &str, help: &str, value: u64) {
+        self.describe(name, "counter", help);
+        self.sample(name, &[], value);
+    }
+
+    fn histogram(&mut self, name: &str, labels: &[(&str, &str)], histogram: &Histogram) {
+        let durations = histogram.read();
+        let mut total = 0;
+        for (bound, count) in durations.buckets() {
+            total += count;
+            let bound = bound.map_or_else(|| "+Inf".to_owned(), |bound| bound.as_secs_f64().to_string());
+            self.sample(&format!("{name}_bucket"), &[labels, &[("le", &bound)]].concat(), total);
+        }
+        self.sample(&format!("{name}_sum"), labels, durations.total.as_secs_f64());
+        self.sample(&format!("{name}_count"), labels, total);
+    }
+
+    fn status(&mut self, status: &NodeStatus) {
+        let raft = &status.raft;
+        self.gauge("kv_raft_term", "The current term", raft.hard_state.current_term.0);
+        self.gauge("kv_raft_is_leader", "1 if the node is the leader", raft.role == RoleName::Leader);
+        self.gauge("kv_raft_has_leader", "1 if the node knows the leader", raft.leader.is_some());
+        self.gauge("kv_raft_last_index", "The last entry of the log", raft.last.index.0);
+        self.gauge("kv_raft_commit_index", "The last committed entry", raft.commit_index.0);
+        self.gauge("kv_raft_applied_index", "The last applied entry", status.applied.index.0);
+        self.gauge("kv_raft_snapshot_index", "The last entry of the newest snapshot", raft.snapshot.index.0);
+    }
+
+    fn measurements(&mut self, Metrics { node, log, network }: Metrics<'_>) {
+        let help = "Leaders that the node has seen since it started";
+        self.counter("kv_raft_leader_changes_total", help, node.leader_changes.get());
+        self.counter("kv_log_entries_total", "Entries that have become durable", log.entries.get());
+        self.counter("kv_log_written_bytes_total", "Bytes written to the log", log.bytes_written.get());
+        self.counter("kv_log_damaged_reads_total", "Reads of damaged entries", log.damaged_reads.get());
+        self.counter("kv_peer_sent_bytes_total", "Bytes sent to other members", network.bytes_sent.get());
+        let help = "Bytes received from other members";
+        self.counter("kv_peer_received_bytes_total", help, network.bytes_received.get());
+        self.describe("kv_log_sync_seconds", "histogram", "The time to write and sync entries of the log");
+        self.histogram("kv_log_sync_seconds", &[], &log.syncs);
+        self.describe(
+            "kv_write_stage_seconds",
+            "histogram",
+            "The time of the writes of this leader in each stage",
+        );
+        let stages =
+            [("queue", &node.queue), ("disk", &node.disk), ("quorum", &node.quorum), ("apply", &node.apply)];
+        for (stage, times) in stages {
+            self.histogram("kv_write_stage_seconds", &[("stage", stage)], times);
+        }
+    }
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Returns a page `/metrics` in the text format 0.0.4 of Prometheus. Alert on `kv_replica_has_problem`.
+    pub async fn prometheus_text(&self) -> String {
+        let mut page = Page::default();
+        page.gauge("kv_replica_has_problem", "1 if problem() reports one", self.problem().is_some());
+        page.gauge("kv_state_diverged", "1 if the state or the types differ", self.wrong_state().is_some());
+        let members = self.node().observe().borrow().configuration.clone();
+        if let Some((status, members)) = self.node().status().await.zip(members) {
+            page.status(&status);
+            let version = self.versions.program.version_in(&members);
+            page.gauge("kv_replica_version", "The version of the application in the cluster", version);
+            page.describe("kv_peer_lag_entries", "gauge", "Entries that the member still lacks");
+            for peer in &status.raft.peers {
+                if let Some(member) = members.member(peer.id) {
+                    let lag = status.raft.last.index.0.saturating_sub(peer.match_index.0);
+                    page.sample("kv_peer_lag_entries", &[("peer", &member.name)], lag);
+                }
+            }
+        }
+        page.measurements(self.metrics());
+        page.0
+    }
+}

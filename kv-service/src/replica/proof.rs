@@ -1,0 +1,119 @@
+//! Checks at each start that the program gets the same state from the log as the members did before.
+//!
+//! The comparison between members cannot notice a changed rule if all of them restart with it. So each replica stores
+//! the last digest on which a majority has agreed, and computes it again when it passes that entry.
+//!
+//! Invariant (a difference stays): after a difference, the stored digest changes no more. Only a start that reproduces
+//! it ends the report, because a later snapshot hides the entry and keeps the wrong state.
+
+use std::sync::Mutex;
+
+use raft_core::node::ExtraParts;
+use raft_core::state_machine::{Digester, StateMachine};
+use raft_core::types::{EntryId, LogIndex, NodeId};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{oneshot, watch};
+
+use super::fingerprint::Fingerprint;
+use super::lock;
+use super::protocol::Question;
+use super::records::RecordFile;
+use crate::node::data_folder::SideFiles;
+
+const FILE: &str = "digest";
+
+/// The content of the file. The order of the fields is fixed.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct Agreed {
+    /// The file can outlast the log beside it.
+    node: NodeId,
+    question: Question,
+    fingerprint: Fingerprint,
+    replay_differs: bool,
+}
+
+pub(super) struct Proof {
+    node: NodeId,
+    file: RecordFile,
+    agreed: Mutex<Option<Agreed>>,
+    is_checked: watch::Sender<bool>,
+}
+
+/// Gets the digester at the stored entry, or is closed if the state skips that entry.
+pub(super) type Replay = oneshot::Receiver<Digester>;
+
+impl Proof {
+    pub(super) fn load(files: SideFiles, node: NodeId) -> Self {
+        let file = RecordFile::new(files, FILE);
+        let agreed = file.load::<Agreed>().filter(|agreed| agreed.node == node);
+        Self { node, file, agreed: Mutex::new(agreed), is_checked: watch::Sender::new(false) }
+    }
+
+    /// Lets the node copy its state at the stored entry. `version` is that of the cluster.
+    pub(super) fn prepare<M: StateMachine>(&self, version: u32, parts: &mut ExtraParts<M>) -> Replay {
+        let (sender, replay) = oneshot::channel();
+        let question = lock(&self.agreed).map(|agreed| agreed.question);
+        if let Some(Question { at, .. }) = question.filter(|question| question.version == version) {
+            let look = move |state: &M, applied: EntryId| {
+                if applied.index == at
+                    && let Some(digester) = state.prepare_digest(version)
+                {
+                    drop(sender.send(digester));
+                }
+            };
+            parts.first_look = Some((at, Box::new(look)));
+        }
+        replay
+    }
+
+    /// `replayed` is `None` if the replica could not compute the digest.
+    pub(super) async fn check(&self, replayed: Option<Fingerprint>) {
+        let stored = *lock(&self.agreed);
+        if let Some((stored, replayed)) = stored.zip(replayed) {
+            self.replace(Agreed { replay_differs: stored.fingerprint.differs_from(replayed), ..stored })
+                .await;
+        }
+        if let Some(problem) = self.problem() {
+            tracing::error!("{problem}");
+        }
+        self.is_checked.send_replace(true);
+    }
+
+    pub(super) async fn checked(&self) {
+        drop(self.is_checked.subscribe().wait_for(|is_checked| *is_checked).await);
+    }
+
+    /// The entry of the stored digest.
+    pub(super) fn covers(&self) -> LogIndex {
+        lock(&self.agreed).map_or(LogIndex::ZERO, |agreed| agreed.question.at)
+    }
+
+    pub(super) async fn record(&self, question: Question, fingerprint: Fingerprint) {
+        self.checked().await;
+        if self.problem().is_none() && question.at >= self.covers() {
+            self.replace(Agreed { node: self.node, question, fingerprint, replay_differs: false }).await;
+        }
+    }
+
+    async fn replace(&self, agreed: Agreed) {
+        let before = lock(&self.agreed).replace(agreed);
+        if before != Some(agreed) {
+            self.file.store(|| lock(&self.agreed).unwrap_or(agreed)).await;
+        }
+    }
+
+    pub(super) fn problem(&self) -> Option<String> {
+        let agreed = lock(&self.agreed).filter(|agreed| agreed.replay_differs)?;
+        Some(format!(
+            "after a restart, this replica has another state after entry {} than the members had agreed on: `apply` or \
+             the initial state has changed without a check of the version, or is not deterministic. Start the earlier \
+             program, or correct this one. To accept the new state, remove {} while the replica is stopped",
+            agreed.question.at,
+            self.file.path().display()
+        ))
+    }
+
+    pub(super) async fn close(&self) {
+        self.file.close().await;
+    }
+}

@@ -1,0 +1,54 @@
+//! A side file that several tasks of a replica update.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+
+use crate::node::data_folder::SideFiles;
+
+pub(super) struct RecordFile {
+    files: SideFiles,
+    name: &'static str,
+    /// Whether the replica still owns the folder. The lock is held during each write.
+    is_open: Arc<Mutex<bool>>,
+}
+
+impl RecordFile {
+    pub(super) fn new(files: SideFiles, name: &'static str) -> Self {
+        Self { files, name, is_open: Arc::new(Mutex::new(true)) }
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.files.path(self.name)
+    }
+
+    pub(super) fn load<T: DeserializeOwned>(&self) -> Option<T> {
+        self.files.load(self.name)
+    }
+
+    /// Calls `newest` after all earlier writes, so an older value never replaces a newer one.
+    pub(super) async fn store<T: Serialize + Send + 'static>(&self, newest: impl FnOnce() -> T) {
+        let is_open = Arc::clone(&self.is_open).lock_owned().await;
+        if !*is_open {
+            return;
+        }
+        let files = self.files.clone();
+        let name = self.name;
+        let value = newest();
+        // The task fails only if the runtime stops.
+        _ = spawn_blocking(move || {
+            files.store(name, &value);
+            drop(is_open);
+        })
+        .await;
+    }
+
+    /// Waits for a running write, and prevents later ones.
+    pub(super) async fn close(&self) {
+        *self.is_open.lock().await = false;
+    }
+}

@@ -1,0 +1,140 @@
+//! Lets one replica continue alone after a majority is permanently lost. See [`raft_core::lone_survivor`].
+
+use std::fmt;
+use std::sync::mpsc::Receiver;
+
+use raft_core::fs::StdFs;
+use raft_core::lone_survivor::{Recovery, Report, recover_alone};
+use raft_core::storage::StoreError;
+use raft_net::Dialer;
+use tokio::task::JoinSet;
+
+use super::{ExtraOptions, FolderError, Options};
+use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement};
+use crate::node::data_folder::{DataFolder, Opened, Peers, error_sinks, mint_cluster_id, superseded_file};
+use crate::node::network::{anonymous, is_unanswered};
+
+/// Why a replica is not recovered.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoverError {
+    /// The folder cannot be used, for example because its replica runs.
+    #[error(transparent)]
+    Folder(#[from] FolderError),
+    /// Nothing has changed. The text names the cause, and what to do.
+    #[error("recovery: nothing has changed: {0}")]
+    Refused(String),
+    /// The log could not be written. The recovery can be repeated.
+    #[error("recovery: {0}; repair the disk, and repeat the recovery")]
+    Write(#[source] StoreError),
+}
+
+/// A stopped replica that can continue as the only member of a new cluster. It keeps the folder locked.
+///
+/// Commands that only the lost members have stored are lost, even acknowledged ones. If a majority can still be
+/// started, do that instead. If several replicas survive, recover the one with the latest [`Report::last`].
+pub struct Survivor {
+    opened: Opened,
+    errors: Receiver<StoreError>,
+    recovery: Recovery,
+    folder: DataFolder,
+}
+
+impl Survivor {
+    /// Reads the folder of a stopped replica, and checks that no other member of its cluster runs. It changes only what
+    /// a start would repair too.
+    ///
+    /// # Errors
+    /// [`RecoverError`]
+    pub async fn examine(options: &Options, extra: &ExtraOptions) -> Result<Self, RecoverError> {
+        let dir = options.dir.display();
+        if DataFolder::identify(&StdFs, &options.dir)?.is_none() {
+            return Err(RecoverError::Refused(format!("{dir} has no replica; correct the folder")));
+        }
+        let folder = DataFolder::lock(&options.dir)?;
+        let (sinks, errors) = error_sinks();
+        let opened = folder.open(&extra.log, &sinks, Peers::Unknown)?;
+        let recovery =
+            recover_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), mint_cluster_id()?)
+                .map_err(|reason| RecoverError::Refused(format!("{dir}: {reason}")))?;
+        let Report { old_cluster, dropped, .. } = &recovery.report;
+        if let Some(old) = *old_cluster
+            && folder.is_superseded(old)?
+        {
+            return Err(RecoverError::Refused(format!(
+                "another member was already recovered. If its cluster is lost too, remove {dir}/{}",
+                superseded_file(old)
+            )));
+        }
+        let addresses = dropped.iter().map(|member| &member.peer_address).chain(&options.replicas);
+        for (address, other) in running(addresses, extra).await.map_err(RecoverError::Refused)? {
+            if old_cluster.is_some_and(|old| other.statements.contains(&Statement::Ancestor(old))) {
+                return Err(RecoverError::Refused(format!(
+                    "the replica at {address} was already recovered: move this folder aside, and add this replica there"
+                )));
+            }
+            if other.cluster_id.is_some() && other.cluster_id == *old_cluster {
+                return Err(RecoverError::Refused(format!(
+                    "the member at {address} runs. If a majority can run, start this replica as before. Otherwise stop all \
+                     members, and recover the one with the latest last entry"
+                )));
+            }
+        }
+        Ok(Self { opened, errors, recovery, folder })
+    }
+
+    /// Returns the last entry of the replica, and the members that the recovery drops.
+    #[must_use]
+    pub const fn report(&self) -> &Report {
+        &self.recovery.report
+    }
+
+    /// Durably makes the replica the only member of a new cluster. Start it as before, and add the others with empty folders.
+    ///
+    /// # Errors
+    /// [`RecoverError`] if the disk fails.
+    pub fn recover(self) -> Result<Report, RecoverError> {
+        let Self { opened, errors, recovery: Recovery { write, report }, folder } = self;
+        if let Some(old_cluster) = report.old_cluster {
+            folder.add_ancestor(old_cluster)?;
+        }
+        opened.write(write);
+        errors.try_iter().next().map_or(Ok(report), |reason| Err(RecoverError::Write(reason)))
+    }
+}
+
+impl fmt::Debug for Survivor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Survivor").field("report", self.report()).finish_non_exhaustive()
+    }
+}
+
+/// Returns the replicas that answer at these addresses. Fails if a program answers, and does not say who it is.
+pub(super) async fn running(
+    addresses: impl Iterator<Item = &String>,
+    extra: &ExtraOptions,
+) -> Result<Vec<(String, Introduction)>, String> {
+    let network = extra.network().map_err(|error| error.to_string())?;
+    let mut greetings = JoinSet::new();
+    for address in addresses.cloned() {
+        let connector = network.connector();
+        greetings.spawn(async move {
+            let local = anonymous("recovery");
+            let greeting = Dialer::new(&*connector, &local, GREETING_TIMEOUT).greet(&address).await;
+            (address, greeting.map(|greeting| Introduction::said(&greeting.hello)))
+        });
+    }
+    let mut found = Vec::new();
+    for (address, greeting) in greetings.join_all().await {
+        match greeting {
+            Ok(other) => found.push((address, other)),
+            Err(error) if is_unanswered(&error) => {}
+            Err(error) => {
+                return Err(format!(
+                    "a program answers at {address} ({error}); stop it, or pass the certificates"
+                ));
+            }
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,381 @@
+//! Compares the shapes of the application's types with those in the folder and those of the other members.
+//!
+//! The folder has the shapes with which its data was written, and the last known shapes of each member. So a command
+//! is also checked against a member that is down. The check decides nothing in the log, and needs no cluster version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_core::configuration::Configuration;
+use raft_core::error::ProposeError;
+use raft_core::node::NodeHandle;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::NodeId;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::protocol::Request;
+use super::records::RecordFile;
+use super::shape::Shapes;
+use super::{lock, versions};
+use crate::node::calls::forward::Forwarder;
+use crate::node::data_folder::SideFiles;
+
+const FILE: &str = "types";
+
+/// The first command after a start waits at most this long for the shapes of a member.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The pause before the next question to a member that has not answered.
+const RETRY: Duration = Duration::from_secs(1);
+
+const CONVERT: &str = "raise `Application::VERSION`, and convert the earlier types in `old_version`";
+
+/// Returns the shapes of a version, if the program supports it.
+#[derive(Clone, Copy)]
+pub(super) struct Reflection(pub(super) fn(u32) -> Option<Shapes>);
+
+impl Reflection {
+    pub(super) fn of(state_machine: &impl StateMachine) -> Option<Self> {
+        state_machine.reflection()?.downcast_ref().copied()
+    }
+}
+
+pub(super) type ByVersion = BTreeMap<u32, Shapes>;
+
+/// The content of the file. The order of the fields is fixed.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Recorded {
+    /// The shapes of each program that has run in this folder, by its version.
+    own: ByVersion,
+    members: BTreeMap<NodeId, ByVersion>,
+}
+
+/// Records the shapes of the data in a restored folder.
+pub(super) fn record_in(files: &SideFiles, own: ByVersion) {
+    files.store(FILE, &Recorded { own, members: BTreeMap::new() });
+}
+
+/// A member whose shapes of one version are not those of this program.
+struct Other {
+    id: NodeId,
+    name: String,
+    version: u32,
+    shapes: Shapes,
+    misread: Option<String>,
+}
+
+#[derive(Default)]
+struct State {
+    recorded: Recorded,
+    /// The shapes of this program for each version that was needed.
+    traced: BTreeMap<u32, Option<Arc<Shapes>>>,
+    others: Vec<Other>,
+    /// Whether so many members misread this program's data that the remaining ones are no majority.
+    is_outvoted: bool,
+    /// The members whose lack of a command is in the log.
+    reported: BTreeSet<NodeId>,
+}
+
+pub(super) struct Schemas {
+    reflection: Option<Reflection>,
+    newest: u32,
+    file: RecordFile,
+    state: Mutex<State>,
+    /// Whether each member has been asked once.
+    is_exchanged: watch::Sender<bool>,
+    /// Whether `others` is empty.
+    is_uniform: AtomicBool,
+}
+
+impl Schemas {
+    pub(super) fn load(files: SideFiles, reflection: Option<Reflection>, newest: u32) -> Self {
+        let file = RecordFile::new(files, FILE);
+        let state = Mutex::new(State { recorded: file.load().unwrap_or_default(), ..State::default() });
+        Self {
+            reflection,
+            newest,
+            file,
+            state,
+            is_exchanged: watch::Sender::new(reflection.is_none()),
+            is_uniform: AtomicBool::new(true),
+        }
+    }
+
+    fn own(&self, state: &mut State, version: u32) -> Option<Arc<Shapes>> {
+        let Reflection(trace) = self.reflection?;
+        state.traced.entry(version).or_insert_with(|| trace(version).map(Arc::new)).clone()
+    }
+
+    /// The shapes of this program for these versions.
+    pub(super) fn of_versions(&self, versions: impl IntoIterator<Item = u32>) -> ByVersion {
+        let state = &mut lock(&self.state);
+        let shapes = |version| Some((version, Shapes::clone(&*self.own(state, version)?)));
+        versions.into_iter().filter_map(shapes).collect()
+    }
+
+    /// Fails if the program misreads the data in the folder. The configurations are those of the newest snapshot and of
+    /// the end of the log.
+    pub(super) async fn check_folder(
+        &self,
+        snapshot: Option<&Configuration>,
+        members: Option<&Configuration>,
+    ) -> Result<(), String> {
+        if self.of_versions([self.newest]).values().any(Shapes::has_unknown_parts) {
+            tracing::warn!(
+                "parts of the command or the state do not reveal their types, so their changes are not checked"
+            );
+        }
+        let mut has_data_of_newest = false;
+        if let Some(members) = members {
+            let recorded = lock(&self.state).recorded.own.clone();
+            let highest = recorded.keys().next_back().copied().unwrap_or(self.newest);
+            let first = snapshot.map_or(Some(1), versions::of).unwrap_or(highest);
+            let last = versions::of(members).unwrap_or(highest);
+            for (version, written) in recorded.iter().filter(|(version, _)| (first..=last).contains(version))
+            {
+                self.check_version(*version, written, members)?;
+            }
+            has_data_of_newest = last >= self.newest;
+        }
+        // Otherwise the program must first show that it can apply the log.
+        if !has_data_of_newest {
+            self.record_own().await;
+        }
+        Ok(())
+    }
+
+    fn check_version(&self, version: u32, written: &Shapes, members: &Configuration) -> Result<(), String> {
+        let state = &mut lock(&self.state);
+        let Some(own) = self.own(state, version) else { return Ok(()) };
+        let changes = written.changes(&own);
+        if let Some(misread) = changes.misread() {
+            let remedy = if version == self.newest { CONVERT } else { "use its types in `old_version`" };
+            return Err(format!(
+                "the program would misread the data of version {version}: {misread}. Start the earlier program, or \
+                 {remedy}. If no data has these types, remove {}",
+                self.file.path().display()
+            ));
+        }
+        if let Some(doubtful) = changes.doubtful() {
+            tracing::warn!("the types of version {version} have changed since the last start: {doubtful}");
+        }
+        // A member that has never told its shapes probably runs the program that this folder had.
+        for member in members.members().iter().filter(|_| *written != *own) {
+            state
+                .recorded
+                .members
+                .entry(member.id)
+                .or_default()
+                .entry(version)
+                .or_insert_with(|| written.clone());
+        }
+        Ok(())
+    }
+
+    async fn record_own(&self) {
+        let Some(own) = self.of_versions([self.newest]).remove(&self.newest) else { return };
+        let before = lock(&self.state).recorded.own.insert(self.newest, own.clone());
+        if before != Some(own) {
+            self.file.store(|| lock(&self.state).recorded.clone()).await;
+        }
+    }
+
+    /// The shapes that matter while the cluster has these members.
+    pub(super) fn offer(&self, members: Option<&Configuration>) -> Bytes {
+        let current = members.and_then(versions::of).unwrap_or(self.newest);
+        encode(&self.of_versions([current, self.newest]))
+    }
+
+    /// Answers the offer of another replica. `from` is its id if it is a member.
+    pub(super) async fn answer(&self, from: Option<NodeId>, offer: &[u8], forwarder: &Forwarder) -> Bytes {
+        let theirs: ByVersion = postcard::from_bytes(offer).unwrap_or_default();
+        let answer = encode(&self.of_versions(theirs.keys().copied()));
+        if let Some(from) = from {
+            self.learn(from, theirs, forwarder).await;
+        }
+        answer
+    }
+
+    /// Why the replica with this answer to an offer must not join.
+    pub(super) fn objection(&self, answer: &[u8]) -> Option<String> {
+        let theirs: ByVersion = postcard::from_bytes(answer).ok()?;
+        self.of_versions(theirs.keys().copied()).iter().find_map(|(version, own)| {
+            let misread = own.changes(&theirs[version]).misread()?;
+            Some(format!("the program would misread the data of version {version}: {misread}"))
+        })
+    }
+
+    async fn learn(&self, from: NodeId, theirs: ByVersion, forwarder: &Forwarder) {
+        let before = lock(&self.state).recorded.members.insert(from, theirs.clone());
+        self.judge(forwarder);
+        if before != Some(theirs) {
+            self.file.store(|| lock(&self.state).recorded.clone()).await;
+        }
+    }
+
+    /// Derives `others` from the recorded shapes of the present members.
+    fn judge(&self, forwarder: &Forwarder) {
+        let state = &mut *lock(&self.state);
+        let Some(members) = forwarder.observed.borrow().configuration.clone() else { return };
+        let current = versions::of(&members).unwrap_or(self.newest);
+        state.recorded.members.retain(|id, _| *id != forwarder.id && members.member(*id).is_some());
+        let had_conflict = state.others.drain(..).any(|other| other.misread.is_some());
+        for (id, by_version) in state.recorded.members.clone() {
+            for (version, shapes) in by_version.into_iter().filter(|(version, _)| *version >= current) {
+                if let Some(own) = self.own(state, version).filter(|own| **own != shapes) {
+                    let name = members.member(id).map(|member| member.name.clone()).unwrap_or_default();
+                    let misread = own.changes(&shapes).misread();
+                    state.others.push(Other { id, name, version, shapes, misread });
+                }
+            }
+        }
+        let misreads = |id| {
+            state
+                .others
+                .iter()
+                .any(|other| other.id == id && other.version == current && other.misread.is_some())
+        };
+        state.is_outvoted = !members.quorum().agrees(|id| !misreads(id));
+        if let Some(conflict) = conflict(state).filter(|_| !had_conflict) {
+            tracing::error!("{conflict}");
+        }
+        self.is_uniform.store(state.others.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Returns the id if the member has answered. An earlier release answers without shapes, and its record stays.
+    async fn exchange(self: Arc<Self>, forwarder: Forwarder, id: NodeId) -> Option<NodeId> {
+        let members = forwarder.observed.borrow().configuration.clone();
+        let offer = self.offer(members.as_deref());
+        let answer = Request::Shapes(forwarder.id).send(offer, forwarder.clone(), id, ANSWER_TIMEOUT).await?;
+        if let Ok(theirs) = postcard::from_bytes(&answer.message.tail) {
+            self.learn(id, theirs, &forwarder).await;
+        }
+        Some(id)
+    }
+
+    /// Exchanges the shapes with each member once for each version of the cluster, until the node stops.
+    pub(super) async fn run<M: StateMachine>(self: Arc<Self>, node: NodeHandle<M>, forwarder: Forwarder) {
+        if self.reflection.is_some() {
+            let record = async {
+                let mut observed = node.observe();
+                while node.read_index().await.is_err() {
+                    timeout(RETRY, observed.changed()).await.unwrap_or(Ok(())).ok()?;
+                }
+                // Without a record, the start could not check the program, so only the other members contradict it.
+                self.exchanged().await;
+                if self.problem().is_none() {
+                    self.record_own().await;
+                }
+                Some(())
+            };
+            tokio::join!(record, self.exchange_with_all(&forwarder));
+        }
+    }
+
+    async fn exchange_with_all(self: &Arc<Self>, forwarder: &Forwarder) {
+        let mut observed = forwarder.observed.clone();
+        let mut answered = BTreeSet::new();
+        loop {
+            let members =
+                observed.wait_for(|seen| seen.leader.is_some() && seen.configuration.is_some()).await;
+            let Some(members) = members.ok().and_then(|seen| seen.configuration.clone()) else { break };
+            let version = versions::of(&members);
+            let ids = members.members().iter().map(|member| member.id).filter(|id| *id != forwarder.id);
+            let asked = ids.filter(|id| !answered.contains(&(*id, version)));
+            let mut asked: JoinSet<_> =
+                asked.map(|id| Arc::clone(self).exchange(forwarder.clone(), id)).collect();
+            let mut is_complete = true;
+            while let Some(id) = asked.join_next().await {
+                match id {
+                    Ok(Some(id)) => _ = answered.insert((id, version)),
+                    _ => is_complete = false,
+                }
+            }
+            self.judge(forwarder);
+            self.is_exchanged.send_replace(true);
+            let pause = if is_complete { Duration::from_hours(1) } else { RETRY };
+            if let Ok(Err(_stopped)) = timeout(pause, observed.changed()).await {
+                break;
+            }
+        }
+        self.is_exchanged.send_replace(true);
+    }
+
+    pub(super) async fn exchanged(&self) {
+        drop(self.is_exchanged.subscribe().wait_for(|is_exchanged| *is_exchanged).await);
+    }
+
+    /// Refuses an encoded command that a member cannot decode, or that the majority would misread.
+    pub(super) async fn admit(
+        self: &Arc<Self>,
+        command: &[u8],
+        version: u32,
+        forwarder: &Forwarder,
+        deadline: Instant,
+    ) -> Result<(), ProposeError> {
+        if !*self.is_exchanged.borrow() {
+            _ = timeout_at(deadline, self.exchanged()).await;
+        }
+        if self.is_uniform.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        // The member can have got another program a moment ago.
+        let mut asked = BTreeSet::new();
+        while let Some((id, refusal)) = self.refusal(command, version) {
+            if !asked.insert(id) {
+                self.report(id);
+                return Err(refusal);
+            }
+            Arc::clone(self).exchange(forwarder.clone(), id).await;
+        }
+        Ok(())
+    }
+
+    fn refusal(&self, command: &[u8], version: u32) -> Option<(NodeId, ProposeError)> {
+        let state = &mut *lock(&self.state);
+        let own = self.own(state, version)?;
+        state.others.iter().filter(|other| other.version == version).find_map(|other| match other.misread {
+            Some(_) => state.is_outvoted.then_some((other.id, ProposeError::Misread)),
+            // The own shape can be inexact, for a hand-written `Deserialize`.
+            None => (other.shapes.command.lacks(command) && !own.command.lacks(command))
+                .then_some((other.id, ProposeError::TooNew { version })),
+        })
+    }
+
+    fn report(&self, id: NodeId) {
+        let state = &mut *lock(&self.state);
+        let other = state.others.iter().find(|other| other.id == id && other.misread.is_none());
+        if let Some(Other { name, .. }) = other.filter(|_| state.reported.insert(id)) {
+            tracing::warn!(
+                "a command is refused, because the program of {name} lacks it: upgrade or remove that member"
+            );
+        }
+    }
+
+    pub(super) fn problem(&self) -> Option<String> {
+        conflict(&lock(&self.state))
+    }
+
+    pub(super) async fn close(&self) {
+        self.file.close().await;
+    }
+}
+
+fn conflict(state: &State) -> Option<String> {
+    let Other { name, version, misread, .. } = state.others.iter().find(|other| other.misread.is_some())?;
+    Some(format!(
+        "the program of {name} has other types for version {version} than this one, so they misread each other's data \
+         (there, {}). Run the earlier program on both. In the new one, {CONVERT}",
+        misread.as_ref()?
+    ))
+}
+
+fn encode(shapes: &ByVersion) -> Bytes {
+    postcard::to_stdvec(shapes).expect("plain data is written to memory").into()
+}

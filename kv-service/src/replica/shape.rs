@@ -1,0 +1,111 @@
+//! The shape of a type: what its bytes in postcard mean.
+//!
+//! Postcard writes the fields of structs and tuples one after the other, and nothing for units and newtypes. So a shape
+//! has flat records, and two types with the same encoding have the same shape, except for the names.
+//!
+//! Replicas store and exchange shapes, so the order of all fields and variants here is fixed.
+
+mod compare;
+mod probe;
+mod scan;
+#[cfg(test)]
+mod tests;
+mod trace;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+pub(super) use compare::Changes;
+
+/// The first record is the type itself. Records refer to each other by position, so a type can be recursive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Shape {
+    records: Vec<Vec<Field>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Field {
+    /// The names of the struct fields and the positions in the tuples that lead to the value, joined by dots.
+    path: String,
+    kind: Kind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Kind {
+    /// Eight bits are stored as one byte, and wider numbers as varints.
+    Integer {
+        is_signed: bool,
+        bits: u8,
+    },
+    Float {
+        bits: u8,
+    },
+    Text,
+    /// A length, and that many values of a record.
+    Sequence(usize),
+    /// An enum, an `Option` or a `bool`.
+    Choice(Vec<Variant>),
+    /// The type's `Deserialize` has not revealed the value.
+    Unknown,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Variant {
+    name: String,
+    record: usize,
+}
+
+/// Replaces the names of a struct or an enum with aliases, because serde lists those among the names.
+const UNNAMED: &str = "_";
+
+const BYTE: Kind = Kind::Integer { is_signed: false, bits: 8 };
+
+impl Shape {
+    pub(super) fn of<T: DeserializeOwned>() -> Self {
+        trace::shape_of(probe::look::<T>)
+    }
+
+    /// A shape from a file or a peer can refer to a record that it lacks.
+    fn record(&self, position: usize) -> &[Field] {
+        self.records.get(position).map_or(&[], Vec::as_slice)
+    }
+
+    fn has_unknown_parts(&self) -> bool {
+        self.records.iter().flatten().any(|field| field.kind == Kind::Unknown)
+    }
+}
+
+/// The shapes of one version of an application.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Shapes {
+    pub(super) command: Shape,
+    pub(super) state: Shape,
+}
+
+impl Shapes {
+    pub(super) fn has_unknown_parts(&self) -> bool {
+        self.command.has_unknown_parts() || self.state.has_unknown_parts()
+    }
+
+    pub(super) fn command_changes(&self, reader: &Self) -> Changes {
+        compare::changes("command", &self.command, &reader.command)
+    }
+
+    pub(super) fn state_changes(&self, reader: &Self) -> Changes {
+        compare::changes("state", &self.state, &reader.state)
+    }
+
+    /// How `reader` would read the data that a program with these shapes has written.
+    pub(super) fn changes(&self, reader: &Self) -> Changes {
+        let mut changes = self.command_changes(reader);
+        let of_state = self.state_changes(reader);
+        changes.misread.extend(of_state.misread);
+        changes.doubtful.extend(of_state.doubtful);
+        changes
+    }
+}
+
+/// Appends a field or a position to a path.
+fn joined(path: &str, next: &str) -> String {
+    if path.is_empty() || next.is_empty() { format!("{path}{next}") } else { format!("{path}.{next}") }
+}

@@ -1,0 +1,203 @@
+//! Finds out how a type reads the bytes that another type has written.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use super::{BYTE, Field, Kind, Shape, UNNAMED, Variant, joined};
+
+/// The number of changes that a message names.
+const SHOWN: usize = 3;
+
+/// The differences between two shapes. Each text names its field. Appended variants and wider integers are no change.
+#[derive(Debug, Default)]
+pub(in crate::replica) struct Changes {
+    /// The changes after which the reader gets other values than were written.
+    pub(super) misread: Vec<String>,
+    /// The changes that can be correct, such as new names. Data that the reader lacks fails to decode.
+    pub(super) doubtful: Vec<String>,
+}
+
+impl Changes {
+    pub(in crate::replica) fn misread(&self) -> Option<String> {
+        listed(&self.misread)
+    }
+
+    pub(in crate::replica) fn doubtful(&self) -> Option<String> {
+        listed(&self.doubtful)
+    }
+}
+
+fn listed(changes: &[String]) -> Option<String> {
+    let shown = changes[..changes.len().min(SHOWN)].join("; ");
+    match changes.len() {
+        0 => None,
+        1..=SHOWN => Some(shown),
+        count => Some(format!("{shown}; and {} more changes", count - SHOWN)),
+    }
+}
+
+pub(super) fn changes(name: &str, writer: &Shape, reader: &Shape) -> Changes {
+    let mut pair = Pair { writer, reader, waiting: VecDeque::new(), changes: Changes::default() };
+    pair.records(name, 0, 0);
+    // The search is breadth-first, so a part of a recursive type is named by its shortest path.
+    let mut compared = BTreeSet::new();
+    while let Some((place, written, read)) = pair.waiting.pop_front() {
+        if compared.insert((written, read)) {
+            pair.compare(&place, written, read);
+        }
+    }
+    pair.changes
+}
+
+struct Pair<'a> {
+    writer: &'a Shape,
+    reader: &'a Shape,
+    /// The place, and the records of the writer and the reader.
+    waiting: VecDeque<(String, usize, usize)>,
+    changes: Changes,
+}
+
+/// The name of a field without the positions at its end, which a tuple inside it adds.
+fn field_name(field: &Field) -> &str {
+    let mut name = field.path.as_str();
+    while let (outer, last) = name.rsplit_once('.').unwrap_or(("", name))
+        && last.parse::<usize>().is_ok()
+    {
+        name = outer;
+    }
+    name
+}
+
+/// Returns the first name that both lists have at different positions.
+fn moved<'a>(written: &[&'a str], read: &[&str]) -> Option<&'a str> {
+    let position = |names: &[&str], name: &str| names.iter().position(|other| *other == name);
+    let is_named = |name: &&str| !name.is_empty() && name.split('.').all(|part| part != UNNAMED);
+    let has_moved =
+        |name: &&str| position(read, name).is_some_and(|now| Some(now) != position(written, name));
+    written.iter().copied().filter(is_named).find(has_moved)
+}
+
+impl Pair<'_> {
+    fn records(&mut self, place: &str, written: usize, read: usize) {
+        self.waiting.push_back((place.to_owned(), written, read));
+    }
+
+    fn compare(&mut self, place: &str, written: usize, read: usize) {
+        let written = self.writer.record(written);
+        let read = self.reader.record(read);
+        // An unknown part can have any number of fields, so the later ones correspond only if it has stayed the same.
+        let is_uncertain = |(old, new): (&Field, &Field)| {
+            (old.kind == Kind::Unknown || new.kind == Kind::Unknown) && old != new
+        };
+        let has_unknown = written.iter().chain(read).any(|field| field.kind == Kind::Unknown);
+        let certain = match written.iter().zip(read).position(is_uncertain) {
+            None if has_unknown && written.len() != read.len() => Some(written.len().min(read.len())),
+            certain => certain,
+        };
+        match certain {
+            Some(count) => {
+                self.changes.doubtful.push(format!("`{place}` has changed in a part whose shape is unknown"));
+                self.fields(place, &written[..count], &read[..count]);
+            }
+            None => self.fields(place, written, read),
+        }
+    }
+
+    fn fields(&mut self, place: &str, written: &[Field], read: &[Field]) {
+        let old_names: Vec<_> = written.iter().map(field_name).collect();
+        let new_names: Vec<_> = read.iter().map(field_name).collect();
+        if written.len() != read.len() {
+            let (longer, shorter, change) = match written.len() < read.len() {
+                true => (read, written, "is new"),
+                false => (written, read, "is removed"),
+            };
+            let is_extra = |field: &&Field| shorter.iter().all(|other| other.path != field.path);
+            let mut extra = longer.iter().filter(is_extra);
+            let field = match (extra.next(), extra.count()) {
+                (Some(field), others) if others < longer.len() - shorter.len() => field,
+                _ => &longer[shorter.len()],
+            };
+            self.changes.misread.push(format!("`{}` {change}", joined(place, &field.path)));
+        } else if let Some(name) = moved(&old_names, &new_names) {
+            self.changes.misread.push(format!("`{}` has another position", joined(place, name)));
+        } else {
+            for (old, new) in written.iter().zip(read) {
+                let place = joined(place, &old.path);
+                if field_name(old) != field_name(new) {
+                    self.changes.doubtful.push(format!("`{place}` has another name"));
+                }
+                self.kinds(&place, &old.kind, &new.kind);
+            }
+        }
+    }
+
+    fn kinds(&mut self, place: &str, written: &Kind, read: &Kind) {
+        let change = || format!("`{place}` was {}, and is {}", described(written), described(read));
+        match (written, read) {
+            (Kind::Sequence(old), Kind::Sequence(new)) => self.records(&format!("{place}[]"), *old, *new),
+            (Kind::Choice(old), Kind::Choice(new)) => self.variants(place, old, new),
+            _ if written == read => {}
+            (
+                Kind::Integer { is_signed: was_signed, bits: old @ 16.. },
+                Kind::Integer { is_signed, bits: new @ 16.. },
+            ) if was_signed == is_signed => self.changes.doubtful.extend((new < old).then(change)),
+            _ if can_replace(self.writer, written, self.reader, read)
+                || can_replace(self.reader, read, self.writer, written) =>
+            {
+                self.changes.doubtful.push(change());
+            }
+            _ => self.changes.misread.push(change()),
+        }
+    }
+
+    fn variants(&mut self, place: &str, written: &[Variant], read: &[Variant]) {
+        let old_names: Vec<_> = written.iter().map(|variant| variant.name.as_str()).collect();
+        let new_names: Vec<_> = read.iter().map(|variant| variant.name.as_str()).collect();
+        if let Some(name) = moved(&old_names, &new_names) {
+            self.changes.misread.push(format!("the variant `{name}` of `{place}` has another position"));
+            return;
+        }
+        for (position, old) in written.iter().enumerate() {
+            let name = &old.name;
+            let Some(new) = read.get(position) else {
+                self.changes.doubtful.push(format!("the variant `{name}` of `{place}` is removed"));
+                continue;
+            };
+            if new.name != *name {
+                self.changes.doubtful.push(format!("the variant `{name}` of `{place}` has another name"));
+            }
+            self.records(&format!("{place}::{name}"), old.record, new.record);
+        }
+    }
+}
+
+/// Whether each value of `narrow` has the same bytes as a value of `wide`.
+fn can_replace(shape: &Shape, narrow: &Kind, other: &Shape, wide: &Kind) -> bool {
+    let is_empty = |variant: &Variant| shape.record(variant.record).is_empty();
+    match (narrow, wide) {
+        (Kind::Text, Kind::Sequence(record)) => {
+            matches!(other.record(*record), [field] if field.kind == BYTE)
+        }
+        (Kind::Choice(variants), Kind::Integer { is_signed, bits }) => {
+            variants.iter().all(is_empty) && (!is_signed || *bits == 8)
+        }
+        // An `Option` is a sequence with at most one element.
+        (Kind::Choice(variants), Kind::Sequence(_)) => matches!(&variants[..], [none, _] if is_empty(none)),
+        _ => false,
+    }
+}
+
+fn described(kind: &Kind) -> String {
+    match kind {
+        Kind::Integer { is_signed: true, bits } => format!("i{bits}"),
+        Kind::Integer { is_signed: false, bits } => format!("u{bits}"),
+        Kind::Float { bits } => format!("f{bits}"),
+        Kind::Text => "a text".to_owned(),
+        Kind::Sequence(_) => "a collection".to_owned(),
+        Kind::Choice(variants) => match variants.first().map(|first| first.name.as_str()) {
+            Some("false") => "a bool".to_owned(),
+            Some("None") => "an Option".to_owned(),
+            _ => "an enum".to_owned(),
+        },
+        Kind::Unknown => "unknown".to_owned(),
+    }
+}

@@ -1,0 +1,359 @@
+//! Asks a type's `Deserialize` what it expects at one place.
+//!
+//! A probe follows one path into the type, notes the request at its end, and fails. So it needs no valid value, except
+//! for the earlier elements of a tuple and the key of a map. For those it tries a few samples.
+
+use std::any::type_name;
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use serde::de::value::{Error, U32Deserializer, U64Deserializer};
+use serde::de::{
+    self, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess,
+    Visitor,
+};
+
+use super::Kind;
+
+/// The text and the bytes of each attempt. Dates, URLs and UUIDs accept one of them.
+const SAMPLES: [(&str, &[u8]); 5] = [
+    ("1", &[]),
+    ("1", &[1; 16]),
+    ("2000-01-01T00:00:00Z", &[1; 32]),
+    ("2000-01-01", &[]),
+    ("http://localhost/", &[]),
+];
+
+/// Ends the sample of a recursive enum.
+const DEEPEST_SAMPLE: u32 = 24;
+
+/// The name of a visitor's type. It identifies the types that can contain themselves.
+pub(super) type Identity = &'static str;
+
+/// What a type expects.
+pub(super) enum Found {
+    Leaf(Kind),
+    Bool,
+    Bytes,
+    Tuple(usize),
+    Struct(&'static [&'static str]),
+    Option(Identity),
+    Sequence(Identity),
+    Map(Identity),
+    Enum(Identity, &'static [&'static str]),
+    /// The struct or enum has no field or variant at this position.
+    Absent,
+}
+
+/// Each step of `path` is the position of a field, an element or a variant. In a map, 0 is the key and 1 the value.
+pub(super) fn look<T: DeserializeOwned>(path: &[usize]) -> Found {
+    let attempt = |number| {
+        let found = Cell::new(None);
+        let probe = Probe { goal: Goal::Path(path), attempt: number, found: &found };
+        // A conversion can panic at a sample, which is no error of the application.
+        drop(catch_unwind(AssertUnwindSafe(|| T::deserialize(probe).is_ok())));
+        found.into_inner()
+    };
+    (0..SAMPLES.len()).find_map(attempt).unwrap_or(Found::Leaf(Kind::Unknown))
+}
+
+#[derive(Clone, Copy)]
+enum Goal<'a> {
+    Path(&'a [usize]),
+    Sample { depth: u32 },
+}
+
+#[derive(Clone, Copy)]
+struct Probe<'a> {
+    goal: Goal<'a>,
+    attempt: usize,
+    /// The error cannot carry the result, because a type can replace it.
+    found: &'a Cell<Option<Found>>,
+}
+
+fn stop() -> Error {
+    de::Error::custom("the probe ends here")
+}
+
+impl<'a> Probe<'a> {
+    fn report(self, found: Found) -> Error {
+        let first = self.found.take();
+        self.found.set(first.or(Some(found)));
+        stop()
+    }
+
+    /// Returns `Ok` if the probe needs a sample of this value.
+    fn leaf(self, found: Found) -> Result<(), Error> {
+        self.enter(found)?.map_or(Ok(()), |_| Err(stop()))
+    }
+
+    /// Returns the next step and its probe, or `None` if the probe needs a sample of this value.
+    fn enter(self, found: Found) -> Result<Option<(usize, Self)>, Error> {
+        match self.goal {
+            Goal::Path([]) => Err(self.report(found)),
+            Goal::Path([step, rest @ ..]) => Ok(Some((*step, Self { goal: Goal::Path(rest), ..self }))),
+            Goal::Sample { depth: DEEPEST_SAMPLE.. } => Err(stop()),
+            Goal::Sample { .. } => Ok(None),
+        }
+    }
+
+    const fn sampler(self) -> Self {
+        let depth = if let Goal::Sample { depth } = self.goal { depth + 1 } else { 0 };
+        Self { goal: Goal::Sample { depth }, ..self }
+    }
+
+    fn sample<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
+        // A panic would end this program, so only primitive types and texts get samples.
+        let name = type_name::<S::Value>();
+        if cfg!(panic = "abort") && name.contains("::") && name != type_name::<String>() {
+            return Err(stop());
+        }
+        seed.deserialize(self.sampler())
+    }
+
+    const fn elements(self, samples: usize, target: Option<Self>) -> Elements<'a> {
+        Elements { outer: self, samples, target }
+    }
+}
+
+/// Implements the methods for integers and floats.
+macro_rules! numbers {
+    ($($method:ident $visit:ident $sample:literal $kind:expr;)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.leaf(Found::Leaf($kind))?;
+            visitor.$visit($sample)
+        }
+    )*};
+}
+
+const fn integer(is_signed: bool, bits: u8) -> Kind {
+    Kind::Integer { is_signed, bits }
+}
+
+impl<'de> Deserializer<'de> for Probe<'_> {
+    type Error = Error;
+
+    numbers! {
+        deserialize_u8 visit_u8 1 integer(false, 8);
+        deserialize_u16 visit_u16 1 integer(false, 16);
+        deserialize_u32 visit_u32 1 integer(false, 32);
+        deserialize_u64 visit_u64 1 integer(false, 64);
+        deserialize_u128 visit_u128 1 integer(false, 128);
+        deserialize_i8 visit_i8 1 integer(true, 8);
+        deserialize_i16 visit_i16 1 integer(true, 16);
+        deserialize_i32 visit_i32 1 integer(true, 32);
+        deserialize_i64 visit_i64 1 integer(true, 64);
+        deserialize_i128 visit_i128 1 integer(true, 128);
+        deserialize_f32 visit_f32 1.0 Kind::Float { bits: 32 };
+        deserialize_f64 visit_f64 1.0 Kind::Float { bits: 64 };
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.leaf(Found::Bool)?;
+        visitor.visit_bool(false)
+    }
+
+    fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.leaf(Found::Leaf(Kind::Text))?;
+        visitor.visit_char('1')
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.leaf(Found::Leaf(Kind::Text))?;
+        visitor.visit_borrowed_str(SAMPLES[self.attempt].0)
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_str(visitor)
+    }
+
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.leaf(Found::Bytes)?;
+        visitor.visit_borrowed_bytes(SAMPLES[self.attempt].1)
+    }
+
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_bytes(visitor)
+    }
+
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.leaf(Found::Tuple(0))?;
+        visitor.visit_unit()
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_unit(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.enter(Found::Option(type_name::<V>()))? {
+            Some((_, inner)) => visitor.visit_some(inner),
+            None => visitor.visit_none(),
+        }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let step = self.enter(Found::Sequence(type_name::<V>()))?;
+        visitor.visit_seq(self.elements(0, step.map(|(_, inner)| inner)))
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_seq(match self.enter(Found::Tuple(length))? {
+            Some((position, inner)) => self.elements(position, Some(inner)),
+            None => self.elements(length, None),
+        })
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_map(match self.enter(Found::Map(type_name::<V>()))? {
+            Some((position, inner)) => self.elements(position, Some(inner)),
+            None => self.elements(0, None),
+        })
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match self.enter(Found::Struct(names))? {
+            // A derived visitor accepts one field alone. A hand-written one may accept only all fields in their order.
+            Some((position, inner)) if self.attempt == 0 => visitor.visit_map(Chosen { position, inner }),
+            Some((position, inner)) => visitor.visit_seq(self.elements(position, Some(inner))),
+            None => visitor.visit_seq(self.elements(names.len(), None)),
+        }
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        let step = self.enter(Found::Enum(type_name::<V>(), names))?;
+        let (position, inner) = step.unwrap_or((self.attempt % names.len().max(1), self.sampler()));
+        visitor.visit_enum(Chosen { position, inner })
+    }
+
+    /// A derived visitor ignores the value of a field that its struct lacks.
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        self.leaf(Found::Absent)?;
+        Err(stop())
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        Err(stop())
+    }
+
+    fn deserialize_identifier<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        Err(stop())
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+/// A number of samples, and then the value on the path.
+struct Elements<'a> {
+    outer: Probe<'a>,
+    samples: usize,
+    target: Option<Probe<'a>>,
+}
+
+impl<'de> SeqAccess<'de> for Elements<'_> {
+    type Error = Error;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
+        if self.samples > 0 {
+            self.samples -= 1;
+            return self.outer.sample(seed).map(Some);
+        }
+        self.target.take().map(|target| seed.deserialize(target)).transpose()
+    }
+}
+
+impl<'de> MapAccess<'de> for Elements<'_> {
+    type Error = Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
+        self.next_element_seed(seed)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
+        self.next_element_seed(seed)?.ok_or_else(stop)
+    }
+}
+
+/// One field of a struct, or one variant of an enum.
+struct Chosen<'a> {
+    position: usize,
+    inner: Probe<'a>,
+}
+
+impl<'de> MapAccess<'de> for Chosen<'_> {
+    type Error = Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
+        // A visitor that continues after an error gets no second field.
+        match std::mem::replace(&mut self.position, usize::MAX) {
+            usize::MAX => Err(stop()),
+            position => seed.deserialize(U64Deserializer::new(position as u64)).map(Some),
+        }
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
+        seed.deserialize(self.inner)
+    }
+}
+
+impl<'de, 'a> EnumAccess<'de> for Chosen<'a> {
+    type Error = Error;
+    type Variant = Probe<'a>;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Probe<'a>), Error> {
+        let position = u32::try_from(self.position).map_err(|_| stop())?;
+        match seed.deserialize(U32Deserializer::<Error>::new(position)) {
+            Ok(variant) => Ok((variant, self.inner)),
+            Err(_) => self.inner.leaf(Found::Absent).and(Err(stop())),
+        }
+    }
+}
+
+impl<'de> VariantAccess<'de> for Probe<'_> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<(), Error> {
+        self.leaf(Found::Tuple(0))
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
+        seed.deserialize(self)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_struct("", names, visitor)
+    }
+}

@@ -1,0 +1,58 @@
+//! Checks whether a type can decode a value, with only the shape of the type.
+
+use super::{Kind, Shape};
+
+enum Stop {
+    /// The type has no such variant, or a narrower integer.
+    Lacks,
+    /// The shape does not show how the bytes continue.
+    Unknown,
+}
+
+impl Shape {
+    /// Whether the type certainly cannot decode these bytes.
+    pub(in crate::replica) fn lacks(&self, mut bytes: &[u8]) -> bool {
+        matches!(self.skip(0, &mut bytes), Err(Stop::Lacks))
+    }
+
+    fn skip(&self, record: usize, bytes: &mut &[u8]) -> Result<(), Stop> {
+        for field in self.record(record) {
+            match &field.kind {
+                Kind::Integer { bits: 8, .. } => advance(bytes, 1)?,
+                Kind::Integer { bits, .. } => {
+                    if take::<u128>(bytes)?.checked_shr((*bits).into()).is_some_and(|excess| excess > 0) {
+                        return Err(Stop::Lacks);
+                    }
+                }
+                Kind::Float { bits } => advance(bytes, usize::from(bits / 8))?,
+                Kind::Text => {
+                    let length = take(bytes)?;
+                    advance(bytes, length)?;
+                }
+                Kind::Sequence(element) => {
+                    let count: usize = take(bytes)?;
+                    // Only empty elements can outnumber the bytes.
+                    for _ in 0..count.min(bytes.len()) {
+                        self.skip(*element, bytes)?;
+                    }
+                }
+                Kind::Choice(variants) => {
+                    let variant = variants.get(take::<usize>(bytes)?).ok_or(Stop::Lacks)?;
+                    self.skip(variant.record, bytes)?;
+                }
+                Kind::Unknown => return Err(Stop::Unknown),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn take<T: serde::de::DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, Stop> {
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| Stop::Unknown)?;
+    *bytes = rest;
+    Ok(value)
+}
+
+fn advance(bytes: &mut &[u8], count: usize) -> Result<(), Stop> {
+    bytes.split_off(..count).map(drop).ok_or(Stop::Unknown)
+}

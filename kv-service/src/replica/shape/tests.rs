@@ -1,0 +1,145 @@
+#![expect(dead_code, reason = "only the shapes of the types are used")]
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::net::SocketAddr;
+use std::num::NonZero;
+use std::time::{Duration, SystemTime};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{Changes, Shape, compare};
+
+fn changes<Old: DeserializeOwned, New: DeserializeOwned>() -> Changes {
+    compare::changes("it", &Shape::of::<Old>(), &Shape::of::<New>())
+}
+
+#[track_caller]
+fn is_silent<Old: DeserializeOwned, New: DeserializeOwned>() {
+    let found = changes::<Old, New>();
+    assert_eq!((found.misread(), found.doubtful()), (None, None));
+}
+
+#[track_caller]
+fn warns<Old: DeserializeOwned, New: DeserializeOwned>() {
+    let found = changes::<Old, New>();
+    assert!(found.misread().is_none() && found.doubtful().is_some(), "{found:?}");
+}
+
+#[track_caller]
+fn misreads<Old: DeserializeOwned, New: DeserializeOwned>(text: &str) {
+    assert_eq!(changes::<Old, New>().misread().as_deref(), Some(text));
+}
+
+macro_rules! types {
+    ($($item:item)*) => { $(#[derive(Serialize, Deserialize)] $item)* };
+}
+
+types! {
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    enum Role { Member, Guest }
+    enum Appended { Member, Guest, Admin { level: u8 } }
+    enum Inserted { Member, Admin, Guest }
+    enum Renamed { Member, Visitor }
+    enum Aliased { Member, #[serde(alias = "Guest")] Visitor }
+    struct Pay<T> { from: String, to: String, amount: T }
+    struct Swapped { to: String, from: String, amount: u64 }
+    struct Longer { from: String, note: String, to: String, amount: u64 }
+    struct Cached { from: String, #[serde(skip)] cache: Vec<u8>, to: String, amount: u64 }
+    struct Alias { #[serde(alias = "from")] payer: String, to: String, amount: u64 }
+    struct Regrouped { parties: (String, String), amount: Cents }
+    struct Cents(u64);
+    enum Tree<T> { Node(Box<Self>, Box<Self>), Many(Vec<Self>), Leaf(T) }
+    struct Guarded<T> { first: Never, last: T }
+}
+
+/// Accepts no sample.
+#[derive(Serialize, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[serde(try_from = "String")]
+struct Never(String);
+
+impl TryFrom<String> for Never {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, &'static str> {
+        assert_ne!(text, "2000-01-01");
+        Err("refused")
+    }
+}
+
+#[test]
+fn types_with_the_same_encoding_pass_silently() {
+    is_silent::<Role, Appended>();
+    is_silent::<Pay<u32>, Pay<u64>>();
+    is_silent::<Pay<u64>, Pay<Cents>>();
+    is_silent::<Pay<u64>, Pay<NonZero<u64>>>();
+    is_silent::<Pay<u64>, Cached>();
+    is_silent::<Vec<u8>, std::ffi::CString>();
+    is_silent::<BTreeMap<String, Vec<Role>>, HashMap<Box<str>, VecDeque<Role>>>();
+    is_silent::<((u8, u16), u32, ()), (u8, (u16, u32))>();
+    is_silent::<Tree<i16>, Tree<i64>>();
+    is_silent::<(Never, u8), (Never, u8)>();
+}
+
+#[test]
+fn changes_that_can_be_correct_only_warn() {
+    warns::<Role, Renamed>();
+    warns::<Role, Aliased>();
+    warns::<Appended, Role>();
+    warns::<Pay<u64>, Alias>();
+    warns::<Pay<u64>, Regrouped>();
+    warns::<Pay<u64>, (String, String, u64)>();
+    warns::<Pay<u64>, Pay<u32>>();
+    warns::<BTreeMap<u8, u8>, Vec<(u8, u8)>>();
+    warns::<String, Vec<u8>>();
+    warns::<bool, u8>();
+    warns::<bool, Role>();
+    warns::<Option<u8>, BTreeSet<u8>>();
+    warns::<(String, u8, u8), (Never, (u8, u8))>();
+}
+
+#[test]
+fn a_change_that_misreads_is_named() {
+    misreads::<Pay<u64>, Pay<i64>>("`it.amount` was u64, and is i64");
+    misreads::<Pay<u8>, Pay<u16>>("`it.amount` was u8, and is u16");
+    misreads::<Pay<f32>, Pay<f64>>("`it.amount` was f32, and is f64");
+    misreads::<Pay<u64>, Pay<Option<u64>>>("`it.amount` was u64, and is an Option");
+    misreads::<Pay<u64>, Swapped>("`it.from` has another position");
+    misreads::<Pay<u64>, Longer>("`it.note` is new");
+    misreads::<Longer, Pay<u64>>("`it.note` is removed");
+    misreads::<Vec<Role>, Vec<Inserted>>("the variant `Guest` of `it[]` has another position");
+    misreads::<Tree<u64>, Tree<i64>>("`it::Leaf` was u64, and is i64");
+    misreads::<Guarded<u64>, Guarded<i64>>("`it.last` was u64, and is i64");
+    misreads::<Alias, Pay<i64>>("`it._` was u64, and is i64");
+    misreads::<BTreeMap<(Role, String), u64>, BTreeMap<(Role, String), i64>>(
+        "`it[].value` was u64, and is i64",
+    );
+}
+
+#[test]
+fn hand_written_and_recursive_types_are_known() {
+    assert!(
+        !Shape::of::<(Duration, SystemTime, SocketAddr, Tree<u8>, [u8; 32], char, u8)>().has_unknown_parts()
+    );
+    assert!(Shape::of::<BTreeMap<Never, u8>>().has_unknown_parts());
+    assert!(Shape::of::<serde_json::Value>().has_unknown_parts());
+}
+
+#[test]
+fn a_shape_lacks_only_the_values_that_its_type_cannot_decode() {
+    type Old = (String, f64, Vec<Option<Role>>, i16);
+    let shape = Shape::of::<Old>();
+    for (role, number) in
+        [(Appended::Guest, -32_768), (Appended::Guest, 32_768), (Appended::Admin { level: 0 }, 0)]
+    {
+        let bytes = postcard::to_stdvec(&("text", 1.5_f64, vec![None, Some(role)], number as i64)).unwrap();
+        assert_eq!(shape.lacks(&bytes), postcard::from_bytes::<Old>(&bytes).is_err(), "{bytes:?}");
+    }
+}
+
+#[test]
+fn the_encoding_of_a_shape_never_changes() {
+    let bytes = postcard::to_stdvec(&Shape::of::<(i64, f32, Vec<String>, Role)>()).unwrap();
+    let expected = b"\x04\x04\x010\x00\x01\x40\x011\x01\x20\x012\x03\x01\x013\x04\x02\x06Member\x02\x05Guest\x03\x01\x00\x02\x00\x00";
+    assert_eq!(bytes, expected);
+}

@@ -1,0 +1,230 @@
+//! Opens the folder of a replica, and starts its node and its tasks.
+
+use std::sync::Arc;
+
+use raft_core::block::Block;
+use raft_core::fs::StdFs;
+use raft_core::node::{self, ExtraParts};
+use raft_core::state_machine::StateMachine;
+use raft_net::Local;
+use tokio::sync::{broadcast, oneshot, watch};
+use tokio::task::JoinSet;
+
+use super::comparison::Comparison;
+use super::ending::{self, Ending};
+use super::old_entries::OldEntries;
+use super::proof::{Proof, Replay};
+use super::proposals::Proposer;
+use super::protocol::Program;
+use super::replies::Replies;
+use super::requests::Requests;
+use super::schemas::{Reflection, Schemas};
+use super::tags::Tags;
+use super::{ExtraOptions, Options, Replica, streams, versions};
+use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
+use crate::node::data_folder::{DataFolder, FORMAT, Peers};
+use crate::node::remedies::Words;
+use crate::node::wiring::{Connected, Wired};
+use crate::node::{Host, Os, StartError, calls, disk_space, promise};
+
+pub(super) async fn start<M: StateMachine>(
+    options: Options,
+    extra: &ExtraOptions,
+    state_machine: M,
+) -> Result<Replica<M>, StartError> {
+    let max_entry_bytes = options.raft.max_entry_bytes;
+    let newest = state_machine.application_version();
+    let program = Program { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
+    let reflection = Reflection::of(&state_machine);
+    let Prepared { connected, folder, port, schemas } = prepare(options, extra, program, reflection).await?;
+    let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
+    let version = |members: Option<_>| members.map_or(1, |members| program.version_in(members));
+    let snapshot_version = version(connected.opened.newest_snapshot().configuration.as_deref());
+    let observers = Observers::new(newest);
+    let mut parts = observers.parts();
+    let proof = Proof::load(folder.side_files(), local.node_id);
+    let replay = proof.prepare(version(connected.opened.configuration()), &mut parts);
+    let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
+        connected.start(&Os, state_machine, parts)?;
+
+    let Observers { replies, tags, old_entries, applied } = observers;
+    let comparison = Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, proof);
+    let requests = Arc::new(Requests::new(&node, &forwarder, program, comparison, schemas, old_entries));
+    let (note, waiting) = watch::channel(None);
+    let (seen, noted, observed) = (Arc::clone(&tags), waiting.clone(), node.observe());
+    let ended = move || noted.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
+    let mut replica = Replica {
+        ending: Ending::watch(task, port, move || seen.last_seen(), ended),
+        proposer: Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout },
+        versions: Arc::clone(&requests.versions),
+        comparison: Arc::clone(&requests.comparison),
+        schemas: Arc::clone(&requests.schemas),
+        health: Arc::clone(&requests.health),
+        changer: Arc::clone(&requests.changer),
+        local,
+        connector,
+        applied,
+        waiting,
+        log_stats,
+        traffic,
+        callers: calls::Server::start(streams, requests),
+        tasks: JoinSet::new(),
+        folder: Arc::new(folder),
+    };
+    let dir = replica.folder.path().to_owned();
+    replica.tasks.spawn(disk_space::run(StdFs, dir, replica.node().clone(), log_reserve));
+    replica.start_checks(replay, snapshot_version);
+    replica.start_following(extra.create_at_once, note);
+    if let Some(status) = replica.node().status().await {
+        replica.proposer.tags.start_after(status.applied.index);
+    }
+    Ok(replica)
+}
+
+impl<M: StateMachine> Replica<M> {
+    fn start_checks(&mut self, replay: Replay, snapshot_version: u32) {
+        let Proposer { node, forwarder, .. } = &self.proposer;
+        let comparing = Arc::clone(&self.comparison).run(replay);
+        self.tasks.spawn(async move { _ = comparing.await });
+        let old_entries = Arc::clone(&self.changer.old_entries);
+        let covering = old_entries.run(snapshot_version, node.clone(), Arc::clone(&self.comparison));
+        self.tasks.spawn(async move { _ = covering.await });
+        self.tasks.spawn(Arc::clone(&self.schemas).run(node.clone(), forwarder.clone()));
+        let health = Arc::clone(&self.health);
+        self.tasks.spawn(health.run(node.clone(), forwarder.clone(), Arc::clone(&self.versions)));
+    }
+
+    /// Joins a cluster, and raises its version. Stops the replica if that cluster is recovered without it, or has become
+    /// too new for it.
+    fn start_following(&mut self, creates_at_once: bool, note: bootstrap::Note) {
+        let Proposer { node, forwarder, .. } = &self.proposer;
+        let newcomer = Newcomer {
+            rules: Rules::LIBRARY,
+            words: Words::LIBRARY,
+            local: self.local.clone(),
+            connector: Arc::clone(&self.connector),
+            peers: forwarder.calls.peers().clone(),
+            creates_at_once,
+            newest_version: versions::FIRST_CLUSTER_VERSION,
+        };
+        let search = SurvivorSearch {
+            connector: Arc::clone(&self.connector),
+            local: self.local.clone(),
+            peers: newcomer.peers.clone(),
+            observed: node.observe(),
+            election_timeout: forwarder.election_timeout,
+            files: self.folder.side_files(),
+            words: Words::LIBRARY,
+            learner: self.health.learner.clone(),
+        };
+        let node = node.clone();
+        let versions = Arc::clone(&self.versions);
+        let folder = Arc::downgrade(&self.folder);
+        self.tasks.spawn(async move {
+            if newcomer.local.cluster_id.is_none() {
+                bootstrap::join_cluster(newcomer, node.clone(), &note).await;
+            }
+            note.send_replace(tokio::select! {
+                ended = search.run() => folder.upgrade().map(|folder| ended.record(&folder, Words::LIBRARY)),
+                reason = versions.follow() => reason,
+            });
+            node.shutdown().await;
+        });
+    }
+}
+
+/// The parts of a replica that see what its node applies.
+struct Observers<R> {
+    replies: Arc<Replies<R>>,
+    tags: Arc<Tags>,
+    old_entries: Arc<OldEntries>,
+    applied: broadcast::Sender<Block>,
+}
+
+impl<R: Send + 'static> Observers<R> {
+    fn new(newest: u32) -> Self {
+        Self {
+            replies: Arc::new(Replies::new()),
+            tags: Arc::new(Tags::new(Os.seed())),
+            old_entries: Arc::new(OldEntries::new(newest)),
+            applied: broadcast::Sender::new(streams::KEPT_BLOCKS),
+        }
+    }
+
+    /// Lets the node report what it applies, and copy the state in the background.
+    fn parts<M: StateMachine<Reply = R>>(&self) -> ExtraParts<M> {
+        let replies = Arc::clone(&self.replies);
+        let tags = Arc::clone(&self.tags);
+        let old_entries = Arc::clone(&self.old_entries);
+        let blocks = self.applied.clone();
+        let mut parts = ExtraParts::default();
+        parts.freezes_in_background = true;
+        parts.unclaimed = Some(Arc::new(move |applied| replies.offer(applied)));
+        parts.applied = Some(Arc::new(move |block| {
+            tags.observe(&block);
+            old_entries.observe(&block);
+            // The send fails while no stream exists.
+            drop(blocks.send(block));
+        }));
+        parts
+    }
+}
+
+struct Prepared {
+    connected: Connected<StdFs>,
+    folder: DataFolder,
+    /// Completes when the port is closed again.
+    port: oneshot::Receiver<()>,
+    schemas: Arc<Schemas>,
+}
+
+/// Binds the port, and then opens and checks the folder.
+async fn prepare(
+    options: Options,
+    extra: &ExtraOptions,
+    program: Program,
+    reflection: Option<Reflection>,
+) -> Result<Prepared, StartError> {
+    let Options { dir, name, address, replicas, raft, snapshots } = options;
+    let network = extra.network()?;
+    let listen = extra.listen.as_ref().unwrap_or(&address);
+    let listener = network.listen_for_peers(listen).await;
+    let listener =
+        listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
+    let (listener, port) = ending::report_closing(listener);
+    let (folder, channels) = (DataFolder::lock(&dir)?, node::channels());
+    let opened = folder.open(&extra.log, &channels.0, Peers::among(&replicas, address.as_str()))?;
+    let mut local = Local {
+        node_id: opened.node_id,
+        name,
+        peer_address: address.to_string(),
+        client_address: address.to_string(),
+        cluster_id: opened.cluster_id(),
+        join: replicas,
+    };
+    let (connector, transport) = (network.connector(), raft_net::ExtraOptions::default());
+    let members = opened.configuration().cloned();
+    if let Some(reason) = members.as_ref().and_then(|members| program.too_old_for(members)) {
+        return Err(StartError::OldApplication { dir, reason });
+    }
+    let schemas = Arc::new(Schemas::load(folder.side_files(), reflection, program.newest));
+    let checked = schemas.check_folder(opened.newest_snapshot().configuration.as_deref(), members.as_ref());
+    checked.await.map_err(|reason| StartError::ChangedTypes { dir, reason })?;
+    bootstrap::resume(&folder, members.as_ref(), &mut local, Rules::LIBRARY, Words::LIBRARY, &connector)
+        .await?;
+    folder.add_format(FORMAT)?;
+    promise::outlast_earlier(&folder.side_files(), &raft).await;
+    let connected = Connected {
+        max_incoming: raft_net::Options::default().max_incoming,
+        opened,
+        files: folder.side_files(),
+        local,
+        connector,
+        listener,
+        transport,
+        channels,
+        raft,
+        snapshots,
+    };
+    Ok(Prepared { connected, folder, port, schemas })
+}

@@ -1,0 +1,100 @@
+//! Tests backups, recoveries, learners and metrics.
+
+use kv_service::replica::{
+    BackupError, ExtraOptions, MemberError, MemberRole, Options, RecoverError, Survivor, restore_backup,
+};
+
+use super::{Site, leader, sum};
+use crate::cluster::eventually;
+
+fn options(site: &Site, at: usize, folder: &str) -> (Options, ExtraOptions) {
+    let dir = site.dir.path().join(format!("{folder}{at}"));
+    let mut extra = ExtraOptions::default();
+    extra.log.segment_bytes = 1 << 20;
+    (Options::new(dir, site.addresses[at].parse().expect("an address"), &site.addresses[..3]), extra)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_starts_one_new_cluster() {
+    let site = Site::new(3);
+    let replicas = site.start_three().await;
+    let path = site.dir.path().join("backup");
+    replicas[0].execute(&5).await.unwrap();
+    let saved = replicas[(leader(&replicas).await + 1) % 3].save_backup(&path).await.unwrap();
+    replicas[0].execute(&1).await.unwrap();
+    let restore = async |at, folder| {
+        let (options, extra) = options(&site, at, folder);
+        restore_backup(&path, &options, &extra).await.map_err(|error| error.to_string())
+    };
+    assert!(restore(0, "new").await.unwrap_err().contains("belongs to a cluster"));
+    assert!(matches!(replicas[0].save_backup(path.join("below")).await, Err(BackupError::File { .. })));
+    for replica in replicas {
+        replica.stop().await.unwrap();
+    }
+    assert!(restore(0, "").await.unwrap_err().contains("has data"));
+    assert!(restore(1, "new").await.unwrap_err().contains("only the first"));
+    assert_eq!(restore(0, "new").await, Ok(saved));
+
+    let first = site.start(0, "new", |_, _| {}).await;
+    let others = [site.start(1, "new", |_, _| {}).await, site.start(2, "new", |_, _| {}).await];
+    for (other, address) in others.iter().zip(&site.addresses[1..]) {
+        first.add_member(address).await.unwrap();
+        assert_eq!((sum(other).await, other.compared().await), (5, Ok(())));
+    }
+    first.stop().await.unwrap();
+    assert_eq!(others[0].execute(&2).await, Ok(7));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_stopped_replica_continues_after_a_lost_majority() {
+    let site = Site::new(3);
+    let mut replicas = site.start_three().await;
+    replicas[0].execute(&5).await.unwrap();
+    let examine = async |at| {
+        let (options, extra) = options(&site, at, "");
+        Survivor::examine(&options, &extra).await
+    };
+    assert!(matches!(examine(0).await, Err(RecoverError::Folder(_))));
+    replicas.remove(0).stop().await.unwrap();
+    assert!(examine(0).await.unwrap_err().to_string().contains("runs"));
+    replicas.remove(0).stop().await.unwrap();
+    let names_both = |text: &String| {
+        let absent = text.split_once("no connection to").map_or("", |(_, absent)| absent);
+        site.addresses[..2].iter().all(|address| absent.contains(address))
+    };
+    eventually("the absent members", async || replicas[0].problem().filter(names_both)).await;
+    replicas.remove(0).stop().await.unwrap();
+
+    assert_eq!(examine(0).await.unwrap().recover().unwrap().dropped.len(), 2);
+    let survivor = site.start(0, "", |_, _| {}).await;
+    assert_eq!((survivor.execute(&1).await, survivor.compared().await), (Ok(6), Ok(())));
+    assert!(examine(1).await.unwrap_err().to_string().contains("already recovered"));
+    let returned = site.start(1, "new", |_, _| {}).await;
+    survivor.add_member(&site.addresses[1]).await.unwrap();
+    assert_eq!(sum(&returned).await, 6);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_serves_without_a_vote_and_has_metrics() {
+    let site = Site::new(4);
+    let replicas = site.start_three().await;
+    let learner = site.start(3, "", |_, _| {}).await;
+    let leading = leader(&replicas).await;
+    let follower = &replicas[(leading + 1) % 3];
+    let role = async || {
+        let members = follower.members().await.ok()?;
+        members.iter().find(|member| member.name == site.addresses[3]).map(|member| member.role)
+    };
+    follower.add_learner(&site.addresses[3]).await.unwrap();
+    assert_eq!((learner.execute(&5).await, role().await), (Ok(5), Some(MemberRole::Learner)));
+
+    let page = replicas[leading].prometheus_text().await;
+    let lag = format!("\nkv_peer_lag_entries{{peer=\"{}\"}} ", site.addresses[3]);
+    for line in ["\nkv_replica_has_problem 0\n", "\nkv_log_sync_seconds_bucket{le=\"+Inf\"} ", &lag] {
+        assert!(page.contains(line), "{line} is missing in {page}");
+    }
+
+    follower.add_member(&site.addresses[3]).await.unwrap();
+    assert_eq!(role().await, Some(MemberRole::Voter));
+    assert!(matches!(follower.add_learner(&site.addresses[3]).await, Err(MemberError::Refused(_))));
+}

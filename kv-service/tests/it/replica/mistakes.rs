@@ -1,0 +1,318 @@
+//! Tests that replicas notice the usual mistakes of a program, and stay quiet for a correct one.
+
+use std::collections::HashSet;
+use std::io::{Read, Write};
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::join_all;
+use kv_service::replica::{
+    Application, ApplyError, Block, CompareError, EntryId, LogIndex, MemberError, OldVersion, Options,
+    ProposeError, Replica, Simple, SnapshotView, StartError, StateMachine, Term,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::Site;
+use super::failures::alone;
+use super::versions::{start, state, take_snapshot};
+use crate::cluster::eventually;
+
+#[derive(Clone, Serialize, Deserialize)]
+struct List<T>(Vec<T>);
+
+impl<T> Default for List<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T: Clone + Serialize + DeserializeOwned + Send + 'static> Application for List<T> {
+    type Command = T;
+    type Reply = ();
+
+    fn apply(&mut self, command: T) {
+        self.0.push(command);
+    }
+}
+
+async fn three<A: Application + Default>(site: &Site) -> Vec<Replica<Simple<A>>> {
+    join_all((0..3).map(async |at| start::<A>(site, at, None).await.expect("the replica starts"))).await
+}
+
+async fn stop_all<M: StateMachine>(replicas: Vec<Replica<M>>) {
+    for replica in replicas {
+        replica.stop().await.expect("the replica runs");
+    }
+}
+
+async fn problem<M: StateMachine>(replica: &Replica<M>, words: &str) -> String {
+    eventually(words, async || replica.problem().filter(|text| text.contains(words))).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_that_would_misread_the_data_neither_starts_nor_joins_nor_writes() {
+    let site = Site::new(4);
+    let mut old = three::<List<u64>>(&site).await;
+    old[0].execute(&100).await.unwrap();
+    old.pop().unwrap().stop().await.unwrap();
+    let refusal = start::<List<i64>>(&site, 2, None).await.err().unwrap();
+    assert!(matches!(refusal, StartError::ChangedTypes { .. }));
+    assert!(refusal.to_string().contains("`command` was u64, and is i64; `state[]` was"), "{refusal}");
+
+    let _newcomer = start::<List<i64>>(&site, 3, None).await.unwrap();
+    let refusal = old[0].add_member(&site.addresses[3]).await;
+    assert!(matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("is i64")), "{refusal:?}");
+
+    // Without its record, the replica learns the types from the other members.
+    std::fs::remove_file(site.dir.path().join("2/types")).unwrap();
+    let wrong = start::<List<i64>>(&site, 2, None).await.unwrap();
+    assert_eq!(wrong.execute(&1).await, Err(ProposeError::Misread));
+    assert!(matches!(wrong.compared().await, Err(CompareError::Different(_))));
+    assert!(problem(&old[0], "other types").await.contains(&site.addresses[2]));
+    assert_eq!(old[0].execute(&1).await, Ok(()), "the majority keeps working");
+
+    wrong.stop().await.unwrap();
+    let right = start::<List<u64>>(&site, 2, None).await.unwrap();
+    assert_eq!((right.compared().await, state(&right).await.0), (Ok(()), vec![100, 1]));
+    eventually("no problem", async || old[0].problem().is_none().then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_appended_command_works_when_each_member_has_it() {
+    #[derive(Clone, Serialize, Deserialize)]
+    enum Old {
+        Add(u32),
+    }
+    #[derive(Clone, Serialize, Deserialize)]
+    enum New {
+        Renamed(u64),
+        Clear,
+    }
+    let site = Site::new(3);
+    let mut old = three::<List<Old>>(&site).await;
+    old[0].execute(&Old::Add(1)).await.unwrap();
+    let mut new = Vec::new();
+    for at in [2, 1] {
+        old.pop().unwrap().stop().await.unwrap();
+        new.push(start::<List<New>>(&site, at, None).await.unwrap());
+        assert_eq!(new[0].execute(&New::Renamed(2)).await, Ok(()));
+        assert_eq!(new.last().unwrap().compared().await, Ok(()));
+    }
+    let refused = async |replica: &Replica<_>| {
+        for command in [New::Clear, New::Renamed(1 << 32)] {
+            assert_eq!(
+                Replica::<Simple<List<New>>>::execute(replica, &command).await,
+                Err(ProposeError::TooNew { version: 1 })
+            );
+        }
+    };
+    refused(&new[0]).await;
+    assert_eq!((new[0].problem(), old[0].problem()), (None, None));
+
+    // The record of a member that is down outlasts a restart.
+    old.pop().unwrap().stop().await.unwrap();
+    new.remove(0).stop().await.unwrap();
+    new.push(start(&site, 2, None).await.unwrap());
+    refused(&new[1]).await;
+    new.push(start(&site, 0, None).await.unwrap());
+    assert_eq!(new[2].compared().await, Ok(()));
+    assert_eq!(new[0].execute(&New::Clear).await, Ok(()));
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Skipping {
+    #[serde(skip)]
+    #[expect(dead_code, reason = "only its position matters")]
+    Tick,
+    Deposit,
+    Withdraw,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_skipped_variant_changes_neither_a_command_nor_a_snapshot() {
+    let site = Site::new(1);
+    let replica = alone(&site, Simple(List(vec![Skipping::Deposit]))).await;
+    assert_eq!(replica.execute(&Skipping::Deposit).await, Err(ProposeError::Misread));
+    assert_eq!(state(&replica).await.0.len(), 1);
+    replica.node().trigger_snapshot().await;
+    assert!(problem(&replica, "cannot take a snapshot").await.contains("#[serde(skip)]"));
+    let refusal = replica.save_backup(site.dir.path().join("backup")).await.unwrap_err();
+    assert!(refusal.to_string().contains("#[serde(skip)]"), "{refusal}");
+}
+
+/// With `LIMITED`, the account has a new rule.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Account<const LIMITED: bool>(u64);
+
+impl<const LIMITED: bool> Application for Account<LIMITED> {
+    type Command = u64;
+    type Reply = ();
+
+    fn apply(&mut self, sum: u64) {
+        self.0 += if LIMITED && sum > 1000 { 0 } else { sum };
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_returns() {
+    let site = Site::new(3);
+    let old = three::<Account<false>>(&site).await;
+    old[0].execute(&5000).await.unwrap();
+    assert_eq!(old[0].compared().await, Ok(()));
+    stop_all(old).await;
+    let new = three::<Account<true>>(&site).await;
+    for replica in &new {
+        let found = replica.compared().await;
+        assert!(matches!(&found, Err(CompareError::Different(text)) if text.contains("agreed")), "{found:?}");
+    }
+    assert!(new[0].save_backup(site.dir.path().join("backup")).await.is_err());
+    new[0].execute(&1).await.unwrap();
+    take_snapshot(&new[2]).await;
+    stop_all(new).await;
+
+    let old = three::<Account<false>>(&site).await;
+    assert_eq!(state(&old[0]).await.0, 5001);
+    assert!(old[0].compared().await.is_err() && old[2].compared().await.is_err());
+    let agreed = |at: usize| old[at].save_backup(site.dir.path().join("backup"));
+    assert!(agreed(0).await.is_ok(), "the replay is right again");
+    assert!(agreed(2).await.is_err(), "its snapshot has the wrong state");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_replica_proves_its_replay_too() {
+    let site = Site::new(1);
+    let old = alone(&site, Simple(Account::<false>::default())).await;
+    old.execute(&5000).await.unwrap();
+    assert_eq!(old.compared().await, Ok(()));
+    old.stop().await.unwrap();
+    let new = alone(&site, Simple(Account::<true>::default())).await;
+    problem(&new, "another state").await;
+    new.stop().await.unwrap();
+    std::fs::remove_file(site.dir.path().join("digest")).unwrap();
+    assert_eq!(alone(&site, Simple(Account::<true>::default())).await.compared().await, Ok(()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_order_of_bytes_counts_and_that_of_a_set_does_not() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Letters(HashSet<u8>, Vec<u8>);
+    impl Application for Letters {
+        type Command = bool;
+        type Reply = ();
+
+        fn apply(&mut self, iterates: bool) {
+            self.0.extend(b'a'..=b'z');
+            self.1.extend(self.0.iter().filter(|_| iterates));
+        }
+    }
+    let site = Site::new(3);
+    let replicas = three::<Letters>(&site).await;
+    replicas[0].execute(&false).await.unwrap();
+    assert_eq!(replicas[0].compared().await, Ok(()));
+    replicas[0].execute(&true).await.unwrap();
+    assert!(matches!(replicas[0].compared().await, Err(CompareError::Different(_))));
+}
+
+/// Version 2 has a counter. With `COUNTS_ALL`, commands of version 1 change it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Counting<const COUNTS_ALL: bool, const CONVERTS: bool>(u64, u64);
+
+impl<const COUNTS_ALL: bool, const CONVERTS: bool> Application for Counting<COUNTS_ALL, CONVERTS> {
+    type Command = u64;
+    type Reply = ();
+    const VERSION: u32 = 2;
+
+    fn apply(&mut self, sum: u64) {
+        self.apply_at(2, sum);
+    }
+
+    fn apply_at(&mut self, version: u32, sum: u64) {
+        self.0 += sum;
+        self.1 += u64::from(COUNTS_ALL || version == 2);
+    }
+
+    fn old_version(_: u32) -> Option<OldVersion<Self>> {
+        let old = OldVersion::commands(|sum: u64| sum, |sum| Some(*sum));
+        CONVERTS.then(|| old.state(|sum| Self(sum, 0), |state| state.0))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_field_that_differs_holds_the_version_and_a_new_member_needs_no_conversion() {
+    let site = Site::new(4);
+    let old = three::<Account<false>>(&site).await;
+    old[0].execute(&5).await.unwrap();
+    take_snapshot(&old[2]).await;
+    stop_all(old).await;
+    let wrong = three::<Counting<true, true>>(&site).await;
+    for replica in &wrong {
+        assert!(problem(replica, "does not rise to 2").await.contains(&site.addresses[2]));
+        assert_eq!((replica.execute(&1).await, replica.version().await), (Ok(()), Ok(1)));
+    }
+    stop_all(wrong).await;
+
+    let right = three::<Counting<false, true>>(&site).await;
+    eventually("version 2", async || (right[0].version().await == Ok(2)).then_some(())).await;
+    right[0].execute(&1).await.unwrap();
+    for replica in &right {
+        let rise = replica.node().observe().borrow().configuration_index;
+        eventually("a snapshot", async || {
+            (replica.node().status().await?.raft.snapshot.index >= rise).then_some(())
+        })
+        .await;
+    }
+    let tidy = start::<Counting<false, false>>(&site, 3, None).await.unwrap();
+    right[0].add_member(&site.addresses[3]).await.unwrap();
+    let Counting(sum, count) = state(&tidy).await;
+    assert_eq!((sum, count, tidy.compared().await), (9, 1, Ok(())));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_whose_view_begins_late_is_refused() {
+    /// Its view contains one entry more than its snapshot.
+    #[derive(Clone, Default)]
+    struct Late(Arc<Mutex<[u64; 2]>>);
+    impl StateMachine for Late {
+        type Reply = ();
+
+        fn durably_applied(&self) -> Option<EntryId> {
+            let [term, index] = *self.0.lock().ok()?;
+            Some(EntryId::new(Term(term), LogIndex(index)))
+        }
+
+        fn apply(&mut self, batch: &[Block], replies: &mut Vec<()>) -> Result<(), ApplyError> {
+            for entry in batch.iter().flat_map(Block::entries) {
+                *self.0.lock().expect("no panic") = [entry.id.term.0, entry.id.index.0];
+                replies.push(());
+            }
+            Ok(())
+        }
+
+        fn freeze(&self) -> Box<dyn SnapshotView> {
+            Box::new(self.clone())
+        }
+
+        fn restore(&mut self, reader: &mut dyn Read) -> Result<(), ApplyError> {
+            let mut bytes = [[0; 8]; 2];
+            reader.read_exact(bytes.as_flattened_mut())?;
+            *self.0.lock().expect("no panic") = bytes.map(u64::from_le_bytes);
+            Ok(())
+        }
+    }
+    impl SnapshotView for Late {
+        fn write_to(&self, out: &mut dyn Write) -> std::io::Result<()> {
+            let [term, index] = *self.0.lock().expect("no panic");
+            out.write_all([term, index + 1].map(u64::to_le_bytes).as_flattened())
+        }
+    }
+    let site = Site::new(1);
+    let replica = alone(&site, Late::default()).await;
+    replica.propose("one").await.unwrap();
+    replica.node().trigger_snapshot().await;
+    eventually("a snapshot", async || (replica.node().status().await?.snapshot_bytes > 0).then_some(()))
+        .await;
+    replica.stop().await.unwrap();
+    let options = Options::new(site.dir.path(), site.addresses[0].parse().unwrap(), &site.addresses);
+    let refusal = Replica::start_with(options, Late::default()).await.err().unwrap().to_string();
+    assert!(refusal.contains("`freeze` must fix the state"), "{refusal}");
+}
