@@ -78,7 +78,7 @@ enum Command {
     Campaign(campaign::Args),
     /// Fuzz the parsers, guided by coverage.
     Fuzz(fuzz::Args),
-    /// Measure puts and linearizable gets on the running local cluster, or compare kvd with etcd.
+    /// Measure puts and linearizable gets on the running local cluster, or compare with etcd, openraft and raft-rs.
     Bench(bench::Args),
     /// Measure how long writes stop when the leader of the local cluster fails.
     Outages(outages::Args),

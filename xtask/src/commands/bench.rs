@@ -5,6 +5,7 @@
 //! compare results only with others from the same machine.
 
 mod grpc;
+mod peers;
 mod tools;
 
 use std::collections::BTreeSet;
@@ -26,7 +27,7 @@ const OPERATIONS: [&str; 2] = ["put", "get"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Duration of each measurement, in seconds [default: 5, or 10 with --etcd]
+    /// Duration of each measurement, in seconds [default: 5, or 10 with --etcd, or 3 with --peers]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: Option<u32>,
     /// Numbers of concurrent callers
@@ -39,6 +40,9 @@ pub(crate) struct Args {
     /// Write machine, command and measurements to this file as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
+    /// Compare the library with openraft and raft-rs, without the local cluster
+    #[arg(long, conflicts_with_all = grpc::LOCAL, conflicts_with = "GrpcArgs")]
+    peers: bool,
     #[command(flatten)]
     location: Location,
     #[command(flatten)]
@@ -95,6 +99,9 @@ struct Report {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    if args.peers {
+        return peers::run(args.seconds);
+    }
     if args.grpc.is_set() {
         return grpc::run(&args.grpc, args.seconds);
     }

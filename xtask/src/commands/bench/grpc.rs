@@ -13,7 +13,7 @@ use crate::machine::Machine;
 use crate::{build, command, workspace};
 
 /// The options that need the local cluster.
-const LOCAL: [&str; 4] = ["callers", "connections", "json", "dir"];
+pub(super) const LOCAL: [&str; 4] = ["callers", "connections", "json", "dir"];
 
 /// The options of `--etcd`.
 const COMPARISON: [&str; 8] =
@@ -206,5 +206,14 @@ mod tests {
         assert_eq!(rows(&["--loads=put"]), [Row::Minimal]);
         assert_eq!(rows(&["--rows=restart,puts,puts"]), [Row::Puts, Row::Restart]);
         assert_eq!(rows(&["--rows=restart", "--loads=put"]), [Row::Restart, Row::Minimal]);
+    }
+
+    #[test]
+    fn the_comparison_with_peers_refuses_the_options_of_other_benchmarks() {
+        let parses = |flag| Cli::try_parse_from(["bench", "--peers", flag]).is_ok();
+        assert!(parses("--seconds=1"));
+        for flag in ["--etcd", "--turns", "--rounds=2", "--callers=8", "--json=file"] {
+            assert!(!parses(flag), "{flag}");
+        }
     }
 }

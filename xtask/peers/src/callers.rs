@@ -1,0 +1,134 @@
+//! Measures three nodes on a tokio runtime. Each caller is a task that awaits one write after the other.
+
+use std::num::NonZero;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::runtime::Builder;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::workload::{LONGEST_LOG, Sample, Tally, command, median};
+
+/// A cluster that needs this much more than the planned time is stuck.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Three nodes with a leader.
+pub(crate) trait Cluster: Send + Sync + 'static {
+    /// After this many writes, the measurement continues with a new cluster.
+    const MAX_WRITES: usize = LONGEST_LOG;
+
+    /// Returns when the leader has applied the command. Panics if the write fails.
+    fn write(&self, command: Vec<u8>) -> impl Future<Output = ()> + Send;
+
+    /// Returns the state that this node has applied. The nodes have the numbers 0 to 2.
+    async fn tally(&self, node: usize) -> Tally;
+
+    async fn stop(self);
+}
+
+/// What the callers have done.
+#[derive(Default)]
+struct Writes {
+    tally: Tally,
+    /// In microseconds.
+    latencies: Vec<f64>,
+}
+
+impl Writes {
+    fn add(&mut self, mut other: Self) {
+        self.tally.add(other.tally);
+        self.latencies.append(&mut other.latencies);
+    }
+}
+
+/// The default of tokio: one worker thread for each core.
+pub(crate) fn workers() -> usize {
+    std::thread::available_parallelism().map_or(1, NonZero::get)
+}
+
+pub(crate) fn measure<C, F>(start: impl Fn() -> F, callers: usize, duration: Duration) -> Sample
+where
+    C: Cluster,
+    F: Future<Output = C>,
+{
+    let mut all = Writes::default();
+    let mut spent = Duration::ZERO;
+    while spent < duration {
+        // Each cluster has its own runtime, so that no task of an earlier one still runs or frees memory.
+        let runtime = Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
+        let (writes, took) = runtime.expect("the system can start threads").block_on(async {
+            let run = async { load(start().await, callers, duration - spent).await };
+            timeout(duration + PATIENCE, run).await.expect("each node applies all commands in time")
+        });
+        all.add(writes);
+        spent += took;
+    }
+    let writes_per_second = all.tally.commands as f64 / spent.as_secs_f64();
+    Sample { writes_per_second, latency: median(all.latencies) }
+}
+
+/// Writes until the time is over or the log is full, checks the nodes, and stops them.
+async fn load<C: Cluster>(cluster: C, callers: usize, duration: Duration) -> (Writes, Duration) {
+    // The first write can wait for the end of the election, so it is not measured.
+    let mut expected = Tally::default();
+    cluster.write(command(0)).await;
+    expected.count(0);
+
+    let cluster = Arc::new(cluster);
+    let is_over = Arc::new(AtomicBool::new(false));
+    let alarm = Arc::clone(&is_over);
+    let began = Instant::now();
+    tokio::spawn(async move {
+        sleep(duration).await;
+        alarm.store(true, Ordering::Relaxed);
+    });
+    let mut tasks = JoinSet::new();
+    for caller in 1..=callers {
+        tasks.spawn(call(Arc::clone(&cluster), caller, callers, Arc::clone(&is_over)));
+    }
+    let results = tasks.join_all().await;
+    let took = began.elapsed();
+
+    let mut writes = Writes::default();
+    results.into_iter().for_each(|result| writes.add(result));
+    expected.add(writes.tally);
+    let cluster = Arc::into_inner(cluster).expect("all callers have ended");
+    for node in 0..3 {
+        // A follower may learn the last commit index only from the next heartbeat.
+        while cluster.tally(node).await.commands < expected.commands {
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(
+            cluster.tally(node).await,
+            expected,
+            "node {node} has applied exactly the written commands"
+        );
+    }
+    cluster.stop().await;
+    (writes, took)
+}
+
+async fn call<C: Cluster>(
+    cluster: Arc<C>,
+    caller: usize,
+    callers: usize,
+    is_over: Arc<AtomicBool>,
+) -> Writes {
+    let mut writes = Writes::default();
+    for number in (caller..=C::MAX_WRITES).step_by(callers) {
+        let began = (callers == 1).then(Instant::now);
+        cluster.write(command(number)).await;
+        if let Some(began) = began {
+            writes.latencies.push(began.elapsed().as_secs_f64() * 1e6);
+        }
+        writes.tally.count(number);
+        if is_over.load(Ordering::Relaxed) {
+            break;
+        }
+    }
+    // All callers end together, so that the load stays the same throughout the measurement.
+    is_over.store(true, Ordering::Relaxed);
+    writes
+}

@@ -1,0 +1,128 @@
+//! Compares this library with the crates `openraft` and `raft` (TiKV's raft-rs), and prints a table in Markdown.
+//!
+//! `cargo xtask bench --peers` builds and runs this program. Its arguments are `SECONDS FOLDER [FILTER]`: the time
+//! for each contender, and a folder on a disk. For a profile, `FILTER` selects the contenders whose name contains it,
+//! such as `node/256/ours`.
+
+mod callers;
+mod open_raft;
+mod ours;
+mod raft_rs;
+mod report;
+mod rounds;
+mod workload;
+
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use open_raft::Replication;
+use report::{Contender, Layer, Library, Row};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// With the value -1, mimalloc keeps freed memory. Otherwise the kernel clears new pages for each log, which takes
+/// almost half of the time of raft-rs's core. A server that compacts its log does not have this cost.
+const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
+
+/// The number of measurements of each contender. They alternate, so that a slow period of the machine affects all.
+const TURNS: u32 = 5;
+
+/// The numbers of commands in flight.
+const LOADS: [usize; 2] = [1, 256];
+
+struct Arguments {
+    /// The duration of one measurement.
+    turn: Duration,
+    folder: PathBuf,
+    filter: String,
+}
+
+impl Arguments {
+    fn parse() -> Option<Self> {
+        let mut words = std::env::args().skip(1);
+        let seconds = words.next()?.parse().ok()?;
+        let turn = Duration::try_from_secs_f64(seconds).ok()? / TURNS;
+        let folder = PathBuf::from(words.next()?);
+        let filter = words.next().unwrap_or_default();
+        if turn.is_zero() || words.next().is_some() {
+            return None;
+        }
+        Some(Self { turn, folder, filter })
+    }
+}
+
+fn core_row(load: usize) -> Row {
+    let contenders = vec![
+        Contender::new(Library::Ours, move |time| rounds::measure::<ours::Cores>(load, time)),
+        Contender::new(Library::RaftRs, move |time| rounds::measure::<raft_rs::Cores>(load, time)),
+    ];
+    Row { layer: Layer::Core, load, contenders }
+}
+
+fn node_row(load: usize) -> Row {
+    let openraft = |replication: Replication| {
+        let start = move || open_raft::Nodes::start(replication);
+        let contender = Contender::new(Library::Openraft, move |time| callers::measure(start, load, time));
+        contender.with_variant(replication.name())
+    };
+    let contenders = vec![
+        Contender::new(Library::Ours, move |time| callers::measure(ours::Nodes::start, load, time)),
+        openraft(Replication::Sequential),
+        openraft(Replication::Pipelined),
+        Contender::new(Library::RaftRs, move |time| callers::measure(raft_rs::Nodes::start, load, time)),
+    ];
+    Row { layer: Layer::Node, load, contenders }
+}
+
+fn replica_row(load: usize, folder: &Path) -> Row {
+    let folder = folder.to_owned();
+    let measure = move |time| callers::measure(|| ours::Replicas::start(&folder), load, time);
+    Row { layer: Layer::Replica, load, contenders: vec![Contender::new(Library::Ours, measure)] }
+}
+
+/// mimalloc reads its variables before `main`, so the program has to start again. Returns only after a failure.
+fn restart_without_purging() -> std::io::Error {
+    match std::env::current_exe() {
+        Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).env(PURGE_DELAY, "-1").exec(),
+        Err(error) => error,
+    }
+}
+
+fn main() -> ExitCode {
+    if std::env::var_os(PURGE_DELAY).is_none() {
+        eprintln!("cannot restart with {PURGE_DELAY}=-1: {}", restart_without_purging());
+        return ExitCode::FAILURE;
+    }
+    let Some(arguments) = Arguments::parse() else {
+        eprintln!("usage: peers SECONDS FOLDER [FILTER]");
+        return ExitCode::FAILURE;
+    };
+    let mut rows = Vec::new();
+    rows.extend(LOADS.map(core_row));
+    rows.extend(LOADS.map(node_row));
+    rows.extend(LOADS.map(|load| replica_row(load, &arguments.folder)));
+    for row in &mut rows {
+        row.select(&arguments.filter);
+    }
+    rows.retain(|row| !row.contenders.is_empty());
+    if rows.is_empty() {
+        eprintln!(
+            "no contender matches `{}` (expected a part of a name such as node/256/ours)",
+            arguments.filter
+        );
+        return ExitCode::FAILURE;
+    }
+    for turn in 1..=TURNS {
+        eprintln!("turn {turn} of {TURNS}");
+        for contender in rows.iter_mut().flat_map(|row| &mut row.contenders) {
+            contender.measure(arguments.turn);
+        }
+    }
+    report::print_ranges(&rows);
+    report::print_table(&rows);
+    report::print_method(TURNS, arguments.turn);
+    ExitCode::SUCCESS
+}

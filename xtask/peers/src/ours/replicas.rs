@@ -1,0 +1,63 @@
+//! Three replicas of kv-service with their default options: TCP, and a log that is synced before each reply.
+
+use std::path::Path;
+use std::time::Duration;
+
+use kv_service::replica::{Application, Consistency, Options, Replica, Simple};
+use serde_bytes::ByteBuf;
+use tempfile::TempDir;
+
+use crate::callers::Cluster;
+use crate::workload::Tally;
+
+impl Application for Tally {
+    type Command = ByteBuf;
+    type Reply = usize;
+
+    fn apply(&mut self, command: ByteBuf) -> usize {
+        Self::apply(self, &command)
+    }
+}
+
+pub(crate) struct Replicas {
+    replicas: Vec<Replica<Simple<Tally>>>,
+    leader: usize,
+    folder: TempDir,
+}
+
+impl Replicas {
+    pub(crate) async fn start(parent: &Path) -> Self {
+        let folder = tempfile::tempdir_in(parent).expect("the folder exists and is writable");
+        let mut replicas = Vec::new();
+        for options in Options::on_loopback(folder.path(), 3).expect("the system has free ports") {
+            replicas.push(Replica::start(options, Tally::default()).await.expect("the replica starts"));
+        }
+        let mut leader = 0;
+        while !matches!(replicas[leader].is_leader().await, Ok(true)) {
+            leader = (leader + 1) % replicas.len();
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        Self { replicas, leader, folder }
+    }
+}
+
+impl Cluster for Replicas {
+    /// A replica compacts its log.
+    const MAX_WRITES: usize = usize::MAX;
+
+    async fn write(&self, command: Vec<u8>) {
+        let command = ByteBuf::from(command);
+        self.replicas[self.leader].execute(&command).await.expect("the leader commits each command");
+    }
+
+    async fn tally(&self, node: usize) -> Tally {
+        self.replicas[node].read(Consistency::Serializable, |tally| *tally).await.expect("the replica runs")
+    }
+
+    async fn stop(self) {
+        for replica in self.replicas {
+            replica.stop().await.expect("the replica does not halt");
+        }
+        self.folder.close().expect("the folder is removable");
+    }
+}

@@ -1,0 +1,44 @@
+//! Measures three cores in one thread, without a runtime.
+//!
+//! Each round proposes a batch of commands to the leader, and ends when no message is in transit.
+
+use std::time::{Duration, Instant};
+
+use crate::workload::{LONGEST_LOG, Sample, Tally, command};
+
+/// Reading the clock after each command would take a noticeable part of the time.
+const COMMANDS_PER_CLOCK_READING: usize = 1024;
+
+/// Three cores with a leader.
+pub(crate) trait Cluster {
+    fn new() -> Self;
+
+    /// Proposes the commands and delivers all messages. Returns how many commands the leader has applied in all.
+    fn round(&mut self, commands: impl Iterator<Item = Vec<u8>>) -> usize;
+
+    /// Sends a heartbeat, which tells the followers the commit index. Returns the state of each node.
+    fn finish(&mut self) -> [Tally; 3];
+}
+
+pub(crate) fn measure<C: Cluster>(batch: usize, duration: Duration) -> Sample {
+    let mut commands = 0;
+    let mut spent = Duration::ZERO;
+    while spent < duration {
+        let mut cluster = C::new();
+        let mut proposed = Tally::default();
+        let began = Instant::now();
+        while proposed.commands < LONGEST_LOG {
+            let numbers = proposed.commands..proposed.commands + batch;
+            numbers.clone().for_each(|number| proposed.count(number));
+            let applied = cluster.round(numbers.map(command));
+            assert_eq!(applied, proposed.commands, "the leader has applied the batch");
+            if applied.is_multiple_of(COMMANDS_PER_CLOCK_READING) && spent + began.elapsed() >= duration {
+                break;
+            }
+        }
+        assert_eq!(cluster.finish(), [proposed; 3], "each node has applied exactly the proposed commands");
+        spent += began.elapsed();
+        commands += proposed.commands;
+    }
+    Sample { writes_per_second: commands as f64 / spent.as_secs_f64(), latency: None }
+}

@@ -1,0 +1,34 @@
+//! `bench --peers`: builds and runs `xtask/peers`, which compares the library with openraft and raft-rs.
+
+use std::fs;
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::machine::Machine;
+use crate::{command, workspace};
+
+/// With this time for each contender, a run takes about a minute.
+const DEFAULT_SECONDS: u32 = 3;
+
+/// The type of the file system tmpfs, see statfs(2).
+const TMPFS: rustix::fs::FsWord = 0x0102_1994;
+
+pub(super) fn run(seconds: Option<u32>) -> Result<ExitCode> {
+    // The logs of the replicas are in the target folder too, because the temporary folder is often in memory.
+    let target = workspace::target()?.join("peers");
+    let shown = command::shown(&target);
+    fs::create_dir_all(&target).with_context(|| format!("cannot create {shown}"))?;
+    let system = rustix::fs::statfs(&target).with_context(|| format!("cannot examine {shown}"))?;
+    ensure!(
+        system.f_type != TMPFS,
+        "{shown} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR to a folder on a disk"
+    );
+
+    let mut build = workspace::cargo(["build", "--release", "--manifest-path", "xtask/peers/Cargo.toml"]);
+    command::run(build.arg("--target-dir").arg(&target))?;
+    let mut program = Command::new(target.join("release/peers"));
+    command::run(program.arg(seconds.unwrap_or(DEFAULT_SECONDS).to_string()).arg(&target))?;
+    println!("Machine: {}.", Machine::here());
+    Ok(ExitCode::SUCCESS)
+}
