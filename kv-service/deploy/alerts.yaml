@@ -1,5 +1,7 @@
 # Alerts for Prometheus. The rules expect that the scrape job of the nodes is called kvd.
 # docs/monitoring.md lists the alerts, and shows how Prometheus finds the nodes.
+# The annotation runbook names the case in docs/troubleshooting.md, with the steps for kvd run and kvd etcd.
+# Under kvd etcd, run kvctl with --etcdctl.
 groups:
   - name: kvd
     rules:
@@ -10,8 +12,9 @@ groups:
           severity: warning
         annotations:
           summary: Node {{ $labels.instance }} does not answer.
+          runbook: troubleshooting.md#a-node-is-down
           remedy: >-
-            Start the node, and read its log. If its data folder is lost, run kvctl member replace.
+            Start the node, and read its log. If its data folder is lost, replace the member.
 
       # This alert also fires if no node answers. The number is the majority of three nodes. For five
       # nodes, use 3.
@@ -22,6 +25,7 @@ groups:
           severity: critical
         annotations:
           summary: The number of nodes that answer is {{ $value }}, which is less than a majority.
+          runbook: troubleshooting.md#no-leader
           remedy: >-
             Start the nodes. Use kvd recover only if a majority is lost permanently.
 
@@ -32,6 +36,7 @@ groups:
           severity: critical
         annotations:
           summary: Node {{ $labels.instance }} has no leader, so it serves no linearizable requests.
+          runbook: troubleshooting.md#no-leader
           remedy: >-
             Run kvctl status. If a majority of the nodes is down, start these nodes. Otherwise, check the network
             between the peer ports. Use kvd recover only if a majority is lost permanently.
@@ -42,6 +47,7 @@ groups:
           severity: warning
         annotations:
           summary: Node {{ $labels.instance }} has seen {{ $value | printf "%.0f" }} new leaders in 15 minutes.
+          runbook: troubleshooting.md#writes-are-slow
           remedy: >-
             Check the network, and whether the processor or the memory of a node is exhausted. If messages between the
             nodes need more than 100 ms, use a longer election-timeout on all nodes.
@@ -53,6 +59,7 @@ groups:
           severity: warning
         annotations:
           summary: Member {{ $labels.peer }} does not answer the leader.
+          runbook: troubleshooting.md#a-node-is-down
           remedy: >-
             Start the member, or check the network between it and the leader. If the member is lost permanently, replace
             or remove it.
@@ -64,6 +71,7 @@ groups:
           severity: warning
         annotations:
           summary: Member {{ $labels.peer }} is {{ $value | printf "%.0f" }} entries behind the leader.
+          runbook: troubleshooting.md#writes-are-slow
           remedy: >-
             Compare the disk, the processor and the network of the member with those of the other members.
 
@@ -74,6 +82,7 @@ groups:
           severity: warning
         annotations:
           summary: The disk of {{ $labels.instance }} needs more than 100 ms to sync the log.
+          runbook: troubleshooting.md#writes-are-slow
           remedy: >-
             Move the data folder to a faster disk, or to a disk that no other program uses.
 
@@ -84,6 +93,7 @@ groups:
           severity: warning
         annotations:
           summary: Writes on {{ $labels.instance }} take more than 1 s.
+          runbook: troubleshooting.md#writes-are-slow
           remedy: >-
             Find the slow stage of the writes in the dashboard. The stage disk depends on the disk of the leader, and the
             stage quorum on the network and the other disks. The other stages depend on the processor of the leader.
@@ -95,6 +105,7 @@ groups:
           severity: warning
         annotations:
           summary: The store on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota.
+          runbook: troubleshooting.md#the-store-is-full
           remedy: >-
             Delete keys, or give all nodes more memory or a larger quota.
 
@@ -105,6 +116,7 @@ groups:
           severity: critical
         annotations:
           summary: The cluster refuses writes, because the store, the memory or the disks are full.
+          runbook: troubleshooting.md#the-store-is-full
           remedy: >-
             Delete keys, add disk space or memory, or use a larger quota on all nodes. The cluster then accepts writes again
             without a restart.
@@ -116,6 +128,7 @@ groups:
           severity: critical
         annotations:
           summary: The data does not fit into the memory of {{ $labels.instance }}, so that node serves no keys.
+          runbook: troubleshooting.md#a-node-has-too-little-memory
           remedy: >-
             Give the node more memory.
 
@@ -126,6 +139,7 @@ groups:
           severity: warning
         annotations:
           summary: The disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B of free space.
+          runbook: troubleshooting.md#a-disk-is-full
           remedy: >-
             Add disk space, or remove the files of other programs. Without space for the next snapshot, the node cannot
             shorten its log.
@@ -136,6 +150,7 @@ groups:
           severity: warning
         annotations:
           summary: The disk of {{ $labels.instance }} has damaged entries of the log.
+          runbook: troubleshooting.md#a-data-folder-is-damaged
           remedy: >-
             The node fetches the entries from the other members. Replace the disk if this alert returns.
 
@@ -145,6 +160,7 @@ groups:
           severity: warning
         annotations:
           summary: The leader {{ $labels.instance }} has found that a member lacks acknowledged entries.
+          runbook: troubleshooting.md#a-data-folder-is-damaged
           remedy: >-
             The leader sends the entries again, and its log names the member. Check the disk of that member.
 
@@ -154,6 +170,7 @@ groups:
           severity: critical
         annotations:
           summary: Node {{ $labels.instance }} and another member have different data after the same log entry.
+          runbook: troubleshooting.md#members-have-different-data
           remedy: >-
             Run kvctl status, which names the nodes with each state. Then replace the member whose state differs from that
             of the others.
@@ -165,6 +182,7 @@ groups:
           severity: critical
         annotations:
           summary: Node {{ $labels.instance }} applies none of its pending entries.
+          runbook: troubleshooting.md#a-disk-hangs-or-fails
           remedy: >-
             Check the disks of the voters, and that a majority of them runs.
 
@@ -175,6 +193,7 @@ groups:
           severity: warning
         annotations:
           summary: Node {{ $labels.instance }} refuses a process that runs with a copy of a member's data folder.
+          runbook: troubleshooting.md#a-copy-or-a-second-cluster-runs
           remedy: >-
             Run kvctl doctor, which names the address of the copy. Stop the copy.
 
@@ -185,6 +204,7 @@ groups:
           severity: critical
         annotations:
           summary: Another cluster expects a member at the address of {{ $labels.instance }}, or comes from one of its learners.
+          runbook: troubleshooting.md#a-copy-or-a-second-cluster-runs
           remedy: >-
             Run kvctl doctor, which names both clusters. If the node has lost its data folder and has created an empty
             cluster, stop it at once, and replace the member.
@@ -196,6 +216,7 @@ groups:
           severity: warning
         annotations:
           summary: The continuous backup of {{ $labels.instance }} fails, or is more than 30 s behind.
+          runbook: troubleshooting.md#the-backup-fails
           remedy: >-
             Run kvctl doctor, which shows the error. Repair the target, or give it more space. The backup then continues
             without a restart.
@@ -207,6 +228,7 @@ groups:
           severity: warning
         annotations:
           summary: The target of {{ $labels.instance }} has another cluster or clock than expected, or keeps old objects.
+          runbook: troubleshooting.md#the-backup-fails
           remedy: >-
             Run kvctl doctor, which shows the cause and the remedy.
 
@@ -217,6 +239,7 @@ groups:
           severity: warning
         annotations:
           summary: Node {{ $labels.instance }} has no target, so the continuous backup stops while it leads.
+          runbook: troubleshooting.md#the-backup-fails
           remedy: >-
             Restart the node with the backup-to of the other nodes.
 
@@ -226,5 +249,6 @@ groups:
           severity: warning
         annotations:
           summary: A certificate or an authority of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          runbook: troubleshooting.md#a-certificate-or-an-authority-has-expired
           remedy: >-
             Run kvctl doctor, which names the file. Renew the certificate, and replace the file. The node needs no restart.
