@@ -31,6 +31,18 @@ pub struct Recovery {
     pub report: Report,
 }
 
+impl Recovery {
+    /// Gives the survivor this [note](Configuration::note). A recovery drops all notes.
+    #[doc(hidden)]
+    pub fn keep_note(&mut self, cluster_version: u32, note: Vec<u8>) {
+        let survivor = self.report.survivor.clone();
+        let notes = [(survivor.id, note)].into();
+        let alone =
+            Configuration::new(cluster_version, vec![survivor]).expect("one voter, of a checked list");
+        self.write.append = configuration_block(&alone.with_notes(notes), self.report.configuration).into();
+    }
+}
+
 /// The consequences of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {

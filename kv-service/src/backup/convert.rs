@@ -147,5 +147,15 @@ fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
         let users = users.join(", ");
         text += &format!("\n  the passwords of {}: set new ones with etcdctl user passwd", printable(&users));
     }
+    let revision = backup.store.stats().revision;
+    if let Some(used) =
+        backup.origin.as_ref().map(|origin| origin.unused.after).filter(|used| *used > revision)
+    {
+        text += &format!(
+            "\n\nwarning: the cluster has used the revisions through {used}. So that etcd repeats none, restore with \
+             --bump-revision {} or more, and --mark-compacted",
+            used - revision
+        );
+    }
     text
 }

@@ -99,7 +99,7 @@ impl Backup {
         };
         let (store, mut warnings) = read.map_err(|error| read_error(path, found, error))?;
         if is_of_etcd && !checks_hash {
-            warnings.push("the hash was not checked, so damaged values stay undetected".to_owned());
+            warnings.push("the hash was not checked, so damaged values stay undetected. A copy of member/snap/db can also lack the last writes".to_owned());
         }
         Ok(Self { is_of_etcd, ..Self::new(path, store, warnings) })
     }

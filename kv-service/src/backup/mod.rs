@@ -30,6 +30,7 @@ pub use continuous::{ContinuousBackup, Findings, Listing, UndoArgs};
 pub use convert::{Conversion, convert};
 pub use file::Backup;
 pub use options::RestoreOptions;
+pub(crate) use restore::LONG_REVISION_ADVICE;
 pub use restore::{NewNode, Restored, restore, restore_with};
 
 /// Why a backup cannot be used.

@@ -18,6 +18,14 @@ use crate::node::data_folder::DataFolder;
 use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
 use crate::store::{LEAST_SKIPPED, Stats, Store, VERSION_5};
 
+const OLD_CLUSTER: &str = "Make sure that no node of the old cluster runs. Its clients would still find it.";
+
+/// Lua prints numbers with 14 digits.
+const LONG_REVISION: u64 = 10_u64.pow(14);
+
+pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which clients in Lua corrupt. For \
+    such clients, choose a shorter jump with --bump-revision, such as 1000000000";
+
 /// The Raft term in which the restored cluster starts.
 const TERM: Term = Term(1);
 
@@ -76,8 +84,17 @@ pub fn restore_with(
     let keeps_revisions = keeps_revisions(&backup, options);
     // A backup of an earlier cluster version can belong to a trial, and the previous release must open its folder.
     let nests = options.nests && (backup.is_of_etcd || backup.store.cluster_version() >= VERSION_5);
+    let saved_revision = backup.store.stats().revision;
     let store = prepare(backup, options);
     let Stats { keys, leases, revision, oldest_revision, applied_index, .. } = store.stats();
+    if revision == saved_revision {
+        text += &format!(
+            "warning: the revisions continue after {revision}. If clients have seen later ones, watches miss changes and \
+             fencing tokens repeat: then restore into an empty folder with --bump-revision 1000000000 --mark-compacted\n"
+        );
+    } else if saved_revision < LONG_REVISION && revision >= LONG_REVISION {
+        text += &format!("warning: {LONG_REVISION_ADVICE}\n");
+    }
     let next = if options.initial_cluster.len() > 1 {
         let seed = Seed {
             digest: format!("{:032x}", store.checkpoint().hash),
@@ -109,7 +126,7 @@ pub fn restore_with(
     };
     text += &format!(
         "{} is restored in {}.\n\n  keys       {keys}\n  revisions  {oldest_revision} to {revision}\n  \
-         leases     {leases}\n\n{next}",
+         leases     {leases}\n\n{next}\n{OLD_CLUSTER}",
         printable(&node.name),
         printable(&node.dir.to_string_lossy())
     );
@@ -189,7 +206,8 @@ fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restored, BackupEr
         client_address: node.client_address.clone(),
     };
     let last = EntryId::new(TERM, stats.applied_index);
-    let (member, cluster) = write_alone(dir, &LogOptions::default(), member, last, store.freeze())?;
+    let (member, cluster) =
+        write_alone(dir, &LogOptions::default(), |id| (member(id), Vec::new()), last, store.freeze())?;
     Ok(Restored { member, cluster, stats })
 }
 
@@ -222,6 +240,6 @@ impl fmt::Display for Restored {
              kvctl {to} member add NAME --peer HOST:PORT --client HOST:PORT\n",
             stats.keys, stats.revision
         )?;
-        f.write_str("Make sure that no node of the old cluster runs. Its clients would still find it.")
+        f.write_str(OLD_CLUSTER)
     }
 }

@@ -144,3 +144,23 @@ fn snapshots_of_etcd_convert_to_both_formats() {
         assert_eq!(Backup::read(&file).unwrap().store.access(), backup.store.access());
     }
 }
+
+#[test]
+fn a_restore_warns_of_revisions_that_repeat_or_are_long() {
+    let bytes = saved(&with_keys(3, b"value"));
+    let warnings = |initial_cluster: &[&str], bump_revision| {
+        let dir = tempfile::tempdir().unwrap();
+        let [name, peer_address, client_address] = ["a", "a:1", "a:2"].map(str::to_owned);
+        let initial_cluster =
+            initial_cluster.iter().map(|name| ((*name).to_owned(), "a:1".to_owned())).collect();
+        let node = NewNode { dir: dir.path().join("data"), name, peer_address, client_address };
+        let options = RestoreOptions { initial_cluster, bump_revision, ..RestoreOptions::default() };
+        let text = restore_with(load(&bytes, true).unwrap(), &node, &options).unwrap().to_string();
+        assert!(text.contains("no node of the old cluster"), "{text}");
+        [text.contains("fencing tokens repeat"), text.contains("16 digits")]
+    };
+    assert_eq!(
+        [warnings(&["a"], 0), warnings(&[], 0), warnings(&["a"], 9)],
+        [[true, false], [false, true], [false, false]]
+    );
+}

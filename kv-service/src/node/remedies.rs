@@ -9,7 +9,7 @@ pub(crate) const PUT_BACK: &str = "\
 
 /// The remedy for a data folder that cannot be restored.
 pub(crate) const REPLACE: &str = "\
-    if a majority of the members is up, empty the folder, start this node with the same options and --join-existing, \
+    if a majority of the members is up, move the data aside, start this node with the same options and --join-existing, \
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
 
 /// The remedy for a running node that has lost its snapshot.
@@ -20,7 +20,7 @@ pub(crate) const AWAIT_SNAPSHOT: &str = "\
 /// The remedy for a node of the old cluster after `kvd recover` has created a new cluster from another node.
 /// Error messages append this text to their description of the problem.
 pub(crate) const LEFT_BEHIND: &str = "\
-    a node of the old cluster can return: empty its data folder, start it with --join-existing and with the recovered \
+    a node of the old cluster can return: move its data aside, start it with --join-existing and with the recovered \
     node in --join, and add it with kvctl member add";
 
 /// The settings and the commands that an operator uses.
@@ -61,7 +61,7 @@ impl Words {
         add: "kvctl member add",
         add_new: "run kvctl member add",
         replace: REPLACE,
-        rejoin: "empty the data folder, start the node with --join-existing and with the recovered node in \
+        rejoin: "move the data aside, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
         add_again: "add it again with kvctl member add (its data folder may stay or be emptied)",
         update: "kvctl member add",

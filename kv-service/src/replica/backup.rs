@@ -12,7 +12,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::EntryId;
 use tokio::task::spawn_blocking;
 
-use super::versions::{FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
+use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
 use super::{ExtraOptions, Options, Replica, recovery, schemas};
 use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
 use file::Head;
@@ -59,12 +59,18 @@ impl<M: StateMachine> Replica<M> {
     /// the file is durable and has been read back, and only then replaces an earlier file. Only its owner can read it.
     ///
     /// # Errors
-    /// [`BackupError`], also if this replica has not reproduced its state after a restart.
+    /// [`BackupError`], also if this replica has not reproduced its state after a restart. While replicas differ, no
+    /// file is replaced.
     pub async fn save_backup(&self, path: impl AsRef<Path>) -> Result<Backup, BackupError> {
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(BackupError::Unavailable)?;
         self.comparison.proof.checked().await;
         if let Some(problem) = self.comparison.proof.problem() {
             return Err(BackupError::Refused(problem));
+        }
+        if let Some(problem) = self.wrong_state().filter(|_| path.as_ref().exists()) {
+            return Err(BackupError::Refused(format!(
+                "the earlier file stays; choose a new path, because {problem}"
+            )));
         }
         let observed = self.node().observe();
         let program = self.versions.program;
@@ -127,7 +133,7 @@ pub async fn restore_backup(
         };
         fill(&dir, |folder, unfinished| {
             schemas::record_in(&folder.side_files(), shapes);
-            write_alone(unfinished, &log, member, last, Box::new(state))
+            write_alone(unfinished, &log, |id| (member(id), versions::note(version)), last, Box::new(state))
         })?;
         Ok(Backup { last, version })
     })

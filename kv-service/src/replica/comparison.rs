@@ -125,7 +125,8 @@ impl<M: StateMachine> Comparison<M> {
 
     /// Stores this replica's answer to a question on which a majority has agreed.
     pub(super) async fn record_agreement(&self, question: Question) {
-        if let Some(fingerprint) = self.known(question) {
+        // While a difference is known, the majority can be the wrong side, with the right member stopped.
+        if let Some(fingerprint) = self.known(question).filter(|_| self.difference().is_none()) {
             self.proof.record(question, fingerprint).await;
         }
     }

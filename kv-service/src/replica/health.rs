@@ -8,7 +8,7 @@ use raft_core::configuration::Configuration;
 use raft_core::node::{Consistency, NodeHandle, NodeStatus, Observation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogIndex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::protocol::Request;
 use super::versions::Versions;
@@ -42,6 +42,8 @@ pub(super) struct Health {
     own: Mutex<Option<String>>,
     /// The report of the leader.
     cluster: Mutex<Option<String>>,
+    /// The report about a second survivor of the same recovery.
+    pub(super) twin: Mutex<Option<String>>,
     pub(super) learner: RecoveredLearner,
 }
 
@@ -72,7 +74,14 @@ impl Health {
     ) {
         let limit = STALL.max(5 * forwarder.election_timeout);
         let (mut commits, mut applies) = (Stall::default(), Stall::default());
-        while let Some(status) = node.status().await {
+        loop {
+            let Ok(status) = timeout(limit, node.status()).await else {
+                let problem =
+                    "this replica has done nothing for seconds: `apply` or the closure of a read hangs";
+                *lock(&self.own) = Some(problem.to_owned());
+                continue;
+            };
+            let Some(status) = status else { return };
             let raft = &status.raft;
             let is_applying_stuck = applies.lasts(status.applied.index, raft.commit_index) >= limit;
             *lock(&self.own) = of_replica(&status, is_applying_stuck);
@@ -106,7 +115,8 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<String> {
             "waits for an intact copy of its damaged entry {index}: check its disk, and start the other members"
         )
     } else if raft.disk_hangs {
-        "has a disk that completes no write: repair the disk, or replace the member".to_owned()
+        "has a disk that completes no write: free some space, repair the disk, or replace the member"
+            .to_owned()
     } else if let Some(reason) = &status.snapshot_failure {
         format!("cannot take a snapshot, so its log grows until the disk is full: {reason}")
     } else if raft.disk_is_full {
@@ -142,7 +152,7 @@ fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
 
 impl<M: StateMachine> Replica<M> {
     /// Explains why this replica or its cluster is stuck or may give wrong answers, which member causes it, and what
-    /// to do. A member that is down, and an upgrade in progress, are no problem while the cluster works.
+    /// to do. An upgrade in progress is no problem, and a member that is down is one only if the version waits for it.
     pub fn problem(&self) -> Option<String> {
         let observed = self.node().observe();
         if observed.has_changed().is_err() {
@@ -156,6 +166,7 @@ impl<M: StateMachine> Replica<M> {
             lock(&self.health.own).clone(),
             self.health.of_cluster().filter(|_| seen.leader.is_some()),
             self.health.learner.report(),
+            lock(&self.health.twin).clone(),
         ];
         problems.into_iter().flatten().reduce(|all, next| format!("{all}\n{next}"))
     }

@@ -16,7 +16,9 @@ use super::versions;
 use super::{Address, Replica};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction};
 use crate::node::calls::forward::{Forwarded, Repeat};
-use crate::node::calls::{Message, call_once};
+use crate::node::calls::{Message, Verdict, call_once};
+
+const OLD_LEADER: &str = "the leader runs an older program; upgrade it first";
 
 /// Why a change of the members is not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,13 +68,17 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Replaces the member with this name by the replica that runs at `address`. Use it after a member has lost
-    /// its folder: the replica with the empty folder is a new node, even under the old name and address.
+    /// its folder: the replica with the empty folder is a new node, even under the old name and address. It
+    /// replaces a learner as a learner.
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
     pub async fn replace_member(&self, name: &str, address: &str) -> Result<(), MemberError> {
         let members = self.configuration().await?;
-        self.put_member(&members, Some(id_of(&members, name)?), address, MemberRole::Voter).await
+        let old = id_of(&members, name)?;
+        let is_learner = members.member(old).is_some_and(|member| member.role == MemberRole::Learner);
+        let goal = if is_learner { MemberRole::Learner } else { MemberRole::Voter };
+        self.put_member(&members, Some(old), address, goal).await
     }
 
     /// Removes the member with this name, which is its address by default. The leader refuses a removal after
@@ -154,7 +160,7 @@ impl<M: StateMachine> Replica<M> {
             return Ok(());
         }
         let request = Request::Shapes(self.local.node_id).encode(self.schemas.offer(Some(members)));
-        let refusal = self.schemas.objection(&self.ask_newcomer(address, request).await?.tail);
+        let refusal = self.schemas.objection(&self.ask_newcomer(address, request).await?.tail, members);
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }
 
@@ -188,10 +194,25 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
+    /// Release 0.1.3 asks to repeat each request that it does not know.
+    async fn check_leader(&self) -> Result<(), MemberError> {
+        let forwarder = &self.proposer.forwarder;
+        let leader = forwarder.observed.borrow().leader.filter(|leader| *leader != forwarder.id);
+        let Some(leader) = leader else { return Ok(()) };
+        let answer = Request::Stuck.send(Bytes::new(), forwarder.clone(), leader, GREETING_TIMEOUT).await;
+        match answer.map(|answer| answer.verdict) {
+            Some(Verdict::Retry) => Err(MemberError::Refused(OLD_LEADER.to_owned())),
+            _ => Ok(()),
+        }
+    }
+
     async fn change(&self, change: Change, goal: MemberRole) -> Result<(), MemberError> {
         let (forwarder, deadline) = (&self.proposer.forwarder, self.proposer.deadline());
-        let request = match (goal, change.add.clone()) {
-            (MemberRole::Learner, Some(new)) => Request::AddLearner(new),
+        let request = match goal {
+            MemberRole::Learner => {
+                self.check_leader().await?;
+                Request::ChangeLearner(change.clone())
+            }
             _ => Request::ChangeMembers(change.clone()),
         };
         let request = request.encode(Bytes::new());
@@ -209,9 +230,7 @@ impl<M: StateMachine> Replica<M> {
                     self.proposer.pause().await;
                 }
                 Forwarded::OldLeader => {
-                    return Err(MemberError::Refused(
-                        "the leader runs an older program; upgrade it first".to_owned(),
-                    ));
+                    return Err(MemberError::Refused(OLD_LEADER.to_owned()));
                 }
                 Forwarded::NotApplied | Forwarded::Unknown => {
                     return Err(MemberError::Unknown);

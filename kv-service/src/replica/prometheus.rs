@@ -3,13 +3,18 @@
 //! The encoder of `kvd` is a further crate with its own dependencies, which a program on the library should not build.
 
 use std::fmt::Display;
+use std::time::Duration;
 
 use raft_core::RoleName;
 use raft_core::metrics::Histogram;
 use raft_core::node::NodeStatus;
 use raft_core::state_machine::StateMachine;
+use tokio::time::timeout;
 
 use super::{Metrics, Replica};
+
+/// A node whose `apply` hangs has no status, and the page must still show its problem.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Page(String);
@@ -93,7 +98,8 @@ impl<M: StateMachine> Replica<M> {
         page.gauge("kv_replica_has_problem", "1 if problem() reports one", self.problem().is_some());
         page.gauge("kv_state_diverged", "1 if the state or the types differ", self.wrong_state().is_some());
         let members = self.node().observe().borrow().configuration.clone();
-        if let Some((status, members)) = self.node().status().await.zip(members) {
+        let status = timeout(STATUS_TIMEOUT, self.node().status()).await.unwrap_or(None);
+        if let Some((status, members)) = status.zip(members) {
             page.status(&status);
             let version = self.versions.program.version_in(&members);
             page.gauge("kv_replica_version", "The version of the application in the cluster", version);

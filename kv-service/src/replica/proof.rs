@@ -105,8 +105,8 @@ impl Proof {
     pub(super) fn problem(&self) -> Option<String> {
         let agreed = lock(&self.agreed).filter(|agreed| agreed.replay_differs)?;
         Some(format!(
-            "after a restart, this replica has another state after entry {} than the members had agreed on: `apply` or \
-             the initial state has changed without a check of the version, or is not deterministic. Start the earlier \
+            "after a restart, this replica has another state after entry {} than the members had agreed on: `apply`, the \
+             initial state or the digest has changed without a check of the version, or is not deterministic. Start the earlier \
              program, or correct this one. To accept the new state, remove {} while the replica is stopped",
             agreed.question.at,
             self.file.path().display()

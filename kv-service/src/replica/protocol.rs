@@ -32,7 +32,7 @@ pub(super) enum Request {
     /// The head of the answer is empty, or the leader's reason why the cluster is stuck.
     Stuck,
     /// Like `ChangeMembers`, but the new member gets no vote.
-    AddLearner(NewMember),
+    ChangeLearner(Change),
 }
 
 impl Request {

@@ -1,18 +1,25 @@
 //! Lets one replica continue alone after a majority is permanently lost. See [`raft_core::lone_survivor`].
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::mpsc::Receiver;
+use std::time::Duration;
 
 use raft_core::fs::StdFs;
 use raft_core::lone_survivor::{Recovery, Report, recover_alone};
 use raft_core::storage::StoreError;
-use raft_net::Dialer;
+use raft_net::connector::Connector;
+use raft_net::{Dialer, Local};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use super::{ExtraOptions, FolderError, Options};
+use super::health::Health;
+use super::{ExtraOptions, FolderError, Options, lock};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement};
 use crate::node::data_folder::{DataFolder, Opened, Peers, error_sinks, mint_cluster_id, superseded_file};
 use crate::node::network::{anonymous, is_unanswered};
+
+const TWIN_CHECK: Duration = Duration::from_secs(2);
 
 /// Why a replica is not recovered.
 #[derive(Debug, thiserror::Error)]
@@ -54,9 +61,15 @@ impl Survivor {
         let folder = DataFolder::lock(&options.dir)?;
         let (sinks, errors) = error_sinks();
         let opened = folder.open(&extra.log, &sinks, Peers::Unknown)?;
-        let recovery =
+        let mut recovery =
             recover_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), mint_cluster_id()?)
                 .map_err(|reason| RecoverError::Refused(format!("{dir}: {reason}")))?;
+        // The note has the version of the application.
+        if let Some(members) =
+            opened.configuration().filter(|members| !members.note(opened.node_id).is_empty())
+        {
+            recovery.keep_note(members.cluster_version(), members.note(opened.node_id).to_vec());
+        }
         let Report { old_cluster, dropped, .. } = &recovery.report;
         if let Some(old) = *old_cluster
             && folder.is_superseded(old)?
@@ -137,4 +150,30 @@ pub(super) async fn running(
         }
     }
     Ok(found)
+}
+
+/// Looks for a listed replica that was recovered from the same cluster as this one, and serves as another cluster.
+pub(super) async fn watch_for_twins(connector: Arc<dyn Connector>, local: Local, health: Arc<Health>) {
+    let own = Introduction::of(&local);
+    let is_ancestor = |statement: &Statement| {
+        matches!(statement, Statement::Ancestor(_)) && own.statements.contains(statement)
+    };
+    while own.statements.iter().any(is_ancestor) {
+        let mut found = None;
+        for address in own.others() {
+            let greeting =
+                Dialer::new(&*connector, &anonymous(&local.name), GREETING_TIMEOUT).greet(address).await;
+            let other = greeting.ok().map(|greeting| Introduction::said(&greeting.hello));
+            if other.is_some_and(|other| {
+                other.cluster_id != own.cluster_id && other.statements.iter().any(is_ancestor)
+            }) {
+                found = Some(format!(
+                    "the replica at {address} was recovered too, so two clusters accept commands: stop one of them, move \
+                     its folder aside, and add it to the other"
+                ));
+            }
+        }
+        *lock(&health.twin) = found;
+        sleep(TWIN_CHECK).await;
+    }
 }

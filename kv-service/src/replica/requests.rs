@@ -119,8 +119,7 @@ impl<M: StateMachine> Handler for Requests<M> {
             Some(Request::ChangeMembers(change)) => {
                 drop(tokio::spawn(this.change(change, MemberRole::Voter, responder)));
             }
-            Some(Request::AddLearner(new)) => {
-                let change = Change { remove: None, add: Some(new) };
+            Some(Request::ChangeLearner(change)) => {
                 drop(tokio::spawn(this.change(change, MemberRole::Learner, responder)));
             }
         }

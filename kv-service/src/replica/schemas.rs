@@ -76,6 +76,8 @@ struct State {
     /// The shapes of this program for each version that was needed.
     traced: BTreeMap<u32, Option<Arc<Shapes>>>,
     others: Vec<Other>,
+    /// The version of the cluster.
+    current: u32,
     /// Whether so many members misread this program's data that the remaining ones are no majority.
     is_outvoted: bool,
     /// The members whose lack of a command is in the log.
@@ -203,12 +205,18 @@ impl Schemas {
     }
 
     /// Why the replica with this answer to an offer must not join.
-    pub(super) fn objection(&self, answer: &[u8]) -> Option<String> {
-        let theirs: ByVersion = postcard::from_bytes(answer).ok()?;
-        self.of_versions(theirs.keys().copied()).iter().find_map(|(version, own)| {
-            let misread = own.changes(&theirs[version]).misread()?;
-            Some(format!("the program would misread the data of version {version}: {misread}"))
-        })
+    pub(super) fn objection(&self, answer: &[u8], members: &Configuration) -> Option<String> {
+        let version = versions::of(members).unwrap_or(self.newest);
+        let theirs = postcard::from_bytes::<ByVersion>(answer).ok()?.remove(&version)?;
+        let state = &mut lock(&self.state);
+        let changes = self.own(state, version)?.changes(&theirs);
+        let misread = changes
+            .misread()
+            .map(|misread| format!("would misread the data of version {version}: {misread}"));
+        // The log can contain a variant once all members have it.
+        let removed = changes.removed().filter(|_| state.others.iter().all(|other| other.shapes != theirs));
+        let removed = removed.map(|removed| format!("is older than those of all members: {removed}"));
+        misread.or(removed).map(|reason| format!("the program {reason}"))
     }
 
     async fn learn(&self, from: NodeId, theirs: ByVersion, forwarder: &Forwarder) {
@@ -225,7 +233,9 @@ impl Schemas {
         let Some(members) = forwarder.observed.borrow().configuration.clone() else { return };
         let current = versions::of(&members).unwrap_or(self.newest);
         state.recorded.members.retain(|id, _| *id != forwarder.id && members.member(*id).is_some());
-        let had_conflict = state.others.drain(..).any(|other| other.misread.is_some());
+        let had_conflict = conflict(state, current).is_some();
+        state.others.clear();
+        state.current = current;
         for (id, by_version) in state.recorded.members.clone() {
             for (version, shapes) in by_version.into_iter().filter(|(version, _)| *version >= current) {
                 if let Some(own) = self.own(state, version).filter(|own| **own != shapes) {
@@ -242,7 +252,7 @@ impl Schemas {
                 .any(|other| other.id == id && other.version == current && other.misread.is_some())
         };
         state.is_outvoted = !members.quorum().agrees(|id| !misreads(id));
-        if let Some(conflict) = conflict(state).filter(|_| !had_conflict) {
+        if let Some(conflict) = conflict(state, current).filter(|_| !had_conflict) {
             tracing::error!("{conflict}");
         }
         self.is_uniform.store(state.others.is_empty(), Ordering::Relaxed);
@@ -359,7 +369,13 @@ impl Schemas {
     }
 
     pub(super) fn problem(&self) -> Option<String> {
-        conflict(&lock(&self.state))
+        let state = lock(&self.state);
+        conflict(&state, state.current)
+    }
+
+    /// Types of a later version than the cluster has can differ without harm, until that version is due.
+    pub(super) fn conflict(&self, version: u32) -> Option<String> {
+        conflict(&lock(&self.state), version)
     }
 
     pub(super) async fn close(&self) {
@@ -367,11 +383,12 @@ impl Schemas {
     }
 }
 
-fn conflict(state: &State) -> Option<String> {
-    let Other { name, version, misread, .. } = state.others.iter().find(|other| other.misread.is_some())?;
+fn conflict(state: &State, version: u32) -> Option<String> {
+    let Other { name, misread, .. } =
+        state.others.iter().find(|other| other.version == version && other.misread.is_some())?;
     Some(format!(
         "the program of {name} has other types for version {version} than this one, so they misread each other's data \
-         (there, {}). Run the earlier program on both. In the new one, {CONVERT}",
+         (there, {}). Run the same program on both. If data has the earlier types, {CONVERT}",
         misread.as_ref()?
     ))
 }

@@ -55,8 +55,8 @@ struct Variant {
     record: usize,
 }
 
-/// Replaces the names of a struct or an enum with aliases, because serde lists those among the names.
-const UNNAMED: &str = "_";
+/// Separates the aliases in a name.
+const ALIAS: &str = "|";
 
 const BYTE: Kind = Kind::Integer { is_signed: false, bits: 8 };
 
@@ -101,6 +101,7 @@ impl Shapes {
         let of_state = self.state_changes(reader);
         changes.misread.extend(of_state.misread);
         changes.doubtful.extend(of_state.doubtful);
+        changes.removed.extend(of_state.removed);
         changes
     }
 }

@@ -20,7 +20,7 @@ use super::replies::Replies;
 use super::requests::Requests;
 use super::schemas::{Reflection, Schemas};
 use super::tags::Tags;
-use super::{ExtraOptions, Options, Replica, streams, versions};
+use super::{ExtraOptions, Options, Replica, recovery, streams, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
 use crate::node::data_folder::{DataFolder, FORMAT, Peers};
 use crate::node::remedies::Words;
@@ -38,12 +38,13 @@ pub(super) async fn start<M: StateMachine>(
     let reflection = Reflection::of(&state_machine);
     let Prepared { connected, folder, port, schemas } = prepare(options, extra, program, reflection).await?;
     let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
-    let version = |members: Option<_>| members.map_or(1, |members| program.version_in(members));
-    let snapshot_version = version(connected.opened.newest_snapshot().configuration.as_deref());
+    let in_snapshot = connected.opened.newest_snapshot().configuration.as_deref();
+    let snapshot_version = in_snapshot.and_then(versions::of).unwrap_or(1);
+    let version = connected.opened.configuration().map_or(1, |members| program.version_in(members));
     let observers = Observers::new(newest);
     let mut parts = observers.parts();
     let proof = Proof::load(folder.side_files(), local.node_id);
-    let replay = proof.prepare(version(connected.opened.configuration()), &mut parts);
+    let replay = proof.prepare(version, &mut parts);
     let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
         connected.start(&Os, state_machine, parts)?;
 
@@ -90,6 +91,8 @@ impl<M: StateMachine> Replica<M> {
         let covering = old_entries.run(snapshot_version, node.clone(), Arc::clone(&self.comparison));
         self.tasks.spawn(async move { _ = covering.await });
         self.tasks.spawn(Arc::clone(&self.schemas).run(node.clone(), forwarder.clone()));
+        let connector = Arc::clone(&self.connector);
+        self.tasks.spawn(recovery::watch_for_twins(connector, self.local.clone(), Arc::clone(&self.health)));
         let health = Arc::clone(&self.health);
         self.tasks.spawn(health.run(node.clone(), forwarder.clone(), Arc::clone(&self.versions)));
     }

@@ -44,7 +44,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time after which a silent member is reported as the obstacle of a rise. A restart is usually shorter.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// Returns `None` if the version has risen, but the notes are lost, as after a recovery. Each replica then assumes
+/// Returns `None` if the version has risen, but the notes are lost, as after `kvd recover`. Each replica then assumes
 /// the version of its program, because an earlier one could drop fields of the state.
 pub(super) fn of(members: &Configuration) -> Option<u32> {
     let noted =
@@ -54,8 +54,16 @@ pub(super) fn of(members: &Configuration) -> Option<u32> {
 
 /// Returns the notes that give this version to these members.
 pub(super) fn notes(version: u32, members: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, Vec<u8>> {
-    let note = postcard::to_stdvec(&version).expect("a number is written to memory");
-    members.filter(|_| version > 1).map(|id| (id, note.clone())).collect()
+    members.filter(|_| version > 1).map(|id| (id, note(version))).collect()
+}
+
+/// Version 1 has no note.
+pub(super) fn note(version: u32) -> Vec<u8> {
+    if version > 1 {
+        postcard::to_stdvec(&version).expect("a number is written to memory")
+    } else {
+        Vec::new()
+    }
 }
 
 pub(super) fn committed(seen: &Observation) -> Option<&Configuration> {
@@ -92,8 +100,21 @@ struct Poll {
 
 /// Why the leader does not raise the version, although the programs allow it.
 enum Obstacle {
-    Silent { members: Vec<String>, since: Instant },
-    Different(Difference),
+    Silent {
+        members: Vec<String>,
+        since: Instant,
+    },
+    /// The states or the types of the next version differ. The text continues a sentence.
+    Different(String),
+}
+
+fn differing(Difference { index, groups }: &Difference) -> String {
+    let groups: Vec<_> = groups.iter().map(|names| names.join(", ")).collect();
+    format!(
+        "the replicas would have different states after entry {index} (one at {}): commands of the old version change a \
+         new field. Change it only if `apply_at` gets the new version. The old program can still return",
+        groups.join("; another at ")
+    )
 }
 
 /// Raises the version, and tells the commands of a replica which version they get.
@@ -194,14 +215,15 @@ impl<M: StateMachine> Versions<M> {
             *lock(&self.obstacle) = None;
             return RAISE_INTERVAL;
         }
+        if let Some(conflict) = self.schemas.conflict(version) {
+            self.hold(term, version, conflict);
+            return RAISE_INTERVAL;
+        }
         // A new field that commands of the old version change differs between the members, but the old form hides it.
         if silent.is_empty() && self.comparison.is_enabled() {
             let Some(round) = self.comparison.round(Some(version)).await else { return RAISE_INTERVAL };
             if let Some(difference) = round.difference() {
-                let before = lock(&self.obstacle).replace((term, version, Obstacle::Different(difference)));
-                if !matches!(before, Some((_, _, Obstacle::Different(_)))) {
-                    self.obstacle().iter().for_each(|text| tracing::error!("{text}"));
-                }
+                self.hold(term, version, differing(&difference));
                 return self.comparison.pause_after(&round).max(RAISE_INTERVAL);
             }
             silent = round.missing();
@@ -229,6 +251,13 @@ impl<M: StateMachine> Versions<M> {
         RAISE_INTERVAL
     }
 
+    fn hold(&self, term: Term, version: u32, reason: String) {
+        let before = lock(&self.obstacle).replace((term, version, Obstacle::Different(reason)));
+        if !matches!(before, Some((_, _, Obstacle::Different(_)))) {
+            self.obstacle().iter().for_each(|text| tracing::error!("{text}"));
+        }
+    }
+
     /// Why this replica, as the leader, does not raise the version.
     pub(super) fn obstacle(&self) -> Option<String> {
         let term = self.forwarder.observed.borrow().term;
@@ -237,14 +266,8 @@ impl<M: StateMachine> Versions<M> {
                 let members = members.join(", ");
                 format!("version {version} waits for an answer of {members}: start or remove that member")
             }),
-            (_, version, Obstacle::Different(Difference { index, groups })) => {
-                let groups: Vec<_> = groups.iter().map(|names| names.join(", ")).collect();
-                Some(format!(
-                    "the version does not rise to {version}, because the replicas would have different states after entry \
-                     {index} (one at {}): commands of the old version change a new field. Change it only if `apply_at` \
-                     gets the new version. The old program can still return",
-                    groups.join("; another at ")
-                ))
+            (_, version, Obstacle::Different(reason)) => {
+                Some(format!("the version does not rise to {version}, because {reason}"))
             }
         }
     }

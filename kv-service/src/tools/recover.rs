@@ -24,6 +24,7 @@ use raft_net::connector::Connector;
 use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
+use crate::backup::LONG_REVISION_ADVICE;
 use crate::config::{Address, Config, Encryption, ExtraSettings};
 use crate::daemon::Ports;
 use crate::daemon::recovery::Examined;
@@ -142,6 +143,13 @@ impl fmt::Display for Prospect<'_> {
             _ => writeln!(f, "  known committed    {known_committed}, the newest snapshot")?,
         }
         writeln!(f, "  dropped members    {}", names(dropped))?;
+        match self.0.bump {
+            Some(bump) => writeln!(
+                f,
+                "\nRevisions and fencing tokens repeat if the lost members were {bump} revisions ahead."
+            )?,
+            None => writeln!(f, "\nNote: {LONG_REVISION_ADVICE}.")?,
+        }
         writeln!(
             f,
             "\nConsequences:\n\
@@ -152,7 +160,7 @@ impl fmt::Display for Prospect<'_> {
              * The dropped members can never return with their current data folders.\n\n\
              If a majority of the members can still be started, do that instead. If another member survives, run this command \
              there too without confirming it, and continue with the member that has the later last entry (compare terms first).\n\
-             Make sure that the dropped members do not run, and empty their folders before they start again.",
+             Make sure that the dropped members do not run, and move their data aside before they start again.",
             self.0.report().undecided()
         )
     }
@@ -182,7 +190,7 @@ impl fmt::Display for Outlook<'_> {
         writeln!(
             f,
             "Done: {} is the only voter of cluster {new_cluster} (entry {configuration}). Start it as before. Then add the \
-             other nodes, one at a time: empty the data folder, start the node with the options below, and add it. Keep its \
+             other nodes, one at a time: move the data aside, start the node with the options below, and add it. Keep its \
              other options, except for --join. (Without --join-existing, nodes that list only each other would create a \
              cluster of their own.)",
             printable(&survivor.name)

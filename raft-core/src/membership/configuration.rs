@@ -206,7 +206,9 @@ impl Configuration {
     }
 
     /// Adds the notes that belong to members.
-    fn with_notes(self, mut notes: BTreeMap<NodeId, Vec<u8>>) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_notes(self, mut notes: BTreeMap<NodeId, Vec<u8>>) -> Self {
         notes.retain(|id, note| !note.is_empty() && self.member(*id).is_some());
         Self { notes, ..self }
     }

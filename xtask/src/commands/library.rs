@@ -185,11 +185,12 @@ fn continue_after_disasters(bank: &Crate) -> Result<()> {
     replicas[0].expect("pay ann 7", "Ok(Some(7))")?;
     let saved = replicas[1].ask(&format!("backup {}", backup.display()))?;
     ensure!(saved.starts_with("Ok("), "the backup is not saved: {saved}");
-    for (variable, survivors, balance) in [("RESTORE", 0, 8), ("RECOVER", 1, 9)] {
+    let (restore, recover) = (("RESTORE", backup.as_path()), ("RECOVER", Path::new("yes")));
+    for (variable, survivors, balance) in [(restore, 0, 8), (recover, 1, 9)] {
         replicas.clear();
         (survivors..3).try_for_each(|at| fs::remove_dir_all(dir(at)))?;
         let mut rescue = Command::new(&program);
-        command::run(rescue.arg(dir(0)).args([&addresses[0], &founders]).env(variable, &backup))?;
+        command::run(rescue.arg(dir(0)).args([&addresses[0], &founders]).envs([variable]))?;
         replicas = start_all()?;
         for address in &addresses[1..] {
             replicas[0].expect(&format!("add {address}"), "Ok(())")?;

@@ -70,12 +70,12 @@ fn publish(folder: &DataFolder) -> Result<(), FoundingError> {
     fs::remove_dir_all(&unfinished).map_err(failed("remove the temporary folder", dir))
 }
 
-/// Writes the term, the id of a new cluster, and the state after `last`. `member` describes the only voter, whose newest
-/// version becomes that of the cluster.
+/// Writes the term, the id of a new cluster, and the state after `last`. `member` returns the only voter and its note. Its
+/// newest version becomes that of the cluster.
 pub(crate) fn write_alone(
     dir: &Path,
     log: &LogOptions,
-    member: impl FnOnce(NodeId) -> Member,
+    member: impl FnOnce(NodeId) -> (Member, Vec<u8>),
     last: EntryId,
     state: Box<dyn SnapshotView>,
 ) -> Result<(Member, ClusterId), FoundingError> {
@@ -87,9 +87,10 @@ pub(crate) fn write_alone(
     };
     let open = || folder.open(log, &sinks, Peers::Unknown);
     let opened = open()?;
-    let member = member(opened.node_id);
+    let (member, note) = member(opened.node_id);
     let alone = Configuration::new(member.newest_version, vec![member.clone()])
         .map_err(|reason| FoundingError::Store { path: dir.to_owned(), reason: Arc::new(reason) })?;
+    let alone = alone.with_notes([(member.id, note)].into());
     let cluster = mint_cluster_id()?;
     // The hard state is written first, so that the snapshot's term never exceeds the stored current term.
     let hard_state =

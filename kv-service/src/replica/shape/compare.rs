@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::{BYTE, Field, Kind, Shape, UNNAMED, Variant, joined};
+use super::{ALIAS, BYTE, Field, Kind, Shape, Variant, joined};
 
 /// The number of changes that a message names.
 const SHOWN: usize = 3;
@@ -14,6 +14,8 @@ pub(in crate::replica) struct Changes {
     pub(super) misread: Vec<String>,
     /// The changes that can be correct, such as new names. Data that the reader lacks fails to decode.
     pub(super) doubtful: Vec<String>,
+    /// The last variants that the reader lacks. They are doubtful too.
+    pub(super) removed: Vec<String>,
 }
 
 impl Changes {
@@ -22,7 +24,11 @@ impl Changes {
     }
 
     pub(in crate::replica) fn doubtful(&self) -> Option<String> {
-        listed(&self.doubtful)
+        listed(&[&self.removed[..], &self.doubtful].concat())
+    }
+
+    pub(in crate::replica) fn removed(&self) -> Option<String> {
+        listed(&self.removed)
     }
 }
 
@@ -67,13 +73,24 @@ fn field_name(field: &Field) -> &str {
     name
 }
 
+/// Whether two paths share a name or an alias at each level.
+fn is_same(one: &str, other: &str) -> bool {
+    let shares = |(one, other): (&str, &str)| {
+        one.split(ALIAS).any(|name| other.split(ALIAS).any(|alias| alias == name))
+    };
+    one.matches('.').count() == other.matches('.').count() && one.split('.').zip(other.split('.')).all(shares)
+}
+
 /// Returns the first name that both lists have at different positions.
 fn moved<'a>(written: &[&'a str], read: &[&str]) -> Option<&'a str> {
-    let position = |names: &[&str], name: &str| names.iter().position(|other| *other == name);
-    let is_named = |name: &&str| !name.is_empty() && name.split('.').all(|part| part != UNNAMED);
+    let position = |names: &[&str], name: &str| names.iter().position(|other| is_same(other, name));
+    let changed = written
+        .iter()
+        .zip(0..)
+        .filter(|(name, at)| read.get(*at).is_none_or(|now: &&str| !is_same(now, name)));
     let has_moved =
         |name: &&str| position(read, name).is_some_and(|now| Some(now) != position(written, name));
-    written.iter().copied().filter(is_named).find(has_moved)
+    changed.map(|(name, _)| *name).filter(|name| !name.is_empty()).find(has_moved)
 }
 
 impl Pair<'_> {
@@ -110,7 +127,7 @@ impl Pair<'_> {
                 true => (read, written, "is new"),
                 false => (written, read, "is removed"),
             };
-            let is_extra = |field: &&Field| shorter.iter().all(|other| other.path != field.path);
+            let is_extra = |field: &&Field| shorter.iter().all(|other| !is_same(&other.path, &field.path));
             let mut extra = longer.iter().filter(is_extra);
             let field = match (extra.next(), extra.count()) {
                 (Some(field), others) if others < longer.len() - shorter.len() => field,
@@ -122,7 +139,7 @@ impl Pair<'_> {
         } else {
             for (old, new) in written.iter().zip(read) {
                 let place = joined(place, &old.path);
-                if field_name(old) != field_name(new) {
+                if !is_same(field_name(old), field_name(new)) {
                     self.changes.doubtful.push(format!("`{place}` has another name"));
                 }
                 self.kinds(&place, &old.kind, &new.kind);
@@ -159,10 +176,10 @@ impl Pair<'_> {
         for (position, old) in written.iter().enumerate() {
             let name = &old.name;
             let Some(new) = read.get(position) else {
-                self.changes.doubtful.push(format!("the variant `{name}` of `{place}` is removed"));
+                self.changes.removed.push(format!("the variant `{name}` of `{place}` is missing"));
                 continue;
             };
-            if new.name != *name {
+            if !is_same(&new.name, name) {
                 self.changes.doubtful.push(format!("the variant `{name}` of `{place}` has another name"));
             }
             self.records(&format!("{place}::{name}"), old.record, new.record);

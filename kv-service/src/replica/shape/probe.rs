@@ -1,13 +1,14 @@
 //! Asks a type's `Deserialize` what it expects at one place.
 //!
 //! A probe follows one path into the type, notes the request at its end, and fails. So it needs no valid value, except
-//! for the earlier elements of a tuple and the key of a map. For those it tries a few samples.
+//! for the earlier elements of a tuple. For those it tries a few samples.
 
 use std::any::type_name;
 use std::cell::Cell;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use serde::de::value::{Error, U32Deserializer, U64Deserializer};
+use serde::de::value::{Error, StrDeserializer, U64Deserializer};
 use serde::de::{
     self, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess,
     Visitor,
@@ -16,16 +17,12 @@ use serde::de::{
 use super::Kind;
 
 /// The text and the bytes of each attempt. Dates, URLs and UUIDs accept one of them.
-const SAMPLES: [(&str, &[u8]); 5] = [
-    ("1", &[]),
-    ("1", &[1; 16]),
-    ("2000-01-01T00:00:00Z", &[1; 32]),
-    ("2000-01-01", &[]),
-    ("http://localhost/", &[]),
-];
+const SAMPLES: [(&str, &[u8]); 4] =
+    [("1", &[]), ("1", &[1; 16]), ("2000-01-01", &[1; 32]), ("http://localhost/", &[])];
 
-/// Ends the sample of a recursive enum.
+/// These limits end the samples of a recursive enum, and of a large array.
 const DEEPEST_SAMPLE: u32 = 24;
+const MOST_SAMPLES: u32 = 500;
 
 /// The name of a visitor's type. It identifies the types that can contain themselves.
 pub(super) type Identity = &'static str;
@@ -36,39 +33,59 @@ pub(super) enum Found {
     Bool,
     Bytes,
     Tuple(usize),
+    Array(usize),
     Struct(&'static [&'static str]),
     Option(Identity),
     Sequence(Identity),
     Map(Identity),
     Enum(Identity, &'static [&'static str]),
-    /// The struct or enum has no field or variant at this position.
-    Absent,
+    /// The answer to a name. The aliases of a field or variant have the same number.
+    Member(u64),
 }
 
 /// Each step of `path` is the position of a field, an element or a variant. In a map, 0 is the key and 1 the value.
-pub(super) fn look<T: DeserializeOwned>(path: &[usize]) -> Found {
-    let attempt = |number| {
-        let found = Cell::new(None);
-        let probe = Probe { goal: Goal::Path(path), attempt: number, found: &found };
+/// With a `name`, the probe passes it to the struct or enum at the end of the path.
+pub(super) fn look<T: DeserializeOwned>(path: &[usize], name: Option<&str>) -> Found {
+    let once = |number| {
+        let attempt = Attempt { number, name, samples: Cell::new(0), found: Cell::new(None) };
+        let probe = Probe { goal: Goal::Path(path), attempt: &attempt };
         // A conversion can panic at a sample, which is no error of the application.
         drop(catch_unwind(AssertUnwindSafe(|| T::deserialize(probe).is_ok())));
-        found.into_inner()
+        attempt.found.into_inner()
     };
-    (0..SAMPLES.len()).find_map(attempt).unwrap_or(Found::Leaf(Kind::Unknown))
+    (0..SAMPLES.len()).find_map(once).unwrap_or(Found::Leaf(Kind::Unknown))
+}
+
+struct Attempt<'a> {
+    number: usize,
+    name: Option<&'a str>,
+    samples: Cell<u32>,
+    /// The error cannot carry the result, because a type can replace it.
+    found: Cell<Option<Found>>,
 }
 
 #[derive(Clone, Copy)]
 enum Goal<'a> {
     Path(&'a [usize]),
-    Sample { depth: u32 },
+    /// `of` is the name of the type that needs the sample.
+    Sample {
+        depth: u32,
+        of: &'static str,
+    },
 }
 
 #[derive(Clone, Copy)]
 struct Probe<'a> {
     goal: Goal<'a>,
-    attempt: usize,
-    /// The error cannot carry the result, because a type can replace it.
-    found: &'a Cell<Option<Found>>,
+    attempt: &'a Attempt<'a>,
+}
+
+/// Whether a type and its parameters come from the standard library.
+fn is_standard(name: &str) -> bool {
+    let is_foreign = |part: &str| {
+        part.split_once("::").is_some_and(|(library, _)| !["core", "alloc", "std"].contains(&library))
+    };
+    !name.split(['<', '(', '[', ' ']).any(is_foreign)
 }
 
 fn stop() -> Error {
@@ -77,8 +94,8 @@ fn stop() -> Error {
 
 impl<'a> Probe<'a> {
     fn report(self, found: Found) -> Error {
-        let first = self.found.take();
-        self.found.set(first.or(Some(found)));
+        let first = self.attempt.found.take();
+        self.attempt.found.set(first.or(Some(found)));
         stop()
     }
 
@@ -92,23 +109,45 @@ impl<'a> Probe<'a> {
         match self.goal {
             Goal::Path([]) => Err(self.report(found)),
             Goal::Path([step, rest @ ..]) => Ok(Some((*step, Self { goal: Goal::Path(rest), ..self }))),
-            Goal::Sample { depth: DEEPEST_SAMPLE.. } => Err(stop()),
+            Goal::Sample { depth: DEEPEST_SAMPLE.., .. } => Err(stop()),
             Goal::Sample { .. } => Ok(None),
         }
     }
 
-    const fn sampler(self) -> Self {
-        let depth = if let Goal::Sample { depth } = self.goal { depth + 1 } else { 0 };
-        Self { goal: Goal::Sample { depth }, ..self }
+    /// Passes a value to a type: a sample, or the rest of the path.
+    fn pass<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
+        match self.goal {
+            Goal::Path(_) => seed.deserialize(self),
+            Goal::Sample { .. } => self.sample(seed),
+        }
     }
 
     fn sample<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
-        // A panic would end this program, so only primitive types and texts get samples.
-        let name = type_name::<S::Value>();
-        if cfg!(panic = "abort") && name.contains("::") && name != type_name::<String>() {
+        let of = type_name::<S::Value>();
+        let count = self.attempt.samples.replace(self.attempt.samples.get() + 1);
+        // With this strategy, a panic would end the program.
+        if count >= MOST_SAMPLES || cfg!(panic = "abort") && !is_standard(of) {
             return Err(stop());
         }
-        seed.deserialize(self.sampler())
+        let depth = if let Goal::Sample { depth, .. } = self.goal { depth + 1 } else { 0 };
+        seed.deserialize(Self { goal: Goal::Sample { depth, of }, ..self })
+    }
+
+    /// A type that converts a text after it has decoded it gets no sample, because such a conversion often panics.
+    fn text<'de, V: Visitor<'de>>(self, found: Found) -> Result<(&'static str, &'static [u8]), Error> {
+        self.leaf(found)?;
+        match self.goal {
+            Goal::Sample { of, .. } if of == type_name::<V::Value>() || is_standard(of) => {
+                Ok(SAMPLES[self.attempt.number])
+            }
+            _ => Err(stop()),
+        }
+    }
+
+    /// Returns the question for a name, if this is its struct or enum.
+    fn naming(self) -> Option<Chosen<'a>> {
+        let name = self.attempt.name.filter(|_| matches!(self.goal, Goal::Path([])))?;
+        Some(Chosen { key: Some(Key::Name(name)), inner: self })
     }
 
     const fn elements(self, samples: usize, target: Option<Self>) -> Elements<'a> {
@@ -159,8 +198,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.leaf(Found::Leaf(Kind::Text))?;
-        visitor.visit_borrowed_str(SAMPLES[self.attempt].0)
+        visitor.visit_borrowed_str(self.text::<V>(Found::Leaf(Kind::Text))?.0)
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -168,8 +206,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.leaf(Found::Bytes)?;
-        visitor.visit_borrowed_bytes(SAMPLES[self.attempt].1)
+        visitor.visit_borrowed_bytes(self.text::<V>(Found::Bytes)?.1)
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -186,7 +223,13 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_newtype_struct(self)
+        // A derived visitor also accepts a sequence, which reveals the inner type to the sample.
+        match self.goal {
+            Goal::Sample { .. } if type_name::<V>().contains("__Visitor") => {
+                visitor.visit_seq(self.elements(1, None))
+            }
+            _ => visitor.visit_newtype_struct(self),
+        }
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -202,10 +245,13 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(match self.enter(Found::Tuple(length))? {
-            Some((position, inner)) => self.elements(position, Some(inner)),
-            None => self.elements(length, None),
-        })
+        let is_array = type_name::<V::Value>().starts_with('[');
+        visitor.visit_seq(
+            match self.enter(if is_array { Found::Array(length) } else { Found::Tuple(length) })? {
+                Some((position, inner)) => self.elements(position, Some(inner)),
+                None => self.elements(length, None),
+            },
+        )
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -230,9 +276,14 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
+        if let Some(naming) = self.naming() {
+            return visitor.visit_map(naming);
+        }
         match self.enter(Found::Struct(names))? {
             // A derived visitor accepts one field alone. A hand-written one may accept only all fields in their order.
-            Some((position, inner)) if self.attempt == 0 => visitor.visit_map(Chosen { position, inner }),
+            Some((position, inner)) if self.attempt.number == 0 => {
+                visitor.visit_map(Chosen { key: Some(Key::Position(position)), inner })
+            }
             Some((position, inner)) => visitor.visit_seq(self.elements(position, Some(inner))),
             None => visitor.visit_seq(self.elements(names.len(), None)),
         }
@@ -244,14 +295,15 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
+        if let Some(naming) = self.naming() {
+            return visitor.visit_enum(naming);
+        }
         let step = self.enter(Found::Enum(type_name::<V>(), names))?;
-        let (position, inner) = step.unwrap_or((self.attempt % names.len().max(1), self.sampler()));
-        visitor.visit_enum(Chosen { position, inner })
+        let (position, inner) = step.unwrap_or((self.attempt.number % names.len().max(1), self));
+        visitor.visit_enum(Chosen { key: Some(Key::Position(position)), inner })
     }
 
-    /// A derived visitor ignores the value of a field that its struct lacks.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        self.leaf(Found::Absent)?;
         Err(stop())
     }
 
@@ -297,27 +349,57 @@ impl<'de> MapAccess<'de> for Elements<'_> {
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
         self.next_element_seed(seed)?.ok_or_else(stop)
     }
+
+    /// The usual maps ask for both at once, so the probe of a value needs no sample of its key.
+    fn next_entry_seed<K: DeserializeSeed<'de>, S: DeserializeSeed<'de>>(
+        &mut self,
+        key: K,
+        value: S,
+    ) -> Result<Option<(K::Value, S::Value)>, Error> {
+        match self.target.take() {
+            None => Ok(None),
+            Some(target) if self.samples == 0 => key.deserialize(target).and(Err(stop())),
+            Some(target) => value.deserialize(target).and(Err(stop())),
+        }
+    }
+}
+
+enum Key<'a> {
+    Position(usize),
+    Name(&'a str),
 }
 
 /// One field of a struct, or one variant of an enum.
 struct Chosen<'a> {
-    position: usize,
+    /// A visitor that continues after an error gets no second key.
+    key: Option<Key<'a>>,
     inner: Probe<'a>,
+}
+
+impl Chosen<'_> {
+    fn key<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
+        match self.key.take().ok_or_else(stop)? {
+            Key::Position(position) => seed.deserialize(U64Deserializer::new(position as u64)),
+            // A derived type turns each name into a variant of this enum. Only such a type lists aliases.
+            Key::Name(name) if type_name::<S::Value>().contains("__Field") => {
+                let member = std::mem::discriminant(&seed.deserialize(StrDeserializer::<Error>::new(name))?);
+                let number = BuildHasherDefault::<DefaultHasher>::default().hash_one(member);
+                Err(self.inner.report(Found::Member(number)))
+            }
+            Key::Name(_) => Err(stop()),
+        }
+    }
 }
 
 impl<'de> MapAccess<'de> for Chosen<'_> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
-        // A visitor that continues after an error gets no second field.
-        match std::mem::replace(&mut self.position, usize::MAX) {
-            usize::MAX => Err(stop()),
-            position => seed.deserialize(U64Deserializer::new(position as u64)).map(Some),
-        }
+        self.key(seed).map(Some)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        seed.deserialize(self.inner)
+        self.inner.pass(seed)
     }
 }
 
@@ -325,12 +407,8 @@ impl<'de, 'a> EnumAccess<'de> for Chosen<'a> {
     type Error = Error;
     type Variant = Probe<'a>;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Probe<'a>), Error> {
-        let position = u32::try_from(self.position).map_err(|_| stop())?;
-        match seed.deserialize(U32Deserializer::<Error>::new(position)) {
-            Ok(variant) => Ok((variant, self.inner)),
-            Err(_) => self.inner.leaf(Found::Absent).and(Err(stop())),
-        }
+    fn variant_seed<S: DeserializeSeed<'de>>(mut self, seed: S) -> Result<(S::Value, Probe<'a>), Error> {
+        Ok((self.key(seed)?, self.inner))
     }
 }
 
@@ -342,7 +420,7 @@ impl<'de> VariantAccess<'de> for Probe<'_> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
-        seed.deserialize(self)
+        self.pass(seed)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {

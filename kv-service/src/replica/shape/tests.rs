@@ -46,14 +46,17 @@ types! {
     struct Swapped { to: String, from: String, amount: u64 }
     struct Longer { from: String, note: String, to: String, amount: u64 }
     struct Cached { from: String, #[serde(skip)] cache: Vec<u8>, to: String, amount: u64 }
+    enum Lenient { #[serde(alias = "A")] Member, #[serde(other)] Guest }
+    #[serde(deny_unknown_fields)]
     struct Alias { #[serde(alias = "from")] payer: String, to: String, amount: u64 }
     struct Regrouped { parties: (String, String), amount: Cents }
     struct Cents(u64);
+    struct Name(String);
     enum Tree<T> { Node(Box<Self>, Box<Self>), Many(Vec<Self>), Leaf(T) }
     struct Guarded<T> { first: Never, last: T }
 }
 
-/// Accepts no sample.
+/// Stands for a conversion that panics, in a program whose hook then exits.
 #[derive(Serialize, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(try_from = "String")]
 struct Never(String);
@@ -62,14 +65,18 @@ impl TryFrom<String> for Never {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, &'static str> {
-        assert_ne!(text, "2000-01-01");
-        Err("refused")
+        eprintln!("a conversion has got the sample {text}");
+        std::process::abort()
     }
 }
 
 #[test]
 fn types_with_the_same_encoding_pass_silently() {
     is_silent::<Role, Appended>();
+    is_silent::<Role, Aliased>();
+    is_silent::<Role, Lenient>();
+    is_silent::<Pay<u64>, Alias>();
+    is_silent::<[u8; 2], (u8, u8)>();
     is_silent::<Pay<u32>, Pay<u64>>();
     is_silent::<Pay<u64>, Pay<Cents>>();
     is_silent::<Pay<u64>, Pay<NonZero<u64>>>();
@@ -84,9 +91,7 @@ fn types_with_the_same_encoding_pass_silently() {
 #[test]
 fn changes_that_can_be_correct_only_warn() {
     warns::<Role, Renamed>();
-    warns::<Role, Aliased>();
     warns::<Appended, Role>();
-    warns::<Pay<u64>, Alias>();
     warns::<Pay<u64>, Regrouped>();
     warns::<Pay<u64>, (String, String, u64)>();
     warns::<Pay<u64>, Pay<u32>>();
@@ -110,7 +115,11 @@ fn a_change_that_misreads_is_named() {
     misreads::<Vec<Role>, Vec<Inserted>>("the variant `Guest` of `it[]` has another position");
     misreads::<Tree<u64>, Tree<i64>>("`it::Leaf` was u64, and is i64");
     misreads::<Guarded<u64>, Guarded<i64>>("`it.last` was u64, and is i64");
-    misreads::<Alias, Pay<i64>>("`it._` was u64, and is i64");
+    misreads::<Alias, Swapped>("`it.from|payer` has another position");
+    misreads::<Aliased, Inserted>("the variant `Guest|Visitor` of `it` has another position");
+    misreads::<BTreeMap<Never, u64>, BTreeMap<Never, i64>>("`it[].value` was u64, and is i64");
+    misreads::<(Name, Box<str>, u64), (Name, Box<str>, i64)>("`it.2` was u64, and is i64");
+    misreads::<Guarded<Pay<u64>>, Guarded<Swapped>>("`it.last.from` has another position");
     misreads::<BTreeMap<(Role, String), u64>, BTreeMap<(Role, String), i64>>(
         "`it[].value` was u64, and is i64",
     );
@@ -121,7 +130,8 @@ fn hand_written_and_recursive_types_are_known() {
     assert!(
         !Shape::of::<(Duration, SystemTime, SocketAddr, Tree<u8>, [u8; 32], char, u8)>().has_unknown_parts()
     );
-    assert!(Shape::of::<BTreeMap<Never, u8>>().has_unknown_parts());
+    assert!(Shape::of::<(Never, u8)>().has_unknown_parts());
+    assert!(Shape::of::<([[[u8; 32]; 32]; 32], u8)>().records[0].len() < 100);
     assert!(Shape::of::<serde_json::Value>().has_unknown_parts());
 }
 

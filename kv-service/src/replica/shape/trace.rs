@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 
 use super::probe::{Found, Identity};
-use super::{BYTE, Field, Kind, Shape, UNNAMED, Variant, joined};
+use super::{ALIAS, BYTE, Field, Kind, Shape, Variant, joined};
 
-/// Longer tuples and arrays are unknown, because the probe of each element needs samples of all earlier ones.
-const LONGEST_TUPLE: usize = 64;
+/// An array with more values is unknown, so that shapes stay small.
+const LONGEST_ARRAY: usize = 256;
 
 /// These limits end the trace of a type that never repeats itself.
 const LONGEST_PATH: usize = 64;
 const MOST_PROBES: usize = 50_000;
 
-pub(super) fn shape_of(probe: fn(&[usize]) -> Found) -> Shape {
+type Look = fn(&[usize], Option<&str>) -> Found;
+
+pub(super) fn shape_of(probe: Look) -> Shape {
     let mut tracer = Tracer { probe, probes: 0, records: Vec::new(), known: BTreeMap::new() };
     let root = tracer.reserve();
     tracer.fill(root, &[]);
@@ -20,7 +22,7 @@ pub(super) fn shape_of(probe: fn(&[usize]) -> Found) -> Shape {
 }
 
 struct Tracer {
-    probe: fn(&[usize]) -> Found,
+    probe: Look,
     probes: usize,
     records: Vec<Vec<Field>>,
     known: BTreeMap<Identity, Kind>,
@@ -31,12 +33,12 @@ fn step(path: &[usize], position: usize) -> Vec<usize> {
 }
 
 impl Tracer {
-    fn look(&mut self, path: &[usize]) -> Found {
+    fn look(&mut self, path: &[usize], name: Option<&str>) -> Found {
         self.probes += 1;
         if path.len() > LONGEST_PATH || self.probes > MOST_PROBES {
             return Found::Leaf(Kind::Unknown);
         }
-        (self.probe)(path)
+        (self.probe)(path, name)
     }
 
     fn reserve(&mut self) -> usize {
@@ -50,8 +52,8 @@ impl Tracer {
 
     /// Appends the fields of the value at `path` to a record.
     fn append(&mut self, record: usize, path: &[usize], name: &str) {
-        let kind = match self.look(path) {
-            Found::Tuple(length @ ..=LONGEST_TUPLE) => {
+        let kind = match self.look(path, None) {
+            Found::Tuple(length) => {
                 for position in 0..length {
                     self.append(record, &step(path, position), &joined(name, &position.to_string()));
                 }
@@ -59,19 +61,48 @@ impl Tracer {
             }
             Found::Struct(names) => {
                 for (position, field) in self.real_names(path, names).into_iter().enumerate() {
-                    self.append(record, &step(path, position), &joined(name, field));
+                    self.append(record, &step(path, position), &joined(name, &field));
                 }
                 return;
+            }
+            Found::Array(length) => {
+                let start = self.records[record].len();
+                if length > 0 {
+                    self.fill(record, &step(path, 0));
+                }
+                let element = self.records[record].split_off(start);
+                if length.saturating_mul(element.len()) <= LONGEST_ARRAY {
+                    for position in 0..length {
+                        let name = joined(name, &position.to_string());
+                        let copy = |field: &Field| Field {
+                            path: joined(&name, &field.path),
+                            kind: field.kind.clone(),
+                        };
+                        self.records[record].extend(element.iter().map(copy));
+                    }
+                    return;
+                }
+                Kind::Unknown
             }
             found => self.kind(found, path),
         };
         self.records[record].push(Field { path: name.to_owned(), kind });
     }
 
-    /// Returns one name for each field or variant.
-    fn real_names(&mut self, path: &[usize], names: &[&'static str]) -> Vec<&'static str> {
-        let absent = (0..names.len()).find(|at| matches!(self.look(&step(path, *at)), Found::Absent));
-        absent.map_or_else(|| names.to_vec(), |count| vec![UNNAMED; count])
+    /// Returns one name for each field or variant. Serde lists the aliases among the names.
+    fn real_names(&mut self, path: &[usize], names: &[&str]) -> Vec<String> {
+        let mut real = Vec::<String>::new();
+        let mut previous = None;
+        for name in names {
+            let member =
+                if let Found::Member(number) = self.look(path, Some(name)) { Some(number) } else { None };
+            match real.last_mut() {
+                Some(last) if member.is_some() && member == previous => last.extend([ALIAS, name]),
+                _ => real.push((*name).to_owned()),
+            }
+            previous = member;
+        }
+        real
     }
 
     fn kind(&mut self, found: Found, path: &[usize]) -> Kind {
@@ -91,7 +122,7 @@ impl Tracer {
                     None => self.container(id, &found, path),
                 }
             }
-            Found::Tuple(_) | Found::Struct(_) | Found::Absent => Kind::Unknown,
+            Found::Tuple(_) | Found::Array(_) | Found::Struct(_) | Found::Member(_) => Kind::Unknown,
         }
     }
 
@@ -123,7 +154,7 @@ impl Tracer {
         kind
     }
 
-    fn variants(&mut self, names: &[&str]) -> Vec<Variant> {
-        names.iter().map(|name| Variant { name: (*name).to_owned(), record: self.reserve() }).collect()
+    fn variants(&mut self, names: &[impl ToString]) -> Vec<Variant> {
+        names.iter().map(|name| Variant { name: name.to_string(), record: self.reserve() }).collect()
     }
 }

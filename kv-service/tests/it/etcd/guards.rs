@@ -100,10 +100,7 @@ async fn voters_report_a_recovered_learner_and_stop_for_it_only_if_they_were_los
             cluster.nodes[0].start();
             assert_eq!(cluster.nodes[0].ended().await.code(), Some(1));
             let text = cluster.nodes[0].log();
-            assert!(
-                text.find("To keep them").unwrap() < text.find("empty the data folder").unwrap(),
-                "{text}"
-            );
+            assert!(text.find("To keep them").unwrap() < text.find("move the data aside").unwrap(), "{text}");
             continue;
         }
         for node in &cluster.nodes[..3] {

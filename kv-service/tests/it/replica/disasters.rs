@@ -1,7 +1,9 @@
 //! Tests backups, recoveries, learners and metrics.
 
+use futures_util::future::join_all;
 use kv_service::replica::{
-    BackupError, ExtraOptions, MemberError, MemberRole, Options, RecoverError, Survivor, restore_backup,
+    Application, BackupError, Consistency, ExtraOptions, MemberError, MemberRole, OldVersion, Options,
+    RecoverError, Simple, Survivor, restore_backup,
 };
 
 use super::{Site, leader, sum};
@@ -88,6 +90,11 @@ async fn a_learner_serves_without_a_vote_and_has_metrics() {
     follower.add_learner(&site.addresses[3]).await.unwrap();
     assert_eq!((learner.execute(&5).await, role().await), (Ok(5), Some(MemberRole::Learner)));
 
+    learner.stop().await.unwrap();
+    let _emptied = site.start(3, "new", |_, _| {}).await;
+    follower.replace_member(&site.addresses[3], &site.addresses[3]).await.unwrap();
+    assert_eq!(role().await, Some(MemberRole::Learner));
+
     let page = replicas[leading].prometheus_text().await;
     let lag = format!("\nkv_peer_lag_entries{{peer=\"{}\"}} ", site.addresses[3]);
     for line in ["\nkv_replica_has_problem 0\n", "\nkv_log_sync_seconds_bucket{le=\"+Inf\"} ", &lag] {
@@ -97,4 +104,74 @@ async fn a_learner_serves_without_a_vote_and_has_metrics() {
     follower.add_member(&site.addresses[3]).await.unwrap();
     assert_eq!(role().await, Some(MemberRole::Voter));
     assert!(matches!(follower.add_learner(&site.addresses[3]).await, Err(MemberError::Refused(_))));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_recovered_replicas_report_each_other() {
+    let site = Site::new(3);
+    let replicas = site.start_three().await;
+    for replica in &replicas {
+        replica.execute(&1).await.unwrap();
+    }
+    for replica in replicas {
+        replica.stop().await.unwrap();
+    }
+    for at in 0..2 {
+        let (options, extra) = options(&site, at, "");
+        Survivor::examine(&options, &extra).await.unwrap().recover().unwrap();
+    }
+    for twin in [site.start(0, "", |_, _| {}).await, site.start(1, "", |_, _| {}).await].each_ref() {
+        eventually("a report", async || twin.problem().filter(|text| text.contains("recovered too"))).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_and_a_recovery_keep_the_version() {
+    #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    struct Program<const V: u32>(u8);
+    impl<const V: u32> Application for Program<V> {
+        type Command = ();
+        type Reply = ();
+        const VERSION: u32 = V;
+
+        fn apply(&mut self, (): ()) {}
+
+        fn old_version(_: u32) -> Option<OldVersion<Self>> {
+            Some(OldVersion::commands(|(): ()| (), |()| Some(())))
+        }
+    }
+    let site = Site::new(3);
+    let path = site.dir.path().join("backup");
+    let replicas = join_all((0..3).map(|at| super::versions::start::<Program<2>>(&site, at, None))).await;
+    let replicas: Vec<_> = replicas.into_iter().map(Result::unwrap).collect();
+    eventually("version 2", async || (replicas[1].version().await == Ok(2)).then_some(())).await;
+    assert_eq!(replicas[1].save_backup(&path).await.unwrap().version, 2);
+    for replica in replicas {
+        replica.stop().await.unwrap();
+    }
+    std::fs::remove_dir_all(site.dir.path().join("0")).unwrap();
+    let [(first, extra), (second, _)] = [0, 1].map(|at| options(&site, at, ""));
+    restore_backup(&path, &first, &extra).await.unwrap();
+    Survivor::examine(&second, &extra).await.unwrap().recover().unwrap();
+    for at in 0..2 {
+        let held = super::versions::start::<Program<3>>(&site, at, Some(2)).await.unwrap();
+        assert_eq!(held.version().await, Ok(2));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn a_hanging_node_is_a_problem_and_still_has_metrics() {
+    let site = Site::new(1);
+    let replica = super::failures::alone(&site, Simple(super::Counter(0))).await;
+    replica.execute(&1).await.unwrap();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    // The other tasks of the blocked thread move to another one.
+    let hang = move |_: &_| _ = tokio::task::block_in_place(|| released.recv());
+    let report = async {
+        eventually("a report", async || replica.problem().filter(|text| text.contains("hangs"))).await;
+        assert!(replica.prometheus_text().await.contains("\nkv_replica_has_problem 1\n"));
+        drop(release);
+    };
+    tokio::join!(replica.read(Consistency::Serializable, hang), report).0.unwrap();
+    eventually("no problem", async || replica.problem().is_none().then_some(())).await;
 }

@@ -88,7 +88,7 @@ async fn an_appended_command_works_when_each_member_has_it() {
         Renamed(u64),
         Clear,
     }
-    let site = Site::new(3);
+    let site = Site::new(4);
     let mut old = three::<List<Old>>(&site).await;
     old[0].execute(&Old::Add(1)).await.unwrap();
     let mut new = Vec::new();
@@ -117,6 +117,9 @@ async fn an_appended_command_works_when_each_member_has_it() {
     new.push(start(&site, 0, None).await.unwrap());
     assert_eq!(new[2].compared().await, Ok(()));
     assert_eq!(new[0].execute(&New::Clear).await, Ok(()));
+    let _outdated = start::<List<Old>>(&site, 3, None).await.unwrap();
+    let refusal = new[0].add_member(&site.addresses[3]).await;
+    assert!(matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("`Clear`")), "{refusal:?}");
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -173,9 +176,25 @@ async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_ret
     let old = three::<Account<false>>(&site).await;
     assert_eq!(state(&old[0]).await.0, 5001);
     assert!(old[0].compared().await.is_err() && old[2].compared().await.is_err());
-    let agreed = |at: usize| old[at].save_backup(site.dir.path().join("backup"));
+    let agreed = |at: usize| old[at].save_backup(site.dir.path().join(format!("backup{at}")));
     assert!(agreed(0).await.is_ok(), "the replay is right again");
+    assert!(agreed(0).await.is_err(), "no file is replaced while the replicas differ");
     assert!(agreed(2).await.is_err(), "its snapshot has the wrong state");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_majority_that_has_seen_the_difference_keeps_no_digest() {
+    let site = Site::new(3);
+    let right = start::<Account<false>>(&site, 0, None).await.unwrap();
+    let wrong = join_all((1..3).map(async |at| start::<Account<true>>(&site, at, None).await.unwrap())).await;
+    right.execute(&5000).await.unwrap();
+    assert!(right.compared().await.is_err());
+    right.stop().await.unwrap();
+    assert!(wrong[0].compared().await.is_err());
+    stop_all(wrong).await;
+    for replica in &three::<Account<false>>(&site).await {
+        assert_eq!(replica.compared().await, Ok(()));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
