@@ -43,6 +43,8 @@ use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector as Handshake;
 
 pub use expiries::Expiry;
+#[doc(hidden)]
+pub use expiries::expiries_in;
 pub use files::{Tls, TlsError, TlsFiles};
 pub use options::{Identity, Servers, TlsOptions, TlsVersion};
 pub use paths::unusual_paths;

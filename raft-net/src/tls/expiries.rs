@@ -3,6 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
 use super::x509::Certificate;
 use super::{Tls, signatures};
 
@@ -54,6 +57,20 @@ impl Tls {
         }
         expiries
     }
+}
+
+/// Returns the ends of the certificates in a file, or none if the file cannot be read.
+#[doc(hidden)]
+#[must_use]
+pub fn expiries_in(path: &Path) -> Vec<Expiry> {
+    let text = super::read_pem(path).unwrap_or_default();
+    let mut expiries = Vec::new();
+    for der in CertificateDer::pem_slice_iter(text.as_bytes()).flatten() {
+        if let Ok(certificate) = Certificate::parse(&der) {
+            add(&mut expiries, path, &certificate);
+        }
+    }
+    expiries
 }
 
 fn add(expiries: &mut Vec<Expiry>, path: &Path, certificate: &Certificate) {

@@ -143,11 +143,22 @@ pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
     remedy(&ask_all(&client, global).await)
 }
 
+pub(crate) const CHECK_CERTIFICATES: &str = "The node runs, but one side refuses a certificate. Check the --tls- options, and \
+    renew what has expired: see \"Replace an expired authority\" in security.md.";
+
+/// A refused certificate shows that a node answers.
+pub(crate) fn is_about_certificates(error: &NodeError) -> bool {
+    error.problem.to_string().to_lowercase().contains("certificate")
+}
+
 /// Returns a remedy for the operator, based on the status of the nodes.
 pub(crate) fn remedy(asked: &[Asked]) -> String {
     let answers = || answers(asked);
     let Some(newest) = newest(asked) else {
         let remedy = match answers().next() {
+            None if asked.iter().any(|node| node.status.as_ref().is_err_and(is_about_certificates)) => {
+                CHECK_CERTIFICATES
+            }
             None => {
                 "check that kvd runs on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
                  --etcdctl, kvctl reads the variables of etcdctl instead, and uses port 2379"

@@ -23,6 +23,7 @@ use std::path::Path;
 use clap::error::ErrorKind;
 use kv_client::escape::printable;
 
+use super::Settings;
 use given::Given;
 pub(super) use translation::Translation;
 
@@ -54,6 +55,9 @@ pub(super) const TUNING: [&str; 20] = [
     "upgrade-trial",
 ];
 
+/// The image of `kvd` sets the variables of these settings, and `kvctl` reads those that start with `tls-`.
+const OF_OTHERS: [&str; 4] = ["alone-without-join", "client", "dir", "peer"];
+
 /// If a command line has etcd's flags, returns the subcommand that it stands for, and these flags.
 pub(super) fn recognise(words: &[OsString]) -> Option<(&'static str, &[OsString])> {
     match words {
@@ -79,11 +83,15 @@ pub(super) fn translate(
         program.try_get_matches_from(["etcd", &format!("--{request}")])?;
     }
     let mut translation = complete(given, variables).and_then(Translation::of).map_err(refuse)?;
-    for (setting, variable) in
-        TUNING.map(|setting| (setting, format!("KV_{}", setting.to_uppercase().replace('-', "_"))))
-    {
-        if variables.iter().any(|(name, _)| *name == *variable) {
+    for setting in Settings::definitions().get_arguments().filter_map(clap::Arg::get_long) {
+        let variable = format!("KV_{}", setting.to_uppercase().replace('-', "_"));
+        if variables.iter().all(|(name, _)| *name != *variable) {
+            continue;
+        }
+        if TUNING.contains(&setting) {
             translation.unset(setting);
+        } else if !OF_OTHERS.contains(&setting) && !setting.starts_with("tls-") {
+            translation.notes.push(format!("{variable} has no effect under kvd etcd: use a flag"));
         }
     }
     Ok(translation)

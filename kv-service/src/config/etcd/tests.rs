@@ -366,3 +366,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_variable_without_an_effect_gets_a_note() {
+    let variables = ["KV_QUOTA", "KV_TLS_CA", "KV_DIR", "KV_LOG"].map(|name| (name.into(), "1".into()));
+    assert_eq!(
+        translate(&[], &variables).unwrap().notes,
+        ["KV_QUOTA has no effect under kvd etcd: use a flag"]
+    );
+}

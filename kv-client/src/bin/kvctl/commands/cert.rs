@@ -7,11 +7,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use kv_client::escape::printable;
 use kv_client::input::arguments::items;
-use kv_client::tls::{NODE_NAME, read_pem};
+use kv_client::tls::{NODE_NAME, expiries_in, read_pem};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -83,6 +83,7 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
             path.display()
         );
     }
+    check_authority(&dir, days)?;
     let issuer = authority(&dir)?;
     let mut params = params(&name, names, days)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -91,6 +92,33 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     params.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
     save(&dir, &name, &params.signed_by(&key, &issuer)?.pem(), &key)
+}
+
+/// A certificate is valid only as long as its authority, and it gets the issuer [`AUTHORITY`].
+fn check_authority(dir: &Path, days: u32) -> Result<()> {
+    let [path, _] = files(dir, AUTHORITY_FILE);
+    let found = expiries_in(&path);
+    let path = printable(&path.to_string_lossy()).into_owned();
+    let own = found.iter().filter(|authority| authority.subject == format!("CN={AUTHORITY}"));
+    let Some(end) = own.map(|authority| authority.at).max() else {
+        ensure!(
+            found.is_empty(),
+            "{path} is not an authority of kvctl: sign with the tool that has created it, or choose another --dir"
+        );
+        return Ok(());
+    };
+    let Ok(left) = end.duration_since(SystemTime::now()) else {
+        bail!(
+            "the authority {path} has expired: create a new one with another --dir, and give it to all nodes and clients"
+        );
+    };
+    if left < DAY * days {
+        let left = left.as_secs() / DAY.as_secs();
+        eprintln!(
+            "warning: the authority {path} expires in {left} days, and the new certificate ends with it"
+        );
+    }
+    Ok(())
 }
 
 /// Reads the key of the authority, or creates the authority.
@@ -142,4 +170,23 @@ fn save(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> 
         println!("created {}", printable(&path.to_string_lossy()));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_expired_or_foreign_authority_signs_nothing() {
+        for (name, reason) in [(AUTHORITY, "has expired"), ("other", "not an authority of kvctl")] {
+            let dir = tempfile::tempdir().unwrap();
+            let key = KeyPair::generate().unwrap();
+            let mut expired = params(name, Vec::new(), 0).unwrap();
+            expired.not_after = (SystemTime::now() - CLOCK_DIFFERENCE / 2).into();
+            save(dir.path(), AUTHORITY_FILE, &expired.self_signed(&key).unwrap().pem(), &key).unwrap();
+            let common = Common { name: "alice".to_owned(), dir: dir.path().to_owned(), days: 1 };
+            let refusal = cert(CertCommand::Client { common }).unwrap_err().to_string();
+            assert!(refusal.contains(reason) && !dir.path().join("alice.pem").exists(), "{refusal}");
+        }
+    }
 }

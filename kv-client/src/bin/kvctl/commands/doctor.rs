@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::snapshot::locked_out_users;
 use super::upgrade::{self, Trial};
 use crate::diagnosis;
-use crate::diagnosis::{Asked, ask_all, check_login};
+use crate::diagnosis::{Asked, CHECK_CERTIFICATES, ask_all, check_login, is_about_certificates};
 use crate::exit::Kind;
 use crate::options::Global;
 
@@ -147,6 +147,9 @@ fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
                 TWO_CLUSTERS,
             ),
             Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => (reason.clone(), "See above."),
+            other if is_about_certificates(error) => {
+                (format!("does not answer: {other}"), CHECK_CERTIFICATES)
+            }
             other => (
                 format!("does not answer: {other}"),
                 "Start the node. The end of its log shows why it has stopped.",

@@ -172,6 +172,14 @@ fn summarise(args: &UndoArgs, plan: &Plan, steps: &[Step]) {
         return eprintln!("the keys at revision {} are as at revision {}", plan.as_of, plan.revision);
     }
     eprintln!("{}: {summary}", if args.yes { "done" } else { "planned" });
+    let locks =
+        steps.iter().filter(|step| step.action == Action::Restore && is_lock(&step.key, step.lease)).count();
+    if locks > 0 {
+        eprintln!(
+            "warning: {locks} restored keys belong to locks or elections. One that was released blocks the others until its \
+             lease ends: delete it again"
+        );
+    }
     if args.revision.is_none() && args.as_of.is_none() && count(Action::Changed) > 0 {
         eprintln!(
             "only deleted keys come back: to undo writes too, give the end of the mistake with --as-of"
@@ -185,6 +193,11 @@ fn summarise(args: &UndoArgs, plan: &Plan, steps: &[Step]) {
             same_plan(args, plan)
         ),
     }
+}
+
+/// The key of a lock or a candidate ends with the id of its lease.
+fn is_lock(key: &[u8], lease: u64) -> bool {
+    lease != 0 && key.ends_with(format!("/{lease:x}").as_bytes())
 }
 
 fn print(output: Format, steps: &[Step]) -> io::Result<()> {
