@@ -3,13 +3,15 @@
 #   docker build -t kvd:0.1.4 -f kv-service/deploy/Dockerfile .
 #   docker build -t kvd-etcd:0.1.4 --target etcd -f kv-service/deploy/Dockerfile .
 #
-# A base image that already has the programs of its stage supplies them. Both need the same C library.
+# In the unpacked archive of a release, with -f deploy/Dockerfile, the images get its programs. A base image that
+# already has the programs of its stage supplies them too. Both need the same C library.
 ARG BUILD_IMAGE=rust:1.95-slim-trixie
 ARG TOOLS_IMAGE=debian:trixie-slim
 
 FROM ${BUILD_IMAGE} AS build
 WORKDIR /source
 COPY . .
+RUN if [ -x bin/kvd ]; then cp bin/kvd bin/kvctl /usr/bin; fi
 RUN command -v kvd || cargo build --locked --release --bin kvd --bin kvctl
 RUN command -v kvd || for program in kvd kvctl; do \
         strip --strip-debug -o /usr/bin/$program target/release/$program || exit; \
@@ -21,7 +23,7 @@ RUN set -e; \
     echo 'hosts: files dns' > /image/etc/nsswitch.conf; \
     ln -s /usr/bin/kvd /links/etcd; \
     for program in /usr/bin/kvd /usr/bin/kvctl; do \
-        cp --dereference --parents $program $(ldd $program | grep -o '/[^ ]*') /image; \
+        cp --dereference --parents $program $(ldd $program 2> /dev/null | grep -o '/[^ ]*') /image; \
     done
 
 FROM ${TOOLS_IMAGE} AS tools

@@ -1,4 +1,4 @@
-"""The differences between etcd and kvd that `administration_test` accepts. `docs/etcd.md` explains each one."""
+"""The differences between etcd and kvd that `administration_test` accepts. `docs/etcd-reference.md` explains each one."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -376,9 +376,9 @@ def check_coverage(comparison: Comparison) -> None:
     assert calls == set(comparison.requests.calls), calls ^ set(comparison.requests.calls)
     missing = {(call, caller) for call in calls for caller in CALLERS} - comparison.compared
     assert not missing, f"not compared: {sorted(missing)}"
-    manual = (ROOT / "docs/etcd.md").read_text()
+    manual = (ROOT / "docs/etcd-reference.md").read_text()
     unexplained = [name for name in (*ACCEPTED, *CORRECTED) if f"| {name} |" not in manual]
-    assert not unexplained, f"docs/etcd.md does not explain: {unexplained}"
+    assert not unexplained, f"docs/etcd-reference.md does not explain: {unexplained}"
 
 
 def main() -> None:

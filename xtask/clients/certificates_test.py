@@ -21,7 +21,7 @@ from nodes import free_address
 
 LIMIT = 60
 DAY = 24 * 3600
-MANUAL = Path(__file__).parents[2] / "docs/security.md"
+MANUAL = Path(__file__).parents[2] / "docs/security-reference.md"
 NEWEST = ssl.TLSVersion.TLSv1_3
 PLACES = ("client", "peer", "server")
 KEYS = {

@@ -30,6 +30,22 @@ pub(crate) fn programs(profile: &str) -> Result<PathBuf> {
     Ok(workspace::target()?.join(profile))
 }
 
+/// Builds kvd and kvctl with a static C library, so that they run on each Linux. Returns their folder.
+///
+/// # Errors
+/// The programs cannot be built.
+pub(crate) fn static_programs() -> Result<PathBuf> {
+    let host = command::output(workspace::command("rustc").args(["--print", "host-tuple"]))?;
+    let names = workspace::root().join("xtask/static-names.c");
+    // With an explicit target, the flags do not reach build scripts and macros, which cannot be static.
+    let mut build = workspace::cargo(["build", "--release", "--locked", "--target", &host]);
+    let flags = format!("-Ctarget-feature=+crt-static\x1f-Clink-arg={}", names.display());
+    build.env("CARGO_ENCODED_RUSTFLAGS", flags).env("CARGO_PROFILE_RELEASE_DEBUG", "false");
+    command::run(build.args(PROGRAMS))
+        .context("Debian has the static C library in libc6-dev, and Fedora in glibc-static")?;
+    Ok(workspace::target()?.join(host).join("release"))
+}
+
 /// Builds kvd and kvctl with the shortest wait. Returns a folder whose `kvd` is `quick-kvd.sh`, which adds the S3 client
 /// when it is needed.
 ///

@@ -40,6 +40,18 @@ pub(crate) fn captured(command: &mut Command) -> Result<String> {
     Ok(format!("$ {line}\n{text}"))
 }
 
+/// Returns the standard output of a command, without the line break at its end.
+///
+/// # Errors
+/// The command cannot be started, or fails.
+pub(crate) fn output(command: &mut Command) -> Result<String> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let output = command.stderr(std::process::Stdio::inherit()).output();
+    let output = output.with_context(|| format!("cannot start {program}: install it"))?;
+    anyhow::ensure!(output.status.success(), "{program}: {}", output.status);
+    Ok(String::from_utf8(output.stdout)?.trim_end().to_owned())
+}
+
 /// Prints and runs a command, and passes each line of its output to `on_line`. Returns whether its exit status is 0.
 ///
 /// # Errors

@@ -19,6 +19,7 @@ pub(crate) mod library;
 pub(crate) mod lint;
 pub(crate) mod outages;
 pub(crate) mod package;
+pub(crate) mod release;
 pub(crate) mod restart;
 pub(crate) mod sim;
 pub(crate) mod stop;

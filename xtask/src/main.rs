@@ -13,7 +13,9 @@ mod cluster;
 mod command;
 mod commands;
 mod help;
+mod installation;
 mod machine;
+mod notices;
 mod parallel;
 mod ports;
 mod process;
@@ -29,7 +31,7 @@ use clap::{Parser, Subcommand};
 
 use crate::commands::{
     api, bench, bugs, campaign, chaos, cluster_down, cluster_status, cluster_up, cont, env, fuzz, kill, lint,
-    outages, package, restart, sim, stop, test,
+    outages, package, release, restart, sim, stop, test,
 };
 
 /// Build, test, measure and run this workspace.
@@ -84,6 +86,8 @@ enum Command {
     Outages(outages::Args),
     /// Build a Debian package with kvd, kvctl, their man pages and the systemd unit.
     Package,
+    /// Build the archive, the Debian package, both images and their checksums.
+    Release(release::Args),
 }
 
 fn main() -> ExitCode {
@@ -109,6 +113,7 @@ fn main() -> ExitCode {
         Command::Bench(args) => bench::run(&args),
         Command::Outages(args) => outages::run(&args),
         Command::Package => package::run(),
+        Command::Release(args) => release::run(&args),
     };
     outcome.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");

@@ -24,7 +24,8 @@ fn count(number: u64) -> String {
 }
 
 fn sizing_page() -> String {
-    fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sizing.md")).unwrap()
+    let read = |page| fs::read_to_string(format!("{}/../docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    read("sizing.md") + &read("sizing-reference.md")
 }
 
 #[test]
@@ -50,7 +51,7 @@ fn each_row_of_the_table_in_the_manual_has_the_value_of_its_limit() {
             Some((cells.next()?, cells.next()?.to_owned()))
         })
         .collect();
-    assert_eq!(found, expected, "update the table of fixed limits in docs/sizing.md");
+    assert_eq!(found, expected, "update the table of fixed limits in docs/sizing-reference.md");
 }
 
 #[test]

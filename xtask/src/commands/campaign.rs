@@ -44,6 +44,8 @@ enum Step {
     Conformance,
     /// The images, in real containers
     Images,
+    /// The files of a release, outside the repository
+    Installation,
     /// Limits of memory that the kernel enforces
     Memory,
     /// Search: the simulator of raft-core
@@ -77,6 +79,7 @@ impl Step {
         let service = xtask("test -p kv-service --");
         match self {
             Self::Images => vec![xtask("test --images --compile")],
+            Self::Installation => vec![xtask("test --installation")],
             Self::Memory => vec![xtask("test --memory")],
             Self::Advisories => vec![".ci/deny advisories".to_owned()],
             Self::Features => vec![xtask("lint --feature-sets")],

@@ -175,12 +175,24 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
 
 /// Tests the images in containers. With `compiles`, the build stage of the Dockerfile compiles the programs.
 pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
+    let mut test = Command::new("python3");
+    test.arg("-B").arg(scripts().join("images_test.py")).args([bin_dir, &etcd_programs()?]);
+    command::status(test.args(compiles.then_some("--compile")))
+}
+
+/// Builds a release, and tests its files outside the repository.
+pub(crate) fn run_installation() -> Result<ExitCode> {
+    let mut test = workspace::command("python3");
+    test.arg("-B").arg(scripts().join("installation_test.py"));
+    command::status(test.args([workspace::target()?, etcd_programs()?]))
+}
+
+/// Installs etcd and its tools, and returns their folder.
+fn etcd_programs() -> Result<PathBuf> {
     let dir = workspace::target()?.join("clients");
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     command::run(Command::new(scripts().join("install.sh")).arg("etcd-3.5").current_dir(&dir))?;
-    let mut test = Command::new("python3");
-    test.arg("-B").arg(scripts().join("images_test.py")).arg(bin_dir).arg(dir.join("etcd-3.5/bin"));
-    command::status(test.args(compiles.then_some("--compile")))
+    Ok(dir.join("etcd-3.5/bin"))
 }
 
 /// Runs clusters in containers with a limited memory.

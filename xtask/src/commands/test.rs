@@ -50,6 +50,9 @@ pub(crate) struct Args {
     /// Build and run the program of docs/library.md instead, from the last commit
     #[arg(long = "library")]
     guide: bool,
+    /// Build a release instead, and start clusters from each of its files and from cargo install. Needs Docker
+    #[arg(long, conflicts_with_all = ["programs", "packages", "arguments"])]
+    installation: bool,
     /// Run cargo package instead, and test kvd and kvctl as installed from the .crate files
     #[arg(long = "packages")]
     crate_files: bool,
@@ -112,6 +115,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     if args.memory {
         return clients::run_memory(&args.programs()?);
+    }
+    if args.installation {
+        return clients::run_installation();
     }
     if args.guide {
         return library::run();
@@ -176,7 +182,7 @@ fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, Path
     command::run(build::as_tested("test").arg("--no-run"))?;
     let mut variables = vec![("KVD", bin_dir.join("kvd")), ("KVCTL", bin_dir.join("kvctl"))];
     if args.packages.is_empty() && package::is_possible() {
-        variables.push(("KVD_PACKAGE", package::build(bin_dir, "none")?));
+        variables.push(("KVD_PACKAGE", package::for_tests(bin_dir)?));
     }
     // Unwritten files of the build would delay the syncs of the nodes.
     rustix::fs::sync();
@@ -228,6 +234,7 @@ mod tests {
             conformance: false,
             bin_dir: None,
             guide: false,
+            installation: false,
             crate_files: false,
             packages: packages.iter().map(|&package| package.to_owned()).collect(),
             arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),

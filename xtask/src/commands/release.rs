@@ -1,0 +1,121 @@
+//! `release`: builds all files of a release for the processor of this machine, from one build of static programs.
+
+use std::env::consts::ARCH;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use super::package;
+use crate::{build, command, installation, notices, workspace};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The files of `kv-service/deploy` that the archive has beside the programs.
+const DEPLOY: [&str; 4] = ["kvd.service", "kvd.toml", "sysusers.conf", "Dockerfile"];
+
+/// The targets of the Dockerfile, and the names of their images.
+const IMAGES: [(&str, &str); 2] = [("kvd", "kvd"), ("etcd", "kvd-etcd")];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Part {
+    /// The Debian package, which needs dpkg
+    Package,
+    /// Both images, which need Docker
+    Images,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Leave these parts out
+    #[arg(long, value_name = "PART,..", value_delimiter = ',')]
+    without: Vec<Part>,
+    /// Fail unless this tag is v and the version of the crates
+    #[arg(long)]
+    tag: Option<String>,
+    /// Argument for the Dockerfile, such as BUILD_IMAGE=NAME; can be repeated
+    #[arg(long = "build-arg", value_name = "NAME=VALUE")]
+    build_args: Vec<String>,
+    /// Start of the names of the images, such as a registry and a slash
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    image_prefix: String,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    if let Some(tag) = &args.tag {
+        ensure!(*tag == format!("v{VERSION}"), "the tag is {tag}, but the crates have version {VERSION}");
+    }
+    let has_package = !args.without.contains(&Part::Package);
+    let has_images = !args.without.contains(&Part::Images);
+    // The build takes minutes, so a missing tool must show before it.
+    ensure!(
+        !has_package || package::is_possible(),
+        "the package needs dpkg: use Debian, or add --without package"
+    );
+    if has_images {
+        let docker = Command::new("docker").arg("info").stdout(Stdio::null()).stderr(Stdio::null()).status();
+        ensure!(
+            docker.is_ok_and(|status| status.success()),
+            "docker info fails: start Docker, or add --without images"
+        );
+    }
+    // The folder gets its name when it is complete.
+    let folder = workspace::target()?.join("release-files");
+    let unfinished = folder.with_extension("part");
+    installation::fresh(&unfinished)?;
+    let programs = build::static_programs()?;
+    let tree = archive(&programs, &unfinished)?;
+    if has_package {
+        let package = package::for_users(&programs)?;
+        installation::copy(
+            &package,
+            &unfinished.join(package.file_name().context("the package has no name")?),
+        )?;
+    }
+    if has_images {
+        IMAGES.iter().try_for_each(|(target, name)| image(args, &tree, (target, name), &unfinished))?;
+    }
+    fs::remove_dir_all(&tree)?;
+    let mut names =
+        fs::read_dir(&unfinished)?.map(|file| Ok(file?.file_name())).collect::<Result<Vec<_>>>()?;
+    names.sort();
+    let sums = command::output(Command::new("sha256sum").args(names).current_dir(&unfinished))?;
+    fs::write(unfinished.join(format!("SHA256SUMS-{ARCH}")), format!("{sums}\n"))?;
+    installation::fresh(&folder)?;
+    fs::rename(&unfinished, &folder)?;
+    println!("{sums}\n{}", command::shown(&folder));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Writes the archive into `folder`, and returns its contents beside it.
+fn archive(programs: &Path, folder: &Path) -> Result<PathBuf> {
+    let name = format!("kvd-{VERSION}-linux-{ARCH}");
+    let tree = folder.join(&name);
+    installation::install(programs, &tree)?;
+    notices::write(&tree)?;
+    for file in DEPLOY {
+        installation::copy(
+            &workspace::root().join("kv-service/deploy").join(file),
+            &tree.join("deploy").join(file),
+        )?;
+    }
+    installation::set_modes(&tree)?;
+    let mut tar = Command::new("tar");
+    tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--file"]);
+    command::run(tar.arg(format!("{name}.tar.gz")).arg(&name).current_dir(folder))?;
+    Ok(tree)
+}
+
+/// Builds an image from the contents of the archive, and saves it in `folder`.
+fn image(args: &Args, tree: &Path, (target, name): (&str, &str), folder: &Path) -> Result<()> {
+    let tag = format!("{}{name}:{VERSION}", args.image_prefix);
+    let mut build = Command::new("docker");
+    build.args(["build", "--force-rm", "--file", "deploy/Dockerfile", "--target", target, "--tag", &tag]);
+    build.args(args.build_args.iter().flat_map(|argument| ["--build-arg", argument]));
+    command::run(build.arg(".").current_dir(tree))?;
+    let file = folder.join(format!("{name}-image-{VERSION}-{ARCH}.tar"));
+    command::run(Command::new("docker").args(["save", &tag, "--output"]).arg(&file))?;
+    command::run(Command::new("gzip").arg("--no-name").arg(&file))?;
+    installation::set_modes(&file.with_added_extension("gz"))
+}

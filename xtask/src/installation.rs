@@ -1,0 +1,126 @@
+//! The files that an archive and a package install below a prefix such as `/usr`.
+//!
+//! The programs generate their own man pages and shell completions.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::{command, workspace};
+
+pub(crate) const DOCUMENTS: &str = "share/doc/kvd";
+
+/// Files of the repository and their names among the documents.
+const FILES: [(&str, &str); 4] = [
+    ("kv-service/deploy/alerts.yaml", "alerts.yaml"),
+    ("kv-service/deploy/grafana.json", "grafana.json"),
+    ("LICENSE-MIT", "copyright"),
+    ("LICENSE-APACHE", "LICENSE-APACHE"),
+];
+
+/// Fills `prefix` with the kvd and the kvctl in the folder `programs`, and with their manual.
+pub(crate) fn install(programs: &Path, prefix: &Path) -> Result<()> {
+    let manual = prefix.join("manual");
+    fs::create_dir_all(&manual).with_context(|| format!("cannot create {}", manual.display()))?;
+    for name in ["kvd", "kvctl"] {
+        let program = prefix.join("bin").join(name);
+        copy(&programs.join(name), &program)?;
+        command::run(Command::new("strip").arg(&program))?;
+        command::run(Command::new(&program).arg("manual").arg(&manual))?;
+    }
+    for file in fs::read_dir(&manual)? {
+        let file = file?;
+        copy(&file.path(), &prefix.join(place_of_manual(&file.file_name().to_string_lossy())))?;
+    }
+    fs::remove_dir_all(&manual)?;
+    command::run(
+        Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(prefix.join("share/man")),
+    )?;
+    install_documents(&prefix.join(DOCUMENTS))
+}
+
+fn install_documents(folder: &Path) -> Result<()> {
+    let root = workspace::root();
+    for (from, to) in FILES {
+        copy(&root.join(from), &folder.join(to))?;
+    }
+    for picture in fs::read_dir(root.join("docs/pictures"))? {
+        let picture = picture?;
+        copy(&picture.path(), &folder.join("pictures").join(picture.file_name()))?;
+    }
+    for page in fs::read_dir(root.join("docs"))? {
+        let page = page?;
+        if page.path().extension().is_some_and(|extension| extension == "md") {
+            fs::write(
+                folder.join(page.file_name()),
+                without_outside_links(&fs::read_to_string(page.path())?),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates an empty folder, and removes an earlier one.
+pub(crate) fn fresh(folder: &Path) -> Result<()> {
+    if folder.exists() {
+        fs::remove_dir_all(folder).with_context(|| format!("cannot remove {}", folder.display()))?;
+    }
+    fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))
+}
+
+/// Sets the modes of the files, which would otherwise depend on the umask of the developer.
+pub(crate) fn set_modes(tree: &Path) -> Result<()> {
+    command::run(Command::new("chmod").args(["--recursive", "u=rwX,go=rX"]).arg(tree))
+}
+
+/// Turns each link to a file that the package lacks into text, which names the file in the source.
+fn without_outside_links(page: &str) -> String {
+    let mut parts = page.split("](");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (target, rest) = part.split_once(')').unwrap_or((part, ""));
+        let file = target.split('#').next().unwrap_or_default();
+        let source = file.strip_prefix("../").map_or_else(|| format!("docs/{file}"), str::to_owned);
+        let is_shipped =
+            file.is_empty() || file.contains("://") || !(file.starts_with("../") || file.starts_with("adr/"));
+        match text.rfind('[').filter(|_| !is_shipped) {
+            Some(start) => {
+                text.remove(start);
+                text += &format!(" (`{source}` in the source){rest}");
+            }
+            None => text += &format!("]({part}"),
+        }
+    }
+    text
+}
+
+/// Copies a file with its mode, and creates the missing folders.
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
+    let copied = to.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::copy(from, to));
+    copied.with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
+    Ok(())
+}
+
+/// Returns the path at which the system expects a man page or the completions for a shell.
+fn place_of_manual(name: &str) -> String {
+    match name.rsplit_once('.') {
+        Some((_, "1")) => format!("share/man/man1/{name}"),
+        Some((program, "bash")) => format!("share/bash-completion/completions/{program}"),
+        Some((_, "fish")) => format!("share/fish/vendor_completions.d/{name}"),
+        _ => format!("share/zsh/vendor-completions/{name}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pages_of_the_package_link_only_to_its_files() {
+        let page = "[a](backup.md#x) [b](#y), [c](../CHANGELOG.md) (and [d](adr/1.md#z)).";
+        let shipped = "[a](backup.md#x) [b](#y), c (`CHANGELOG.md` in the source) (and d (`docs/adr/1.md` in the source)).";
+        assert_eq!(without_outside_links(page), shipped);
+    }
+}
