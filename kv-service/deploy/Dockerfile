@@ -11,7 +11,7 @@ ARG TOOLS_IMAGE=debian:trixie-slim
 FROM ${BUILD_IMAGE} AS build
 WORKDIR /source
 COPY . .
-RUN if [ -x bin/kvd ]; then cp bin/kvd bin/kvctl /usr/bin; fi
+RUN if [ -x bin/kvd ]; then mkdir -p /usr/bin && cp bin/kvd bin/kvctl /usr/bin; fi
 RUN command -v kvd || cargo build --locked --release --bin kvd --bin kvctl
 RUN command -v kvd || for program in kvd kvctl; do \
         strip --strip-debug -o /usr/bin/$program target/release/$program || exit; \
