@@ -32,12 +32,15 @@ RUN command -v etcdutl || { apt-get update && apt-get install -y --download-only
 RUN set -e; \
     mkdir -p /image/usr/local/bin /image/var/etcd /image/var/lib/etcd; \
     mkdir -m 1777 /image/tmp; \
-    cp /usr/bin/etcdctl /usr/bin/etcdutl /image/usr/local/bin
+    for program in /usr/bin/etcdctl /usr/bin/etcdutl; do \
+        cp $program /image/usr/local/bin; \
+        for library in $(ldd $program 2> /dev/null | grep -o '/[^ ]*'); do cp --dereference --parents $library /image; done; \
+    done
 
 # Stands in for the image of etcd, with its paths, its user, its ports and its variables.
 FROM scratch AS etcd
-COPY --from=build /image /
 COPY --from=tools /image /
+COPY --from=build /image /
 COPY --from=build /links /usr/local/bin
 ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
 WORKDIR /var/lib/etcd
