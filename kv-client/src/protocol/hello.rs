@@ -145,7 +145,7 @@ pub enum HelloRefusal {
         most: u32,
     },
     /// The node cannot check the credentials now, because it cannot reach a majority of the voters.
-    #[error("node {name} cannot check the password now: {reason}")]
+    #[error("node {name} cannot admit a client now: {reason}")]
     NotReady {
         /// The name of the node.
         name: String,

@@ -155,7 +155,8 @@ fn a_restore_warns_of_revisions_that_repeat_or_are_long() {
             initial_cluster.iter().map(|name| ((*name).to_owned(), "a:1".to_owned())).collect();
         let node = NewNode { dir: dir.path().join("data"), name, peer_address, client_address };
         let options = RestoreOptions { initial_cluster, bump_revision, ..RestoreOptions::default() };
-        let text = restore_with(load(&bytes, true).unwrap(), &node, &options).unwrap().to_string();
+        let instructions = restore_with(load(&bytes, true).unwrap(), &node, &options).unwrap();
+        let text = format!("{instructions}");
         assert!(text.contains("no node of the old cluster"), "{text}");
         [text.contains("fencing tokens repeat"), text.contains("16 digits")]
     };

@@ -147,6 +147,10 @@ fn inspect(command: &InspectCommand) -> Result<ExitCode, Box<dyn Error>> {
         Ok(false) => Ok(EXIT_DAMAGED.into()),
         // The reader of the output (`head`, for example) has exited, which is not an error.
         Err(InspectError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
+        Err(error) if error.is_damage() => {
+            eprintln!("error: {}", printable(&error.to_string()));
+            Ok(EXIT_DAMAGED.into())
+        }
         Err(error) => Err(error.into()),
     }
 }

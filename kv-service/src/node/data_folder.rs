@@ -68,6 +68,7 @@ use rand::rngs::SysRng;
 use super::remedies::AWAIT_SNAPSHOT;
 
 pub use error::FolderError;
+pub(crate) use error::is_loss;
 pub(crate) use format::{FORMAT, stated_formats};
 pub(crate) use recoveries::{Mark, superseded_file};
 pub(crate) use side_files::SideFiles;

@@ -18,7 +18,7 @@ use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 
 use crate::layout;
-use crate::node::data_folder::{DataFolder, FolderError, stated_formats};
+use crate::node::data_folder::{DataFolder, FolderError, is_loss, stated_formats};
 use crate::service::member_status;
 
 pub use log::{entries, segments};
@@ -41,6 +41,14 @@ pub enum InspectError {
     /// The output cannot be written.
     #[error("cannot write the output: {0}")]
     Output(#[from] io::Error),
+}
+
+impl InspectError {
+    /// Whether damage has kept the inspection from reading the files.
+    #[must_use]
+    pub const fn is_damage(&self) -> bool {
+        matches!(self, Self::Log(error) if is_loss(error))
+    }
 }
 
 /// Whether a node is using the data folder now.

@@ -149,6 +149,11 @@ async fn damaged_files_are_named_and_the_rest_is_still_shown() {
     assert_eq!(entries.len(), count);
     assert_eq!(entries.iter().filter(|entry| entry["kind"] == "damaged").count(), 1);
 
+    let mut headless = whole.clone();
+    headless[..4096].fill(0xff);
+    fs::write(&segment, &headless).unwrap();
+    assert_eq!(inspect(node, "log", &[]).code, Some(8), "the header of the segment is damaged");
+
     // The test damages the headers of the first two batches, which have different terms. With this
     // damage, recovery cannot determine the terms of the lost entries, so a node refuses to open the log.
     let mut damaged = whole;

@@ -154,6 +154,8 @@ async fn a_key_that_was_written_and_deleted_after_the_mistake_stays_deleted() {
     put(&client, keys[0], "later", 0).await;
     client.delete(keys[0]).await.unwrap();
     let words = format!("a/ --prefix --rev {revision} --as-of {as_of}");
+    let preview = undo(&cluster, &words).await;
+    assert!(preview.err.contains(&format!("1 keys were deleted after revision {as_of}")), "{preview:?}");
     for words in [words.clone(), words + " --yes"] {
         assert_eq!(
             undo(&cluster, &words).await.succeeds().out,

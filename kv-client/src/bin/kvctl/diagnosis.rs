@@ -144,7 +144,7 @@ pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
 }
 
 pub(crate) const CHECK_CERTIFICATES: &str = "The node runs, but one side refuses a certificate. Check the --tls- options, and \
-    renew what has expired: see \"Replace an expired authority\" in security.md.";
+    renew what has expired: see \"A certificate or an authority has expired\" in troubleshooting.md.";
 
 /// A refused certificate shows that a node answers.
 pub(crate) fn is_about_certificates(error: &NodeError) -> bool {
@@ -177,7 +177,7 @@ pub(crate) fn remedy(asked: &[Asked]) -> String {
         let advice = if answers().any(|status| status.leader_id.is_some()) {
             "a node that answers still names a leader, so try again"
         } else {
-            "restart the nodes that have stopped (the end of a node's log shows why); if nodes are permanently lost, \
+            "restart the nodes that have stopped (the end of a node's log shows why); if nodes or their data are permanently lost, \
              and not only out of reach of this machine, see kvd recover --help"
         };
         return format!(

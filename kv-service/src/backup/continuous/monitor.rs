@@ -85,6 +85,9 @@ async fn check(shared: &Arc<Shared>, known: &mut Known) -> io::Result<()> {
         true => shared.read(Consistency::Serializable, Store::stats).await,
         false => None,
     };
+    // A node that joins has an empty store until it gets the data, so it looks again.
+    let is_joining = stats.is_some_and(|stats| stats.applied_index.0 == 0);
+    let stats = stats.filter(|_| !is_joining);
     let mut next = known.clone();
     let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
         if lists_all {
@@ -98,7 +101,7 @@ async fn check(shared: &Arc<Shared>, known: &mut Known) -> io::Result<()> {
         Ok(next)
     };
     *known = shared.with_target(job).await?;
-    if lists_all {
+    if lists_all && !is_joining {
         known.listed_at = Some(Instant::now());
     }
     if compares {

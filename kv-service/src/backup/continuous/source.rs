@@ -67,6 +67,13 @@ impl ContinuousBackup {
     /// # Errors
     /// The target cannot be listed, or the bucket has no backup.
     pub fn open(path: &Path) -> Result<Option<Self>, BackupError> {
+        if let Err(error) = path.try_exists()
+            && error.kind() == io::ErrorKind::PermissionDenied
+        {
+            let source =
+                io::Error::new(error.kind(), format!("{error}; run the command as the user of the nodes"));
+            return Err(BackupError::Read { path: path.to_owned(), source });
+        }
         if !path.is_dir() && (path.exists() || !path.to_string_lossy().contains("://")) {
             return Ok(None);
         }

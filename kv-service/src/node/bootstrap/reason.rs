@@ -146,7 +146,8 @@ impl Reason {
             ),
             Self::NoReservation { address, why } => format!(
                 "the node listed as {address} cannot tell this node its reserved id ({why}): start a majority of its \
-                 cluster, or correct {}. To create a new cluster, start all listed nodes with empty data folders",
+                 cluster, or correct {}. If a majority has lost its data, keep the folder of that node, stop this one, and \
+                 see kvd recover --help",
                 words.list
             ),
             Self::Stranger { peer, address, cluster_id, objection } => format!(

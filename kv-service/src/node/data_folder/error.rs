@@ -104,7 +104,7 @@ impl From<raft_log::OpenError> for FolderError {
 }
 
 /// Whether the error means that durable data is lost. Other errors may be temporary.
-const fn is_loss(error: &raft_log::OpenError) -> bool {
+pub(crate) const fn is_loss(error: &raft_log::OpenError) -> bool {
     use raft_log::OpenError::{
         Damaged, FileLength, LostMetadata, MetadataDamaged, MetadataMissing, MissingSegment, NoSegment,
         SegmentHeader,

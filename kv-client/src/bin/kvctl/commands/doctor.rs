@@ -108,7 +108,8 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let answering = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
     let nodes = pairs(before, after, &own_clock_ms);
     if !has_leader {
-        println!("The cluster has no leader: {remedy}\n");
+        let problem = if answering.is_some() { "The cluster has no leader" } else { "No node answers" };
+        println!("{problem}: {remedy}\n");
     }
     // A trial is the operator's choice, so it is no finding.
     if let Some(trial) = Trial::of(nodes.iter().map(|node| &node.after)) {
@@ -125,6 +126,10 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     }
     Ok(Kind::Other.into())
 }
+
+const LOOK_UP: &str = "The table in troubleshooting.md leads from this text to the steps.";
+const CHECK_SPACE: &str =
+    "Run df -h on its data folder. Add space, or delete keys. If it has space, check the disk.";
 
 /// Names the users whose passwords would not work after a move to etcd.
 async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding> {
@@ -146,7 +151,7 @@ fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
                 format!("belongs to cluster {found:032x}, but other nodes belong to cluster {expected:032x}"),
                 TWO_CLUSTERS,
             ),
-            Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => (reason.clone(), "See above."),
+            Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => (reason.clone(), LOOK_UP),
             other if is_about_certificates(error) => {
                 (format!("does not answer: {other}"), CHECK_CERTIFICATES)
             }
@@ -248,7 +253,7 @@ fn of_one(node: &Measured) -> Vec<Finding> {
         }
     };
     for note in node.after.notes() {
-        find(true, note.to_owned(), "See above.");
+        find(true, note.to_owned(), if note.starts_with("its disk is full") { CHECK_SPACE } else { LOOK_UP });
     }
     let sync = node.quantile(times::SYNC, 0.5);
     let problem = format!("the disk is slow: half of the syncs take {sync:.0?} or more");

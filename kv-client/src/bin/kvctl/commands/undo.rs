@@ -89,6 +89,12 @@ pub(crate) async fn undo(client: &Client, global: &Global, args: UndoArgs) -> Re
         Undo::prepare(client, range, plan.checked_through, &mut steps).await.with_context(|| {
             format!("cannot read the changes after revision {}, so nothing was changed", plan.checked_through)
         })?;
+    if let Some((count, last)) = undo.later_deletions().filter(|_| args.revision.is_some()) {
+        eprintln!(
+            "note: {count} keys were deleted after revision {}; --as-of {last} includes them",
+            plan.as_of
+        );
+    }
     let output = Format::or_default(global.output);
     let same_plan = same_plan(&args, &plan);
     if args.yes && steps.iter().any(|step| step.action.writes()) {
@@ -189,8 +195,13 @@ fn summarise(args: &UndoArgs, plan: &Plan, steps: &[Step]) {
         (true, _) => {}
         (false, Some(_)) => eprintln!("nothing was changed yet: add --yes {}", same_plan(args, plan)),
         (false, None) => eprintln!(
-            "nothing was changed yet: repeat with --yes, and with {} as the moment",
-            same_plan(args, plan)
+            "nothing was changed yet: repeat with --yes, and with {} as the moment{}",
+            same_plan(args, plan),
+            if plan.warnings.iter().any(|text| text.contains("--to-revision")) {
+                ", or with that of the warning"
+            } else {
+                ""
+            }
         ),
     }
 }

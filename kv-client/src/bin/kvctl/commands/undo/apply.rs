@@ -62,6 +62,11 @@ impl<'a> Undo<'a> {
         Ok(undo)
     }
 
+    /// The number of keys that were deleted after the plan, and the last of those revisions.
+    pub(super) fn later_deletions(&self) -> Option<(usize, u64)> {
+        self.deleted_at.values().max().map(|last| (self.deleted_at.len(), *last))
+    }
+
     async fn read_deletions(&mut self, revision: u64) -> Result<(), Error> {
         while let Some(update) = self.deletions.next_through(revision, self.has_lowest_key).await? {
             for change in update.changes {
