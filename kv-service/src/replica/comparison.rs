@@ -123,10 +123,12 @@ impl<M: StateMachine> Comparison<M> {
         *known = found;
     }
 
-    /// Stores this replica's answer to a question on which a majority has agreed.
-    pub(super) async fn record_agreement(&self, question: Question) {
+    /// Stores this replica's answer to a question, if a majority has the same one. The answer in that majority can be
+    /// from an earlier start of this replica, with another program.
+    pub(super) async fn record_agreement(&self, question: Question, agreed: Fingerprint) {
+        let own = self.known(question).filter(|own| !own.differs_from(agreed));
         // While a difference is known, the majority can be the wrong side, with the right member stopped.
-        if let Some(fingerprint) = self.known(question).filter(|_| self.difference().is_none()) {
+        if let Some(fingerprint) = own.filter(|_| self.difference().is_none()) {
             self.proof.record(question, fingerprint).await;
         }
     }
@@ -216,9 +218,9 @@ impl<M: StateMachine> Comparison<M> {
             self.record(found.clone());
             tell(&|| Request::Compared(found.clone()));
         }
-        if round.is_agreed() {
-            tell(&|| Request::Agreed(round.question));
-            self.record_agreement(round.question).await;
+        if let Some(agreed) = round.agreed() {
+            tell(&|| Request::Agreed(round.question, agreed));
+            self.record_agreement(round.question, agreed).await;
         }
         while told.join_next().await.is_some() {}
         Some(round)

@@ -231,7 +231,7 @@ impl<M: StateMachine> Replica<M> {
             if let Some(problem) = self.wrong_state() {
                 return Err(CompareError::Different(problem));
             }
-            if round.is_agreed() && round.has_digest_of(self.local.node_id) {
+            if round.agreed().is_some() && round.has_digest_of(self.local.node_id) {
                 return Ok(());
             }
             let missing = round.missing();

@@ -8,6 +8,7 @@ use raft_core::types::{LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use super::fingerprint::Fingerprint;
 use super::tags::Attempt;
 use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{Answer, Message, Verdict};
@@ -25,8 +26,8 @@ pub(super) enum Request {
     Digest(Question),
     /// The result of a comparison of the digests.
     Compared(Option<Difference>),
-    /// A majority has the same digest for this question. Earlier releases ask to repeat this request and all later ones.
-    Agreed(Question),
+    /// A majority has given this answer to this question. Earlier releases ask to repeat this request and all later ones.
+    Agreed(Question, Fingerprint),
     /// The tails of the request and of the answer are `schemas::ByVersion`. A replica that is no member yet answers it too.
     Shapes(NodeId),
     /// The head of the answer is empty, or the leader's reason why the cluster is stuck.

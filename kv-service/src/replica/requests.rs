@@ -97,8 +97,8 @@ impl<M: StateMachine> Handler for Requests<M> {
                 self.comparison.record(found);
                 answer(responder, None::<()>);
             }
-            Some(Request::Agreed(question)) => drop(tokio::spawn(async move {
-                this.comparison.record_agreement(question).await;
+            Some(Request::Agreed(question, agreed)) => drop(tokio::spawn(async move {
+                this.comparison.record_agreement(question, agreed).await;
                 answer(responder, None::<()>);
             })),
             Some(Request::Stuck) => answer(responder, self.health.of_cluster()),

@@ -100,9 +100,12 @@ impl Round {
         (difference.is_some() || is_complete).then_some(difference)
     }
 
-    /// Whether a majority has answered, and all answers are equal.
-    pub(in crate::replica) fn is_agreed(&self) -> bool {
-        self.difference().is_none() && self.members.quorum().agrees(|id| self.has_digest_of(id))
+    /// The common answer, if a majority has answered and all answers are equal.
+    pub(in crate::replica) fn agreed(&self) -> Option<Fingerprint> {
+        let is_agreed =
+            self.difference().is_none() && self.members.quorum().agrees(|id| self.has_digest_of(id));
+        let answers = self.answers.values().filter_map(|answer| answer.fingerprint);
+        answers.max_by_key(|fingerprint| fingerprint.byte_order.is_some()).filter(|_| is_agreed)
     }
 }
 
