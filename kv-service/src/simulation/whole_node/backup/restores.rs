@@ -120,7 +120,7 @@ impl Restores {
         let is_listed = ranges.iter().any(|(first, last)| (first.1..last.1).contains(&time_ms));
         match restore(Asked::Time(time_ms), ledger) {
             Ok(Some(revision)) => {
-                self.check_time(time_ms, revision, ledger);
+                self.check_time(time_ms, revision, &list, ledger);
                 self.restored.push((time_ms, revision));
                 ledger.count("restored times");
             }
@@ -181,7 +181,7 @@ impl Restores {
         }
     }
 
-    fn check_time(&self, time_ms: u64, revision: u64, ledger: &Ledger) {
+    fn check_time(&self, time_ms: u64, revision: u64, list: &str, ledger: &Ledger) {
         let revision = revision.cast_signed();
         if revision < ledger.revision() {
             let committed_ms = true_ms(ledger.committed_at(revision + 1));
@@ -190,7 +190,7 @@ impl Restores {
                 ledger,
                 is_later,
                 "RestoredTime",
-                "{} lacks revision {} from {}",
+                "{} lacks revision {} from {}\n{list}",
                 Time(time_ms),
                 revision + 1,
                 Time(committed_ms)
@@ -243,7 +243,27 @@ fn restore(
             .map(|pair| (&pair.key[..], &pair.value[..], pair.mod_revision))
     };
     require!(ledger, is_known && found.eq(expected()), "RestoredKeys", "{asked:?} gives {restored}");
+    if matches!(asked, Asked::Time(time_ms) if is_only_of_copy(target, time_ms)) {
+        require!(ledger, !was_contradicted(target, asked), "OneHistory", "{asked:?}\n{}", target.names());
+        return Ok(None);
+    }
     Ok(Some(revision))
+}
+
+/// Whether only the second cluster has stored this time. Until its first write, its keys are those of the first one.
+fn is_only_of_copy(target: &SimTarget, time_ms: u64) -> bool {
+    let bucket = target.bucket();
+    let objects = bucket.objects.iter().filter(|(key, _)| !key.ends_with(FLAG));
+    let mut reaching = objects.filter(|(key, _)| time_of(key) >= time_ms).peekable();
+    reaching.peek().is_some() && reaching.all(|(_, object)| object.is_of_copy)
+}
+
+fn field(key: &str, at: usize) -> &str {
+    key.rsplit('/').next().unwrap().split('_').nth(at).unwrap()
+}
+
+fn time_of(key: &str) -> u64 {
+    Time::of_name(&field(key, 2)[..22]).unwrap()
 }
 
 /// Whether the names in the target show that the first cluster could be meant.
@@ -251,7 +271,6 @@ fn was_contradicted(target: &SimTarget, asked: Asked) -> bool {
     let bucket = target.bucket();
     let objects = || bucket.objects.iter().filter(|(key, _)| !key.ends_with(FLAG));
     let of = |is_of_copy| objects().filter(move |(_, object)| object.is_of_copy == is_of_copy);
-    let field = |key: &str, at: usize| key.rsplit('/').next().unwrap().split('_').nth(at).unwrap().to_owned();
     let revision_of = |key: &str| field(key, 1)[1..].parse::<u64>().unwrap();
     match asked {
         Asked::Revision(wanted) => {
@@ -262,7 +281,6 @@ fn was_contradicted(target: &SimTarget, asked: Asked) -> bool {
         }
         Asked::Newest | Asked::Time(_) => {
             let began_ms = of(true).map(|(_, object)| object.created_ms).min().unwrap_or(0);
-            let time_of = |key: &str| Time::of_name(&field(key, 2)[..22]).unwrap();
             let has_begun =
                 of(false).any(|(key, _)| !matches!(asked, Asked::Time(time_ms) if time_ms < time_of(key)));
             has_begun
