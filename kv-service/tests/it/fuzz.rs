@@ -69,10 +69,27 @@ async fn attack_open(success: &str, next: impl FnMut(&mut Inputs) -> Vec<u8>) {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
     attack(&mut cluster, success, "this is a bug", next).await;
+    disarm(&cluster.nodes[0].client).await;
     cluster.client().put("end", "").await.expect("the node works");
     assert!(cluster.nodes[0].terminate().await.success());
     cluster.nodes[0].start();
     cluster.nodes[0].has_applied("end", b"").await;
+}
+
+/// A random input can be a valid call that raises an alarm, and the node then rightly refuses writes.
+async fn disarm(address: &str) {
+    let call = async |body: serde_json::Value| {
+        let call = request("POST", "/v3/maintenance/alarm", &[], body.to_string().as_bytes());
+        exchange(&TcpConnector, address, &call, PATIENCE).await
+    };
+    let answer = call(serde_json::json!({})).await;
+    let json = answer.find('{').zip(answer.rfind('}')).map(|(start, end)| &answer[start..=end]);
+    let listed: serde_json::Value = serde_json::from_str(json.expect(&answer)).expect(&answer);
+    for mut alarm in listed["alarms"].as_array().into_iter().flatten().cloned() {
+        println!("disarming {alarm}");
+        alarm["action"] = "DEACTIVATE".into();
+        call(alarm).await;
+    }
 }
 
 #[tokio::test]
