@@ -100,15 +100,22 @@ pub struct Difference {
     pub groups: Vec<Vec<String>>,
 }
 
+impl Difference {
+    /// Names the replicas of each state. The text continues "one at".
+    pub(super) fn places(&self) -> String {
+        let groups: Vec<_> = self.groups.iter().map(|names| names.join(", ")).collect();
+        groups.join("; another at ")
+    }
+}
+
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let groups: Vec<_> = self.groups.iter().map(|names| names.join(", ")).collect();
         write!(
             f,
             "the replicas have different states after entry {} (one at {}): `apply` is not deterministic, or has changed \
              without a check of the version. Correct the program as \"Different states\" in docs/library.md describes",
             self.index,
-            groups.join("; another at ")
+            self.places()
         )
     }
 }

@@ -9,7 +9,7 @@ use raft_core::fs::StdFs;
 use raft_core::lone_survivor::{Recovery, Report, recover_alone};
 use raft_core::storage::StoreError;
 use raft_net::connector::Connector;
-use raft_net::{Dialer, Local};
+use raft_net::{ConnectionError, Dialer, Local};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -122,6 +122,16 @@ impl fmt::Debug for Survivor {
     }
 }
 
+/// Asks the program at this address who it is.
+async fn greet(
+    connector: &dyn Connector,
+    name: &str,
+    address: &str,
+) -> Result<Introduction, ConnectionError> {
+    let greeting = Dialer::new(connector, &anonymous(name), GREETING_TIMEOUT).greet(address).await?;
+    Ok(Introduction::said(&greeting.hello))
+}
+
 /// Returns the replicas that answer at these addresses. Fails if a program answers, and does not say who it is.
 pub(super) async fn running(
     addresses: impl Iterator<Item = &String>,
@@ -132,9 +142,8 @@ pub(super) async fn running(
     for address in addresses.cloned() {
         let connector = network.connector();
         greetings.spawn(async move {
-            let local = anonymous("recovery");
-            let greeting = Dialer::new(&*connector, &local, GREETING_TIMEOUT).greet(&address).await;
-            (address, greeting.map(|greeting| Introduction::said(&greeting.hello)))
+            let answer = greet(&*connector, "recovery", &address).await;
+            (address, answer)
         });
     }
     let mut found = Vec::new();
@@ -161,10 +170,8 @@ pub(super) async fn watch_for_twins(connector: Arc<dyn Connector>, local: Local,
     while own.statements.iter().any(is_ancestor) {
         let mut found = None;
         for address in own.others() {
-            let greeting =
-                Dialer::new(&*connector, &anonymous(&local.name), GREETING_TIMEOUT).greet(address).await;
-            let other = greeting.ok().map(|greeting| Introduction::said(&greeting.hello));
-            if other.is_some_and(|other| {
+            let other = greet(&*connector, &local.name, address).await;
+            if other.is_ok_and(|other| {
                 other.cluster_id != own.cluster_id && other.statements.iter().any(is_ancestor)
             }) {
                 found = Some(format!(

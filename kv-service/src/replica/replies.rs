@@ -5,10 +5,12 @@
 //! the replies to all entries that it applies while a command waits.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use raft_core::driver::Applied;
 use raft_core::types::EntryId;
+
+use super::lock;
 
 /// The replies that a waiting command may need.
 pub(super) struct Replies<R>(Mutex<State<R>>);
@@ -33,14 +35,9 @@ impl<R> Replies<R> {
         Self(Mutex::new(State { count: 0, kept: VecDeque::new(), waiting: BTreeMap::new() }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State<R>> {
-        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Keeps a reply if a command waits.
     pub(super) fn offer(&self, Applied { id, reply }: Applied<R>) {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         if !state.waiting.is_empty() {
             state.count += 1;
             state.kept.push_back((id, Some(reply)));
@@ -48,14 +45,14 @@ impl<R> Replies<R> {
     }
 
     pub(super) fn hold(&self) -> Hold<'_, R> {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let from = state.count;
         *state.waiting.entry(from).or_default() += 1;
         Hold { replies: self, from }
     }
 
     pub(super) fn take(&self, id: EntryId) -> Option<Applied<R>> {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let at = state.kept.binary_search_by_key(&id.index, |(kept, _)| kept.index).ok()?;
         state.kept[at].1.take().map(|reply| Applied { id, reply })
     }
@@ -63,7 +60,7 @@ impl<R> Replies<R> {
 
 impl<R> Drop for Hold<'_, R> {
     fn drop(&mut self) {
-        let State { count, kept, waiting } = &mut *self.replies.state();
+        let State { count, kept, waiting } = &mut *lock(&self.replies.0);
         if let Some(others @ 1..) = waiting.remove(&self.from).map(|holds| holds - 1) {
             waiting.insert(self.from, others);
         }

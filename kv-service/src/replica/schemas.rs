@@ -167,8 +167,11 @@ impl Schemas {
         if let Some(doubtful) = changes.doubtful() {
             tracing::warn!("the types of version {version} have changed since the last start: {doubtful}");
         }
+        if *written == *own {
+            return Ok(());
+        }
         // A member that has never told its shapes probably runs the program that this folder had.
-        for member in members.members().iter().filter(|_| *written != *own) {
+        for member in members.members() {
             state
                 .recorded
                 .members

@@ -108,12 +108,12 @@ enum Obstacle {
     Different(String),
 }
 
-fn differing(Difference { index, groups }: &Difference) -> String {
-    let groups: Vec<_> = groups.iter().map(|names| names.join(", ")).collect();
+fn differing(difference: &Difference) -> String {
     format!(
-        "the replicas would have different states after entry {index} (one at {}): commands of the old version change a \
+        "the replicas would have different states after entry {} (one at {}): commands of the old version change a \
          new field. Change it only if `apply_at` gets the new version. The old program can still return",
-        groups.join("; another at ")
+        difference.index,
+        difference.places()
     )
 }
 
