@@ -35,7 +35,7 @@ pub(crate) fn programs(profile: &str) -> Result<PathBuf> {
 /// # Errors
 /// The programs cannot be built.
 pub(crate) fn static_programs() -> Result<PathBuf> {
-    let host = command::output(workspace::command("rustc").args(["--print", "host-tuple"]))?;
+    let host = workspace::host()?;
     let names = workspace::root().join("xtask/static-names.c");
     // With an explicit target, the flags do not reach build scripts and macros, which cannot be static.
     let mut build = workspace::cargo(["build", "--release", "--locked", "--target", &host]);

@@ -3,9 +3,9 @@
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Output};
+use std::process::{Command, ExitCode, Output, Stdio};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 /// Prints a command as it would be typed in a shell.
 pub(crate) fn echo(command: &Command) {
@@ -46,9 +46,9 @@ pub(crate) fn captured(command: &mut Command) -> Result<String> {
 /// The command cannot be started, or fails.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
-    let output = command.stderr(std::process::Stdio::inherit()).output();
+    let output = command.stderr(Stdio::inherit()).output();
     let output = output.with_context(|| format!("cannot start {program}: install it"))?;
-    anyhow::ensure!(output.status.success(), "{program}: {}", output.status);
+    ensure!(output.status.success(), "{program}: {}", output.status);
     Ok(String::from_utf8(output.stdout)?.trim_end().to_owned())
 }
 

@@ -22,6 +22,14 @@ pub(crate) fn target() -> Result<PathBuf> {
     Ok(metadata(root())?.target_directory)
 }
 
+/// The target tuple of this machine.
+///
+/// # Errors
+/// rustc cannot be started, or fails.
+pub(crate) fn host() -> Result<String> {
+    crate::command::output(command("rustc").arg("--print=host-tuple"))
+}
+
 /// Creates a cargo command in the workspace root.
 pub(crate) fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Command {
     let mut cargo = command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));

@@ -8,7 +8,7 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 use crate::{command, workspace};
 
@@ -67,16 +67,14 @@ fn build(folder: &Path) -> Result<PathBuf> {
         let install = ["install", "cargo-fuzz", "--locked", "--debug", "--version", CARGO_FUZZ_VERSION];
         command::run(workspace::cargo(install).arg("--root").arg(&tool))?;
     }
-    let host = Command::new("rustc").arg("--print=host-tuple").output().context("cannot start rustc")?;
-    ensure!(host.status.success(), "rustc --print=host-tuple: {}", String::from_utf8_lossy(&host.stderr));
-    let host = str::from_utf8(&host.stdout)?.trim();
+    let host = workspace::host()?;
     // cargo-fuzz has no `--locked`, and would rewrite an outdated lock file.
     let mut fetch =
-        workspace::cargo(["fetch", "--locked", "--manifest-path=xtask/fuzz/Cargo.toml", "--target", host]);
+        workspace::cargo(["fetch", "--locked", "--manifest-path=xtask/fuzz/Cargo.toml", "--target", &host]);
     command::run(&mut fetch)?;
     let mut build = workspace::command(cargo_fuzz);
     // The sanitizers need a nightly compiler.
-    build.args(["build", "--dev", "--sanitizer=none", "--fuzz-dir=xtask/fuzz", "--target", host]);
+    build.args(["build", "--dev", "--sanitizer=none", "--fuzz-dir=xtask/fuzz", "--target", &host]);
     command::run(build.arg("--target-dir").arg(&built))?;
     Ok(built.join(host).join("debug"))
 }

@@ -93,9 +93,7 @@ impl Crate {
 
     /// Counts the crates that `cargo build` builds, with the program itself.
     fn count_dependencies(&self) -> Result<usize> {
-        let tree = self.cargo(["tree", "--edges", "normal,build", "--prefix", "none"]).output()?;
-        ensure!(tree.status.success(), "cargo tree: {}", String::from_utf8_lossy(&tree.stderr));
-        let tree = String::from_utf8_lossy(&tree.stdout);
+        let tree = command::output(&mut self.cargo(["tree", "--edges", "normal,build", "--prefix", "none"]))?;
         Ok(tree.lines().map(|line| line.trim_end_matches(" (*)")).collect::<BTreeSet<_>>().len())
     }
 }
