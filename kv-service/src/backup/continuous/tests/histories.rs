@@ -212,3 +212,30 @@ fn an_earlier_leader_that_has_stored_more_of_the_same_log_has_not_diverged() {
     old.ship(&place);
     assert_eq!(diverged(&new), 1);
 }
+
+#[test]
+fn a_late_mark_of_another_leader_contradicts_only_entries_with_a_time() {
+    for has_time in [false, true] {
+        let place = Place::new();
+        let mut old = Node::leading(&place, 5);
+        let mut new = Node::from(&old.store);
+        let put = [Command::Transaction(Transaction::of(Operation::put(b"k", b"")))];
+        // The target gives no time to an entry from the future.
+        let wall_ms = if has_time { system_ms() } else { system_ms() + 3_600_000 };
+        new.follow(&block(&new.store, &put, 3, Some(wall_ms)));
+        new.ship(&place);
+        let late_ms = system_ms() + 10_000;
+        let mark = entries::Mark { at: Moment::of(&old.store, late_ms), cluster_ms: 0 };
+        let (target, journal) = (&*place.target, &old.journal);
+        let writer = Writer { target, journal, clock: journal.clock(), random: &rand::random };
+        old.position.as_mut().unwrap().ship(writer, journal.last(), Some(mark)).unwrap();
+
+        let catalog = place.catalog();
+        let own = catalog.history(&new.position.as_ref().unwrap().path).unwrap();
+        assert_eq!(divergence::find(target, &catalog, &own).unwrap().len(), usize::from(has_time));
+        if !has_time {
+            assert_eq!(place.newest().unwrap().store.stats().revision, 3);
+            assert!(place.time(late_ms - 1000).is_err(), "revision 3 can be older than the mark");
+        }
+    }
+}
