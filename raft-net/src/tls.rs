@@ -27,6 +27,7 @@ mod own_chains;
 mod paths;
 mod pem;
 mod reverse_names;
+mod risks;
 mod rules;
 mod search;
 mod signatures;

@@ -15,7 +15,7 @@ use crate::membership::url::Dials;
 pub struct CertificateFindings {
     /// The node does not start, or other programs refuse it.
     pub errors: Vec<String>,
-    /// A file cannot be checked, or an authority admits fewer callers than the operator may expect.
+    /// A file cannot be checked, or a port admits other callers than the operator may expect.
     pub warnings: Vec<String>,
 }
 
@@ -40,6 +40,7 @@ impl CertificateFindings {
             None
         });
         findings.verify(&plan, client.as_deref(), peer.as_deref());
+        add(&mut findings.warnings, client.iter().chain(&peer).flat_map(|tls| tls.risks()));
         // A peer port without TLS needs its certificates only for members that have switched.
         if plan.dials == Dials::Both && !plan.peer.uses_tls {
             let flaws = load(&plan.peer)
@@ -57,7 +58,7 @@ impl CertificateFindings {
 }
 
 /// Both ports can use the same file, and a certificate can have the same flaw in both directions.
-fn add(texts: &mut Vec<String>, errors: impl IntoIterator<Item = TlsError>) {
+fn add(texts: &mut Vec<String>, errors: impl IntoIterator<Item = impl ToString>) {
     for text in errors.into_iter().map(|error| error.to_string()) {
         if !texts.contains(&text) {
             texts.push(text);

@@ -43,6 +43,7 @@ impl Ports {
         let Plan { client, peer, metrics, .. } = plan;
         warn_of_plain_urls(&client);
         warn_of_plain_urls(&peer);
+        warn_of_any_client(&client);
         if let Some(peer_tls) = &peer_tls {
             warn_of_strangers(
                 &peer,
@@ -104,6 +105,20 @@ fn warn_of_plain_urls(port: &Port) {
         } else if port.tls.authority.is_some() {
             tracing::warn!("the {name} port {address} has no TLS, so local programs need no certificate");
         }
+    }
+}
+
+/// Warns if TLS lets the client port look closed, and the port asks for no certificate.
+fn warn_of_any_client(client: &Port) {
+    let is_reachable = |url: &&Url| url.is_encrypted() && !url.address().is_loopback();
+    if let Some(url) = client.urls.iter().find(is_reachable)
+        && client.tls.authority.is_none()
+    {
+        tracing::warn!(
+            "the client port {} has no authority, so it accepts each program that reaches it. If the cluster has no \
+             logins, set --client-ca (etcd's --trusted-ca-file)",
+            url.address()
+        );
     }
 }
 

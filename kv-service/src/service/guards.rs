@@ -58,7 +58,8 @@ impl Service {
                     tracing::error!("{text}");
                 }
             }
-            for text in self.expiring_certificates().into_iter().chain(self.locked_out_root()) {
+            let risks = self.parts.tls.iter().flat_map(|tls| tls.risks());
+            for text in self.expiring_certificates().into_iter().chain(self.locked_out_root()).chain(risks) {
                 if is_due(&text, CERTIFICATE_REMINDER) {
                     tracing::warn!("{text}");
                 }

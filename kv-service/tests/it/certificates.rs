@@ -4,6 +4,7 @@ mod anchors;
 mod chains;
 mod kinds;
 mod refusals;
+mod risks;
 
 use std::fs;
 

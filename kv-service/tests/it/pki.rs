@@ -59,11 +59,21 @@ impl Authority {
     }
 
     pub(crate) fn issue(&self, name: &str, hosts: &[&str], purposes: &[ExtendedKeyUsagePurpose]) -> Issued {
+        self.issue_with(name, hosts, |params| params.extended_key_usages = purposes.to_vec())
+    }
+
+    pub(crate) fn issue_with(
+        &self,
+        name: &str,
+        hosts: &[&str],
+        change: impl FnOnce(&mut CertificateParams),
+    ) -> Issued {
         let (serial, key) = (self.serial.replace(self.serial.get() + 1), KeyPair::generate().expect("a key"));
         let hosts: Vec<_> = hosts.iter().map(|&host| host.to_owned()).collect();
         let mut params = CertificateParams::new(hosts).expect("valid hosts");
         params.distinguished_name.push(DnType::CommonName, name);
-        (params.serial_number, params.extended_key_usages) = (Some(serial.into()), purposes.to_vec());
+        params.serial_number = Some(serial.into());
+        change(&mut params);
         let certificate = params.signed_by(&key, &self.issuer).expect("valid parameters");
         let certificate = self.write(&format!("{serial}.crt"), certificate.pem());
         Issued { certificate, key: self.write(&format!("{serial}.key"), key.serialize_pem()), serial }
@@ -89,6 +99,11 @@ impl Authority {
 
     /// Replaces the revocation list, and returns its path.
     pub(crate) fn revoke(&self, revoked: &[&Issued], as_der: bool) -> String {
+        self.revoke_until(2999, revoked, as_der)
+    }
+
+    /// Like [`revoke`](Self::revoke), with the year of the next update.
+    pub(crate) fn revoke_until(&self, year: i32, revoked: &[&Issued], as_der: bool) -> String {
         let entry = |issued: &&Issued| RevokedCertParams {
             serial_number: issued.serial.into(),
             revocation_time: date_time_ymd(2020, 1, 1),
@@ -97,7 +112,7 @@ impl Authority {
         };
         let params = CertificateRevocationListParams {
             this_update: date_time_ymd(2020, 1, 1),
-            next_update: date_time_ymd(2021, 1, 1),
+            next_update: date_time_ymd(year, 1, 1),
             crl_number: 1.into(),
             issuing_distribution_point: None,
             revoked_certs: revoked.iter().map(entry).collect(),

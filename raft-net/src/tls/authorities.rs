@@ -190,8 +190,7 @@ fn check_issuer(issuer: &Certificate, below: usize) -> Result<(), Flaw> {
     // `check_path` refuses those as intermediate certificates.
     let is_too_old = !issuer.is_version_3() && issuer.constraints.is_none();
     require(issuer.is_authority() || is_too_old, issuer, Reason::NoAuthority)?;
-    let may_sign = issuer.key_usage.is_none_or(|usage| usage.0.is_empty() || usage.key_cert_sign());
-    require(may_sign, issuer, Reason::NoCertificateSigning)?;
+    require(issuer.has_key_usage_of_issuer(), issuer, Reason::NoCertificateSigning)?;
     match issuer.constraints.and_then(|constraints| constraints.path_length) {
         Some(most) => require(below as u64 <= most, issuer, Reason::PathLength { found: below, most }),
         None => Ok(()),

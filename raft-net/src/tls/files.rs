@@ -3,7 +3,6 @@
 //! Invariant (files are independent): a file that cannot be loaded delays no change of another file. Only a
 //! certificate and its key change together.
 
-use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +16,7 @@ use rustls::{ClientConfig, ServerConfig};
 
 use super::authorities::Authorities;
 use super::flaw::Flaw;
-use super::loaded::{self, Own};
+use super::loaded::{self, Own, Revoked};
 use super::verifier::Verifier;
 use super::watched::Watched;
 use super::{Callers, Identity, NODE_NAME, Servers, TlsOptions, algorithms};
@@ -120,8 +119,7 @@ pub(super) struct Current {
     own: Option<Watched<Own>>,
     /// The separate certificate for outgoing connections.
     dialling: Option<Watched<Own>>,
-    /// The revoked serial numbers.
-    revoked: Option<Watched<BTreeSet<Vec<u8>>>>,
+    revoked: Option<Watched<Revoked>>,
     /// Whether `own` has been a valid certificate with [`NODE_NAME`]. Only such a certificate then replaces it.
     is_node: bool,
     checked: Instant,
@@ -165,7 +163,7 @@ impl Tls {
     }
 
     pub(super) fn is_revoked(&self, serial: &[u8]) -> bool {
-        self.current().revoked.as_ref().is_some_and(|revoked| revoked.value.contains(serial))
+        self.current().revoked().is_some_and(|revoked| revoked.serials.contains(serial))
     }
 
     /// When the local certificate expires, or `None` if there is no local certificate.
@@ -284,6 +282,10 @@ impl Current {
     /// The certificate for outgoing connections.
     pub(super) fn dialling(&self) -> Option<&Own> {
         self.dialling.as_ref().map(|own| &*own.value).or(self.own())
+    }
+
+    pub(super) fn revoked(&self) -> Option<&Revoked> {
+        self.revoked.as_ref().map(|revoked| &*revoked.value)
     }
 
     pub(super) fn authorities(&self) -> Option<Arc<Authorities>> {

@@ -9,12 +9,13 @@ use rustls::InconsistentKeys;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use x509_cert::der::DateTime;
 
 use super::authorities::Authorities;
 use super::flaw::Flaw;
 use super::options::Source;
 use super::pem::sections;
-use super::x509::{Certificate, revoked_serials};
+use super::x509::{Certificate, revocation_list};
 use super::{Identity, TlsError, signatures};
 
 /// The files in which Debian, Red Hat, SUSE and Alpine keep the authorities of the system.
@@ -133,19 +134,29 @@ pub(super) fn system_authorities() -> Result<Authorities, TlsError> {
     Ok(authorities)
 }
 
-/// Reads one list as DER, or several as PEM. As in etcd, the issuer, the signature and the dates do not matter.
-pub(super) fn revoked(file: &File) -> Result<BTreeSet<Vec<u8>>, TlsError> {
+/// The revocation lists of a file.
+#[derive(Debug, Default)]
+pub(super) struct Revoked {
+    pub(super) serials: BTreeSet<Vec<u8>>,
+    /// The earliest time by which an issuer has promised a newer list.
+    pub(super) next_update: Option<DateTime>,
+}
+
+/// Reads one list as DER, or several as PEM. As in etcd, a list applies whatever its issuer, signature and dates are.
+pub(super) fn revoked(file: &File) -> Result<Revoked, TlsError> {
     let expected = "revocation list";
     let lists: Vec<CertificateRevocationListDer<'_>> = match file.contents.as_deref() {
         Ok(der @ [0x30, 0x81..=0x84, ..]) => vec![der.into()],
         // A list of less than 130 bytes can start like a text.
-        Ok(der) if revoked_serials(der).is_some() => vec![der.into()],
+        Ok(der) if revocation_list(der).is_some() => vec![der.into()],
         _ => file.sections(expected)?,
     };
-    let mut revoked = BTreeSet::new();
+    let mut revoked = Revoked::default();
     for list in &lists {
         let damaged = || file.unreadable(expected, "the list is damaged".to_owned());
-        revoked.extend(revoked_serials(list).ok_or_else(damaged)?.into_iter().map(<[u8]>::to_vec));
+        let list = revocation_list(list).ok_or_else(damaged)?;
+        revoked.serials.extend(list.serials.into_iter().map(<[u8]>::to_vec));
+        revoked.next_update = revoked.next_update.into_iter().chain(list.next_update).min();
     }
     Ok(revoked)
 }
@@ -158,6 +169,6 @@ mod tests {
     fn a_short_revocation_list_in_der_is_read() {
         let list = b"\x30\x0f\x30\x0d\x30\0\x30\0\x17\0\x30\x05\x30\x03\x02\x01\x07";
         let file = File { path: "list".into(), contents: Ok(list.to_vec()) };
-        assert_eq!(revoked(&file).unwrap(), BTreeSet::from([vec![7]]));
+        assert_eq!(revoked(&file).unwrap().serials, BTreeSet::from([vec![7]]));
     }
 }

@@ -5,7 +5,9 @@ use std::time::SystemTime;
 
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use x509_cert::certificate::{CertificateInner, Raw, TbsCertificateInner};
-use x509_cert::der::asn1::{Any, AnyRef, BitStringRef, BmpString, ObjectIdentifier};
+use x509_cert::der::asn1::{
+    Any, AnyRef, BitStringRef, BmpString, GeneralizedTime, ObjectIdentifier, UtcTime,
+};
 use x509_cert::der::oid::AssociatedOid;
 use x509_cert::der::oid::db::{rfc4519, rfc5280};
 use x509_cert::der::{self, DateTime, Decode, DecodeOwned, Encode, Reader, SliceReader, Tag, Tagged};
@@ -37,7 +39,7 @@ pub(super) struct Certificate {
     pub(super) fields: TbsCertificateInner<Raw>,
     pub(super) public_key: SubjectPublicKeyInfoDer<'static>,
     pub(super) constraints: Option<Constraints>,
-    pub(super) key_usage: Option<KeyUsage>,
+    key_usage: Option<KeyUsage>,
     /// The extended key usages.
     purposes: Vec<Any>,
     /// The alternative names, without those that cannot be decoded, which identify no caller.
@@ -149,6 +151,10 @@ impl Certificate {
         self.constraints.is_some_and(|constraints| constraints.is_authority)
     }
 
+    pub(super) fn has_key_usage_of_issuer(&self) -> bool {
+        self.key_usage.is_none_or(|usage| usage.0.is_empty() || usage.key_cert_sign())
+    }
+
     /// The first and the last second in which the certificate is valid.
     pub(super) fn validity(&self) -> [DateTime; 2] {
         let validity = self.fields.validity();
@@ -254,10 +260,16 @@ fn items(fields: &TbsCertificateInner<Raw>, id: ObjectIdentifier) -> der::Result
     found.map_or(Ok(Vec::new()), |extension| Vec::from_der(extension.extn_value.as_bytes()))
 }
 
-/// Returns the serial numbers of a revocation list, or `None` if any part of it is invalid. `[RFC 5280 §5.1]`
-///
-/// The type of x509-cert lacks the lists of version 1, which `openssl ca` writes.
-pub(super) fn revoked_serials(der: &[u8]) -> Option<Vec<&[u8]>> {
+/// The parts of a revocation list that a port uses. `[RFC 5280 §5.1]`
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct RevocationList<'a> {
+    pub(super) serials: Vec<&'a [u8]>,
+    /// The time by which the issuer has promised a newer list.
+    pub(super) next_update: Option<DateTime>,
+}
+
+/// Returns `None` if any entry is invalid. The type of x509-cert lacks the lists of version 1, which `openssl ca` writes.
+pub(super) fn revocation_list(der: &[u8]) -> Option<RevocationList<'_>> {
     let fields = elements(elements(&AnyRef::from_der(der).ok()?)?.first()?)?;
     // The entries follow the times of the list. A certificate has no time at this level.
     let is_time = |field: &AnyRef<'_>| [Tag::UtcTime, Tag::GeneralizedTime].contains(&field.tag());
@@ -266,7 +278,17 @@ pub(super) fn revoked_serials(der: &[u8]) -> Option<Vec<&[u8]>> {
         _ => Vec::new(),
     };
     let serial = |entry| elements(entry)?.first().filter(|first| first.tag() == Tag::Integer).copied();
-    entries.iter().map(|entry| serial(entry).map(AnyRef::value)).collect()
+    Some(RevocationList {
+        serials: entries.iter().map(|entry| serial(entry).map(AnyRef::value)).collect::<Option<_>>()?,
+        next_update: fields.iter().filter(|field| is_time(field)).nth(1).and_then(date_time),
+    })
+}
+
+fn date_time(field: &AnyRef<'_>) -> Option<DateTime> {
+    match field.tag() {
+        Tag::UtcTime => Some(field.decode_as::<UtcTime>().ok()?.to_date_time()),
+        _ => Some(field.decode_as::<GeneralizedTime>().ok()?.to_date_time()),
+    }
 }
 
 fn elements<'a>(sequence: &AnyRef<'a>) -> Option<Vec<AnyRef<'a>>> {
@@ -289,13 +311,16 @@ mod tests {
     #[test]
     fn a_revocation_list_is_read_wholly_or_not_at_all() {
         let list = b"\x30\x14\x30\x12\x30\0\x30\0\x17\0\x30\x0a\x30\x03\x02\x01\x07\x30\x03\x02\x01\x09";
-        assert_eq!(revoked_serials(list), Some(vec![&[7][..], &[9]]));
+        assert_eq!(
+            revocation_list(list),
+            Some(RevocationList { serials: vec![&[7], &[9]], next_update: None })
+        );
         for length in 0..list.len() {
-            assert_eq!(revoked_serials(&list[..length]), None, "{length}");
+            assert_eq!(revocation_list(&list[..length]), None, "{length}");
         }
-        assert_eq!(revoked_serials(&list.repeat(2)), None);
+        assert_eq!(revocation_list(&list.repeat(2)), None);
         let mut damaged = *list;
         damaged[18] += 1;
-        assert_eq!(revoked_serials(&damaged), None);
+        assert_eq!(revocation_list(&damaged), None);
     }
 }

@@ -35,7 +35,10 @@ async fn nodes_form_a_cluster_with_the_kinds_that_etcd_accepts() {
     ] {
         let mut cluster = Cluster::plan(2, &["--peer-allowed-host", "etcd-0.etcd"]);
         let flags = peer_flags(&cluster, authority, &own);
-        assert_eq!(config(&cluster, &flags), (Some(0), String::new()), "{own}");
+        let (code, errors) = config(&cluster, &flags);
+        let warnings: Vec<_> = errors.lines().map(|line| line.contains("has CA:TRUE")).collect();
+        let expected = if own.contains(LEAF) { vec![] } else { vec![true] };
+        assert_eq!((code, warnings), (Some(0), expected), "{own}: {errors}");
         start(&mut cluster, &flags).await;
         assert!(cluster.client().put("key", "value").await.is_ok(), "{own}");
     }

@@ -1,0 +1,60 @@
+//! Tests the warnings of settings that work, and admit more callers than an operator expects.
+
+use rcgen::{BasicConstraints, IsCa};
+
+use crate::cluster::{Cluster, kvd};
+use crate::listeners::{ready, start, words};
+use crate::pki::{Authority, host};
+
+const OUTDATED: &str = "the revocation list is outdated since 2021-01-01";
+const SIGNS: &str = "has CA:TRUE";
+const OPEN: &str = "has no authority";
+
+fn warnings_of_config(flags: &str) -> String {
+    let node = "config --name n1 --dir data --client 127.0.0.1:1 --peer 127.0.0.1:2 --join 127.0.0.1:2";
+    let output = kvd().args(words(node)).args(words(flags)).output().expect("kvd starts");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[tokio::test]
+async fn an_outdated_revocation_list_gets_a_warning_and_a_current_one_gets_none() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let authority = Authority::new();
+    let flags =
+        format!("{} --client-crl {}", authority.flags("client", &cluster), authority.revoke(&[], false));
+    assert_eq!(warnings_of_config(&flags), "");
+    start(&mut cluster, &flags).await;
+    let node = &cluster.nodes[0];
+    ready(&authority.connector(None), &node.client).await;
+    assert!([SIGNS, OPEN, "outdated"].iter().all(|text| !node.log().contains(text)), "{}", node.log());
+
+    authority.revoke_until(2021, &[], false);
+    node.says(OUTDATED).await;
+    assert!(warnings_of_config(&flags).contains(OUTDATED));
+}
+
+#[tokio::test]
+async fn a_node_warns_if_its_key_can_sign_certificates() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let authority = Authority::new();
+    let own = authority.issue_with("node", &[host(&cluster)], |params| {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    });
+    let flags = format!("{} --client-ca {}", own.flags("client"), authority.file());
+    assert!(warnings_of_config(&flags).contains(SIGNS));
+    start(&mut cluster, &flags).await;
+    cluster.nodes[0].says(SIGNS).await;
+}
+
+#[tokio::test]
+async fn a_client_port_without_an_authority_warns_if_other_machines_reach_it() {
+    for (listener, is_reachable) in [("127.0.0.1:0", false), ("0.0.0.0:0", true)] {
+        let mut cluster = Cluster::plan(1, &[]);
+        let own = Authority::new();
+        let urls = format!("https://{},https://{listener}", cluster.nodes[0].client);
+        let flags = format!("--listen-client {urls} {}", own.node(&cluster).flags("client"));
+        start(&mut cluster, &flags).await;
+        assert_eq!(cluster.nodes[0].log().contains(OPEN), is_reachable);
+    }
+}
