@@ -32,6 +32,7 @@ pub use file::Backup;
 pub use options::RestoreOptions;
 pub(crate) use restore::LONG_REVISION_ADVICE;
 pub use restore::{NewNode, Restored, restore, restore_with};
+pub(crate) use unused::warning_of_clock;
 
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]

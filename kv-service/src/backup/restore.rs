@@ -1,7 +1,7 @@
 //! Creates the data folder of a member of a new cluster from a backup.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
 
 use kv_client::escape::{printable, shell_option};
 use raft_core::configuration::{Member, MemberRole};
@@ -9,7 +9,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 use raft_log::LogOptions;
 
-use super::unused::Unused;
+use super::unused::{Unused, warning_of_clock};
 use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::layout::{self, Contents};
@@ -17,6 +17,7 @@ use crate::membership::restored::{Seed, write_state};
 use crate::node::data_folder::DataFolder;
 use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
 use crate::store::{LEAST_SKIPPED, Stats, Store, VERSION_5};
+use crate::wall_clock::system_ms;
 
 const OLD_CLUSTER: &str = "Make sure that no node of the old cluster runs. Its clients would still find it.";
 
@@ -73,11 +74,12 @@ pub fn restore_with(
     node: &NewNode,
     options: &RestoreOptions,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
+    let clock = time_for_revision(&backup, options).and_then(|needed| warning_of_clock(system_ms(), needed));
     let options = &after_used_revisions(&backup, options);
     let checked = options.check(&node.name, &node.peer_address, backup.store.stats().revision);
     checked.map_err(|reason| BackupError::Options { reason })?;
     let mut text: String =
-        backup.warnings.iter().map(|text| format!("warning: {}\n", printable(text))).collect();
+        backup.warnings.iter().chain(&clock).map(|text| format!("warning: {}\n", printable(text))).collect();
     if let Some(origin) = &backup.origin {
         text += &format!("The restored data is {origin}.\n");
     }
@@ -108,12 +110,7 @@ pub fn restore_with(
                 &LogOptions::default(),
                 applied_index,
                 store.freeze(),
-            )
-            .map_err(|error| BackupError::Write {
-                doing: "write the state",
-                path: node.dir.clone(),
-                source: io::Error::other(error),
-            })?;
+            )?;
             Ok(seed.write(folder)?)
         })?;
         "Restore the same file with the same options on each other member. The cluster forms when all of them run."
@@ -137,7 +134,7 @@ pub fn restore_with(
 fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
     let mut options = options.clone();
     let unused = backup.origin.as_ref().map(|origin| origin.unused);
-    if let Some(Unused { after, unique }) = unused.filter(|_| keeps_revisions(backup, &options)) {
+    if let Some(Unused { after, unique, .. }) = unused.filter(|_| keeps_revisions(backup, &options)) {
         let first = match options.bump_revision {
             // All members must choose the same revision, even if the target grows between their restores.
             0 if options.initial_cluster.len() > 1 => after.next_multiple_of(LEAST_SKIPPED) + LEAST_SKIPPED,
@@ -147,6 +144,16 @@ fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOpt
         options.bump_revision = first - backup.store.stats().revision;
     }
     options
+}
+
+/// The time from which the clock determines the new revision, or `None` if it never does.
+fn time_for_revision(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
+    match &backup.origin {
+        _ if options.bump_revision > 0 || options.initial_cluster.len() > 1 => None,
+        Some(origin) => Some(origin.unused.needed_ms),
+        None if keeps_revisions(backup, options) => None,
+        None => Some((backup.store.stats().revision + LEAST_SKIPPED) / 1000),
+    }
 }
 
 /// Whether the revisions depend only on the file and the options, as with `etcdutl`.

@@ -11,7 +11,6 @@ use raft_core::block::{BlockBuilder, EntryKind};
 use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::fs::Fs;
 use raft_core::snapshot::{SnapshotMeta, SnapshotView};
-use raft_core::state_machine::ApplyError;
 use raft_core::storage::Write;
 use raft_core::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteId};
 use raft_log::LogOptions;
@@ -23,6 +22,7 @@ use super::profile::token_statement;
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::node::StartError;
 use crate::node::bootstrap::{Contacts, Decision, Folder, Introduction, Statement};
+use crate::node::data_folder::founding::{FoundingError, write_first_snapshot};
 use crate::node::data_folder::{DataFolder, FolderError, Peers, error_sinks};
 
 /// The term of the snapshot and of the first configuration. No node leads in it.
@@ -45,12 +45,7 @@ pub(crate) fn write_state<F: Fs>(
     log: &LogOptions,
     index: LogIndex,
     state: Box<dyn SnapshotView>,
-) -> Result<(), ApplyError> {
-    let (sinks, errors) = error_sinks();
-    let check = || errors.try_recv().map_or(Ok(()), Err);
-    let open = || folder.open(log, &sinks, Peers::Unknown);
-    open()?.write(hard_state(None));
-    check()?;
+) -> Result<(), FoundingError> {
     // A snapshot needs a configuration. Its only voter does not exist, so no node campaigns in it.
     let absent = Member {
         id: NodeId::new(u64::MAX).expect("not zero"),
@@ -60,19 +55,18 @@ pub(crate) fn write_state<F: Fs>(
         peer_address: String::new(),
         client_address: String::new(),
     };
-    let configuration = Some(Configuration::new(INITIAL_CLUSTER_VERSION, vec![absent])?.into());
-    open()?.save(
-        SnapshotMeta { last: EntryId::new(TERM, index), configuration_index: index, configuration },
-        state,
-    );
-    check()?;
-    // Opening the folder again makes the empty log start after the snapshot.
-    open()?;
-    Ok(check()?)
+    let configuration = Configuration::new(INITIAL_CLUSTER_VERSION, vec![absent]).expect("it has one voter");
+    let meta = SnapshotMeta {
+        last: EntryId::new(TERM, index),
+        configuration_index: index,
+        configuration: Some(configuration.into()),
+    };
+    let hard_state = HardState { cluster_id: None, current_term: TERM, voted_for: None };
+    write_first_snapshot(folder, log, hard_state, meta, state)
 }
 
-fn hard_state(cluster_id: Option<ClusterId>) -> Write {
-    let hard_state = Some(HardState { cluster_id, current_term: TERM, voted_for: None });
+fn join_cluster(cluster_id: ClusterId) -> Write {
+    let hard_state = Some(HardState { cluster_id: Some(cluster_id), current_term: TERM, voted_for: None });
     Write { id: WriteId::default().next(), hard_state, ..Write::default() }
 }
 
@@ -104,7 +98,7 @@ impl Seed {
                 Contacts::new(start.connector, &local, Introduction::of(&local).others().cloned().collect());
             let write = match start.decide(&local, Folder::Restored { version }, contacts).await? {
                 Decision::Found(configuration) => first_entry(&configuration, last.index.next()),
-                Decision::Join(cluster_id) => hard_state(Some(cluster_id)),
+                Decision::Join(cluster_id) => join_cluster(cluster_id),
                 other => {
                     unreachable!("a restored node runs only in a cluster, but the decision is {other:?}")
                 }
@@ -125,6 +119,6 @@ fn first_entry(configuration: &Configuration, index: LogIndex) -> Write {
     block.push(EntryKind::Configuration, &[&payload]);
     Write {
         append: block.finish(index, TERM).into_iter().collect(),
-        ..hard_state(Some(configuration.cluster_id()))
+        ..join_cluster(configuration.cluster_id())
     }
 }

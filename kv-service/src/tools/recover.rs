@@ -24,7 +24,7 @@ use raft_net::connector::Connector;
 use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
-use crate::backup::LONG_REVISION_ADVICE;
+use crate::backup::{LONG_REVISION_ADVICE, warning_of_clock};
 use crate::config::{Address, Config, Encryption, ExtraSettings};
 use crate::daemon::Ports;
 use crate::daemon::recovery::Examined;
@@ -33,6 +33,7 @@ use crate::layout;
 use crate::node::data_folder::{DataFolder, mint_cluster_id};
 use crate::node::network::Network;
 use crate::store::MOST_COUNTED;
+use crate::wall_clock::system_ms;
 
 /// A node that can continue as the only member of a new cluster, with its locked data folder.
 pub struct Survivor {
@@ -148,7 +149,12 @@ impl fmt::Display for Prospect<'_> {
                 f,
                 "\nRevisions and fencing tokens repeat if the lost members were {bump} revisions ahead."
             )?,
-            None => writeln!(f, "\nNote: {LONG_REVISION_ADVICE}.")?,
+            None => {
+                writeln!(f, "\nNote: {LONG_REVISION_ADVICE}.")?;
+                if let Some(warning) = warning_of_clock(system_ms(), 0) {
+                    writeln!(f, "WARNING: {warning}.")?;
+                }
+            }
         }
         writeln!(
             f,

@@ -107,10 +107,28 @@ async fn a_second_restore_of_the_same_backup_uses_no_revision_of_the_first_one()
         node.wipe();
         let dir = node.dir.to_str().unwrap();
         let flags = ["--dir", dir, "--name", &node.name, "--client", &node.client, "--peer", &node.peer];
-        snapshot("restore", &file, &flags).succeeds();
+        assert!(!snapshot("restore", &file, &flags).succeeds().out.contains("the clock"));
         node.start();
         assert!(node.own_client().get("key").await.unwrap().revision > last);
         last = node.own_client().put("key", "again").await.unwrap().revision;
+    }
+}
+
+#[tokio::test]
+async fn a_restore_warns_if_the_clock_is_behind_the_revisions_of_the_backup() {
+    let mut cluster = Cluster::start(1);
+    let file = cluster.scratch().join("backup");
+    // As a time in microseconds, this revision is in the year 2255.
+    for (bump, warns) in [(&["--bump-revision", "9000000000000000"][..], false), (&[], true)] {
+        cluster.leader().await;
+        cluster.kvctl(&["snapshot", "save", file.to_str().unwrap()]).await.succeeds();
+        let node = &mut cluster.nodes[0];
+        node.wipe();
+        let dir = node.dir.to_str().unwrap();
+        let flags = ["--dir", dir, "--name", &node.name, "--client", &node.client, "--peer", &node.peer];
+        let restored = snapshot("restore", &file, &[&flags, bump].concat()).succeeds();
+        assert_eq!(restored.out.contains("warning: the clock of this machine"), warns, "{restored:?}");
+        node.start();
     }
 }
 

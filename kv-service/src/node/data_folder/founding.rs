@@ -80,28 +80,38 @@ pub(crate) fn write_alone(
     state: Box<dyn SnapshotView>,
 ) -> Result<(Member, ClusterId), FoundingError> {
     let folder = DataFolder::lock(dir)?;
-    let (sinks, errors) = error_sinks();
-    let check = || match errors.try_iter().next() {
-        Some(reason) => Err(FoundingError::Store { path: dir.to_owned(), reason }),
-        None => Ok(()),
-    };
-    let open = || folder.open(log, &sinks, Peers::Unknown);
-    let opened = open()?;
-    let (member, note) = member(opened.node_id);
+    let id = folder.open(log, &error_sinks().0, Peers::Unknown)?.node_id;
+    let (member, note) = member(id);
     let alone = Configuration::new(member.newest_version, vec![member.clone()])
         .map_err(|reason| FoundingError::Store { path: dir.to_owned(), reason: Arc::new(reason) })?;
-    let alone = alone.with_notes([(member.id, note)].into());
+    let alone = alone.with_notes([(id, note)].into());
     let cluster = mint_cluster_id()?;
-    // The hard state is written first, so that the snapshot's term never exceeds the stored current term.
-    let hard_state =
-        HardState { cluster_id: Some(cluster), current_term: last.term, voted_for: Some(member.id) };
-    opened.write(Write { id: WriteId::default().next(), hard_state: Some(hard_state), ..Write::default() });
-    check()?;
+    let hard_state = HardState { cluster_id: Some(cluster), current_term: last.term, voted_for: Some(id) };
     let meta = SnapshotMeta { last, configuration_index: last.index, configuration: Some(Arc::new(alone)) };
+    write_first_snapshot(&folder, log, hard_state, meta, state)?;
+    Ok((member, cluster))
+}
+
+/// Gives a folder without entries a snapshot, and a log that starts after it.
+pub(crate) fn write_first_snapshot<F: Fs>(
+    folder: &DataFolder<F>,
+    log: &LogOptions,
+    hard_state: HardState,
+    meta: SnapshotMeta,
+    state: Box<dyn SnapshotView>,
+) -> Result<(), FoundingError> {
+    let (sinks, errors) = error_sinks();
+    let check = || match errors.try_recv() {
+        Ok(reason) => Err(FoundingError::Store { path: folder.path().to_owned(), reason }),
+        Err(_none) => Ok(()),
+    };
+    let open = || folder.open(log, &sinks, Peers::Unknown);
+    // The hard state is written first, so that the snapshot's term never exceeds the stored current term.
+    open()?.write(Write { id: WriteId::default().next(), hard_state: Some(hard_state), ..Write::default() });
+    check()?;
     open()?.save(meta, state);
     check()?;
     // Opening the folder again resets the empty log, so that it starts after the snapshot's last entry.
     open()?;
-    check()?;
-    Ok((member, cluster))
+    check()
 }
