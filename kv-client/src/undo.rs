@@ -20,6 +20,8 @@ pub struct Plan {
     pub steps: u64,
     /// What the operator should know.
     pub warnings: Vec<String>,
+    /// A later moment, which also has the deleted keys that a warning names.
+    pub later_revision: Option<u64>,
 }
 
 /// What happens to a key.

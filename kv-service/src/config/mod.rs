@@ -132,6 +132,8 @@ impl Config {
             ("quota", format!("{} B", self.limits.quota)),
             ("snapshot-every", self.snapshots.alignment.to_string()),
             ("snapshot-bytes", format!("{} B", self.snapshots.every_bytes)),
+            ("token-ttl", extra.token_ttl.map_or_else(|| "none".to_owned(), time)),
+            ("token-ttl-from-login", extra.token_ttl_from_login.to_string()),
             ("upgrade-trial", extra.upgrade_trial.to_string()),
             (
                 "backup-to",

@@ -280,7 +280,8 @@ fn ailment(raft: &raft_core::Status) -> Option<String> {
             "entry {index} of its log is damaged or missing: the node cannot lead until another member has sent it again"
         ));
     }
-    let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk works";
+    let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk \
+        works. Run df -h on its data folder, and add space or check the disk";
     (raft.disk_is_full || raft.disk_hangs).then(|| stuck.to_owned())
 }
 

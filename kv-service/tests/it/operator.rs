@@ -84,3 +84,13 @@ impl Cluster {
         .await
     }
 }
+
+#[tokio::test]
+async fn the_doctor_names_unequal_lifetimes_of_tokens() {
+    let mut cluster = Cluster::plan(2, &[]);
+    cluster.nodes[1].add_flags(&["--token-ttl", "5m"]);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.leader().await;
+    let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
+    assert!(doctor.out.contains("--token-ttl differs") && doctor.out.contains("5m on n2"), "{doctor:?}");
+}

@@ -283,6 +283,8 @@ async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_t
     let expected = state(&client).await;
     let created = put(&client, "a/new", "", 0).await;
     delete_prefix(&client).await;
+    let planned = undo(&cluster, &format!("a/ --prefix --to-revision {moment}")).await;
+    assert!(planned.err.contains(&format!("or with --to-revision {created}")), "{planned:?}");
     let done = undo(&cluster, &format!("a/ --prefix --to-revision {moment} --yes")).await.succeeds();
     assert_eq!(state(&client).await, expected);
     assert!(done.err.contains(&format!("--to-revision {created} includes those")), "{done:?}");

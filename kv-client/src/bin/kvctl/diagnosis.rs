@@ -1,6 +1,7 @@
 //! Requests the status of all nodes, and explains why a cluster serves no requests.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use kv_client::escape::printable;
@@ -143,12 +144,17 @@ pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
     remedy(&ask_all(&client, global).await)
 }
 
-pub(crate) const CHECK_CERTIFICATES: &str = "The node runs, but one side refuses a certificate. Check the --tls- options, and \
-    renew what has expired: see \"A certificate or an authority has expired\" in troubleshooting.md.";
+pub(crate) const CHECK_CREDENTIALS: &str = "The node runs, but one side refuses a certificate or a login. Check the --tls- \
+    options, and renew what has expired: see \"A certificate or an authority has expired\" in troubleshooting.md.";
 
-/// A refused certificate shows that a node answers.
-pub(crate) fn is_about_certificates(error: &NodeError) -> bool {
-    error.problem.to_string().to_lowercase().contains("certificate")
+/// Whether a node answers, and one end refuses the other.
+pub(crate) fn is_refusal(error: &NodeError) -> bool {
+    match &error.problem {
+        // TLS reports each failed handshake with this kind, and a socket never does.
+        Problem::Unreachable(error) | Problem::Broken(error) => error.kind() == ErrorKind::InvalidData,
+        Problem::NeedsTls | Problem::HelloRefused(HelloRefusal::Credentials { .. }) => true,
+        _ => false,
+    }
 }
 
 /// Returns a remedy for the operator, based on the status of the nodes.
@@ -156,9 +162,7 @@ pub(crate) fn remedy(asked: &[Asked]) -> String {
     let answers = || answers(asked);
     let Some(newest) = newest(asked) else {
         let remedy = match answers().next() {
-            None if asked.iter().any(|node| node.status.as_ref().is_err_and(is_about_certificates)) => {
-                CHECK_CERTIFICATES
-            }
+            None if asked.iter().any(|node| node.status.as_ref().is_err_and(is_refusal)) => CHECK_CREDENTIALS,
             None => {
                 "check that kvd runs on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
                  --etcdctl, kvctl reads the variables of etcdctl instead, and uses port 2379"

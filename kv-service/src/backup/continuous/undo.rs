@@ -98,15 +98,16 @@ fn is_undisputed(histories: &[History]) -> bool {
     histories.iter().all(|history| !history.is_flagged) && selection::is_one_line(histories.iter())
 }
 
-/// Describes the keys that did not exist at the moment, and were deleted. `deletions` has their number for each revision.
-fn describe_younger(deletions: &BTreeMap<u64, u64>) -> Option<String> {
-    let (revision, most) = deletions.iter().max_by_key(|(_, count)| **count)?;
-    Some(format!(
+/// Warns of the keys that did not exist at the moment, and were deleted. `deletions` has their number for each revision.
+fn warn_of_younger(plan: &mut Plan, deletions: &BTreeMap<u64, u64>) {
+    let Some((revision, most)) = deletions.iter().max_by_key(|(_, count)| **count) else { return };
+    let before = revision - 1;
+    plan.later_revision = Some(before);
+    plan.warnings.push(format!(
         "{} keys were created after this moment and then deleted, and do not come back. Revision {revision} has deleted \
-         {most} of them: --to-revision {} includes those",
-        deletions.values().sum::<u64>(),
-        revision - 1
-    ))
+         {most} of them: --to-revision {before} includes those",
+        deletions.values().sum::<u64>()
+    ));
 }
 
 impl ContinuousBackup {
@@ -256,7 +257,7 @@ impl ContinuousBackup {
         plan.checked_through = last.moment.revision;
         plan.steps = steps.len() as u64;
         plan.warnings = earlier.problems;
-        plan.warnings.extend(describe_younger(&younger));
+        warn_of_younger(&mut plan, &younger);
         Ok((plan, steps))
     }
 

@@ -14,9 +14,9 @@ use kv_client::{Client, Expect, NodeError, Problem};
 use tokio::time::{Instant, sleep};
 
 use super::snapshot::locked_out_users;
-use super::upgrade::{self, Trial};
+use super::upgrade;
 use crate::diagnosis;
-use crate::diagnosis::{Asked, CHECK_CERTIFICATES, ask_all, check_login, is_about_certificates};
+use crate::diagnosis::{Asked, CHECK_CREDENTIALS, ask_all, check_login, is_refusal};
 use crate::exit::Kind;
 use crate::options::Global;
 
@@ -112,8 +112,8 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
         println!("{problem}: {remedy}\n");
     }
     // A trial is the operator's choice, so it is no finding.
-    if let Some(trial) = Trial::of(nodes.iter().map(|node| &node.after)) {
-        println!("{}\n", printable(&trial.to_string()));
+    if let Some(notice) = upgrade::notice(nodes.iter().map(|node| &node.after)) {
+        println!("{}\n", printable(&notice));
     }
     findings.extend(examine(&nodes));
     findings.extend(passwords(global, answering).await);
@@ -128,8 +128,6 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
 }
 
 const LOOK_UP: &str = "The table in troubleshooting.md leads from this text to the steps.";
-const CHECK_SPACE: &str =
-    "Run df -h on its data folder. Add space, or delete keys. If it has space, check the disk.";
 
 /// Names the users whose passwords would not work after a move to etcd.
 async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding> {
@@ -152,9 +150,7 @@ fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
                 TWO_CLUSTERS,
             ),
             Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => (reason.clone(), LOOK_UP),
-            other if is_about_certificates(error) => {
-                (format!("does not answer: {other}"), CHECK_CERTIFICATES)
-            }
+            other if is_refusal(error) => (format!("does not answer: {other}"), CHECK_CREDENTIALS),
             other => (
                 format!("does not answer: {other}"),
                 "Start the node. The end of its log shows why it has stopped.",
@@ -253,7 +249,7 @@ fn of_one(node: &Measured) -> Vec<Finding> {
         }
     };
     for note in node.after.notes() {
-        find(true, note.to_owned(), if note.starts_with("its disk is full") { CHECK_SPACE } else { LOOK_UP });
+        find(true, note.to_owned(), LOOK_UP);
     }
     let sync = node.quantile(times::SYNC, 0.5);
     let problem = format!("the disk is slow: half of the syncs take {sync:.0?} or more");

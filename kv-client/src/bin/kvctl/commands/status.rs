@@ -10,7 +10,7 @@ use kv_client::{Client, NodeError, Problem};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::upgrade::Trial;
+use super::upgrade::{self, Trial};
 use crate::diagnosis::{self, Asked, ask_all, check_login};
 use crate::exit::Kind;
 use crate::format::{self, Format};
@@ -193,8 +193,8 @@ fn print_table(out: &mut impl Write, rows: &[Row]) -> Result<()> {
             writeln!(out, "{}", printable(&remark))?;
         }
     }
-    if let Some(trial) = Trial::of(rows.iter().flat_map(|row| &row.status)) {
-        writeln!(out, "{}", printable(&trial.to_string()))?;
+    if let Some(notice) = upgrade::notice(rows.iter().flat_map(|row| &row.status)) {
+        writeln!(out, "{}", printable(&notice))?;
     }
     Ok(())
 }

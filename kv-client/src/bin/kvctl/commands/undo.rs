@@ -197,11 +197,9 @@ fn summarise(args: &UndoArgs, plan: &Plan, steps: &[Step]) {
         (false, None) => eprintln!(
             "nothing was changed yet: repeat with --yes, and with {} as the moment{}",
             same_plan(args, plan),
-            if plan.warnings.iter().any(|text| text.contains("--to-revision")) {
-                ", or with that of the warning"
-            } else {
-                ""
-            }
+            plan.later_revision.map_or_else(String::new, |later| format!(
+                ", or with --to-revision {later} as in the warning"
+            ))
         ),
     }
 }

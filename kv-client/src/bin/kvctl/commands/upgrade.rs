@@ -49,9 +49,7 @@ impl Trial {
             let holds = |member: &MemberStatus| {
                 member.node_id == node.node_id && member.newest_version <= cluster_version
             };
-            node.shared_settings.get(SETTING).is_some_and(|value| value == "true")
-                && node.members.iter().any(holds)
-                && node.newest_version > cluster_version
+            has_setting(node) && node.members.iter().any(holds) && node.newest_version > cluster_version
         });
         let newest_version = holders.clone().map(|node| node.newest_version).max()?;
         Some(Self {
@@ -72,6 +70,28 @@ impl fmt::Display for Trial {
             held_by.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
         )
     }
+}
+
+fn has_setting(node: &NodeStatus) -> bool {
+    node.shared_settings.get(SETTING).is_some_and(|value| value == "true")
+}
+
+/// Tells whether an upgrade that is under way has a way back.
+pub(crate) fn notice<'a>(nodes: impl Iterator<Item = &'a NodeStatus> + Clone) -> Option<String> {
+    if let Some(trial) = Trial::of(nodes.clone()) {
+        return Some(trial.to_string());
+    }
+    let newest = nodes.clone().map(|node| node.newest_version).max()?;
+    let is_old = |node: &&NodeStatus| node.cluster_version > 0 && node.newest_version < newest;
+    let old: Vec<_> = nodes.clone().filter(is_old).map(|node| node.name.as_str()).collect();
+    if old.is_empty() || nodes.into_iter().any(has_setting) {
+        return None;
+    }
+    Some(format!(
+        "The upgrade becomes final with the new kvd on {}, and the old kvd then refuses to start. To keep the way back, \
+         first restart each upgraded node with KV_UPGRADE_TRIAL=true, and give the others that variable too.",
+        old.join(", ")
+    ))
 }
 
 pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCommand) -> Result<()> {
@@ -167,6 +187,15 @@ mod tests {
         nodes[0].members[0].newest_version = 3;
         nodes[1].cluster_version = 4;
         assert_eq!(Trial::of(nodes.iter()), None, "n1 only lags");
+    }
+
+    #[test]
+    fn an_upgrade_without_a_trial_names_the_nodes_that_make_it_final() {
+        let told = |nodes: [_; 2]| notice(cluster(nodes).iter());
+        assert!(told([(4, false), (3, false)]).unwrap().contains("final with the new kvd on n2,"));
+        assert!(told([(4, true), (3, false)]).unwrap().contains("on trial"));
+        assert_eq!(told([(4, false), (3, true)]), None, "n2 starts a trial with its new program");
+        assert_eq!(told([(3, false), (3, false)]), None);
     }
 
     #[test]
