@@ -6,41 +6,20 @@ builds get the imported base images, and the containers get a private network.
 
 import contextlib
 import json
-import os
-import pathlib
 import re
 import shutil
-import subprocess
 import sys
-import tempfile
 
 from base_images import import_compiler, import_programs
+from docker_shell import OWN, ROOT, attempt, remove_containers, run, soon, workplace
 from etcd_json import until
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-OWN = f"kvd-test-{os.getpid()}"
 PROGRAMS, ETCD_PROGRAMS = sys.argv[1:3]
 MEMBER = {
     "ETCD_NAME": "single",
     "ETCD_INITIAL_CLUSTER": "single=http://localhost:2380",
     "ETCD_INITIAL_ADVERTISE_PEER_URLS": "http://localhost:2380",
 }
-
-
-def attempt(command, **variables):
-    line, variables = ["bash", "-euc", command], os.environ | variables
-    return subprocess.run(line, cwd=ROOT, env=variables, capture_output=True, text=True, check=False)
-
-
-def run(command, **variables):
-    print(command, flush=True)
-    done = attempt(command, **variables)
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-    return done.stdout.strip()
-
-
-def soon(command):
-    return until(command, lambda: (done := attempt(command)).returncode == 0 and done, 60).stdout.strip()
 
 
 def manual(page, heading):
@@ -155,13 +134,10 @@ def change_of_the_image(scratch):
     assert state() == new
 
 
-def clean_up(scratch):
-    attempt(f"docker rm --force --volumes $(docker ps -aq --filter label={OWN})")
+def remove_data(scratch):
+    """The files belong to the user of the containers."""
+    remove_containers()
     attempt(f"docker run --rm --network none -v {scratch}:/scratch {OWN}-tools rm -rf /scratch/data")
-    attempt(f"docker rmi $(docker images --format '{{{{.Repository}}}}:{{{{.Tag}}}}' '{OWN}*')")
-    attempt(f"docker image prune --force --filter label={OWN}")
-    attempt(f"docker volume rm {OWN}")
-    attempt(f"docker network rm {OWN}")
 
 
 def import_images(scratch):
@@ -178,12 +154,8 @@ def import_images(scratch):
         import_programs(f"{OWN}-build", programs, label)
 
 
-if attempt("docker info").returncode != 0:
-    sys.exit("error: docker info fails: install Docker, start it, and allow this user to use it")
-with contextlib.ExitStack() as stack:
-    folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    stack.callback(clean_up, folder)
-    run(f"docker network create --internal {OWN}")
+with workplace() as folder, contextlib.ExitStack() as stack:
+    stack.callback(remove_data, folder)
     import_images(folder)
     own_image(folder)
     change_of_the_image(folder)

@@ -4,7 +4,6 @@ All programs run outside the repository. Images, containers and the network have
 """
 
 import contextlib
-import os
 import pathlib
 import platform
 import subprocess
@@ -12,29 +11,12 @@ import sys
 import tempfile
 
 from base_images import import_image, import_programs
-from etcd_json import until
+from docker_shell import OWN, ROOT, run, soon, workplace
 from nodes import free_port
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-OWN = f"kvd-test-{os.getpid()}"
 TARGET, ETCD_PROGRAMS = map(pathlib.Path, sys.argv[1:3])
 FILES = TARGET / "release-files"
 NAMES = ("n1", "n2", "n3")
-
-
-def attempt(command, cwd="/"):
-    return subprocess.run(["bash", "-euc", command], cwd=cwd, capture_output=True, text=True, check=False)
-
-
-def run(command, cwd="/"):
-    print(command, flush=True)
-    done = attempt(command, cwd)
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-    return done.stdout.strip()
-
-
-def soon(command):
-    return until(command, lambda: (done := attempt(command)).returncode == 0 and done, 60).stdout.strip()
 
 
 def three_nodes(programs, scratch):
@@ -72,7 +54,7 @@ def build():
     tools = {f"/usr/bin/{name}": str(ETCD_PROGRAMS / name) for name in ("etcdctl", "etcdutl")}
     import_programs(f"{OWN}-tools", tools, label)
     bases = f"--build-arg BUILD_IMAGE={OWN}-build --build-arg TOOLS_IMAGE={OWN}-tools"
-    run(f"cargo xtask release --image-prefix {OWN}- {bases}", ROOT)
+    run(f"cargo xtask release --image-prefix {OWN}- {bases}")
     assert run(f"sha256sum --check SHA256SUMS-{platform.machine()}", FILES).count(": OK") == 4
 
 
@@ -117,19 +99,7 @@ def from_source(scratch):
     three_nodes(scratch / "installed/bin", scratch)
 
 
-def clean_up():
-    attempt(f"docker rm --force --volumes $(docker ps -aq --filter label={OWN})")
-    attempt(f"docker rmi $(docker images --format '{{{{.Repository}}}}:{{{{.Tag}}}}' '{OWN}*')")
-    attempt(f"docker image prune --force --filter label={OWN}")
-    attempt(f"docker network rm {OWN}")
-
-
-if attempt("docker info").returncode != 0:
-    sys.exit("error: docker info fails: install Docker, start it, and allow this user to use it")
-with contextlib.ExitStack() as outer:
-    folder = pathlib.Path(outer.enter_context(tempfile.TemporaryDirectory()))
-    outer.callback(clean_up)
-    run(f"docker network create --internal {OWN}")
+with workplace() as folder:
     build()
     archive(folder)
     package(folder)

@@ -12,10 +12,10 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 
+use super::upgrade::last_release;
 use crate::scratch::{KillOnDrop, TemporaryFolder, free_addresses};
 use crate::{command, workspace};
 
-const LAST_RELEASE: &str = "f6d7e4df";
 const MOST_LINES: usize = 50;
 const MOST_CRATES: usize = 60;
 /// The number of payments. The leader is killed after a tenth of them.
@@ -141,7 +141,7 @@ fn extended(program: &str, guide: &str) -> Result<String> {
 
 /// Runs the first program with the last release of the library, and replaces it by `source` with this one.
 fn share_a_cluster_with_the_last_release(bank: &Crate, dependencies: &str, source: &str) -> Result<()> {
-    let repository = format!("file://{}\", rev = \"{LAST_RELEASE}", workspace::root().display());
+    let repository = format!("file://{}\", rev = \"{}", workspace::root().display(), last_release());
     let released = Crate::new("released", &dependencies.replace("REPOSITORY", &repository))?;
     fs::copy(bank.dir.join("src/main.rs"), released.dir.join("src/main.rs"))?;
     command::run(&mut released.cargo(["build"]))?;

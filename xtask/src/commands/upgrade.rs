@@ -51,6 +51,11 @@ struct Programs<'a> {
     new: &'a Path,
 }
 
+/// The commit of the last release.
+pub(crate) fn last_release() -> &'static str {
+    release::Release::default().commit()
+}
+
 /// The values of `--from`.
 pub(crate) fn releases() -> impl Iterator<Item = String> {
     let values = release::Release::value_variants().iter().filter_map(ValueEnum::to_possible_value);
