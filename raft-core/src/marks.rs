@@ -126,6 +126,11 @@ mod counters {
         COUNTS.with(|counts| counts[mark as usize].update(|count| count + 1));
     }
 
+    /// The occurrences of `mark` on this thread since the last [`take`].
+    pub(crate) fn count(mark: Mark) -> u64 {
+        COUNTS.with(|counts| counts[mark as usize].get())
+    }
+
     /// Returns how often this thread has reached each rare state since the last call.
     #[must_use]
     pub fn take() -> Vec<(Mark, u64)> {
@@ -134,6 +139,6 @@ mod counters {
 }
 
 #[cfg(feature = "testing")]
-pub(crate) use counters::hit;
-#[cfg(feature = "testing")]
 pub use counters::{Mark, take};
+#[cfg(feature = "testing")]
+pub(crate) use counters::{count, hit};

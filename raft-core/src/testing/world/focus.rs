@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use super::nemesis::{Fault, FaultPlan};
 use super::plan::{DRIFT_PERMILLE, Plan, Range};
+use crate::marks::Mark;
 use crate::options::Lease;
 use crate::testing::dice::Dice;
 
 impl Plan {
     /// Adapts the plan to a combination of faults, which `focus` selects. The caller draws `focus` from
-    /// `0..16`. The values from 10 on leave the plan unchanged.
+    /// `0..16`. The values from 11 on leave the plan unchanged.
     pub(super) fn concentrate(&mut self, focus: u64, dice: &mut Dice) {
         let timeout = self.election_timeout();
         match focus {
@@ -24,6 +25,7 @@ impl Plan {
             7 => self.concentrate_on_slow_disks(dice, timeout),
             8 => self.concentrate_on_snapshots(dice, timeout),
             9 => self.concentrate_on_unequal_disks(dice, timeout),
+            10 => self.concentrate_on_renewals(dice, timeout),
             _ => {}
         }
     }
@@ -141,6 +143,15 @@ impl Plan {
         self.disk.sync.max = timeout / dice.pick(&[4, 20]);
         self.set_fault(Fault::Partition, timeout * 3);
         self.set_fault(Fault::Reboot, timeout * 4);
+    }
+
+    /// Breaks a voter for good just when a follower starts to wait for a new snapshot. The quorum can then need
+    /// that follower.
+    fn concentrate_on_renewals(&mut self, dice: &mut Dice, timeout: Duration) {
+        self.concentrate_on_snapshots(dice, timeout);
+        self.setup.voters = 3;
+        self.setup.policy.every_bytes = dice.pick(&[1_500, 6_000]);
+        self.final_mark = Some(Mark::SnapshotRequested);
     }
 
     /// Sets the average time between two faults of this kind to about `every`.

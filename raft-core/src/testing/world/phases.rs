@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::queue::Event;
 use super::{Report, World};
+use crate::marks;
 use crate::testing::cluster::{Action, Loss, Rule, Violation};
 use crate::testing::sim_log::LogImage;
 use crate::time::Time;
@@ -40,6 +41,15 @@ impl World {
     pub(super) fn run_faults(&mut self) -> Result<(), Violation> {
         let end = Time::ZERO + self.plan.election_timeout() * LONGEST;
         while self.cluster.tally().events < self.plan.events && self.now < end {
+            self.run_next(Time::MAX)?;
+        }
+        let Some(mark) = self.plan.final_mark else { return Ok(()) };
+        let before = marks::count(mark);
+        // Some runs never reach the mark.
+        while marks::count(mark) == before
+            && self.cluster.tally().events < 2 * self.plan.events
+            && self.now < end
+        {
             self.run_next(Time::MAX)?;
         }
         Ok(())
@@ -191,8 +201,9 @@ impl World {
         let (start, before) = (self.now, self.cluster.tally());
         let has_reads = self.plan.clients.read_permille > 0;
         let serves = self.run_until(start + self.bound(), |world| {
-            let tally = world.cluster.tally();
-            tally.acknowledged > before.acknowledged && (!has_reads || tally.reads > before.reads)
+            // An answer for an entry that was committed before the repair shows nothing about the quorum.
+            let has_written = world.cluster.checker.acknowledged_through.0 > before.committed;
+            has_written && (!has_reads || world.cluster.tally().reads > before.reads)
         })?;
         if !serves {
             let nodes: Vec<usize> = core.iter().map(|node| node + 1).collect();

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::nemesis::{Fault, FaultPlan};
 use crate::driver::SnapshotPolicy;
+use crate::marks::Mark;
 use crate::options::{Lease, Options};
 use crate::testing::cluster::Setup;
 use crate::testing::dice::Dice;
@@ -79,6 +80,8 @@ pub struct Plan {
     pub(super) disk: DiskPlan,
     pub(super) clients: ClientsPlan,
     pub(super) faults: Vec<FaultPlan>,
+    /// The fault injection phase continues until this rare state, so that the lasting faults begin in it.
+    pub(super) final_mark: Option<Mark>,
 }
 
 const STREAM: u64 = 1;
@@ -103,6 +106,7 @@ impl Plan {
             disk: draw_disk(&mut dice, timeout),
             clients: draw_clients(&mut dice, timeout, leases),
             faults: draw_faults(&mut dice, timeout, leases),
+            final_mark: None,
         };
         plan.concentrate(Dice::new(seed, FOCUS_STREAM).below(16), &mut dice);
         plan
