@@ -110,7 +110,8 @@ impl Catalog {
         'ends: for end in self.ends().into_iter().rev() {
             for longer in &mut merged {
                 if longer.continues(&end, target)? {
-                    longer.join(end);
+                    longer.objects.extend(end.objects);
+                    longer.sort();
                     continue 'ends;
                 }
             }
@@ -192,37 +193,14 @@ impl History {
         self.objects.iter().rfind(|object| keys.contains(&object.key)).map(|object| object.end.index)
     }
 
-    /// Adds the objects of a history that this one [`continues`](Self::continues).
-    fn join(&mut self, mut shorter: Self) {
-        // If the next entries have no time, a mark of an idle copy could state that they did not exist yet.
-        let end = shorter.end().index;
-        let next_ms = self.entries().find(|next| next.end.index > end).map(|next| next.end.time_ms);
-        if let Some(next_ms) = next_ms.filter(|_| !shorter.folder.has_format_1()) {
-            shorter.objects.retain(|object| object.is_full() || object.end.time_ms <= next_ms + TOLERANCE_MS);
+    /// Whether the time of the [`end`](Self::end) can be that of a mark, which states that no further entry existed then.
+    /// The time of an entry states nothing about later entries.
+    fn may_end_with_mark(&self, target: &dyn Target) -> io::Result<bool> {
+        let Some(last) = self.objects.last().filter(|last| last.first().is_some()) else { return Ok(true) };
+        match entries::load(target, last) {
+            Err(error) if entries::is_unusable(&error) => Ok(true),
+            stored => Ok(stored?.dates.mark.is_some()),
         }
-        self.objects.extend(shorter.objects);
-        self.sort();
-    }
-
-    /// Whether this history had an entry after that of the moment, clearly before the time of the moment.
-    fn was_beyond(&self, moment: Moment, target: &dyn Target) -> io::Result<bool> {
-        let is_before = |time_ms: u64| time_ms + TOLERANCE_MS < moment.time_ms;
-        let later = self.objects.iter().filter(|object| object.has_time() && object.end.index > moment.index);
-        for object in later.take_while(|object| is_before(object.end.time_ms)) {
-            if object.first().is_none() {
-                return Ok(true);
-            }
-            // The name is no proof: without a steady clock, a leader repeats an earlier time in it.
-            let stored = match entries::load(target, object) {
-                Err(error) if entries::is_unusable(&error) => return Ok(true),
-                stored => stored?,
-            };
-            let mut dates = stored.dated().filter(|(entry, _)| entry.id.index.0 > moment.index);
-            if stored.dates.mark.is_some() || dates.any(|(_, date)| date.time_ms().is_some_and(is_before)) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     /// Whether `shorter` is the start of this history.
@@ -230,8 +208,12 @@ impl History {
         if self.folder.cluster != shorter.folder.cluster {
             return Ok(false);
         }
-        // A cluster that had no further entry at a time is not the one that had.
-        if !shorter.folder.has_format_1() && self.was_beyond(shorter.end(), target)? {
+        // A cluster that had no further entry at a time is not the one that had. Without a steady clock, a leader repeats
+        // an earlier time in its names. That time counts too, because such a leader can be a copy.
+        let end = shorter.end();
+        let next = self.entries().find(|object| object.end.index > end.index);
+        let is_concurrent = next.is_some_and(|next| next.end.time_ms + TOLERANCE_MS < end.time_ms);
+        if is_concurrent && !shorter.folder.has_format_1() && shorter.may_end_with_mark(target)? {
             return Ok(false);
         }
         entries::continues(target, shorter.entries().rev(), |range| {

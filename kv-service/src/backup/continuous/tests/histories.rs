@@ -213,29 +213,39 @@ fn an_earlier_leader_that_has_stored_more_of_the_same_log_has_not_diverged() {
     assert_eq!(diverged(&new), 1);
 }
 
+/// Stores the entries of a leader whose clock is `ahead_ms` ahead of that of the test, with or without a mark.
+fn ship_later(node: &mut Node, place: &Place, ahead_ms: u64, has_mark: bool) {
+    let clock = WallClock::new(Arc::new(move || system_ms() + ahead_ms), Clock::new());
+    let writer =
+        Writer { target: &*place.target, journal: &node.journal, clock: &clock, random: &rand::random };
+    let mark = entries::Mark { at: Moment::of(&node.store, system_ms() + ahead_ms), cluster_ms: 0 };
+    node.position.as_mut().unwrap().ship(writer, node.journal.last(), has_mark.then_some(mark)).unwrap();
+}
+
 #[test]
-fn a_late_mark_of_another_leader_contradicts_only_entries_with_a_time() {
-    for has_time in [false, true] {
+fn only_a_mark_contradicts_the_entries_of_a_leader_without_a_time() {
+    for (has_late_entry, has_mark) in [(true, false), (true, true), (false, true)] {
         let place = Place::new();
         let mut old = Node::leading(&place, 5);
         let mut new = Node::from(&old.store);
         let put = [Command::Transaction(Transaction::of(Operation::put(b"k", b"")))];
-        // The target gives no time to an entry from the future.
-        let wall_ms = if has_time { system_ms() } else { system_ms() + 3_600_000 };
-        new.follow(&block(&new.store, &put, 3, Some(wall_ms)));
+        if has_late_entry {
+            let entry = block(&old.store, &put, 3, Some(system_ms() + 10_000));
+            old.follow(&entry);
+            new.follow(&entry);
+            new.ship(&place);
+        }
+        // The entries from the future get no time, so the names of the new leader repeat an earlier one.
+        new.follow(&block(&new.store, &put, 4, Some(system_ms() + 3_600_000)));
         new.ship(&place);
-        let late_ms = system_ms() + 10_000;
-        let mark = entries::Mark { at: Moment::of(&old.store, late_ms), cluster_ms: 0 };
-        let (target, journal) = (&*place.target, &old.journal);
-        let writer = Writer { target, journal, clock: journal.clock(), random: &rand::random };
-        old.position.as_mut().unwrap().ship(writer, journal.last(), Some(mark)).unwrap();
+        ship_later(&mut old, &place, 10_000, has_mark);
 
         let catalog = place.catalog();
         let own = catalog.history(&new.position.as_ref().unwrap().path).unwrap();
-        assert_eq!(divergence::find(target, &catalog, &own).unwrap().len(), usize::from(has_time));
-        if !has_time {
-            assert_eq!(place.newest().unwrap().store.stats().revision, 3);
-            assert!(place.time(late_ms - 1000).is_err(), "revision 3 can be older than the mark");
-        }
+        let diverged = divergence::find(&*place.target, &catalog, &own).unwrap();
+        assert_eq!(diverged.len(), usize::from(has_mark), "{has_late_entry}");
+        // After a mark, the new leader can be a copy beside an idle cluster, so the restore must not choose it.
+        let newest = place.newest().map(|backup| backup.store.stats().revision).ok();
+        assert_eq!(newest, (!has_mark).then_some(4), "{has_late_entry}");
     }
 }
