@@ -75,6 +75,8 @@ pub fn restore_with(
     options: &RestoreOptions,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
     let clock = time_for_revision(&backup, options).and_then(|needed| warning_of_clock(system_ms(), needed));
+    let clock =
+        clock.map(|text| format!("{text}. Correct the clock, remove the new folder, and restore again"));
     let options = &after_used_revisions(&backup, options);
     let checked = options.check(&node.name, &node.peer_address, backup.store.stats().revision);
     checked.map_err(|reason| BackupError::Options { reason })?;
@@ -146,13 +148,13 @@ fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOpt
     options
 }
 
-/// The time from which the clock determines the new revision, or `None` if it never does.
+/// A time that a right clock has passed, or `None` if the new revision does not depend on the clock.
 fn time_for_revision(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
     match &backup.origin {
         _ if options.bump_revision > 0 || options.initial_cluster.len() > 1 => None,
-        Some(origin) => Some(origin.unused.needed_ms),
+        Some(origin) => Some(origin.unused.newest_ms),
         None if keeps_revisions(backup, options) => None,
-        None => Some((backup.store.stats().revision + LEAST_SKIPPED) / 1000),
+        None => Some(backup.store.stats().revision / 1000),
     }
 }
 

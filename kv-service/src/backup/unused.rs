@@ -1,19 +1,17 @@
 //! The revisions with which a restored or recovered cluster can start.
 
 use super::time::Time;
-use crate::store::LEAST_SKIPPED;
 use crate::store::journal::Moment;
-
-/// The start of 2026. This program is younger, so a clock before it is wrong.
-const EARLIEST_MS: u64 = 1_767_225_600_000;
+use crate::store::{EARLIEST_MS, LEAST_SKIPPED};
+use crate::wall_clock::TOLERANCE_MS;
 
 /// Only the clock keeps the revisions of two restores apart. Warns if it shows a time before `needed_ms`.
 pub(crate) fn warning_of_clock(now_ms: u64, needed_ms: u64) -> Option<String> {
     let needed_ms = needed_ms.max(EARLIEST_MS);
-    (now_ms < needed_ms).then(|| {
+    (now_ms + TOLERANCE_MS < needed_ms).then(|| {
         format!(
             "the clock of this machine shows {} (expected {} or later), so another restore or recovery of this data can \
-             choose the same revisions. Correct the clock, and begin again. If it is right, wait, or set --bump-revision",
+             choose the same revisions",
             Time(now_ms),
             Time(needed_ms)
         )
@@ -27,21 +25,25 @@ pub(super) struct Unused {
     pub(super) after: u64,
     /// A revision that a later restore cannot choose again.
     pub(super) unique: u64,
-    /// Before this time, `unique` does not follow the clock, and a later restore can choose it again.
-    pub(super) needed_ms: u64,
+    /// The newest time in the target. A clock before it is wrong.
+    pub(super) newest_ms: u64,
 }
 
 impl Unused {
     /// No cluster creates more than one revision in a microsecond. So the time in microseconds, plus the largest lead
     /// of a revision over its time, also exceeds the lost revisions, and those of earlier restores.
     pub(super) fn of(moments: impl Iterator<Item = Moment>, now_ms: u64) -> Self {
-        let (mut after, mut lead) = (0, 0);
+        let mut after = 0;
+        let mut lead = 0;
+        let mut newest_ms = 0;
         for Moment { revision, time_ms, .. } in moments {
-            (after, lead) = (after.max(revision), lead.max(revision.saturating_sub(time_ms * 1000)));
+            after = after.max(revision);
+            lead = lead.max(revision.saturating_sub(time_ms * 1000));
+            newest_ms = newest_ms.max(time_ms);
         }
         // The clock of this machine can be behind.
         let unique = Some(now_ms * 1000 + lead).filter(|unique| *unique > after);
-        Self { after, unique: unique.unwrap_or(after + LEAST_SKIPPED), needed_ms: (after - lead) / 1000 }
+        Self { after, unique: unique.unwrap_or(after + LEAST_SKIPPED), newest_ms }
     }
 }
 
@@ -57,14 +59,14 @@ mod tests {
         ];
         let unique = |now_ms| Unused::of(ends.into_iter(), now_ms).unique;
         assert_eq!([5_000, 11_000, 12_000].map(unique), [1_050_000_000, 51_000_000, 52_000_000]);
-        assert_eq!(Unused::of(ends.into_iter(), 0).needed_ms, 10_000);
+        assert_eq!(Unused::of(ends.into_iter(), 0).newest_ms, 10_000);
     }
 
     #[test]
     fn a_clock_before_the_data_or_before_the_program_gets_a_warning() {
         let now_ms = EARLIEST_MS + 5000;
         assert_eq!(warning_of_clock(now_ms, now_ms), None);
-        assert!(warning_of_clock(now_ms, now_ms + 1000).unwrap().contains("expected 2026-01-01T00:00:06"));
+        assert!(warning_of_clock(now_ms, now_ms + 3000).unwrap().contains("expected 2026-01-01T00:00:08"));
         assert!(warning_of_clock(5000, 0).unwrap().contains("shows 1970-01-01T00:00:05"));
     }
 }

@@ -83,6 +83,7 @@ pub(crate) use footprint::{Awaited, Footprint};
 pub(crate) use keys::{KEY_BYTES, Relocation};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
+pub(crate) use new_cluster::EARLIEST_MS;
 pub(crate) use query::Sorted;
 pub use query::{Found, Page};
 pub(crate) use record::SNAPSHOT_FORMAT;

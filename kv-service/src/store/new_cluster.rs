@@ -8,6 +8,22 @@ use raft_core::types::LogIndex;
 use super::alarms::Alarms;
 use super::{Access, LEAST_SKIPPED, Lease, Store};
 
+/// The start of 2026. This program is younger, so a clock before it is wrong.
+pub(crate) const EARLIEST_MS: u64 = 1_767_225_600_000;
+
+fn system_us() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
+}
+
+/// With a fixed distance, two clusters from the same data would use the same numbers. So the new revision is the Unix time
+/// in microseconds. No cluster creates revisions that fast, so a later cluster starts after all revisions of an earlier one.
+/// Only a clock that is evidently wrong leaves a fixed distance.
+fn distance_to_clock(revision: u64, now_us: u64) -> u64 {
+    let distance = now_us.saturating_sub(revision);
+    let is_wrong = distance == 0 || now_us < EARLIEST_MS * 1000;
+    if is_wrong { distance.max(LEAST_SKIPPED) } else { distance }
+}
+
 impl Store {
     /// Replaces the key that signs tokens. The caller uses this method on a copy of a store, so
     /// that the copy and the original do not accept each other's tokens.
@@ -24,16 +40,14 @@ impl Store {
     /// fencing tokens, lease ids and session ids would repeat. The whole history is removed, and the users must
     /// log in again. `bump` is the operator's own distance for the revision.
     pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
-        // With a fixed distance, two clusters from the same data would use the same numbers. So the new
-        // revision is also at least the Unix time in microseconds. No cluster creates revisions that fast, so
-        // a later cluster starts after all revisions of an earlier one.
-        let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
-        let count = bump.unwrap_or_else(|| LEAST_SKIPPED.max(now.saturating_sub(self.state.keys.revision())));
+        let revision = self.state.keys.revision();
+        let count = bump.unwrap_or_else(|| distance_to_clock(revision, system_us()));
+        let skipped_indexes = if bump.is_some() { count.max(LEAST_SKIPPED) } else { count + LEAST_SKIPPED };
         self.replace_secret();
         self.state.alarms = Alarms::default();
         self.state.cluster_version = cluster_version;
-        self.state.applied = LogIndex(self.state.applied.0 + count.max(LEAST_SKIPPED));
-        self.state.skip_to(self.state.keys.revision() + count);
+        self.state.applied = LogIndex(self.state.applied.0 + skipped_indexes);
+        self.state.skip_to(revision + count);
         self.checkpoints = Arc::default();
     }
 
@@ -65,5 +79,18 @@ impl Store {
                 self.state.keys.leases.set_deadline(id, granted, end);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_restores_soon_after_an_earlier_one_get_different_revisions() {
+        let restored = EARLIEST_MS * 1000;
+        assert_eq!([5, 6].map(|later| distance_to_clock(restored, restored + later)), [5, 6]);
+        assert_eq!(distance_to_clock(restored + 1, restored), LEAST_SKIPPED);
+        assert_eq!(distance_to_clock(7, 8), LEAST_SKIPPED);
     }
 }

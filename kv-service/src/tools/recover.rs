@@ -9,10 +9,11 @@
 //!
 //! At its next start, the node moves its revisions and log indexes past those of the lost cluster.
 
-use std::fmt;
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+use std::{fmt, fs};
 
 use kv_client::escape::{printable, shell_operand, shell_option};
 use raft_core::configuration::{Member, MemberRole};
@@ -30,7 +31,7 @@ use crate::daemon::Ports;
 use crate::daemon::recovery::Examined;
 pub use crate::daemon::recovery::{Alive, RecoverError};
 use crate::layout;
-use crate::node::data_folder::{DataFolder, mint_cluster_id};
+use crate::node::data_folder::{DataFolder, LOG, mint_cluster_id};
 use crate::node::network::Network;
 use crate::store::MOST_COUNTED;
 use crate::wall_clock::system_ms;
@@ -40,6 +41,16 @@ pub struct Survivor {
     examined: Examined<StdFs>,
     folder: DataFolder,
     bump: Option<u64>,
+    /// When the node has last written to its log, by the clock that it had then.
+    written_ms: u64,
+}
+
+/// Returns the newest time of the files in a folder, or 0.
+fn last_write_ms(dir: &Path) -> u64 {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    let times =
+        files.filter_map(|file| file.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok());
+    times.max().map_or(0, |time| time.as_millis() as u64)
 }
 
 impl Survivor {
@@ -56,8 +67,9 @@ impl Survivor {
             return Err(RecoverError::NoNode { path: dir.to_owned() });
         }
         let folder = DataFolder::lock(dir)?;
+        let written_ms = last_write_ms(&dir.join(LOG));
         let examined = Examined::of(&folder, &LogOptions::default(), mint_cluster_id()?, false)?;
-        Ok(Self { examined, folder, bump: None })
+        Ok(Self { examined, folder, bump: None, written_ms })
     }
 
     /// Lets the revision advance by `count`, instead of to the time in microseconds.
@@ -151,8 +163,8 @@ impl fmt::Display for Prospect<'_> {
             )?,
             None => {
                 writeln!(f, "\nNote: {LONG_REVISION_ADVICE}.")?;
-                if let Some(warning) = warning_of_clock(system_ms(), 0) {
-                    writeln!(f, "WARNING: {warning}.")?;
+                if let Some(warning) = warning_of_clock(system_ms(), self.0.written_ms) {
+                    writeln!(f, "WARNING: {warning}. Correct the clock before the node starts.")?;
                 }
             }
         }

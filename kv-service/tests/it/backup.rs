@@ -119,7 +119,9 @@ async fn a_restore_warns_if_the_clock_is_behind_the_revisions_of_the_backup() {
     let mut cluster = Cluster::start(1);
     let file = cluster.scratch().join("backup");
     // As a time in microseconds, this revision is in the year 2255.
-    for (bump, warns) in [(&["--bump-revision", "9000000000000000"][..], false), (&[], true)] {
+    for (bump, warns) in
+        [(&["--bump-revision", "9000000000000000", "--mark-compacted"][..], false), (&[], true)]
+    {
         cluster.leader().await;
         cluster.kvctl(&["snapshot", "save", file.to_str().unwrap()]).await.succeeds();
         let node = &mut cluster.nodes[0];

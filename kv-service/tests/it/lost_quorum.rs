@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::bad_starts::{refused, says};
 use crate::cluster::{Cluster, Node, kvd};
@@ -209,4 +209,17 @@ async fn a_bump_that_would_overflow_the_revision_changes_nothing() {
     assert!(survivor.go_on().unwrap_err().to_string().contains("would advance by"));
     cluster.nodes.iter_mut().for_each(Node::start);
     assert_eq!(cluster.client().put(b"key", b"later").await.unwrap().revision, revision + 1);
+}
+
+#[tokio::test]
+async fn a_recovery_warns_if_the_clock_is_behind_the_last_write() {
+    let mut cluster = Cluster::start(2);
+    cluster.leader().await;
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let node = &cluster.nodes[0];
+    assert!(!recover(node, &[]).out.contains("the clock of this machine"));
+    let tomorrow = SystemTime::now() + Duration::from_hours(24);
+    fs::File::open(node.dir.join("log/meta")).unwrap().set_modified(tomorrow).unwrap();
+    let report = recover(node, &[]);
+    assert!(report.out.contains("WARNING: the clock of this machine"), "{report:?}");
 }

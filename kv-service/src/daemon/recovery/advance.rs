@@ -14,9 +14,11 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::EntryId;
 use raft_log::LogOptions;
 
+use crate::backup::warning_of_clock;
 use crate::node::StartError;
 use crate::node::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, error_sinks};
 use crate::store::Store;
+use crate::wall_clock::system_ms;
 
 /// Advances the store if the node was recovered since its last start.
 pub(in crate::daemon) fn complete<F: Fs>(
@@ -51,6 +53,11 @@ fn advance<F: Fs>(folder: &DataFolder<F>, opened: Opened<F>, bump: Option<u64>) 
     let version = recovered.cluster_version();
     let members = recovered.members().iter().map(|own| Member { newest_version: version, ..own.clone() });
     let configuration = Configuration::new(version, members.collect())?;
+    if bump.is_none()
+        && let Some(warning) = warning_of_clock(system_ms(), store.stats().revision / 1000)
+    {
+        tracing::warn!("{warning}");
+    }
     store.start_new_cluster(version, bump);
     let stats = store.stats();
     let last = EntryId::new(opened.recovered.hard_state.current_term, stats.applied_index);
