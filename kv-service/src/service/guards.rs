@@ -1,6 +1,6 @@
 //! Puts the findings of the node's guards into words, for the status and the log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
@@ -32,8 +32,7 @@ impl Service {
         warnings.extend(self.divergence_of_others());
         warnings.extend(self.full_memory());
         warnings.extend(self.refused_copies());
-        warnings.extend(self.expiring_certificates());
-        warnings.extend(self.locked_out_root());
+        warnings.extend(self.warnings_of_credentials());
         warnings.into_iter().map(|text| format!("{WARNING_NOTE}{text}")).collect()
     }
 
@@ -58,14 +57,21 @@ impl Service {
                     tracing::error!("{text}");
                 }
             }
-            let risks = self.parts.tls.iter().flat_map(|tls| tls.risks());
-            for text in self.expiring_certificates().into_iter().chain(self.locked_out_root()).chain(risks) {
+            for text in self.warnings_of_credentials() {
                 if is_due(&text, CERTIFICATE_REMINDER) {
                     tracing::warn!("{text}");
                 }
             }
             sleep(GUARD_CHECK_INTERVAL).await;
         }
+    }
+
+    fn warnings_of_credentials(&self) -> Vec<String> {
+        let mut warnings = self.expiring_certificates();
+        // Both ports can use the same files.
+        warnings.extend(self.parts.tls.iter().flat_map(|tls| tls.risks()).collect::<BTreeSet<_>>());
+        warnings.extend(self.locked_out_root());
+        warnings
     }
 
     fn locked_out_root(&self) -> Option<String> {

@@ -144,14 +144,17 @@ pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
     remedy(&ask_all(&client, global).await)
 }
 
-pub(crate) const CHECK_CREDENTIALS: &str = "The node runs, but one side refuses a certificate or a login. Check the --tls- \
+pub(crate) const CHECK_CREDENTIALS: &str = "A program answers, but TLS or the login fails. Check the --tls- \
     options, and renew what has expired: see \"A certificate or an authority has expired\" in troubleshooting.md.";
 
 /// Whether a node answers, and one end refuses the other.
 pub(crate) fn is_refusal(error: &NodeError) -> bool {
     match &error.problem {
-        // TLS reports each failed handshake with this kind, and a socket never does.
-        Problem::Unreachable(error) | Problem::Broken(error) => error.kind() == ErrorKind::InvalidData,
+        // A socket never reports invalid data, and no connect reads the end of a stream. Only TLS does.
+        Problem::Unreachable(error) => {
+            matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
+        }
+        Problem::Broken(error) => error.kind() == ErrorKind::InvalidData,
         Problem::NeedsTls | Problem::HelloRefused(HelloRefusal::Credentials { .. }) => true,
         _ => false,
     }

@@ -31,6 +31,9 @@ async fn an_outdated_revocation_list_gets_a_warning_and_a_current_one_gets_none(
 
     authority.revoke_until(2021, &[], false);
     node.says(OUTDATED).await;
+    let client = authority.client("ann").flags("tls");
+    let doctor = format!("--tls-ca {} {client} --tls-verify-host doctor --seconds 0", authority.file());
+    assert!(cluster.kvctl(&words(&doctor)).await.out.contains(OUTDATED));
     assert!(warnings_of_config(&flags).contains(OUTDATED));
 }
 

@@ -298,6 +298,9 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
                 upgrade::SETTING => {
                     "Give all nodes the setting. The upgrade becomes final when no member has it."
                 }
+                "token-ttl" => {
+                    "Restart the nodes one after the other with the same value (etcd's --auth-token-ttl)."
+                }
                 "memory-limit" => {
                     "Give all nodes the same memory. The cluster holds what a majority can hold."
                 }

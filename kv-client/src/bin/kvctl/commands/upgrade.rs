@@ -81,10 +81,15 @@ pub(crate) fn notice<'a>(nodes: impl Iterator<Item = &'a NodeStatus> + Clone) ->
     if let Some(trial) = Trial::of(nodes.clone()) {
         return Some(trial.to_string());
     }
-    let newest = nodes.clone().map(|node| node.newest_version).max()?;
-    let is_old = |node: &&NodeStatus| node.cluster_version > 0 && node.newest_version < newest;
-    let old: Vec<_> = nodes.clone().filter(is_old).map(|node| node.name.as_str()).collect();
-    if old.is_empty() || nodes.into_iter().any(has_setting) {
+    let upgraded = nodes.clone().max_by_key(|node| (node.newest_version, node.cluster_version))?;
+    // The configuration also has the version of a member that is stopped for its upgrade.
+    let is_old = |member: &&MemberStatus| {
+        let running = nodes.clone().find(|node| node.node_id == member.node_id);
+        running.map_or(member.newest_version, |node| node.newest_version) < upgraded.newest_version
+    };
+    let old: Vec<_> = upgraded.members.iter().filter(is_old).map(|member| member.name.as_str()).collect();
+    let is_final = upgraded.cluster_version == upgraded.newest_version;
+    if is_final || old.is_empty() || nodes.clone().any(has_setting) {
         return None;
     }
     Some(format!(
@@ -196,6 +201,8 @@ mod tests {
         assert!(told([(4, true), (3, false)]).unwrap().contains("on trial"));
         assert_eq!(told([(4, false), (3, true)]), None, "n2 starts a trial with its new program");
         assert_eq!(told([(3, false), (3, false)]), None);
+        let [upgraded, _stopped] = cluster([(4, false), (3, false)]);
+        assert!(notice([&upgraded].into_iter()).unwrap().contains("on n2,"));
     }
 
     #[test]
