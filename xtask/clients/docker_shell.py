@@ -11,16 +11,17 @@ from collections.abc import Iterator
 from etcd_json import until
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
+HERE = pathlib.Path()
 OWN = f"kvd-test-{os.getpid()}"
 
 
-def attempt(command: str, cwd: pathlib.Path = ROOT, **variables: str) -> subprocess.CompletedProcess[str]:
+def attempt(command: str, cwd: pathlib.Path = HERE, **variables: str) -> subprocess.CompletedProcess[str]:
     line = ["bash", "-euc", command]
     environment = os.environ | variables
     return subprocess.run(line, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
 
 
-def run(command: str, cwd: pathlib.Path = ROOT, **variables: str) -> str:
+def run(command: str, cwd: pathlib.Path = HERE, **variables: str) -> str:
     print(command, flush=True)
     done = attempt(command, cwd, **variables)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]

@@ -6,6 +6,7 @@ builds get the imported base images, and the containers get a private network.
 
 import contextlib
 import json
+import os
 import re
 import shutil
 import sys
@@ -154,6 +155,7 @@ def import_images(scratch):
         import_programs(f"{OWN}-build", programs, label)
 
 
+os.chdir(ROOT)
 with workplace() as folder, contextlib.ExitStack() as stack:
     stack.callback(remove_data, folder)
     import_images(folder)

@@ -4,6 +4,7 @@ All programs run outside the repository. Images, containers and the network have
 """
 
 import contextlib
+import os
 import pathlib
 import platform
 import subprocess
@@ -54,7 +55,7 @@ def build():
     tools = {f"/usr/bin/{name}": str(ETCD_PROGRAMS / name) for name in ("etcdctl", "etcdutl")}
     import_programs(f"{OWN}-tools", tools, label)
     bases = f"--build-arg BUILD_IMAGE={OWN}-build --build-arg TOOLS_IMAGE={OWN}-tools"
-    run(f"cargo xtask release --image-prefix {OWN}- {bases}")
+    run(f"cargo xtask release --image-prefix {OWN}- {bases}", ROOT)
     assert run(f"sha256sum --check SHA256SUMS-{platform.machine()}", FILES).count(": OK") == 4
 
 
@@ -99,6 +100,7 @@ def from_source(scratch):
     three_nodes(scratch / "installed/bin", scratch)
 
 
+os.chdir("/")
 with workplace() as folder:
     build()
     archive(folder)
