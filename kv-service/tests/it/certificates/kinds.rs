@@ -18,7 +18,7 @@ fn peer_flags(cluster: &Cluster, authority: &str, own: &str) -> String {
 }
 
 /// Returns the exit code and the errors of `kvd config`.
-fn config(cluster: &Cluster, flags: &str) -> (Option<i32>, String) {
+pub(super) fn config(cluster: &Cluster, flags: &str) -> (Option<i32>, String) {
     let output = kvd().args(["config", "--peer", &cluster.nodes[0].peer]).args(words(flags)).output();
     let output = output.expect("kvd starts");
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())

@@ -2,7 +2,8 @@
 
 use rcgen::{BasicConstraints, IsCa};
 
-use crate::cluster::{Cluster, kvd};
+use super::kinds::config;
+use crate::cluster::Cluster;
 use crate::listeners::{ready, start, words};
 use crate::pki::{Authority, host};
 
@@ -10,11 +11,10 @@ const OUTDATED: &str = "the revocation list is outdated since 2021-01-01";
 const SIGNS: &str = "has CA:TRUE";
 const OPEN: &str = "has no authority";
 
-fn warnings_of_config(flags: &str) -> String {
-    let node = "config --name n1 --dir data --client 127.0.0.1:1 --peer 127.0.0.1:2 --join 127.0.0.1:2";
-    let output = kvd().args(words(node)).args(words(flags)).output().expect("kvd starts");
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8_lossy(&output.stderr).into_owned()
+fn warnings_of_config(cluster: &Cluster, flags: &str) -> String {
+    let (code, errors) = config(cluster, flags);
+    assert_eq!(code, Some(0), "{errors}");
+    errors
 }
 
 #[tokio::test]
@@ -23,7 +23,7 @@ async fn an_outdated_revocation_list_gets_a_warning_and_a_current_one_gets_none(
     let authority = Authority::new();
     let flags =
         format!("{} --client-crl {}", authority.flags("client", &cluster), authority.revoke(&[], false));
-    assert_eq!(warnings_of_config(&flags), "");
+    assert_eq!(warnings_of_config(&cluster, &flags), "");
     start(&mut cluster, &flags).await;
     let node = &cluster.nodes[0];
     ready(&authority.connector(None), &node.client).await;
@@ -34,7 +34,7 @@ async fn an_outdated_revocation_list_gets_a_warning_and_a_current_one_gets_none(
     let client = authority.client("ann").flags("tls");
     let doctor = format!("--tls-ca {} {client} --tls-verify-host doctor --seconds 0", authority.file());
     assert!(cluster.kvctl(&words(&doctor)).await.out.contains(OUTDATED));
-    assert!(warnings_of_config(&flags).contains(OUTDATED));
+    assert!(warnings_of_config(&cluster, &flags).contains(OUTDATED));
 }
 
 #[tokio::test]
@@ -45,7 +45,7 @@ async fn a_node_warns_if_its_key_can_sign_certificates() {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     });
     let flags = format!("{} --client-ca {}", own.flags("client"), authority.file());
-    assert!(warnings_of_config(&flags).contains(SIGNS));
+    assert!(warnings_of_config(&cluster, &flags).contains(SIGNS));
     start(&mut cluster, &flags).await;
     cluster.nodes[0].says(SIGNS).await;
 }
