@@ -13,7 +13,6 @@ impl Tls {
         let current = self.current();
         let owns = [current.own(), current.dialling()];
         let mut risks: Vec<_> = owns.into_iter().flatten().filter_map(signs_others).collect();
-        risks.dedup();
         let next_update = current.revoked().and_then(|revoked| revoked.next_update);
         if let Some((due, path)) = next_update.zip(self.options.revocations.as_ref())
             && SystemTime::from(due) < SystemTime::now()
