@@ -1,7 +1,7 @@
 # Builds two images. Run these commands in the top folder of the repository:
 #
-#   docker build -t kvd:0.1.4 -f kv-service/deploy/Dockerfile .
-#   docker build -t kvd-etcd:0.1.4 --target etcd -f kv-service/deploy/Dockerfile .
+#   docker build -t kvd:0.1.5 -f kv-service/deploy/Dockerfile .
+#   docker build -t kvd-etcd:0.1.5 --target etcd -f kv-service/deploy/Dockerfile .
 #
 # In the unpacked archive of a release, with -f deploy/Dockerfile, the images get its programs. A base image that
 # already has the programs of its stage supplies them too. Both need the same C library.

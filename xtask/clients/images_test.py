@@ -98,7 +98,7 @@ def change_of_the_image(scratch):
     run(build)
     data = scratch / "data"
     data.mkdir(mode=0o700)
-    etcd, stand_in = f"{OWN}-original", private("kvd-etcd:0.1.4")
+    etcd, stand_in = f"{OWN}-original", private("kvd-etcd:0.1.5")
 
     def start(image):
         attempt(f"docker stop {OWN}; docker rm {OWN}")
