@@ -232,12 +232,7 @@ impl Raft {
     pub fn next_deadline(&self) -> Time {
         let campaign_at = self.server.election_timer.expires_at();
         match &self.role {
-            // Some reads wait for a new round of heartbeats to confirm the leadership. Only `drain` sends
-            // that round. A deadline of `now` makes the caller run `drain` without delay.
-            Role::Leader(leader) if leader.reads.wants_round() => self.server.now,
-            Role::Leader(leader) => {
-                leader.announce_at.map_or(leader.heartbeat_at, |at| at.min(leader.heartbeat_at))
-            }
+            Role::Leader(leader) => leader.next_deadline(self.server.now),
             Role::Follower(follower) => {
                 let forwarded =
                     follower.forwarded.oldest().map(|at| at + self.server.options.election_timeout);

@@ -93,7 +93,8 @@ pub enum TransportEvent {
 /// * **Messages** can be lost, repeated, delayed and reordered. The transport never changes a message, never
 ///   reports a wrong sender, and never delivers a message from another cluster.
 /// * **Lanes.** Votes, heartbeats and responses never queue behind log entries, and log entries never queue
-///   behind snapshot data.
+///   behind snapshot data. An AppendEntries without entries should stay behind earlier ones: if it overtakes them,
+///   the leader takes them for lost and sends them again.
 /// * **Limits.** All queues are bounded. If a queue is full, the transport drops the message. The transport
 ///   then returns [`SendError`] or reports [`TransportEvent::Unreachable`].
 /// * No method blocks. The transport calls the methods of each [`ChunkSource`] and [`ChunkSink`] on

@@ -162,9 +162,11 @@ impl Role {
 
 impl Follower {
     fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
-        let Self { leader, matched, acknowledged, unanswered, forwarded } = self;
+        let Self { leader, matched, leader_commit, acknowledged, unanswered, forwarded } = self;
         mixer.option(*leader, Mixer::node);
         mixer.index(*matched);
+        // A commit index through `matched` has already taken effect.
+        mixer.index(*leader_commit.max(matched));
         mixer.index(*acknowledged);
         // The hash omits `sent_at`, because the follower only echoes this time to the leader.
         mixer.option(*unanswered, |mixer, Echo { read_seq, sent_at: _ }| mixer.add(read_seq));
@@ -194,7 +196,7 @@ impl Leader {
             mixer.node(peer);
             progress.mix(mixer, moment);
         });
-        reads.mix(mixer);
+        reads.mix(mixer, moment);
         admission.mix(mixer);
         mixer.flag(moment.is_past(*heartbeat_at));
         mixer.option(*transfer, |mixer, Transfer { to, until, expires_at, ordered }| {

@@ -29,6 +29,9 @@ pub(super) struct Follower {
     pub(super) leader: Option<NodeId>,
     /// The index through which this node's log is known to match the log of the current leader.
     pub(super) matched: LogIndex,
+    /// The highest commit index that the current leader has reported. It can arrive before its entries, which
+    /// travel on another lane.
+    pub(super) leader_commit: LogIndex,
     /// The match index in the last acknowledgement to the current leader.
     pub(super) acknowledged: LogIndex,
     /// The values that the next acknowledgement must echo to the leader. `None` if no acknowledgement is due.
@@ -52,14 +55,19 @@ impl Echo {
 
 impl Follower {
     pub(super) fn new(leader: Option<NodeId>) -> Self {
-        let (matched, acknowledged) = (LogIndex::ZERO, LogIndex::ZERO);
-        Self { leader, matched, acknowledged, unanswered: None, forwarded: Forwarded::default() }
+        Self {
+            leader,
+            matched: LogIndex::ZERO,
+            leader_commit: LogIndex::ZERO,
+            acknowledged: LogIndex::ZERO,
+            unanswered: None,
+            forwarded: Forwarded::default(),
+        }
     }
 
     /// Copies the state of the follower without the waiting reads.
     pub(super) fn without_reads(&self) -> Self {
-        let Self { leader, matched, acknowledged, unanswered, forwarded: _ } = *self;
-        Self { leader, matched, acknowledged, unanswered, forwarded: Forwarded::default() }
+        Self { forwarded: Forwarded::default(), ..*self }
     }
 
     /// Schedules an `AppendEntriesResponse` for the next `Raft::drain`, even if no request awaits a response.
@@ -106,9 +114,10 @@ impl Follower {
 
     /// Receiver rule 5: "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new
     /// entry)".
-    pub(super) fn follow_leader_commit(&self, server: &mut Server, leader_commit: LogIndex) {
+    pub(super) fn follow_leader_commit(&mut self, server: &mut Server, leader_commit: LogIndex) {
+        self.leader_commit = self.leader_commit.max(leader_commit);
         // Enforces invariant `commit-what-matches`: the logs are known to match only through `matched`.
-        server.commit_index = server.commit_index.max(leader_commit.min(self.matched));
+        server.commit_index = server.commit_index.max(self.leader_commit.min(self.matched));
     }
 
     /// Acknowledges all committed entries. The log of the current leader contains these entries, so the logs

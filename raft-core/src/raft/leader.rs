@@ -149,7 +149,7 @@ impl Leader {
     /// Runs after each batch of inputs: sends the new entries to the followers, and answers confirmed reads.
     pub(super) fn settle(&mut self, server: &mut Server) {
         self.measure_latencies(server);
-        if self.reads.begin_round() {
+        if self.reads.begin_round(server.now, server.options.heartbeat_interval) {
             self.send_heartbeats(server);
         }
         self.replicate(server);
@@ -158,7 +158,7 @@ impl Leader {
         self.send_timeout_now_if_ready(server);
     }
 
-    /// Schedules a `Committed` message for followers that have all entries, but not the newest commit index.
+    /// Schedules a `Committed` message for followers that do not know the newest commit index.
     /// If no new entry follows, these followers would otherwise learn of the commit only at a heartbeat.
     fn schedule_announcement(&mut self, server: &Server) {
         let at = server.now + server.options.heartbeat_interval / ANNOUNCEMENTS;
@@ -221,6 +221,12 @@ impl Leader {
         members.quorum().agrees(answers) && !members.quorum().agrees(|id| answers(id) && !is_full(id))
     }
 
+    /// When the next heartbeat, commit announcement or read round is due.
+    pub(super) fn next_deadline(&self, now: Time) -> Time {
+        let read_round_at = self.reads.next_round_at().map(|at| at.max(now));
+        [self.announce_at, read_round_at].into_iter().flatten().fold(self.heartbeat_at, Time::min)
+    }
+
     /// Sends heartbeats and commit indexes that are due. Returns false if the leader has lost its quorum and
     /// must step down.
     pub(super) fn tick(&mut self, server: &mut Server) -> bool {
@@ -261,15 +267,14 @@ impl Leader {
     /// The leader then checks again how far that follower's log matches.
     fn probe_stalled(&mut self, now: Time, election_timeout: std::time::Duration) {
         for (_, progress) in self.progress.iter_mut() {
-            let is_stalled = match &progress.state {
+            match &progress.state {
                 ProgressState::Replicate(inflights) => {
-                    inflights.waiting_since().is_some_and(|at| now >= at + election_timeout)
+                    if inflights.waiting_since().is_some_and(|at| now >= at + election_timeout) {
+                        progress.suspect_loss(now);
+                    }
                 }
-                ProgressState::Snapshot { retry_at, .. } => now >= *retry_at,
-                ProgressState::Probe { .. } => false,
-            };
-            if is_stalled {
-                progress.probe();
+                ProgressState::Snapshot { retry_at, .. } if now >= *retry_at => progress.probe(),
+                ProgressState::Snapshot { .. } | ProgressState::Probe(_) => {}
             }
         }
     }

@@ -25,7 +25,7 @@ pub enum Message {
     Heartbeat(Heartbeat),
     /// Answers [`Heartbeat`].
     HeartbeatResponse(HeartbeatResponse),
-    /// A leader sends its commit index to a follower that has all entries. The follower responds only if its
+    /// A leader sends its commit index when no entry follows to carry it. The follower responds only if its
     /// term is later than the leader's: it then reports that term in a [`HeartbeatResponse`].
     Committed(Committed),
     /// In a leadership transfer, the leader asks its successor to campaign at once. The successor sends no
@@ -258,7 +258,7 @@ impl HeartbeatResponse {
     }
 }
 
-/// Sends the commit index to a follower that has all entries, without waiting for the next heartbeat.
+/// Sends the commit index to a follower without waiting for the next heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Committed {

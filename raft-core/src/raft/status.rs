@@ -161,7 +161,7 @@ impl Raft {
             match_index: progress.match_index,
             next_index: progress.next_index,
             state: match progress.state {
-                ProgressState::Probe { .. } => "probe",
+                ProgressState::Probe(_) => "probe",
                 ProgressState::Replicate(_) => "replicate",
                 ProgressState::Snapshot { .. } => "snapshot",
             },

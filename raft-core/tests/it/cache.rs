@@ -18,11 +18,9 @@ fn the_cache_holds_only_the_newest_entries() {
         node.proposes("3@2").unwrap();
     }
     node.receives(2, matched(2, 7));
-    for peer in [2, 3] {
-        node.step(Input::Unreachable(id(peer)));
-    }
     node.sent();
-    node.heartbeats();
+    node.receives(2, conflict(2, 9, entry(2, 7)));
+    node.receives(3, conflict(2, 9, entry(2, 2)));
     let [append] = &node.appends_to(2)[..] else { panic!("one message") };
     assert_eq!(
         (append.prev_entry.index, append.last_index()),
@@ -55,6 +53,8 @@ fn the_cache_keeps_applied_entries_for_a_follower_that_lacks_them() {
     let mut node = leader_with_long_entries(2);
     node.time_passes(HEARTBEAT);
     node.timer_looks();
+    node.sent();
+    node.receives(3, conflict(2, 12, entry(2, 2)));
     assert_eq!(node.appends_to(3)[0].prev_entry.index, LogIndex(2));
 }
 

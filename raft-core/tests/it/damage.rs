@@ -525,6 +525,8 @@ fn a_leader_finds_a_successor_that_has_the_damaged_entries() {
         for damaged in 3..3 + count {
             assert!(net.node(1).disk.log.damage(LogIndex(damaged)));
         }
+        // A delayed refusal makes the leader read the damaged entries.
+        net.node(1).receives(3, conflict(2, 3, entry(2, 2)));
         net.isolate(3);
         net.heal();
         for _ in 0..10 {

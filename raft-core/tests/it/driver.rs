@@ -351,6 +351,8 @@ fn a_follower_serves_a_read_after_it_has_applied_the_read_index() {
     cluster.heal();
     let read = cluster.node(2).is_asked_to_read();
     cluster.deliver();
+    assert_eq!(cluster.node(2).read_outcome(read), None, "the read waits for the command");
+    cluster.heartbeats(1, 1);
     assert_eq!((cluster.node(2).read_outcome(read), cluster.node(2).applied()), (Some(Ok(LogIndex(3))), 3));
 }
 

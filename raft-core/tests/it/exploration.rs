@@ -33,7 +33,7 @@ fn no_order_of_three_elections_violates_a_rule() {
 
 #[test]
 fn no_order_of_elections_and_reads_violates_a_rule() {
-    holds_within(&Bounds { entries: 1, reads: 1, slow_disks: false, ..small() }, 20_000);
+    holds_within(&Bounds { entries: 1, reads: 2, slow_disks: false, ..small() }, 20_000);
 }
 
 #[test]

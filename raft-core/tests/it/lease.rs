@@ -11,7 +11,7 @@ use raft_core::{HardState, Lease, LogIndex, Message, Options, ReadError, ReadPro
 
 use crate::support::{
     Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, entry, heartbeat, heartbeat_answer, id,
-    is_order, matched, member, options, voters,
+    is_order, matched, member, options, put, voters,
 };
 
 /// The maximum difference between the rates of two clocks, in thousandths.
@@ -216,16 +216,16 @@ fn an_answer_serves_only_the_reads_of_its_request() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(1))));
 }
 
-/// A leader handles the reads of followers like its own. All reads wait for the first commit of the term and
-/// for a quorum, and fail when the leader steps down.
+/// A leader handles the reads of a follower like its own if the two are no quorum. All reads wait for the first
+/// commit of the term and for a quorum, and fail when the leader steps down.
 #[test]
 fn a_leader_handles_reads_of_followers_like_its_own() {
-    let mut node = Peer::with_log(&[1]).elected();
+    let mut node = Peer::member_of(&voters(1..=5), &[1]).elected();
     let ask = ReadIndex { term: Term(2), request: 7, proof: ReadProof::Quorum };
     node.receives(2, Message::ReadIndex(ask));
     assert_eq!(node.sent_to(2), [], "no entry of the term is committed yet");
-    node.receives(3, matched(2, 2));
-    node.receives(3, heartbeat_answer(2, 1));
+    [3, 4].into_iter().for_each(|peer| node.receives(peer, matched(2, 2)));
+    [3, 4].into_iter().for_each(|peer| node.receives(peer, heartbeat_answer(2, 1)));
     assert!(node.sent_to(2).contains(&answer(2, &ask, Some(2))));
     let late = ReadIndex { request: 8, ..ask };
     node.receives(2, Message::ReadIndex(late));
@@ -400,6 +400,9 @@ fn a_lease_stays_valid_when_a_voter_restarts() {
 #[test]
 fn a_follower_can_read_with_the_lease_of_its_leader() {
     let mut node = leader_with_lease();
+    // A voter would form a quorum with the leader, and need no lease.
+    node.changes_members(&[put(3, MemberRole::Learner)]).unwrap();
+    node.sent();
     hears_from_2(&mut node);
     let ask = ReadIndex { term: Term(2), request: 7, proof: ReadProof::Lease };
     node.receives(3, Message::ReadIndex(ask));

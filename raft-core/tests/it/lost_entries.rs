@@ -89,7 +89,7 @@ fn a_follower_that_refuses_everything_is_probed_slowly() {
         node.time_passes(HEARTBEAT);
         node.heartbeats();
     }
-    assert_eq!(probes(&mut node), [0], "one probe in each election timeout");
+    assert_eq!(probes(&mut node), [4], "one empty probe in each election timeout");
 }
 
 /// The follower reports that it has lost the entries from index 3 on, so the leader resends only these

@@ -5,8 +5,8 @@ use raft_core::message::AppendOutcome;
 use raft_core::{Effect, Input, LogIndex, Message, Options, RoleName};
 
 use crate::support::{
-    DriverNode, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, Settings, append_answer, entry, id, matched,
-    offer, options,
+    DriverNode, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, Settings, append_answer, conflict, entry, id,
+    matched, offer, options,
 };
 
 /// Creates a cluster that node 1 leads, with the last command in entry 5. Node 3 has two snapshots, which end
@@ -82,7 +82,7 @@ fn a_leader_asks_for_a_new_snapshot_while_it_offers_one_that_is_too_old() {
     node.takes(Input::Unreachable(id(3)));
     node.time_passes(HEARTBEAT);
     node.heartbeats();
-    node.receives(3, matched(2, 1));
+    node.receives(3, conflict(2, 2, entry(1, 1)));
     assert_eq!(node.progress(3).state, "snapshot");
     node.receives(3, append_answer(2, AppendOutcome::SnapshotLost { base: entry(2, 3) }));
     let is_request = |effect: &Effect| matches!(effect, Effect::CreateSnapshot { through: LogIndex(3) });

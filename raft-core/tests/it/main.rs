@@ -10,6 +10,7 @@ mod applications;
 mod cache;
 mod compat;
 mod damage;
+mod distance;
 mod driver;
 mod driver_failures;
 mod driver_snapshots;

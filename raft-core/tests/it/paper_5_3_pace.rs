@@ -215,7 +215,7 @@ fn a_message_holds_as_many_blocks_as_its_limit_allows() {
     node.heartbeats();
     node.receives(2, matched(2, 2));
     let counts: Vec<_> = node.appends_to(2).iter().map(|append| append.blocks.len()).collect();
-    assert_eq!(counts, [2, 2, 2, 1], "the probe, and the messages after its answer");
+    assert_eq!(counts, [0, 2, 2, 1], "the empty probe, and the messages after its answer");
     node.proposes(&"x".repeat(10 * one)).unwrap();
     assert_eq!(node.appends_to(2).len(), 1, "a message holds at least one block");
 }
@@ -230,6 +230,7 @@ fn a_failed_follower_gets_one_message_per_election_timeout() {
     let mut sent = Vec::new();
     for round in 0..50 {
         node.proposes("3@2").unwrap();
+        node.time_passes(HEARTBEAT);
         node.heartbeats();
         node.receives(3, matched(2, round + 3));
         sent.extend(node.appends_to(2));
@@ -238,9 +239,10 @@ fn a_failed_follower_gets_one_message_per_election_timeout() {
     assert_eq!(bytes(&sent[..4]), window);
     let first: Vec<_> = after_the_window.iter().map(|append| append.prev_entry).collect();
     assert!(
-        first.iter().all(|prev| *prev == entry(2, 2)),
-        "each probe starts with the same entry: {first:?}"
+        first.iter().all(|prev| *prev == entry(2, 6)),
+        "each probe asks for the last entry in flight: {first:?}"
     );
+    assert_eq!(bytes(after_the_window), 0);
     assert!((7..=10).contains(&first.len()), "{} probes in ten election timeouts", first.len());
 }
 

@@ -1,8 +1,9 @@
 //! Reads that a follower has forwarded to its leader. The leader returns a read index, and the follower then
 //! serves the reads itself. `[Ongaro §6.4]`
 //!
-//! One request covers all reads of a batch. If a request or its answer is lost, the follower does not repeat
-//! the request. The follower refuses the reads after an election timeout, and their callers can retry.
+//! One request covers all reads of a batch, and never a read that begins later: the leader's invariant
+//! `request-confirms-own-reads` depends on that. If a request or its answer is lost, the follower refuses the
+//! reads after an election timeout, and their callers can retry.
 //!
 //! Invariant (request-once): a node never uses the id of a request twice, not even after a restart. Otherwise
 //! the late answer to an old request could give newer reads an outdated read index. These reads would miss

@@ -129,12 +129,9 @@ pub(in crate::raft) struct CatchUp {
 /// How the leader sends entries to the peer.
 #[derive(Clone, Debug)]
 pub(in crate::raft) enum ProgressState {
-    /// The leader does not know the last entry that both logs share. The leader sends one message (a
-    /// *probe*), and the next one after an answer or at `retry_at`.
-    Probe {
-        /// When the leader sends the next probe if no answer arrives. `None` if the leader may send now.
-        retry_at: Option<Time>,
-    },
+    /// The leader does not know the last entry that both logs share. It sends one message (a *probe*), and no
+    /// further entries until the peer has acknowledged or refused that message.
+    Probe(Probe),
     /// The leader knows the last entry that both logs share. The leader sends messages without waiting for
     /// answers, until the unanswered messages reach their limit (the *window*).
     Replicate(Inflights),
@@ -150,14 +147,27 @@ pub(in crate::raft) enum ProgressState {
     },
 }
 
+/// The state of the search for the last entry that both logs share.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::raft) struct Probe {
+    /// When the leader sends the next probe if no response arrives. `None` if the leader may send now.
+    pub(super) retry_at: Option<Time>,
+    /// The end of the messages that may still be in transit. If it is set, a probe is empty and asks for this entry.
+    pub(super) sent_through: Option<LogIndex>,
+    /// Whether an empty probe has asked for `sent_through`. Until then, a refusal at that index is outdated.
+    pub(super) has_asked: bool,
+    /// For a peer with a hole, the `read_seq` that the first probe was the first message to carry.
+    pub(super) read_seq: Option<u64>,
+}
+
 impl Progress {
     /// The initial state. The leader assumes that the peer has all entries of the leader's log, and verifies
     /// this assumption with a probe. `[Raft §5.3]`
-    pub(in crate::raft) const fn new(next_index: LogIndex, now: Time) -> Self {
+    pub(in crate::raft) fn new(next_index: LogIndex, now: Time) -> Self {
         Self {
             match_index: LogIndex::ZERO,
             next_index,
-            state: ProgressState::Probe { retry_at: None },
+            state: ProgressState::Probe(Probe::default()),
             heard_at: now,
             read_seq: 0,
             promised_at: Time::ZERO,
@@ -190,7 +200,7 @@ impl Progress {
         match self.state {
             ProgressState::Snapshot { last, .. } if self.received <= self.match_index => [last, last],
             ProgressState::Snapshot { last, .. } => [received, last],
-            ProgressState::Probe { .. } | ProgressState::Replicate(_) => [self.match_index, received],
+            ProgressState::Probe(_) | ProgressState::Replicate(_) => [self.match_index, received],
         }
     }
 
@@ -204,17 +214,56 @@ impl Progress {
         matches!(&self.state, ProgressState::Replicate(inflights) if inflights.sent.is_empty())
     }
 
-    /// Whether the peer has acknowledged all entries that were sent, but does not know the current commit
-    /// index.
-    pub(super) fn lacks_commit(&self) -> bool {
-        !self.knows_commit && self.is_idle()
+    /// Whether the peer receives entries, but does not know the current commit index.
+    pub(super) const fn lacks_commit(&self) -> bool {
+        !self.knows_commit && matches!(self.state, ProgressState::Replicate(_))
     }
 
     /// Switches to the state `Probe`: the leader resends from `match_index + 1`, one AppendEntries at a time.
     pub(super) fn probe(&mut self) {
         self.next_index = self.match_index.next();
-        self.state = ProgressState::Probe { retry_at: None };
+        self.state = ProgressState::Probe(Probe::default());
         self.fetching = None;
+    }
+
+    /// Pauses replication, and asks at `at` whether the entries in flight have arrived.
+    /// Enforces invariant `resend-on-proof`.
+    pub(super) fn suspect_loss(&mut self, at: Time) {
+        match &mut self.state {
+            ProgressState::Replicate(_) => {
+                let sent_through = Some(self.next_index.prev());
+                self.state =
+                    ProgressState::Probe(Probe { retry_at: Some(at), sent_through, ..Probe::default() });
+                self.fetching = None;
+            }
+            ProgressState::Probe(probe) => probe.retry_at = Some(at),
+            ProgressState::Snapshot { .. } => {}
+        }
+    }
+
+    /// The index of `prev_entry` in the next AppendEntries.
+    pub(super) fn prev_index(&self) -> LogIndex {
+        match self.state {
+            ProgressState::Probe(Probe { sent_through: Some(last), .. }) => last.max(self.next_index.prev()),
+            _ => self.next_index.prev(),
+        }
+    }
+
+    /// Whether a response that echoes `read_seq` is known to have left the peer before the current probe arrived.
+    pub(super) const fn predates_probe(&self, read_seq: u64) -> bool {
+        matches!(self.state, ProgressState::Probe(Probe { read_seq: Some(first), .. }) if read_seq < first)
+    }
+
+    /// Whether the leader has already acted on the cause of a refusal at `prev_index`.
+    pub(super) fn is_stale_refusal(&self, prev_index: LogIndex) -> bool {
+        match &self.state {
+            ProgressState::Probe(probe) => {
+                let refuses_empty_probe = probe.has_asked && probe.sent_through == Some(prev_index);
+                prev_index != self.next_index.prev() && !refuses_empty_probe
+            }
+            ProgressState::Replicate(_) => prev_index <= self.match_index,
+            ProgressState::Snapshot { .. } => true,
+        }
     }
 
     /// Forgets the acknowledgements of a peer that has lost entries. The leader then searches for the last
@@ -229,10 +278,10 @@ impl Progress {
     /// Skips the next entry if it is damaged in the leader's log. The next AppendEntries then has the damaged
     /// entry as its `prev_entry`, and so asks whether the peer already has that entry.
     pub(super) fn skip_hole(&mut self, damage: &Damage) {
-        let has_answered = matches!(self.state, ProgressState::Probe { .. }) || self.is_idle();
+        let has_answered = matches!(self.state, ProgressState::Probe(_)) || self.is_idle();
         if has_answered && damage.next_hole(self.next_index) == Some(self.next_index) {
             self.next_index = self.next_index.next();
-            self.state = ProgressState::Probe { retry_at: None };
+            self.state = ProgressState::Probe(Probe::default());
             self.fetching = None;
         }
     }
@@ -252,7 +301,7 @@ impl Progress {
     /// Whether the leader may send an AppendEntries now.
     pub(super) fn may_send(&self, now: Time, max_messages: usize, max_bytes: usize) -> bool {
         match &self.state {
-            ProgressState::Probe { retry_at } => retry_at.is_none_or(|at| at <= now),
+            ProgressState::Probe(probe) => probe.retry_at.is_none_or(|at| at <= now),
             ProgressState::Replicate(inflights) => !inflights.is_full(max_messages, max_bytes),
             ProgressState::Snapshot { .. } => false,
         }
@@ -267,15 +316,16 @@ impl Progress {
         // Enforces invariant `progress`: a delayed acknowledgement does not lower the match index.
         self.match_index = self.match_index.max(match_index);
         self.next_index = self.next_index.max(self.match_index.next());
+        let covers_probe = match_index >= self.prev_index();
         match &mut self.state {
             ProgressState::Replicate(inflights) => inflights.free_through(self.match_index),
-            ProgressState::Probe { .. } if has_hole || match_index >= self.next_index.prev() => {
+            ProgressState::Probe(_) if has_hole || covers_probe => {
                 self.next_index = self.match_index.next();
                 self.state = ProgressState::Replicate(Inflights::default());
             }
             // This acknowledgement answers a heartbeat or an earlier message, not the current probe. The
             // leader still does not know the last common entry.
-            ProgressState::Probe { .. } => {}
+            ProgressState::Probe(_) => {}
             // The peer has installed the snapshot or received delayed entries, so the leader resumes normal
             // replication. The match index can stay the same if the snapshot only replaced data that the peer
             // had lost.

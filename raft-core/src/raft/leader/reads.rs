@@ -8,6 +8,10 @@
 //! difference. The lease is shorter than this timeout by the allowed clock drift, so the lease expires
 //! before the promises do. When the leader sends `TimeoutNow` to transfer leadership, it disables lease reads
 //! for the rest of its term. `[Ongaro §6.4.1]`
+//!
+//! Invariant (request-confirms-own-reads): a `ReadIndex` request of the current term proves that its sender was in
+//! this term after the reads of that request began. The sender therefore counts towards the quorum of these reads.
+//! The request may have been delayed, so it counts for no other read and for no lease. ADR 0042 has the argument.
 
 use crate::error::ReadError;
 use crate::raft::leader::Leader;
@@ -21,7 +25,9 @@ impl Leader {
         // Enforces invariant `read-after-own-commit`: a read gets no read index until an entry of this term
         // is committed.
         let own_term_committed = server.commit_index >= self.term_start;
-        if own_term_committed && proof == ReadProof::Lease && self.holds_lease(server) {
+        let is_confirmed =
+            forms_quorum_with(server, reader) || (proof == ReadProof::Lease && self.holds_lease(server));
+        if own_term_committed && is_confirmed {
             server.answer_read(reader, Ok(server.commit_index));
         } else if waiting >= MAX_WAITING_READS {
             server.answer_read(reader, Err(ReadError::Busy { waiting }));
@@ -47,4 +53,12 @@ impl Leader {
             server.answer_read(reader, Ok(index));
         }
     }
+}
+
+/// Whether `reader` is a follower that forms a quorum with the leader. The caller has checked the request's term.
+/// Enforces invariant `request-confirms-own-reads`.
+fn forms_quorum_with(server: &Server, reader: Reader) -> bool {
+    let Reader::Follower { id: follower, .. } = reader else { return false };
+    let Some(members) = server.configuration() else { return false };
+    members.quorum().agrees(|voter| voter == server.id || voter == follower)
 }

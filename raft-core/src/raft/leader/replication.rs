@@ -5,11 +5,16 @@
 //! older ones from the log, see [`Fetch`]. If the log no longer contains the entries that a follower needs,
 //! the leader sends a snapshot. `[Raft §7]` Until it has found the last shared entry, the leader *probes*: it
 //! sends one AppendEntries at a time.
+//!
+//! Invariant (resend-on-proof): the leader resends entries only after the peer has reported that it lacks them.
+//! A timeout cannot tell a lost message from a slow one, and a copy would queue behind the original and delay all
+//! later messages. So the leader sends an empty AppendEntries that follows the last entry in flight. The peer
+//! refuses it only if an earlier message was lost or overtaken.
 
 use crate::block::{Block, Blocks};
 use crate::raft::effect::Effect;
 use crate::raft::leader::Leader;
-use crate::raft::leader::progress::ProgressState;
+use crate::raft::leader::progress::{Probe, ProgressState};
 use crate::raft::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Message};
 use crate::raft::server::Server;
 use crate::raft::server::fetch::Fetch;
@@ -57,7 +62,7 @@ impl Leader {
         if nothing_new && matches!(progress.state, ProgressState::Replicate(_)) {
             return Next::Nothing;
         }
-        let prev = progress.next_index.prev();
+        let prev = progress.prev_index();
         let is_empty = prev == LogIndex::ZERO && progress.match_index == LogIndex::ZERO;
         let skips_log = server.starts_peers_from_snapshot && is_empty && server.snapshot.last.index > prev;
         let Some(term) = server.terms.term_at(prev).filter(|_| !skips_log) else {
@@ -66,7 +71,11 @@ impl Leader {
             return if waits { Next::Nothing } else { Next::Snapshot };
         };
         let prev_entry = EntryId::new(term, prev);
-        let asks = matches!(progress.state, ProgressState::Probe { .. });
+        // Enforces invariant `resend-on-proof`.
+        if matches!(progress.state, ProgressState::Probe(Probe { sent_through: Some(_), .. })) {
+            return Next::Send(prev_entry, Blocks::new());
+        }
+        let asks = matches!(progress.state, ProgressState::Probe(_));
         // If the leader's copy of `prev_entry` is damaged, the leader sends an empty AppendEntries to ask
         // whether the peer has that entry. Including later entries would be wasted if the peer lacks it.
         if nothing_new || (asks && server.damage.next_hole(prev) == Some(prev)) {
@@ -93,6 +102,13 @@ impl Leader {
 
     fn send_append(&mut self, server: &mut Server, to: NodeId, prev_entry: EntryId, blocks: Blocks) {
         let Some(progress) = self.progress.get_mut(to) else { return };
+        // A peer reports its hole after each heartbeat, and accepts a probe whether or not the replacement has
+        // arrived. Only the echo of a new number shows that a report is newer than the probe.
+        if let ProgressState::Probe(probe) = &mut progress.state
+            && progress.has_hole
+        {
+            probe.read_seq.get_or_insert_with(|| self.reads.next_number());
+        }
         let message = AppendEntries {
             term: server.hard_state.current_term,
             prev_entry,
@@ -103,8 +119,10 @@ impl Leader {
         };
         progress.knows_commit = true;
         match &mut progress.state {
-            ProgressState::Probe { retry_at } => {
-                *retry_at = Some(server.now + server.options.election_timeout);
+            ProgressState::Probe(probe) => {
+                probe.retry_at = Some(server.now + server.options.election_timeout);
+                probe.sent_through = Some(message.last_index());
+                probe.has_asked = message.blocks.is_empty();
             }
             ProgressState::Replicate(inflights) => {
                 let bytes = message.blocks.iter().map(Block::encoded_bytes).sum();
@@ -123,7 +141,18 @@ impl Leader {
         response: AppendEntriesResponse,
     ) {
         self.heard_from(server, from, response.read_seq);
+        let Some(progress) = self.progress.get(from) else { return };
+        let is_outdated = progress.predates_probe(response.read_seq);
         match response.outcome {
+            // Enforces invariant `resend-on-proof`: the entries that fill the hole may still be in transit.
+            AppendOutcome::Matched { match_index } if is_outdated && response.hole.is_some() => {
+                return self.on_matched(server, from, match_index, false);
+            }
+            AppendOutcome::Conflict { prev_index, .. }
+                if is_outdated && progress.is_stale_refusal(prev_index) =>
+            {
+                return;
+            }
             AppendOutcome::Matched { match_index } => {
                 self.on_matched(server, from, match_index, response.hole.is_some());
             }
@@ -178,13 +207,8 @@ impl Leader {
         hole: Option<LogIndex>,
     ) {
         let Some(progress) = self.progress.get_mut(from) else { return };
-        let is_stale = match &progress.state {
-            ProgressState::Probe { .. } => prev_index != progress.next_index.prev(),
-            ProgressState::Replicate(_) => prev_index <= progress.match_index,
-            ProgressState::Snapshot { .. } => true,
-        };
         // All logs match at index 0, so a correct peer never refuses there.
-        if is_stale || prev_index == LogIndex::ZERO {
+        if progress.is_stale_refusal(prev_index) || prev_index == LogIndex::ZERO {
             return;
         }
         // The peer refuses the current probe at an entry that it had acknowledged, so it has lost entries.
@@ -210,17 +234,11 @@ impl Leader {
     }
 
     /// Handles a report that messages to the peer may be lost. The leader pauses replication to the peer for
-    /// one heartbeat interval, and then retries with a single AppendEntries (a probe).
+    /// one heartbeat interval, and then asks the peer what has arrived.
     pub(in crate::raft) fn on_unreachable(&mut self, server: &Server, peer: NodeId) {
-        let Some(progress) = self.progress.get_mut(peer) else { return };
-        match progress.state {
-            ProgressState::Snapshot { .. } => return,
-            ProgressState::Replicate(_) => progress.probe(),
-            // `next_index` stays unchanged, so that the leader repeats the probe that may be lost.
-            ProgressState::Probe { .. } => {}
+        if let Some(progress) = self.progress.get_mut(peer) {
+            progress.suspect_loss(server.now + server.options.heartbeat_interval);
         }
-        let retry_at = Some(server.now + server.options.heartbeat_interval);
-        progress.state = ProgressState::Probe { retry_at };
     }
 
     /// The last entry that all reachable peers have. Compaction keeps the entries after this one, so that

@@ -4,8 +4,8 @@
 //! Each heartbeat and AppendEntries contains the number of the newest round, and each answer echoes this
 //! number. If a quorum echoes the number n or a higher one, no newer leader existed when round n began. These
 //! answers therefore *confirm* all reads that arrived before round n began, and the leader can serve those
-//! reads. Only one round is under way at a time, so the number of messages does not grow with the number of
-//! reads.
+//! reads. A new round waits for the previous one, but only briefly. So the number of messages does not grow with
+//! the number of reads, and a read on a slow network waits for little more than its own round trip.
 //!
 //! Invariant (read-after-own-commit): a read gets its index only after an entry of the leader's own term is
 //! committed. Before that commit, the leader may not know which entries are committed. So the read waits
@@ -15,9 +15,14 @@
 mod fingerprint;
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::raft::server::reader::Reader;
+use crate::time::Time;
 use crate::types::LogIndex;
+
+/// The maximum number of overlapping rounds that begin in one heartbeat interval: one in 5 ms by default.
+const ROUNDS_PER_HEARTBEAT: u32 = 20;
 
 /// The reads that wait at a leader.
 #[derive(Clone, Debug, Default)]
@@ -27,8 +32,12 @@ pub(in crate::raft) struct ReadRounds {
     /// Reads that have a read index, oldest first. Each read waits until a quorum has answered a heartbeat
     /// round that began after the read got its index.
     waiting: VecDeque<Waiting>,
-    /// The number of the newest heartbeat round that has begun. 0 if there is none.
+    /// The number that messages carry now. It starts at 0.
     round: u64,
+    /// The number of the newest round that has begun with heartbeats to all peers.
+    broadcast: u64,
+    /// From this time on, a new round no longer waits for the round `broadcast`.
+    overlap_at: Time,
     /// The number of the newest heartbeat round that a quorum has answered.
     confirmed: u64,
 }
@@ -41,8 +50,7 @@ struct Waiting {
 }
 
 impl ReadRounds {
-    /// The number of the newest heartbeat round that has begun. Each heartbeat and AppendEntries contains
-    /// this number.
+    /// The `read_seq` of the next heartbeat or AppendEntries.
     pub(super) const fn round(&self) -> u64 {
         self.round
     }
@@ -72,17 +80,26 @@ impl ReadRounds {
         }
     }
 
-    /// Whether reads wait for a new heartbeat round, and no round is under way.
-    pub(in crate::raft) fn wants_round(&self) -> bool {
-        self.confirmed == self.round && self.waiting.back().is_some_and(|read| read.round > self.round)
+    /// Raises `read_seq`, so that an echo distinguishes later messages from all earlier ones.
+    pub(super) const fn next_number(&mut self) -> u64 {
+        self.round += 1;
+        self.round
     }
 
-    /// Begins a new heartbeat round if reads wait for one, and no round is under way. Returns whether a round
-    /// has begun.
-    pub(super) fn begin_round(&mut self) -> bool {
-        let begins = self.wants_round();
-        self.round += u64::from(begins);
-        begins
+    /// The earliest time for the next round. `None` if no read waits for one.
+    pub(super) fn next_round_at(&self) -> Option<Time> {
+        self.waiting.back().filter(|read| read.round > self.broadcast)?;
+        if self.confirmed >= self.broadcast { Some(Time::ZERO) } else { Some(self.overlap_at) }
+    }
+
+    /// Begins a new round if one is due, and returns whether the caller must send its heartbeats.
+    pub(super) fn begin_round(&mut self, now: Time, heartbeat_interval: Duration) -> bool {
+        if self.next_round_at().is_none_or(|at| now < at) {
+            return false;
+        }
+        self.broadcast = self.next_number();
+        self.overlap_at = now + heartbeat_interval / ROUNDS_PER_HEARTBEAT;
+        true
     }
 
     /// Records that a quorum has answered the heartbeat round `round`. Removes and returns the reads that
@@ -104,6 +121,8 @@ mod tests {
     use super::*;
     use crate::raft::input::Ticket;
 
+    const HEARTBEAT: Duration = Duration::from_millis(100);
+
     const fn read(number: u64) -> Reader {
         Reader::Local(Ticket(number))
     }
@@ -120,14 +139,14 @@ mod tests {
     fn a_read_is_confirmed_only_by_a_round_that_began_after_it() {
         let mut reads = ReadRounds::default();
         reads.push(read(1), Some(LogIndex(5)));
-        assert!(reads.begin_round());
+        assert!(reads.begin_round(Time::ZERO, HEARTBEAT));
         reads.push(read(2), Some(LogIndex(6)));
-        assert!(!reads.begin_round(), "one round at a time");
+        assert!(!reads.begin_round(Time::ZERO, HEARTBEAT), "the first round has just begun");
         assert_eq!(confirmed(&mut reads, 1), [(1, 5)]);
-        assert!(reads.begin_round());
+        assert!(reads.begin_round(Time::ZERO, HEARTBEAT));
         assert_eq!(confirmed(&mut reads, 1), []);
         assert_eq!(confirmed(&mut reads, 2), [(2, 6)]);
-        assert!(!reads.begin_round());
+        assert!(!reads.begin_round(Time::ZERO, HEARTBEAT));
     }
 
     #[test]
@@ -135,7 +154,7 @@ mod tests {
         let mut reads = ReadRounds::default();
         reads.push(read(1), Some(LogIndex(5)));
         assert_eq!(confirmed(&mut reads, 99), []);
-        assert!(reads.begin_round());
+        assert!(reads.begin_round(Time::ZERO, HEARTBEAT));
         assert_eq!(confirmed(&mut reads, 1), [(1, 5)]);
     }
 
@@ -143,9 +162,9 @@ mod tests {
     fn a_parked_read_gets_the_commit_index_of_the_own_term() {
         let mut reads = ReadRounds::default();
         reads.push(read(1), None);
-        assert!(!reads.begin_round());
+        assert!(!reads.begin_round(Time::ZERO, HEARTBEAT));
         reads.unpark(LogIndex(8));
-        assert!(reads.begin_round());
+        assert!(reads.begin_round(Time::ZERO, HEARTBEAT));
         assert_eq!(confirmed(&mut reads, 1), [(1, 8)]);
     }
 }

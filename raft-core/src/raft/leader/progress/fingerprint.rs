@@ -1,6 +1,6 @@
 //! Adds a peer's `Progress` to the leader's fingerprint (the hash of its state).
 
-use super::{CatchUp, Inflight, Inflights, Progress, ProgressState};
+use super::{CatchUp, Inflight, Inflights, Probe, Progress, ProgressState};
 use crate::fingerprint::{Mixer, Moment};
 use crate::time::Time;
 
@@ -59,9 +59,12 @@ impl Progress {
 impl ProgressState {
     fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
         match self {
-            Self::Probe { retry_at } => {
+            Self::Probe(Probe { retry_at, sent_through, has_asked, read_seq }) => {
                 mixer.add(0);
                 mixer.flag(retry_at.is_none_or(|at| moment.is_past(at)));
+                mixer.option(*sent_through, Mixer::index);
+                mixer.flag(*has_asked);
+                mixer.option(*read_seq, Mixer::add);
             }
             Self::Replicate(Inflights { sent, bytes: _ }) => {
                 mixer.add(1);

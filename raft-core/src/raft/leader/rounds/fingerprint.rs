@@ -1,7 +1,7 @@
 //! Adds reads that wait for a quorum to the node's fingerprint (the hash of its state).
 
 use super::{ReadRounds, Reader, Waiting};
-use crate::fingerprint::Mixer;
+use crate::fingerprint::{Mixer, Moment};
 use crate::raft::input::Ticket;
 
 impl Reader {
@@ -21,8 +21,8 @@ impl Reader {
 }
 
 impl ReadRounds {
-    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>) {
-        let Self { parked, waiting, round, confirmed } = self;
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+        let Self { parked, waiting, round, broadcast, overlap_at, confirmed } = self;
         mixer.list(parked, |mixer, reader| reader.mix(mixer));
         mixer.list(waiting, |mixer, read| {
             let Waiting { reader, round, index } = read;
@@ -31,6 +31,8 @@ impl ReadRounds {
             mixer.index(*index);
         });
         mixer.add(*round);
+        mixer.add(*broadcast);
+        mixer.flag(confirmed < broadcast && moment.is_past(*overlap_at));
         mixer.add(*confirmed);
     }
 }
