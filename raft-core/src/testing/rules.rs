@@ -2,7 +2,8 @@
 //!
 //! Only the simulator checks `ElectionQuorum`, `OneVotePerTerm`, `TermNeverFalls`, `LeaderAppendOnly`,
 //! `LogIsWritten`, `MatchIndex`, `ForcedVote`, `QuorumsOverlap`, `TruthfulAnswers`, `ExactlyOnce`,
-//! `Application`, `StableLeadership` and `Recovery`. Only the simulator compares replies and snapshots.
+//! `Application`, `StableLeadership`, `Recovery`, `BacklogDrains` and `BoundedTraffic`. Only the simulator compares
+//! replies and snapshots.
 
 pub(super) mod durability;
 pub(super) mod history;
@@ -41,6 +42,8 @@ sentences! {
         NoPanic: "The library never panics.",
         StableLeadership: "A healthy leader is not replaced without a reason. [Ongaro §4.2.3, §9.6]",
         Recovery: "A cluster with a healthy quorum serves requests within a bounded time.",
+        BacklogDrains: "After a burst on a narrow link, writes resume in a time proportional to the backlog.",
+        BoundedTraffic: "The bytes that a leader sends stay within a small factor of the bytes that its peer needs.",
     }
 }
 
@@ -54,7 +57,7 @@ impl Rule {
     /// after fault injection has stopped, and a recording does not show when that happened.
     #[must_use]
     pub const fn needs_world(self) -> bool {
-        matches!(self, Self::StableLeadership | Self::Recovery)
+        matches!(self, Self::StableLeadership | Self::Recovery | Self::BacklogDrains | Self::BoundedTraffic)
     }
 }
 

@@ -7,9 +7,11 @@
 //! 2. A random quorum is repaired, and each other node gets a lasting fault. The quorum must serve requests
 //!    within a bounded time.
 //! 3. All nodes are repaired, and must reach the same state. Then the leader must keep its term during
-//!    harmless events, such as the isolation of one follower.
+//!    harmless events, such as the isolation of one follower, and must work off a burst on narrow links.
 
+mod bandwidth;
 mod clients;
+mod congestion;
 mod focus;
 mod leadership;
 mod nemesis;
@@ -159,6 +161,10 @@ impl World {
 
     fn process_event(&mut self, event: Event) -> Result<(), Violation> {
         match event {
+            Event::Transmitted(sent) => {
+                self.network.propagate(&self.plan.network, self.now, *sent, &mut self.queue);
+                Ok(())
+            }
             Event::Deliver(sent) => self.deliver(*sent),
             Event::Timer { node, incarnation } => self.fire_timer(self.now, node, incarnation),
             Event::Job { node, incarnation, job, writes } if self.is_same_process(node, incarnation) => {

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use super::bandwidth::Bandwidth;
 use super::nemesis::{Fault, FaultPlan};
 use super::plan::{DRIFT_PERMILLE, Plan, Range};
 use crate::marks::Mark;
@@ -14,7 +15,7 @@ use crate::testing::dice::Dice;
 
 impl Plan {
     /// Adapts the plan to a combination of faults, which `focus` selects. The caller draws `focus` from
-    /// `0..16`. The values from 11 on leave the plan unchanged.
+    /// `0..16`. The values from 12 on leave the plan unchanged.
     pub(super) fn concentrate(&mut self, focus: u64, dice: &mut Dice) {
         let timeout = self.election_timeout();
         match focus {
@@ -26,6 +27,7 @@ impl Plan {
             8 => self.concentrate_on_snapshots(dice, timeout),
             9 => self.concentrate_on_unequal_disks(dice, timeout),
             10 => self.concentrate_on_renewals(dice, timeout),
+            11 => self.concentrate_on_narrow_links(dice, timeout),
             _ => {}
         }
     }
@@ -152,6 +154,14 @@ impl Plan {
         self.setup.voters = 3;
         self.setup.policy.every_bytes = dice.pick(&[1_500, 6_000]);
         self.final_mark = Some(Mark::SnapshotRequested);
+    }
+
+    /// Makes entries queue on the links, so that other faults meet messages that are overdue but not lost.
+    fn concentrate_on_narrow_links(&mut self, dice: &mut Dice, timeout: Duration) {
+        let byte_time = timeout / dice.pick(&[1_000, 4_000]);
+        self.network.bandwidth = Some(Bandwidth { byte_time, queue_limit: timeout * dice.pick(&[1, 4]) });
+        self.clients.max_padding = 200;
+        self.clients.burst_permille = 100;
     }
 
     /// Sets the average time between two faults of this kind to about `every`.

@@ -18,8 +18,8 @@ const WATCHED: u32 = 4;
 const TRANSFERRED: u32 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Leadership {
-    leader: usize,
+pub(super) struct Leadership {
+    pub(super) leader: usize,
     term: Term,
 }
 
@@ -176,7 +176,7 @@ impl World {
 
     /// Waits until all undamaged members follow one leader. Returns `None` if the leader's log is damaged.
     /// Such a leader may step down, so the checks cannot expect that it keeps its term.
-    fn await_leader(&mut self) -> Result<Option<Leadership>, Violation> {
+    pub(super) fn await_leader(&mut self) -> Result<Option<Leadership>, Violation> {
         let (start, bound) = (self.now, self.bound());
         if !self.run_until(start + bound, |world| world.leadership().is_some())? {
             return Err(self.not_recovered(start, "not all members follow one leader"));

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use super::bandwidth::{SendQueue, Traffic};
 use super::plan::NetworkPlan;
 use super::queue::{Event, Queue};
+use crate::raft::message::Message;
 use crate::testing::cluster::Sent;
 use crate::testing::dice::Dice;
 use crate::time::Time;
@@ -19,6 +21,7 @@ struct Link {
     clogged_until: Time,
     /// The arrival time of the last message, if the link keeps messages in order.
     last: Time,
+    send_queue: SendQueue,
 }
 
 pub(super) struct Network {
@@ -34,6 +37,7 @@ impl Network {
             cut: false,
             clogged_until: Time::ZERO,
             last: Time::ZERO,
+            send_queue: SendQueue::default(),
         });
         Self { links: links.collect(), last_arrival: Time::ZERO }
     }
@@ -42,8 +46,33 @@ impl Network {
         &mut self.links[from * MAX_NODES + to]
     }
 
-    /// Drops a message that is sent at `now`, or schedules its arrival, possibly twice.
+    /// Sends a message. Only AppendEntries wait for a narrow link, because a transport has another lane for the rest.
     pub(super) fn send(&mut self, plan: &NetworkPlan, now: Time, sent: Sent, queue: &mut Queue) {
+        let (Some(bandwidth), Message::AppendEntries(request)) = (plan.bandwidth, &sent.message) else {
+            return self.propagate(plan, now, sent, queue);
+        };
+        match self.link(sent.from, sent.to).send_queue.push(bandwidth, now, request) {
+            Some(at) => queue.push(at, Event::Transmitted(Box::new(sent))),
+            None => queue.push(now, Event::Unreachable { node: sent.from, peer: sent.to }),
+        }
+    }
+
+    /// Lets the messages that wait for narrow links leave now, and restarts the counts of traffic.
+    pub(super) fn flush(&mut self, plan: &NetworkPlan, now: Time, queue: &mut Queue) {
+        for event in queue.extract(|event| matches!(event, Event::Transmitted(_))) {
+            if let Event::Transmitted(sent) = event {
+                self.propagate(plan, now, *sent, queue);
+            }
+        }
+        self.links.iter_mut().for_each(|link| link.send_queue = SendQueue::default());
+    }
+
+    pub(super) fn traffic(&self, from: usize, to: usize) -> Traffic {
+        self.links[from * MAX_NODES + to].send_queue.traffic
+    }
+
+    /// Drops a message that leaves its sender at `now`, or schedules its arrival, possibly twice.
+    pub(super) fn propagate(&mut self, plan: &NetworkPlan, now: Time, sent: Sent, queue: &mut Queue) {
         let Sent { from, to, .. } = sent;
         let link = self.link(from, to);
         if link.cut || (plan.loss_permille > 0 && link.dice.chance(plan.loss_permille)) {

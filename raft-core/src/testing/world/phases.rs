@@ -30,6 +30,7 @@ impl World {
             self.await_convergence()?;
             self.check_stable_leadership()?;
             self.check_transfer()?;
+            self.check_congestion()?;
         }
         Ok(self.report(recovered_in))
     }
@@ -100,6 +101,7 @@ impl World {
         self.endpoints.clone_from(&core);
         self.plan.end_faults();
         self.network.heal();
+        self.network.flush(&self.plan.network, self.now, &mut self.queue);
         let is_fault = |event: &Event| {
             matches!(
                 event,
@@ -111,7 +113,7 @@ impl World {
                     | Event::ChangeMembers
             )
         };
-        self.queue.retain(|event| !is_fault(event));
+        self.queue.extract(is_fault);
         for node in 0..self.cluster.node_count() {
             if core.contains(&node) {
                 self.heal_node(node)?;

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use super::bandwidth::Bandwidth;
 use super::nemesis::{Fault, FaultPlan};
 use crate::driver::SnapshotPolicy;
 use crate::marks::Mark;
@@ -40,6 +41,8 @@ pub(super) struct NetworkPlan {
     pub(super) ordered: bool,
     /// The probability that the transport reports a lost message to the sender.
     pub(super) reported_permille: u64,
+    /// The capacity of each link. `None` if it is unlimited.
+    pub(super) bandwidth: Option<Bandwidth>,
 }
 
 #[derive(Clone, Debug)]
@@ -158,6 +161,7 @@ impl Plan {
         self.clients.patience = self.clients.patience.min(timeout);
         (network.late_permille, network.loss_permille, network.duplicate_permille) = (0, 0, 0);
         (disk.late_permille, disk.snapshot_fails_permille) = (0, 0);
+        network.bandwidth = None;
         disk.delays.clear();
     }
 }
@@ -211,6 +215,7 @@ fn draw_network(dice: &mut Dice, timeout: Duration) -> NetworkPlan {
         duplicate_permille: if ordered { 0 } else { dice.pick(&[0, 10, 100, 300]) },
         ordered,
         reported_permille: dice.pick(&[0, 500, 1000]),
+        bandwidth: None,
     }
 }
 

@@ -9,6 +9,7 @@ use crate::time::Time;
 /// A future event. `incarnation` is the node's start count when the event was scheduled. The event has no
 /// effect if the node has restarted since. `writes` is the number of writes that a sync makes durable.
 pub(super) enum Event {
+    Transmitted(Box<Sent>),
     Deliver(Box<Sent>),
     Timer { node: usize, incarnation: u64 },
     Job { node: usize, incarnation: u64, job: Job, writes: usize },
@@ -54,7 +55,15 @@ impl Queue {
         Some((next.key().0, next.remove()))
     }
 
-    pub(super) fn retain(&mut self, keep: impl Fn(&Event) -> bool) {
-        self.events.retain(|_, event| keep(event));
+    /// Loses the first message that waits for the narrow link between two nodes.
+    pub(super) fn drop_next_transmission(&mut self, from: usize, to: usize) {
+        let is_on_link =
+            |event: &Event| matches!(event, Event::Transmitted(sent) if sent.from == from && sent.to == to);
+        self.events.extract_if(.., |_, event| is_on_link(event)).next();
+    }
+
+    /// Removes and returns the events that `is_taken` selects, in the order of their times.
+    pub(super) fn extract(&mut self, is_taken: impl Fn(&Event) -> bool) -> Vec<Event> {
+        self.events.extract_if(.., |_, event| is_taken(event)).map(|(_, event)| event).collect()
     }
 }

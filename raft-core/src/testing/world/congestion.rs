@@ -1,0 +1,104 @@
+//! Checks that overload ends when its cause ends. The links become narrow, a steady load uses about a third of them,
+//! and one burst adds entries that each need more than an election timeout.
+
+use std::time::Duration;
+
+use super::World;
+use super::bandwidth::{Bandwidth, Traffic};
+use crate::testing::cluster::{Action, Command, Rule, Violation};
+use crate::types::LogIndex;
+
+/// The bytes that a link carries in one election timeout.
+const CAPACITY: u16 = 2_000;
+
+/// The number of large entries in the burst.
+const BURST: usize = 4;
+
+/// The election timeouts that recovery may take in addition to the time for the backlog.
+const SLACK: u32 = 5;
+
+/// What else happens to the links during the burst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Disturbance {
+    None,
+    /// The transport reports a possible loss, but everything arrives.
+    FalseReport,
+    /// The first large entry is lost without a report. The peers refuse all entries behind it.
+    Loss,
+}
+
+impl Disturbance {
+    /// How often a correct leader may send each entry.
+    const fn copies(self) -> usize {
+        match self {
+            Self::None | Self::FalseReport => 1,
+            Self::Loss => 3,
+        }
+    }
+}
+
+impl World {
+    pub(super) fn check_congestion(&mut self) -> Result<(), Violation> {
+        // An application chooses the sizes of its commands, and adds a load of its own.
+        if self.plan.setup.application.is_some() {
+            return Ok(());
+        }
+        let timeout = self.plan.election_timeout();
+        self.plan.network.ordered = true;
+        self.run_for(timeout)?;
+        let Some(leader) = self.await_leader()?.map(|now| now.leader) else { return Ok(()) };
+        let mut peers = self.cluster.members();
+        peers.retain(|node| *node != leader && self.is_sound(*node));
+        let bandwidth = Bandwidth { byte_time: timeout / u32::from(CAPACITY), queue_limit: Duration::MAX };
+        self.plan.network.bandwidth = Some(bandwidth);
+
+        let start = self.now;
+        let padding = CAPACITY * self.dice.pick(&[2, 3]);
+        for _ in 0..BURST {
+            self.act(leader, Action::Propose(Command { padding, ..Command::default() }))?;
+        }
+        let disturbance = self.dice.pick(&[Disturbance::None, Disturbance::FalseReport, Disturbance::Loss]);
+        self.disturb(disturbance, leader, &peers)?;
+
+        let backlog = bandwidth.time_for(BURST * usize::from(padding) * disturbance.copies());
+        let deadline = start + backlog * 2 + timeout * SLACK;
+        while !self.write_is_prompt(leader, &peers)? {
+            Rule::BacklogDrains.require(self.now < deadline, || {
+                let waited = self.now.saturating_since(start);
+                format!(
+                    "writes still wait {waited:?} after a backlog of {backlog:?}; {}",
+                    self.describe_nodes()
+                )
+            })?;
+        }
+        peers.into_iter().try_for_each(|peer| {
+            let Traffic { sent, needed } = self.network.traffic(leader, peer);
+            let what =
+                || format!("node {} needs {needed} bytes, and gets {sent} ({disturbance:?})", peer + 1);
+            Rule::BoundedTraffic.require(sent <= needed * disturbance.copies(), what)
+        })
+    }
+
+    fn disturb(&mut self, disturbance: Disturbance, leader: usize, peers: &[usize]) -> Result<(), Violation> {
+        for &peer in peers {
+            match disturbance {
+                Disturbance::None => {}
+                Disturbance::FalseReport => self.act(leader, Action::Unreachable(peer))?,
+                Disturbance::Loss => self.queue.drop_next_transmission(leader, peer),
+            }
+        }
+        Ok(())
+    }
+
+    /// Proposes one write of the steady load. Returns whether all peers have applied it an election timeout later.
+    fn write_is_prompt(&mut self, leader: usize, peers: &[usize]) -> Result<bool, Violation> {
+        let before = self.last_index_of(leader);
+        self.act(leader, Action::Propose(Command { padding: CAPACITY / 4, ..Command::default() }))?;
+        self.run_for(self.plan.election_timeout())?;
+        Ok(peers.iter().all(|peer| self.cluster.node(*peer).applied() > Some(before)))
+    }
+
+    fn last_index_of(&self, node: usize) -> LogIndex {
+        self.cluster.node(node).raft().map(|raft| raft.last_entry().index).unwrap_or_default()
+    }
+}
