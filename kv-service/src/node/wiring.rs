@@ -84,11 +84,15 @@ impl<F: Fs> Connected<F> {
         tokio::spawn(storing);
         // Silent connections must leave most places to the members.
         let max_pending_handshakes = max_incoming.div_ceil(4);
+        // A snapshot may have as many bytes in flight as entries may, a limit that follows the node's memory.
+        let defaults = raft_net::Options::default();
+        let chunks = raft.max_inflight_bytes / raft_snapshot::Options::default().chunk_bytes as usize;
         let options = raft_net::Options {
             jitter_seed: host.seed(),
             max_incoming,
             max_pending_handshakes,
-            ..raft_net::Options::default()
+            snapshot_window: chunks.clamp(4, defaults.snapshot_window as usize) as u32,
+            ..defaults
         };
         let transport =
             NetTransport::start_with(local, options, transport, connector, listener, sinks.transport);

@@ -22,6 +22,11 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// closing the connection.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 
+/// The most bytes that wait in the kernel without having been sent. By default, a blocked writer wakes only when a third
+/// of a send buffer of several megabytes is free, so a slow connection would look stalled.
+#[cfg(target_os = "linux")]
+const NOT_SENT_BYTES: u32 = 256 << 10;
+
 /// The number of connections that wait to be accepted. All clients of a failed node connect at the same time, and
 /// each one above this number loses a second.
 const BACKLOG: i32 = 4096;
@@ -160,6 +165,9 @@ fn tune(stream: &TcpStream, limit: Duration) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, limit.as_millis() as u32)?;
+    // Some sandboxes lack this option, and a connection works without it.
+    #[cfg(target_os = "linux")]
+    drop(socket2::SockRef::from(stream).set_tcp_notsent_lowat(NOT_SENT_BYTES));
     // Without `TCP_USER_TIMEOUT`, the limit applies only to an idle connection. One lost probe must not close it.
     #[cfg(not(target_os = "linux"))]
     sockopt::set_tcp_keepcnt(stream, (limit.div_duration_f32(PROBE_EVERY) as u32).max(2))?;
@@ -171,6 +179,20 @@ mod tests {
     use std::os::fd::AsFd;
 
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn the_kernel_accepts_little_more_than_it_can_send() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        rustix::net::sockopt::set_socket_recv_buffer_size(&listener.listener, 64 << 10)
+            .expect("a known option");
+        let stream =
+            TcpStream::connect(listener.local_addr().expect("an address")).await.expect("a listener");
+        tune(&stream, PEER_TIMEOUT).expect("known options");
+        stream.writable().await.expect("an empty buffer");
+        let accepted: usize = std::iter::from_fn(|| stream.try_write(&[0; 16 << 10]).ok()).sum();
+        assert!(accepted <= 3 * NOT_SENT_BYTES as usize, "{accepted} bytes");
+    }
 
     #[tokio::test]
     async fn a_copy_of_the_socket_does_not_keep_the_port_of_a_dropped_listener() {

@@ -105,6 +105,11 @@ impl FramedStream {
         self.read_frame(Some(self.stall_timeout)).await
     }
 
+    /// The number of bytes that have arrived, but were not returned in a frame yet.
+    pub(crate) fn buffered(&self) -> usize {
+        self.inbox.len()
+    }
+
     async fn read_frame(&mut self, stall_timeout: Option<Duration>) -> Result<Frame, ConnectionError> {
         loop {
             if let Some(frame) = self.decoder.decode(&mut self.inbox)? {

@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use raft_core::block::Block;
 use raft_core::message::Message;
+use raft_core::types::EntryId;
 use tokio::sync::Notify;
 
 /// Limits of the message queue for one lane to one peer. The queue rejects a message that does not fit.
@@ -43,6 +44,8 @@ struct State {
 struct Load {
     messages: usize,
     bytes: usize,
+    /// The last entry of the newest `RepairResponse`.
+    repair: Option<EntryId>,
 }
 
 /// The queue is closed or full. The message was dropped.
@@ -59,6 +62,14 @@ impl LaneQueue {
     /// Appends a message.
     pub(crate) fn push(&self, message: Message) -> Result<(), Rejected> {
         let mut state = self.state();
+        // A node repeats its request for a repair on a timer, also while the response is still on a slow link.
+        let repair = match &message {
+            Message::RepairResponse(response) => response.blocks.last().map(Block::last_id),
+            _ => None,
+        };
+        if repair.is_some() && [state.waiting.repair, state.writing.repair].contains(&repair) {
+            return Ok(());
+        }
         let length = encoded_len(&message);
         let (messages, bytes) =
             (state.waiting.messages + state.writing.messages, state.waiting.bytes + state.writing.bytes);
@@ -68,6 +79,7 @@ impl LaneQueue {
         }
         state.waiting.messages += 1;
         state.waiting.bytes += length;
+        state.waiting.repair = repair.or(state.waiting.repair);
         state.messages.push(message);
         if state.messages.len() == 1 {
             self.filled.notify_one();
@@ -122,9 +134,9 @@ fn encoded_len(message: &Message) -> usize {
 #[cfg(test)]
 mod tests {
     use raft_core::block::{BlockBuilder, EntryKind};
-    use raft_core::message::{AppendEntries, TimeoutNow};
+    use raft_core::message::{AppendEntries, RepairResponse, TimeoutNow};
     use raft_core::time::Time;
-    use raft_core::types::{EntryId, LogIndex, Term};
+    use raft_core::types::{LogIndex, Term};
 
     use super::*;
 
@@ -159,6 +171,23 @@ mod tests {
         assert_eq!(queue.push(small(3)), Err(Rejected));
         queue.written();
         queue.push(small(3)).unwrap();
+    }
+
+    #[test]
+    fn a_repair_is_not_queued_behind_its_own_copy() {
+        let queue = LaneQueue::new(LaneBounds { messages: 100, bytes: 1 << 20 });
+        let repair =
+            Message::RepairResponse(RepairResponse { term: Term(1), blocks: large(9).blocks().into() });
+        for _ in 0..2 {
+            let mut batch = Vec::new();
+            queue.push(repair.clone()).unwrap();
+            queue.push(repair.clone()).unwrap();
+            assert!(queue.try_take(&mut batch));
+            assert_eq!(batch.len(), 1);
+            queue.push(repair.clone()).unwrap();
+            assert!(!queue.try_take(&mut Vec::new()));
+            queue.written();
+        }
     }
 
     #[test]

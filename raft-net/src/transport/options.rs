@@ -38,7 +38,7 @@ pub struct Options {
     /// Seed for the jitter of `backoff`. The transport combines the seed with the node's id.
     pub jitter_seed: u64,
     /// Maximum number of snapshot chunks that a sender may have in flight to this node. This number bounds
-    /// the memory that receiving a snapshot needs.
+    /// the memory that receiving a snapshot needs, and the data that a transfer moves in one round trip.
     pub snapshot_window: u32,
     /// Maximum number of incoming connections. Further connections wait in the backlog of the operating
     /// system. The value must be at least `max_pending_handshakes` plus four for each peer (one per kind of
@@ -59,7 +59,7 @@ impl Default for Options {
             stall_timeout: Duration::from_secs(10),
             backoff: BackoffBounds { shortest: Duration::from_millis(50), longest: Duration::from_secs(1) },
             jitter_seed: 0,
-            snapshot_window: 4,
+            snapshot_window: 32,
             max_incoming: 256,
             max_pending_handshakes: 64,
         }

@@ -383,6 +383,26 @@ async fn a_corrupted_chunk_is_not_written() {
     traces.assert_once(&["snapshot not received", "snapshot chunk 3: crc is"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_sender_hears_from_a_receiver_while_one_chunk_takes_many_stall_timeouts() {
+    let wires = Wires::default();
+    let mut two = Node::start(&wires, local(2), options());
+    let (mut raw, _) = Raw::call(&wires, "n2:1", &local(1).hello(Lane::Snapshot, Some(id(2)))).await;
+    let offer = offer(10);
+    raw.send_snapshot_message(&SnapshotMessage::Offer(offer.clone())).await;
+    let (transfer, _) = offered(&mut two, 1).await;
+    two.transport.accept_snapshot(transfer, Box::new(Sink::new(&offer)));
+    assert!(matches!(raw.snapshot_message().await, SnapshotMessage::Have { .. }));
+    let message = SnapshotMessage::Chunk { number: 0, bytes: chunk(&offer, 0) };
+    for byte in Raw::encoded(|encoder, out| encoder.snapshot(&message, out)) {
+        raw.write(&[byte]).await;
+        let sign = tokio::time::timeout(options().stall_timeout / 2, raw.snapshot_message()).await;
+        assert!(matches!(sign, Ok(SnapshotMessage::Working | SnapshotMessage::Credit { .. })), "{sign:?}");
+    }
+    raw.send_snapshot_message(&SnapshotMessage::Done).await;
+    assert!(received(&mut two).await);
+}
+
 /// This test runs in real time, because tokio's paused clock does not advance while a background thread
 /// works.
 #[tokio::test]

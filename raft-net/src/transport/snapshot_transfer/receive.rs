@@ -1,6 +1,8 @@
 //! Receives a snapshot.
 
+use std::collections::VecDeque;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 
 use raft_core::snapshot::{ChunkSink, SnapshotOffer};
@@ -8,16 +10,17 @@ use raft_core::transport::TransportEvent;
 use raft_core::types::NodeId;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{Decision, TransferError, send_message, unexpected};
+use crate::frame::Frame;
 use crate::transport::cancellation::CancelToken;
 use crate::transport::codec::SnapshotMessage;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::shared::Shared;
 
-/// While its disk is busy, the receiver sends this many `Working` keepalives per stall timeout.
+/// While its disk or its link is busy, the receiver sends this many `Working` keepalives per stall timeout.
 const WORKING_PER_STALL: u32 = 4;
 
 /// Receives an offer from `from`, reports it to the local node, and receives the snapshot if the node
@@ -39,7 +42,14 @@ pub(crate) async fn receive_snapshot(
     match decision.unwrap_or(Err(ConnectionError::Superseded)) {
         Ok(None) => refuse(stream).await,
         Ok(Some(sink)) => {
-            let mut receiving = Receiving { shared, cancel, stream, sink: Some(sink), is_result_sent: false };
+            let mut receiving = Receiving {
+                shared,
+                cancel,
+                stream,
+                read_ahead: VecDeque::new(),
+                sink: Some(sink),
+                is_result_sent: false,
+            };
             let outcome = receiving.run().await;
             report_end(shared, from, offer, outcome).await?;
             receiving.wait_for_close().await;
@@ -98,6 +108,8 @@ struct Receiving<'a> {
     /// sink could still be writing when the next transfer starts.
     cancel: &'a mut CancelToken,
     stream: FramedStream,
+    /// What has arrived during calls of the sink. The kernel would close a connection that stays unread for seconds.
+    read_ahead: VecDeque<Result<Frame, ConnectionError>>,
     /// `None` only while a background thread uses the sink, or after that thread has panicked.
     sink: Option<Box<dyn ChunkSink>>,
     is_result_sent: bool,
@@ -142,9 +154,7 @@ impl Receiving<'_> {
         send_message(&mut self.stream, &SnapshotMessage::Have { chunks, credit }).await?;
         let mut received = 0;
         loop {
-            let frame = self.cancel.run_until_cancelled(self.stream.expect_frame()).await;
-            let frame = frame.unwrap_or(Err(ConnectionError::Superseded))?;
-            match SnapshotMessage::decode(frame)? {
+            match SnapshotMessage::decode(self.next_frame().await?)? {
                 SnapshotMessage::Chunk { number, bytes } => {
                     received += bytes.len() as u64;
                     self.shared.statistics.bytes_received.add(bytes.len() as u64);
@@ -159,7 +169,31 @@ impl Receiving<'_> {
         Ok(received)
     }
 
-    /// Calls the sink on a background thread. Meanwhile, sends `Working` to the sender at regular intervals.
+    /// Waits for the next frame, and sends `Working` while parts of it arrive. Fails after a stall timeout of silence.
+    async fn next_frame(&mut self) -> Result<Frame, TransferError> {
+        let stall_timeout = self.shared.options.stall_timeout;
+        let mut silent_periods = 0;
+        while silent_periods < WORKING_PER_STALL {
+            let buffered = self.stream.buffered();
+            let read = timeout(stall_timeout / WORKING_PER_STALL, async {
+                match self.read_ahead.pop_front() {
+                    Some(frame) => frame,
+                    None => self.stream.next_frame().await,
+                }
+            });
+            match self.cancel.run_until_cancelled(read).await.ok_or(ConnectionError::Superseded)? {
+                Ok(frame) => return Ok(frame?),
+                Err(_elapsed) if self.stream.buffered() == buffered => silent_periods += 1,
+                Err(_elapsed) => {
+                    silent_periods = 0;
+                    send_message(&mut self.stream, &SnapshotMessage::Working).await?;
+                }
+            }
+        }
+        Err(ConnectionError::Stalled(stall_timeout).into())
+    }
+
+    /// Calls the sink on a background thread. Meanwhile, reads ahead, and sends `Working` at regular intervals.
     async fn on_sink<T: Send + 'static>(
         &mut self,
         doing: &'static str,
@@ -169,11 +203,19 @@ impl Receiving<'_> {
             self.sink.take().expect("the sink is missing only after a panic, which ends the transfer");
         let mut call = spawn_blocking(move || (call(&mut *sink), sink));
         let mut sent = Ok(());
+        let period = self.shared.options.stall_timeout / WORKING_PER_STALL;
+        let mut keepalive = pin!(sleep(period));
         let ended = loop {
-            match timeout(self.shared.options.stall_timeout / WORKING_PER_STALL, &mut call).await {
-                Ok(ended) => break ended,
-                Err(_elapsed) if sent.is_err() => {}
-                Err(_elapsed) => sent = send_message(&mut self.stream, &SnapshotMessage::Working).await,
+            let is_open = self.read_ahead.back().is_none_or(Result::is_ok);
+            let may_read = is_open && self.read_ahead.len() < self.shared.options.snapshot_window as usize;
+            tokio::select! {
+                biased;
+                ended = &mut call => break ended,
+                () = &mut keepalive, if sent.is_ok() => {
+                    sent = send_message(&mut self.stream, &SnapshotMessage::Working).await;
+                    keepalive.set(sleep(period));
+                }
+                frame = self.stream.next_frame(), if may_read => self.read_ahead.push_back(frame),
             }
         };
         let (done, sink) = ended.map_err(|panicked| sink_failed(doing, panicked.into()))?;

@@ -81,14 +81,20 @@ impl Raw {
         }
     }
 
+    pub(crate) fn encoded(
+        encode: impl FnOnce(&mut Encoder, &mut WriteBuffer) -> Result<(), CodecError>,
+    ) -> Vec<u8> {
+        let mut out = WriteBuffer::new(LIMITS);
+        encode(&mut Encoder::default(), &mut out).unwrap();
+        out.copy_to_bytes(out.remaining()).to_vec()
+    }
+
     /// Sends a frame whose last bit is flipped.
     pub(crate) async fn send_damaged(
         &mut self,
         encode: impl FnOnce(&mut Encoder, &mut WriteBuffer) -> Result<(), CodecError>,
     ) {
-        let mut out = WriteBuffer::new(LIMITS);
-        encode(&mut Encoder::default(), &mut out).unwrap();
-        let mut bytes = out.copy_to_bytes(out.remaining()).to_vec();
+        let mut bytes = Self::encoded(encode);
         *bytes.last_mut().unwrap() ^= 1;
         self.write(&bytes).await;
     }
