@@ -10,7 +10,7 @@ use super::pressure::Reading;
 use super::{Limit, Memory, system};
 
 /// The longest and the shortest time between two measurements.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
 
 /// No node takes memory faster. So the next measurement comes before the free memory is used up.
@@ -70,7 +70,7 @@ impl Monitor {
             measured.map_or(0, |reading| reading.for_writes(memory.of_members.load(Relaxed)))
         });
         // The process can be out of descriptors. The earlier figures then stay.
-        let Some(reading) = measured else { return LONGEST_PAUSE };
+        let Some(reading) = measured else { return LONGEST_PAUSE / 10 };
         let copies = &memory.activity.copies;
         copies.set_available(reading.for_copies(copies.kept()));
         memory.activity.memory.set_free(reading.for_entries(copies.kept()));

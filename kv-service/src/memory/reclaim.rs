@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Memory;
 use super::pressure::Reading;
+use crate::node::poller::Poller;
 use crate::store::{Relocation, Store};
 
 const MIB: u64 = 1 << 20;
@@ -69,6 +70,7 @@ impl Memory {
             had_room_at: now,
             applied_at: now,
         };
+        let mut poller = Poller::new(node);
         loop {
             if let Some(reading) = self.read() {
                 rounds.free(self, node, &reading).await;
@@ -79,7 +81,7 @@ impl Memory {
                     node.trigger_snapshot().await;
                 }
             }
-            sleep(PAUSE).await;
+            poller.wait(PAUSE, self.is_under_pressure() || self.lacks_room()).await;
         }
     }
 

@@ -19,11 +19,12 @@ use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
 use raft_log::Reserve;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::data_folder::SNAPSHOTS;
+use super::poller::Poller;
 
-/// The time between two measurements.
+/// The time between two measurements of a busy node.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The time between two snapshots that are taken to free space, unless the log needs the space sooner.
@@ -42,6 +43,7 @@ const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
     let mut space = DiskSpace::default();
     let mut pace = Pace::new(Instant::now());
+    let mut poller = Poller::new(&node);
     while let Some(status) = node.status().await {
         let was_low = space.is_low();
         let mut fits = false;
@@ -83,7 +85,9 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
         if pace.is_due(Instant::now(), demand) {
             node.trigger_snapshot().await;
         }
-        sleep(PAUSE).await;
+        let is_writing =
+            status.is_creating_snapshot || demand.is_receiving || status.raft.last.index > applied;
+        poller.wait(PAUSE, demand.is_full || is_writing).await;
     }
 }
 

@@ -15,6 +15,7 @@ mod error;
 mod host;
 pub(crate) mod network;
 pub(crate) mod places;
+pub(crate) mod poller;
 pub(crate) mod promise;
 pub(crate) mod reconfiguration;
 pub(crate) mod remedies;

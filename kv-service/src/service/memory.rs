@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::Service;
 use super::peers::{PeerRequest, decode_answer};
 use crate::memory::Reports;
+use crate::node::poller::Poller;
 
 /// The shortest and the longest time between two requests for the reports.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
@@ -37,10 +38,11 @@ impl Service {
         let mut reports = Reports::default();
         let mut hand_over_from = Instant::now();
         let mut was_refusing = false;
+        let mut poller = Poller::new(&self.parts.node);
         loop {
             if self.follows() {
                 memory.follow_members(u64::MAX, false);
-                sleep(SHORTEST_PAUSE).await;
+                poller.wait(SHORTEST_PAUSE, false).await;
                 continue;
             }
             let answers = self.call_members(&PeerRequest::Memory).await.into_iter();

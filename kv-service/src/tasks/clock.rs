@@ -190,7 +190,10 @@ pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, longest_step: Dur
             // A slow command delays the next tick, and the clock treats a long delay as a suspension.
             _ = node.wait_applied(status.applied.index.next().min(status.raft.commit_index)).await;
         }
-        if let Ok(Err(_stopped)) = timeout(TICK, observed.changed()).await {
+        // Only a leader has a cluster time to advance.
+        let changed =
+            if leads { timeout(TICK, observed.changed()).await } else { Ok(observed.changed().await) };
+        if let Ok(Err(_stopped)) = changed {
             return;
         }
     }

@@ -18,6 +18,7 @@ use raft_core::types::Term;
 use tokio::time::{Instant, sleep};
 
 use super::clock::ClusterClock;
+use crate::node::poller::Poller;
 use crate::store::Store;
 pub(crate) use times::{Renewal, Times};
 use unapplied::Unapplied;
@@ -94,6 +95,7 @@ impl LeaseTimes {
     /// stopped.
     pub(crate) async fn run(self, node: NodeHandle<Store>, clock: ClusterClock) {
         let observed = node.observe();
+        let mut poller = Poller::new(&node);
         loop {
             let (term, leads) = {
                 let seen = observed.borrow();
@@ -104,6 +106,7 @@ impl LeaseTimes {
                 tokio::task::spawn_blocking(move || drop(outdated));
             }
             let (mut command, mut lags) = (None, false);
+            let mut has_leases = leads;
             if leads {
                 if !self.times().lags() {
                     wait_for_long_entries(&node).await;
@@ -111,17 +114,21 @@ impl LeaseTimes {
                 let (times, clock) = (self.clone(), clock.clone());
                 let look = move |store: &Store| {
                     let next = times.times().next_command(term, clock.micros(term), store);
-                    next.map(|command| (store.can_delete(&command), command))
+                    (next.map(|command| (store.can_delete(&command), command)), store.stats().leases)
                 };
                 match node.read(Consistency::Serializable, look).await {
-                    Ok(next) => (command, lags) = (next, self.times().lags()),
+                    Ok((next, leases)) => {
+                        command = next;
+                        lags = self.times().lags();
+                        has_leases = leases > 0;
+                    }
                     Err(ReadError::Stopped) => return,
                     Err(_busy) => {}
                 }
             }
             let Some((fits, command)) = command else {
                 if !lags {
-                    sleep(TICK).await;
+                    poller.wait(TICK, has_leases).await;
                 }
                 continue;
             };

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::clock::ClusterClock;
 use super::deletions::Deletions;
 use crate::memory::Memory;
+use crate::node::poller::Poller;
 use crate::store::{KEY_BYTES, Stats, Store};
 
 /// The longest and the shortest time between two measurements of the store.
@@ -121,6 +122,7 @@ pub(crate) async fn run(
     let mut history = History::default();
     let mut deletions = Deletions::new(deleted_stay, Instant::now());
     let observed = node.observe();
+    let mut poller = Poller::new(&node);
     memory.activity().copies.set_share(LEAST_COPY_BYTES.max(limits.quota / 4));
     let (mut checked_at, mut revision) = (Instant::now(), 0);
     loop {
@@ -174,7 +176,7 @@ pub(crate) async fn run(
             checked_at = Instant::now();
             end_idle_sessions(&node, &clock, term).await;
         }
-        sleep(pause).await;
+        poller.wait(pause, quota.is_reached() || memory.is_under_pressure()).await;
     }
 }
 

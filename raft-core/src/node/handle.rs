@@ -450,6 +450,12 @@ impl<M: StateMachine> NodeHandle<M> {
         Ok(())
     }
 
+    /// The index of the last entry that this node has applied.
+    #[must_use]
+    pub fn applied_index(&self) -> LogIndex {
+        *self.applied.borrow()
+    }
+
     /// Returns a receiver for changes of the role, the term, the leader and the configuration of this node.
     #[must_use]
     pub fn observe(&self) -> watch::Receiver<Observation> {

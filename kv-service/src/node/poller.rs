@@ -1,0 +1,42 @@
+//! Paces the background loops that check the state of a node, so that an idle node rarely wakes.
+
+use std::time::Duration;
+
+use raft_core::node::{NodeHandle, Observation};
+use raft_core::state_machine::StateMachine;
+use raft_core::types::LogIndex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// The interval of an idle node. Some changes have no event, such as another process that fills the disk.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Remembers the state of the node at the start of a loop's last check.
+pub(crate) struct Poller<M: StateMachine> {
+    node: NodeHandle<M>,
+    observed: watch::Receiver<Observation>,
+    applied: LogIndex,
+}
+
+impl<M: StateMachine> Poller<M> {
+    pub(crate) fn new(node: &NodeHandle<M>) -> Self {
+        Self { node: node.clone(), observed: node.observe(), applied: node.applied_index() }
+    }
+
+    /// Waits for `interval`. Unless the loop `has_work`, also waits until the node has applied an entry or changed its
+    /// role since the last check, but at most for [`IDLE_INTERVAL`].
+    pub(crate) async fn wait(&mut self, interval: Duration, has_work: bool) {
+        let earliest = Instant::now() + interval;
+        if !has_work {
+            tokio::select! {
+                biased;
+                _ = self.node.wait_applied(self.applied.next()) => {}
+                _ = self.observed.changed() => {}
+                () = sleep(IDLE_INTERVAL) => {}
+            }
+        }
+        sleep_until(earliest).await;
+        self.observed.mark_unchanged();
+        self.applied = self.node.applied_index();
+    }
+}
