@@ -45,7 +45,8 @@ use raft_net::connector::{Connector, TcpConnector};
 ///   callers wait for the result.
 /// * **Serializable reads** are answered by the first endpoint from its own state. With
 ///   [`Options::serializable_anywhere`], the client tries the next endpoint after an error, or
-///   after 100 ms without an answer. The next endpoint may have an older state. To refuse states
+///   if no response has begun after a round trip plus 100 ms. The next endpoint
+///   may have an older state. To refuse states
 ///   that are too old, set [`ReadOptions::min_revision`].
 /// * **Writes** belong to a session, which the first write opens. All attempts of a write have the same tag
 ///   (session id and sequence number), so the store applies the write only once. If the cluster has removed
@@ -63,6 +64,8 @@ pub struct Client {
     /// Lets `close` wait for the tasks that revoke leases in the background: each task holds a receiver.
     revoking: tokio::sync::watch::Sender<()>,
     deadline: Duration,
+    /// See [`for_bulk_transfer`](Self::for_bulk_transfer).
+    is_bulk: bool,
     reading: ReadOptions,
 }
 
@@ -98,6 +101,7 @@ impl Client {
             pools: Arc::default(),
             revoking: tokio::sync::watch::Sender::new(()),
             deadline,
+            is_bulk: false,
             reading: ReadOptions::default(),
         })
     }
@@ -106,6 +110,15 @@ impl Client {
     #[must_use]
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
+        self
+    }
+
+    /// Returns this client with a deadline that does not interrupt a transfer in progress. The deadline still
+    /// bounds the leader search and the retries. Other clones are not affected.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn for_bulk_transfer(mut self) -> Self {
+        self.is_bulk = true;
         self
     }
 
@@ -123,7 +136,7 @@ impl Client {
     /// The reason why the node did not answer.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, NodeError> {
         let node = self.cluster.at(address);
-        let answered = self.send(&node, &Body::Status, &Bytes::new(), Deadline::of(self.deadline)).await;
+        let answered = self.send(&node, &Body::Status, Deadline::of(self.deadline)).await;
         let status = answered.map_err(|failed| failed.problem).and_then(|response| {
             let (answer, tail) = response.value;
             decode::status(answer, tail)

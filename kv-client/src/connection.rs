@@ -16,16 +16,20 @@
 pub(crate) mod deadline;
 mod driver;
 mod handshake;
+pub(crate) mod leader_check;
+pub(crate) mod timeouts;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_net::frame::FrameLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use self::deadline::Deadline;
+use self::leader_check::{FindOtherLeader, LeaderCheck};
+use self::timeouts::Timeouts;
 use crate::command::{MAX_COMMAND_BYTES, UserId};
 use crate::error::Problem;
 use crate::protocol::{Answer, Body, ClientHello, Reply, Welcome};
@@ -58,10 +62,19 @@ const SLOTS: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct Connection {
     welcome: Welcome,
+    forwards: bool,
+    path: Arc<Path>,
     slots: Arc<Semaphore>,
     calls: mpsc::UnboundedSender<Call>,
     /// Whether the node has refused a request because the login is no longer valid.
     is_logged_out: AtomicBool,
+}
+
+/// What the handshake and the driver have observed about the network path.
+#[derive(Debug)]
+struct Path {
+    round_trip: Duration,
+    is_receiving: AtomicBool,
 }
 
 /// A request that was passed to the driver.
@@ -77,7 +90,8 @@ struct Call {
 /// The part of a request that the driver keeps until the request ends.
 #[derive(Debug)]
 struct Caller {
-    limit: Deadline,
+    timeouts: Timeouts,
+    payload_bytes: usize,
     end: oneshot::Sender<Result<Answered, Failed>>,
     /// The request's permit from `Connection::slots`, which limits the requests in flight.
     _slot: OwnedSemaphorePermit,
@@ -108,13 +122,43 @@ impl Failed {
 impl Connection {
     /// Performs the handshake on `stream` and starts the driver. The method has no time limit, so
     /// the caller must set one.
-    pub(crate) async fn open(mut stream: BoxStream, hello: &ClientHello) -> Result<Self, Problem> {
+    pub(crate) async fn open(
+        mut stream: BoxStream,
+        hello: &ClientHello,
+        find: FindOtherLeader,
+    ) -> Result<Self, Problem> {
         let began = Instant::now();
         let (welcome, incoming) = handshake::greet(&mut stream, hello).await?;
         let (calls, queue) = mpsc::unbounded_channel();
-        tokio::spawn(driver::Driver::new(stream, incoming, queue, began.elapsed(), welcome.protocol).run());
+        let path = Arc::new(Path { round_trip: began.elapsed(), is_receiving: AtomicBool::new(false) });
+        let check = LeaderCheck::new(welcome.node_id, find);
+        tokio::spawn(
+            driver::Driver::new(stream, incoming, queue, Arc::clone(&path), check, welcome.protocol).run(),
+        );
         let slots = Arc::new(Semaphore::new(SLOTS));
-        Ok(Self { welcome, slots, calls, is_logged_out: AtomicBool::new(false) })
+        Ok(Self {
+            welcome,
+            forwards: hello.forward,
+            path,
+            slots,
+            calls,
+            is_logged_out: AtomicBool::new(false),
+        })
+    }
+
+    /// Whether a follower forwards this connection's writes instead of redirecting them.
+    pub(crate) const fn forwards(&self) -> bool {
+        self.forwards
+    }
+
+    /// The duration of the handshake, which includes the login.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.path.round_trip
+    }
+
+    /// Whether a reply has arrived only in part.
+    pub(crate) fn is_receiving(&self) -> bool {
+        self.path.is_receiving.load(Ordering::Relaxed)
     }
 
     /// The information that the node sent in the handshake, such as its id and its cluster id.
@@ -135,7 +179,7 @@ impl Connection {
         }
     }
 
-    /// Sends a request and waits for the reply within `limit`. `user` is set only when a node
+    /// Sends a request and waits for the reply. `user` is set only when a node
     /// forwards a request on behalf of that user. A refusal is returned as an error, which the caller can
     /// pass to [`check_login`](Self::check_login).
     pub(crate) async fn call(
@@ -143,15 +187,15 @@ impl Connection {
         user: Option<UserId>,
         body: &Body,
         tail: &Bytes,
-        limit: &Deadline,
+        timeouts: &Timeouts,
     ) -> Result<Response<(Answer, Bytes)>, Failed> {
         let ended = {
             let slot = match Arc::clone(&self.slots).try_acquire_owned().ok() {
                 Some(slot) => slot,
-                None => Box::pin(self.wait_for_slot(limit)).await?,
+                None => Box::pin(self.wait_for_slot(timeouts)).await?,
             };
             let (end, ended) = oneshot::channel();
-            let caller = Caller { limit: *limit, end, _slot: slot };
+            let caller = Caller { timeouts: *timeouts, payload_bytes: tail.len(), end, _slot: slot };
             self.calls
                 .send(Call { user, body: body.clone(), tail: tail.clone(), caller })
                 .map_err(|_driver_gone| Failed::not_sent(Problem::Closed))?;
@@ -168,9 +212,23 @@ impl Connection {
         Ok(Response { value: (answer, tail), revision, term, index })
     }
 
-    async fn wait_for_slot(&self, limit: &Deadline) -> Result<OwnedSemaphorePermit, Failed> {
-        let slot = timeout_at(limit.ends_at, Arc::clone(&self.slots).acquire_owned()).await;
-        let slot = slot.map_err(|_elapsed| Failed::not_sent(Problem::NoReply(limit.length)))?;
+    /// Sends one of the client's own requests that has no payload, and notes an expired login.
+    pub(crate) async fn query(
+        &self,
+        body: &Body,
+        timeouts: Timeouts,
+    ) -> Result<Response<(Answer, Bytes)>, Failed> {
+        self.call(None, body, &Bytes::new(), &timeouts).await.inspect_err(|failed| self.check_login(failed))
+    }
+
+    /// The wait needs no attempt timeout: without progress, the requests that hold the slots time out.
+    async fn wait_for_slot(&self, timeouts: &Timeouts) -> Result<OwnedSemaphorePermit, Failed> {
+        let acquire = Arc::clone(&self.slots).acquire_owned();
+        let slot = match timeouts.deadline {
+            Some(deadline) => timeout_at(deadline, acquire).await,
+            None => Ok(acquire.await),
+        };
+        let slot = slot.map_err(|_elapsed| Failed::not_sent(Problem::NoReply(timeouts.attempt.length)))?;
         Ok(slot.expect("the semaphore is never closed"))
     }
 }

@@ -12,18 +12,20 @@ pub struct Options {
     /// The time limit of a call, including all attempts.
     /// [`Client::with_deadline`](crate::Client::with_deadline) changes this limit for single calls.
     pub deadline: Duration,
-    /// The time that the client waits for one node before it sends the request to another node.
-    /// This time should be longer than the slowest expected commit, so that the client does not
-    /// repeat requests under load. For a read, the timeout doubles after each slow attempt.
+    /// How long a node may answer nothing before the client sends the request to another node. Any
+    /// response bytes on the connection restart this timeout, and every 32 KiB of unanswered requests
+    /// extend it by its own length, so a slow transfer is not repeated. For a read, the timeout doubles
+    /// after each slow attempt.
     ///
     /// A node that is slow but alive sends keep-alive frames. If a node sends nothing for about half a
     /// second, the client tries another node without waiting for this timeout.
     ///
     /// A write without a session cannot be retried, so it ignores this timeout and waits until `deadline`.
-    /// With `endpoints_only`, however, this timeout applies to such a write too. If no answer arrives in
-    /// time, the write fails with an unknown outcome.
+    /// With `endpoints_only` and several endpoints, however, this timeout applies to such a write too. If no
+    /// answer arrives in time, the write fails with an unknown outcome.
     pub attempt_timeout: Duration,
-    /// The time limit for a new connection, including the handshake.
+    /// The time limit for a new connection, including TLS, the handshake and the login. Allow at least three
+    /// round trips.
     pub connect_timeout: Duration,
     /// Whether each write is applied exactly once, even if the client must send it several times.
     /// With this option, the first write opens a session, which costs one commit. Without this

@@ -2,5 +2,6 @@
 
 pub(crate) mod attempts;
 pub(crate) mod cluster;
+pub(crate) mod leadership;
 pub(crate) mod node;
 mod search;

@@ -9,15 +9,20 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Client;
 use crate::connection::deadline::Deadline;
+use crate::connection::timeouts::Timeouts;
 use crate::connection::{Connection, Failed};
 use crate::error::{Error, NodeError, Problem};
-use crate::protocol::{Answer, Body, ChangeRefusal, HelloRefusal, Refusal};
+use crate::protocol::{Answer, Body, ChangeRefusal, HelloRefusal, Reason, Refusal};
 use crate::response::Response;
 use crate::routing::attempts::Attempts;
+use crate::routing::leadership::leader_known_to;
 use crate::routing::node::Node;
 
 /// The time that a caller waits for one node before it also tries the next node.
 pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(100);
+
+/// From this size on, a write costs more to upload to the wrong node than a round trip to ask who leads.
+const LARGE_WRITE_BYTES: usize = 64 * 1024;
 
 /// One attempt of a call.
 struct Attempt {
@@ -44,12 +49,13 @@ impl Client {
         loop {
             let (mut attempt, connection) = match self.known_node(attempts) {
                 Some(known) => known,
-                None => Box::pin(self.search(attempts, body)).await?,
+                None => Box::pin(self.search(attempts, body, tail.len())).await?,
             };
-            if self.stays(attempts) {
+            if self.stays(attempts, body) {
                 attempt.limit = attempts.limit;
             }
-            let failed = match connection.call(attempts.user, body, tail, &attempt.limit).await {
+            let timeouts = self.timeouts(attempts, body, &attempt, &connection);
+            let failed = match connection.call(attempts.user, body, tail, &timeouts).await {
                 Ok(response) => {
                     let is_write = attempts.is_write(body);
                     attempt.node.has_served();
@@ -68,7 +74,30 @@ impl Client {
                 connection.check_login(&failed);
             }
             drop(connection);
+            if self.is_bulk && !has_stalled(&failed.problem, &timeouts) {
+                // The transfer has not used up the time for retries. Each attempt still counts, so they end.
+                attempts.limit.ends_at += attempt.began.elapsed().saturating_sub(attempts.attempt_timeout);
+            }
             Box::pin(self.prepare_retry(attempts, body, &attempt, failed)).await?;
+        }
+    }
+
+    fn timeouts(
+        &self,
+        attempts: &Attempts,
+        body: &Body,
+        attempt: &Attempt,
+        connection: &Connection,
+    ) -> Timeouts {
+        let is_proposal = matches!(body, Body::Write { .. }) && !attempts.is_read_only;
+        // A follower without a leader holds a forwarded write until it times out, so that timeout starts short.
+        let may_wait = !connection.forwards() || attempts.is_commit_slow || self.stays(attempts, body);
+        Timeouts {
+            attempt: attempt.limit,
+            inactivity: attempt.limit.ends_at - attempt.began,
+            deadline: (!self.is_bulk).then_some(attempts.limit.ends_at),
+            awaits_commit: is_proposal && may_wait,
+            follows_leader: is_proposal && !attempts.once && !connection.forwards(),
         }
     }
 
@@ -90,6 +119,8 @@ impl Client {
     ) -> Result<(), Error> {
         let is_write = attempts.is_write(body);
         attempts.maybe_applied |= is_write && may_be_applied;
+        attempts.is_commit_slow |=
+            matches!(problem, Problem::Refused(Refusal::Unknown(Reason::DeadlinePassed)));
         let failure = node.failure(problem);
         if attempts.user.is_none()
             && self.cluster.logs_in_again(&failure.problem, &mut attempts.has_logged_in)
@@ -102,7 +133,9 @@ impl Client {
             }
             return Err(attempts.refused(failure));
         }
-        let error = attempts.failed(&failure, *limit).then(|| self.overdue(attempts));
+        // An extended attempt can last until the end of the call.
+        let limit = if attempts.limit.is_over() { attempts.limit } else { *limit };
+        let error = attempts.failed(&failure, limit).then(|| self.overdue(attempts));
         if error.is_none() && attempts.maybe_applied && (attempts.once || !may_be_repeated(body)) {
             return Err(attempts.refused(failure));
         }
@@ -124,6 +157,7 @@ impl Client {
         &self,
         attempts: &mut Attempts,
         body: &Body,
+        payload_bytes: usize,
     ) -> Result<(Attempt, Arc<Connection>), Error> {
         loop {
             let choice = self.cluster.choose(&mut attempts.round, attempts.limit).await;
@@ -138,12 +172,20 @@ impl Client {
                 // Connecting is slow, so the caller tries the next node. The slow attempt continues
                 // in the background, and a later search round can use its connection.
                 () = sleep(HEDGE_DELAY), if !is_known => {
-                    self.cluster.failed(node.failure(Problem::ConnectTimeout(HEDGE_DELAY)));
+                    let allowed = self.cluster.options().connect_timeout.min(attempts.limit.length);
+                    self.cluster.failed(node.failure(Problem::ConnectTimeout(allowed)));
                     continue;
                 }
             };
             let attempt = Attempt { node, is_known, limit, began: Instant::now() };
-            match connected {
+            let is_costly = payload_bytes >= LARGE_WRITE_BYTES && attempts.is_write(body);
+            let checked = match connected {
+                Ok(connection) if is_costly && !is_known && !connection.forwards() => {
+                    unless_follower(connection, limit).await
+                }
+                other => other,
+            };
+            match checked {
                 Ok(connection) => return Ok((attempt, connection)),
                 Err(failed) => self.prepare_retry(attempts, body, &attempt, failed).await?,
             }
@@ -155,9 +197,12 @@ impl Client {
     ///
     /// The exception is `endpoints_only`, where followers forward writes. A follower without a leader holds
     /// the write until the attempt times out, and then answers "not applied". So the attempt must be short,
-    /// to leave time for another node.
-    fn stays(&self, attempts: &Attempts) -> bool {
-        attempts.once && !self.cluster.options().endpoints_only
+    /// to leave time for another endpoint. With a single endpoint, no write gains from a short attempt.
+    fn stays(&self, attempts: &Attempts, body: &Body) -> bool {
+        if self.cluster.options().endpoints_only {
+            return attempts.is_write(body) && self.cluster.has_one_endpoint();
+        }
+        attempts.once || !may_be_repeated(body)
     }
 
     /// Stops using a node after a failed attempt that started at `began`, unless the node is only busy.
@@ -170,19 +215,18 @@ impl Client {
         }
     }
 
-    /// Sends a request to one node, once.
+    /// Sends a request without a payload to one node, once.
     pub(super) async fn send(
         &self,
         node: &Arc<Node>,
         body: &Body,
-        tail: &Bytes,
         limit: Deadline,
     ) -> Result<Response<(Answer, Bytes)>, Failed> {
         let connection = self.connect(node, limit).await?;
-        connection.call(None, body, tail, &limit).await.inspect_err(|failed| connection.check_login(failed))
+        connection.query(body, Timeouts::fixed(limit)).await
     }
 
-    async fn connect(&self, node: &Arc<Node>, limit: Deadline) -> Result<Arc<Connection>, Failed> {
+    pub(super) async fn connect(&self, node: &Arc<Node>, limit: Deadline) -> Result<Arc<Connection>, Failed> {
         match timeout_at(limit.ends_at, node.connection(&self.cluster)).await {
             Ok(dialed) => dialed.map_err(Failed::not_sent),
             Err(_elapsed) => Err(Failed::not_sent(Problem::NoReply(limit.length))),
@@ -218,6 +262,21 @@ impl Client {
     pub(super) fn overdue(&self, attempts: &Attempts) -> Error {
         attempts.overdue(self.cluster.trouble())
     }
+}
+
+/// Fails with a redirect if the node names another node as the leader.
+async fn unless_follower(connection: Arc<Connection>, limit: Deadline) -> Result<Arc<Connection>, Failed> {
+    match leader_known_to(&connection, limit).await {
+        Some(leader) if leader.id != connection.welcome().node_id => {
+            Err(Failed::not_sent(Problem::Refused(Refusal::NotLeader { leader: Some(leader) })))
+        }
+        _ => Ok(connection),
+    }
+}
+
+/// Whether an attempt has failed after all the time that a transfer may take.
+const fn has_stalled(problem: &Problem, timeouts: &Timeouts) -> bool {
+    matches!(problem, Problem::NoReply(_)) || (timeouts.awaits_commit && problem.is_timeout())
 }
 
 /// Whether the client may repeat a request that may already have taken effect.

@@ -11,7 +11,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Client, decode};
@@ -21,6 +20,13 @@ use crate::routing::node::Node;
 
 /// The time that the client waits for a connection to the leader before it tries a relay.
 const DIRECT_WITHIN: Duration = Duration::from_millis(300);
+
+/// The least time that a follower gets to confirm its leader. A long deadline raises it to a fifth of the deadline,
+/// which leaves time for other nodes if this follower is partitioned.
+const MIN_CONFIRM_TIME: Duration = Duration::from_secs(1);
+
+/// The round trips of a request on a new connection: TCP, TLS, the handshake and the request.
+const FIRST_REQUEST_ROUND_TRIPS: u32 = 4;
 
 impl Client {
     /// Lets followers forward the requests of this client and its clones while the client cannot reach the leader.
@@ -42,7 +48,9 @@ impl Client {
             return direct;
         }
         let relay = follower.relay();
-        let confirmed = timeout_at(limit.ends_at, self.confirm(&relay, limit.length)).await;
+        let round_trip = follower.open_connection().map_or(Duration::ZERO, |open| open.round_trip());
+        let time = MIN_CONFIRM_TIME.max(limit.length / 5) + FIRST_REQUEST_ROUND_TRIPS * round_trip;
+        let confirmed = timeout_at(limit.ends_at, self.confirm(&relay, time)).await;
         let working_leader = confirmed.ok().flatten().and_then(|status| status.leader_id);
         // A slow connection to the leader can have opened meanwhile.
         if working_leader != Some(format!("{:016x}", leader.id)) || direct.has_id(leader.id) {
@@ -54,10 +62,9 @@ impl Client {
 
     /// Sends a linearizable read to `node`, and then requests its status. Each request takes at most `time`.
     async fn confirm(&self, node: &Arc<Node>, time: Duration) -> Option<NodeStatus> {
-        let time = time.min(self.cluster.options().connect_timeout);
         // Each user may read its own roles, whereas a read of a key needs a permission.
-        self.send(node, &Body::Access, &Bytes::new(), Deadline::of(time)).await.ok()?;
-        let response = self.send(node, &Body::Status, &Bytes::new(), Deadline::of(time)).await.ok()?;
+        self.send(node, &Body::Access, Deadline::of(time)).await.ok()?;
+        let response = self.send(node, &Body::Status, Deadline::of(time)).await.ok()?;
         let (answer, tail) = response.value;
         decode::status(answer, tail).ok()
     }

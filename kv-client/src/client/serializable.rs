@@ -1,15 +1,19 @@
 //! Serializable reads, which one endpoint answers from its own state.
 
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::Client;
 use super::perform::{HEDGE_DELAY, is_final};
+use crate::connection::Failed;
+use crate::connection::deadline::Deadline;
+use crate::connection::timeouts::Timeouts;
 use crate::error::{Error, Problem};
 use crate::protocol::{Answer, Body, Refusal};
 use crate::response::Response;
@@ -18,7 +22,7 @@ use crate::routing::node::Node;
 impl Client {
     /// Sends a read to the first endpoint. With
     /// [`Options::serializable_anywhere`](crate::Options::serializable_anywhere), the client also
-    /// sends it to the next endpoint after an error, or after [`HEDGE_DELAY`] without an answer.
+    /// sends it to the next endpoint after an error, or if a connection or a response is [`HEDGE_DELAY`] late.
     /// Returns the first answer.
     pub(super) async fn ask_endpoints<T>(
         &self,
@@ -26,8 +30,9 @@ impl Client {
         view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
         let mut attempts = self.attempts();
-        let (limit, tail) = (attempts.limit, Bytes::new());
-        let ask = async |node: Arc<Node>| (self.send(&node, body, &tail, limit).await, node);
+        let limit = attempts.limit;
+        let turn = Mutex::new(());
+        let ask = async |node: Arc<Node>| (self.ask_in_turn(&node, body, limit, &turn).await, node);
         while !limit.is_over() {
             let count = if self.cluster.options().serializable_anywhere { usize::MAX } else { 1 };
             let mut unasked = self.cluster.endpoints().into_iter().take(count);
@@ -60,6 +65,33 @@ impl Client {
             attempts.pause().await;
         }
         Err(attempts.overdue(None))
+    }
+
+    /// Connects at once, but sends the read only when it holds `turn`. Keeps the turn while the response can be
+    /// in transit, because a second response would compete with it for the same downlink.
+    async fn ask_in_turn(
+        &self,
+        node: &Arc<Node>,
+        body: &Body,
+        limit: Deadline,
+        turn: &Mutex<()>,
+    ) -> Result<Response<(Answer, Bytes)>, Failed> {
+        let connection = self.connect(node, limit).await?;
+        let turn = turn.lock().await;
+        if self.is_bulk {
+            // Throughput matters more than latency here, so only a failure passes the turn on.
+            return connection.query(body, Timeouts::extensible(Deadline::of(limit.length))).await;
+        }
+        let mut response = pin!(connection.query(body, Timeouts::fixed(limit)));
+        loop {
+            if let Ok(result) = timeout(HEDGE_DELAY + connection.round_trip(), &mut response).await {
+                return result;
+            }
+            if !connection.is_receiving() {
+                drop(turn);
+                return response.await;
+            }
+        }
     }
 }
 

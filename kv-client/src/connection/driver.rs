@@ -3,19 +3,23 @@
 use std::collections::VecDeque;
 use std::mem;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use foldhash::HashMap;
-use raft_net::frame::{Frame, FrameDecoder, FrameLimits, WriteBuffer};
+use raft_net::frame::{Frame, FrameDecoder, FrameLimits, HEADER_BYTES, WriteBuffer};
 use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Answered, Call, Caller, Failed, SLOTS, frame_limits};
+use super::leader_check::LeaderCheck;
+use super::timeouts::{MIN_TRANSFER_BYTES, Traffic};
+use super::{Answered, Call, Caller, Failed, Path, SLOTS, frame_limits};
 use crate::command::Limits;
 use crate::error::Problem;
-use crate::protocol::{Reply, Request, SIGN_OF_LIFE, decode_head};
+use crate::protocol::{Leader, Refusal, Reply, Request, SIGN_OF_LIFE, decode_head};
 use raft_net::connector::{BoxStream, write_some};
 
 /// The size of the buffer for one read, in bytes. One read can return many small replies.
@@ -30,9 +34,12 @@ const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 /// [`SIGN_OF_LIFE`].
 const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
-/// The maximum amount by which the driver shortens a timeout. The driver gives the node a timeout that is 10%
-/// shorter than the caller's, so that the answer can arrive before the caller stops waiting.
-const MOST_MARGIN: Duration = Duration::from_millis(100);
+/// How many grace periods of [`SIGN_OF_LIFE`] a silent node gets during a large transfer, unless another node
+/// leads. The transfer fills the queues of the path, and one lost packet then stalls TCP for a whole queue delay.
+const TRANSFER_GRACE_PERIODS: u32 = 20;
+
+/// How often the driver reconsiders the requests that have outlasted their attempt timeout.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The bytes that were read and not decoded yet.
 pub(super) struct Incoming {
@@ -69,15 +76,22 @@ pub(super) struct Driver {
     waiting: VecDeque<Call>,
     /// Requests that were sent, by their id.
     sent: HashMap<u64, Caller>,
+    /// The payload sizes of requests that timed out, by id. They occupy the path until the node answers them.
+    abandoned: HashMap<u64, usize>,
+    /// The sum of the payload sizes in `sent` and `abandoned`.
+    unanswered_bytes: usize,
+    /// See [`Traffic::replied_at`].
+    replied_at: Instant,
+    path: Arc<Path>,
+    leader_check: LeaderCheck,
     next_id: u64,
     /// The maximum time without any bytes from the node while a reply is outstanding.
     patience: Duration,
     /// The deadline for the next bytes from the node, used to detect a hung node. `None` while no reply is
     /// outstanding.
     silent_until: Option<Instant>,
-    /// Whether the node has missed `silent_until` once, and is in a short grace period. If the node
-    /// stays silent, the driver closes the connection.
-    is_doubted: bool,
+    /// How often in a row the node has missed `silent_until`.
+    grace_periods: u32,
     /// Expires at the earliest time limit of a request, or at `silent_until` if that is earlier.
     /// The timer runs while `armed` is set.
     timer: Pin<Box<Sleep>>,
@@ -85,12 +99,12 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    /// Creates the driver of a connection whose handshake took `round_trip`.
     pub(super) fn new(
         stream: BoxStream,
         incoming: Incoming,
         queue: mpsc::UnboundedReceiver<Call>,
-        round_trip: Duration,
+        path: Arc<Path>,
+        leader_check: LeaderCheck,
         protocol: u16,
     ) -> Self {
         let limits = frame_limits(protocol);
@@ -106,9 +120,14 @@ impl Driver {
             waiting: VecDeque::new(),
             sent: HashMap::default(),
             next_id: 0,
-            patience: SILENCE + round_trip,
+            abandoned: HashMap::default(),
+            unanswered_bytes: 0,
+            replied_at: Instant::now(),
+            patience: SILENCE + path.round_trip,
+            path,
+            leader_check,
             silent_until: None,
-            is_doubted: false,
+            grace_periods: 0,
             timer: Box::pin(sleep(Duration::ZERO)),
             armed: false,
         }
@@ -145,12 +164,13 @@ impl Driver {
                     }
                     self.deliver()?;
                 }
+                leader = self.leader_check.other_leader() => self.redirect(&leader),
             }
         }
     }
 
     fn accept(&mut self, calls: &mut Vec<Call>) {
-        if let Some(earliest) = calls.iter().map(|call| call.caller.limit.ends_at).min() {
+        if let Some(earliest) = calls.iter().map(|call| call.caller.timeouts.attempt.ends_at).min() {
             self.wake_by(earliest);
         }
         self.waiting.extend(calls.drain(..));
@@ -174,7 +194,10 @@ impl Driver {
     }
 
     fn encode(&mut self, Call { user, body, tail, caller }: Call, now: Instant) {
-        let request = Request { id: self.next_id, deadline_ms: told(caller.limit.ends_at - now), user, body };
+        if caller.has_expired(now, self.traffic()) {
+            return caller.give_up(false);
+        }
+        let request = Request { id: self.next_id, deadline_ms: caller.timeouts.node_millis(now), user, body };
         self.head.clear();
         self.head = postcard::to_extend(&request, mem::take(&mut self.head))
             .expect("plain data written to memory cannot fail");
@@ -182,6 +205,7 @@ impl Driver {
             return caller.end(Err(Failed::not_sent(Problem::TooLong(too_long))));
         }
         self.unflushed = true;
+        self.unanswered_bytes += caller.payload_bytes;
         self.sent.insert(self.next_id, caller);
         self.next_id += 1;
         if self.silent_until.is_none() {
@@ -197,41 +221,87 @@ impl Driver {
     }
 
     fn deliver(&mut self) -> Result<(), Problem> {
-        (self.silent_until, self.is_doubted) = (None, false);
+        let now = Instant::now();
+        self.silent_until = None;
+        self.grace_periods = 0;
         while let Some(Frame { head, tail }) = self.incoming.next_frame()? {
             if head.is_empty() {
                 continue; // The node sends an empty frame if no reply is ready.
             }
             let reply: Reply = decode_head(&head).map_err(Problem::Head)?;
-            match self.sent.remove(&reply.id) {
-                Some(caller) => caller.end(Ok(Answered { reply, tail })),
-                None if reply.id < self.next_id => {} // The request has already reached its time limit.
-                None => return Err(Problem::Unexpected { expected: "reply to a request" }),
+            self.replied_at = now;
+            if let Some(caller) = self.sent.remove(&reply.id) {
+                self.unanswered_bytes -= caller.payload_bytes;
+                caller.end(Ok(Answered { reply, tail }));
+            } else if reply.id < self.next_id {
+                self.unanswered_bytes -= self.abandoned.remove(&reply.id).unwrap_or(0);
+            } else {
+                return Err(Problem::Unexpected { expected: "reply to a request" });
             }
         }
+        // A keep-alive is a bare header, so a longer remainder belongs to a reply.
+        let is_receiving = self.incoming.buffer.len() > HEADER_BYTES;
+        self.path.is_receiving.store(is_receiving, Ordering::Relaxed);
+        if is_receiving {
+            self.replied_at = now;
+        }
         if !self.sent.is_empty() {
-            self.expect_sign(Instant::now());
+            self.expect_sign(now);
         }
         Ok(())
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic {
+            replied_at: self.replied_at,
+            unanswered_bytes: self.unanswered_bytes,
+            round_trip: self.path.round_trip,
+        }
+    }
+
+    fn callers(&self) -> impl Iterator<Item = &Caller> {
+        self.sent.values().chain(self.waiting.iter().map(|call| &call.caller))
+    }
+
+    /// Ends the selected requests. The second argument of `end` says whether the request was sent.
+    fn abandon(&mut self, selects: impl Fn(&Caller) -> bool, end: impl Fn(Caller, bool)) {
+        for call in mem::take(&mut self.waiting) {
+            if selects(&call.caller) {
+                end(call.caller, false);
+            } else {
+                self.waiting.push_back(call);
+            }
+        }
+        for (id, caller) in self.sent.extract_if(|_, caller| selects(caller)) {
+            self.abandoned.insert(id, caller.payload_bytes);
+            end(caller, true);
+        }
+    }
+
+    /// Stops extending timeouts for this node's sake, because `leader` has replaced it.
+    fn redirect(&mut self, leader: &Leader) {
+        if self.grace_periods > 0 {
+            self.grace_periods = TRANSFER_GRACE_PERIODS;
+        }
+        let problem = Problem::Refused(Refusal::NotLeader { leader: Some(leader.clone()) });
+        self.abandon(
+            |caller| caller.timeouts.follows_leader,
+            |caller, may_be_applied| caller.end(Err(Failed { may_be_applied, problem: problem.clone() })),
+        );
     }
 
     /// Ends the requests that have reached their time limit. Returns an error if the node has sent
     /// nothing for too long.
     fn expire(&mut self) -> Result<(), Problem> {
         let now = Instant::now();
-        for call in mem::take(&mut self.waiting) {
-            match call.caller.limit.ends_at <= now {
-                true => call.caller.give_up(false),
-                false => self.waiting.push_back(call),
-            }
-        }
-        for (_, caller) in self.sent.extract_if(|_, caller| caller.limit.ends_at <= now) {
-            caller.give_up(true);
-        }
+        let traffic = self.traffic();
+        self.abandon(|caller| caller.has_expired(now, traffic), Caller::give_up);
         self.check_for_life(now)?;
-        let waiting = self.waiting.iter().map(|call| &call.caller);
-        let deadlines = self.sent.values().chain(waiting).map(|caller| caller.limit.ends_at);
-        let earliest = deadlines.chain(self.silent_until).min();
+        if self.callers().any(|caller| caller.timeouts.follows_leader && caller.is_late(now)) {
+            self.leader_check.start(now, RECHECK_INTERVAL);
+        }
+        let checks = self.callers().map(|caller| caller.next_check(now, traffic));
+        let earliest = checks.chain(self.silent_until).min();
         self.armed = false;
         if let Some(earliest) = earliest {
             self.wake_by(earliest);
@@ -247,11 +317,18 @@ impl Driver {
         if self.silent_until.is_none_or(|until| now < until) {
             return Ok(());
         }
-        if mem::replace(&mut self.is_doubted, true) {
+        let is_transferring =
+            self.unanswered_bytes >= MIN_TRANSFER_BYTES || self.path.is_receiving.load(Ordering::Relaxed);
+        // The silence may only mean that the client's own process was suspended, so every node gets one grace
+        // period.
+        let allowed = if is_transferring { TRANSFER_GRACE_PERIODS } else { 1 };
+        if self.grace_periods >= allowed {
             return Err(Problem::Silent(self.patience));
         }
-        // The silence may only mean that the client's own process was suspended, so the node gets one grace
-        // period.
+        if is_transferring {
+            self.leader_check.start(now, SIGN_OF_LIFE);
+        }
+        self.grace_periods += 1;
         self.silent_until = Some(now + SIGN_OF_LIFE);
         Ok(())
     }
@@ -274,8 +351,24 @@ impl Driver {
 }
 
 impl Caller {
+    fn is_late(&self, now: Instant) -> bool {
+        self.timeouts.attempt.ends_at <= now
+    }
+
+    fn has_expired(&self, now: Instant, traffic: Traffic) -> bool {
+        self.is_late(now) && self.timeouts.expires_at(traffic) <= now
+    }
+
+    /// An extension shrinks as other requests are answered, so a late request is checked periodically.
+    fn next_check(&self, now: Instant, traffic: Traffic) -> Instant {
+        if self.is_late(now) {
+            return self.timeouts.expires_at(traffic).min(now + RECHECK_INTERVAL);
+        }
+        self.timeouts.attempt.ends_at
+    }
+
     fn give_up(self, may_be_applied: bool) {
-        let problem = Problem::NoReply(self.limit.length);
+        let problem = Problem::NoReply(self.timeouts.attempt.length);
         self.end(Err(Failed { may_be_applied, problem }));
     }
 
@@ -283,11 +376,4 @@ impl Caller {
         // The send fails if the caller has stopped waiting and does not need the result.
         drop(self.end.send(end));
     }
-}
-
-/// Returns the timeout to send to the node, in milliseconds: the caller's remaining time minus a margin. The
-/// result is never 0, because 0 selects the node's default timeout.
-fn told(left: Duration) -> u32 {
-    let told = left - (left / 10).min(MOST_MARGIN);
-    u32::try_from(told.as_millis()).unwrap_or(u32::MAX).max(1)
 }

@@ -35,6 +35,8 @@ pub(crate) struct Attempts {
     pub(crate) is_read_only: bool,
     /// Whether an attempt may have been applied.
     pub(crate) maybe_applied: bool,
+    /// Whether a node has accepted the write, but has not seen it commit within one attempt.
+    pub(crate) is_commit_slow: bool,
     /// Whether this call has already failed on the node that the client currently uses, usually the leader.
     /// The client retries at once after the first failure there, and backs off after later failures.
     pub(crate) failed_before: bool,
@@ -55,6 +57,7 @@ impl Attempts {
             once: false,
             is_read_only: false,
             maybe_applied: false,
+            is_commit_slow: false,
             failed_before: false,
             has_logged_in: false,
             last: None,

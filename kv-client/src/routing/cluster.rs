@@ -16,6 +16,7 @@ use super::node::Node;
 use super::search::{Round, Search};
 use crate::connection::Connection;
 use crate::connection::deadline::Deadline;
+use crate::connection::timeouts::Timeouts;
 use crate::error::{NoEndpoints, NodeError, Problem};
 use crate::options::Options;
 use crate::protocol::{Answer, Body, Leader, Member, Welcome};
@@ -148,6 +149,10 @@ impl Cluster {
         view.nodes[..view.endpoints].to_vec()
     }
 
+    pub(crate) fn has_one_endpoint(&self) -> bool {
+        self.view().endpoints == 1
+    }
+
     /// Returns the node with this address. If the list contains no such node, creates one without
     /// adding it to the list.
     pub(crate) fn at(&self, address: &str) -> Arc<Node> {
@@ -240,8 +245,8 @@ impl Cluster {
     /// Requests the members of the cluster and adds them to the list of nodes. If this request
     /// fails, the client repeats it on the next new connection.
     pub(crate) async fn discover(&self, connection: &Connection) {
-        let limit = Deadline::of(self.options.attempt_timeout);
-        let answered = connection.call(None, &Body::Members, &Bytes::new(), &limit).await;
+        let timeouts = Timeouts::extensible(Deadline::of(self.options.attempt_timeout));
+        let answered = connection.call(None, &Body::Members, &Bytes::new(), &timeouts).await;
         if let Ok((Answer::Members(members), _)) = answered.map(|response| response.value) {
             self.learn(&members);
         }

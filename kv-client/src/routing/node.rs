@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::cluster::Cluster;
+use super::leadership;
 use crate::connection::{Connection, refusal_of_old_node};
 use crate::error::{NodeError, Problem};
 use crate::protocol::{ClientHello, ProtocolRange};
@@ -136,7 +137,7 @@ async fn dial(node: Arc<Node>, cluster: Arc<Cluster>, result: watch::Sender<Opti
     }
 }
 
-async fn connect(node: &Node, cluster: &Cluster) -> Dialed {
+async fn connect(node: &Node, cluster: &Arc<Cluster>) -> Dialed {
     let options = cluster.options();
     let limit = options.connect_timeout;
     let open = async {
@@ -145,7 +146,7 @@ async fn connect(node: &Node, cluster: &Cluster) -> Dialed {
         let credentials = options.credentials.clone();
         let forward = options.endpoints_only || node.is_relay;
         let hello = ClientHello { protocol: ProtocolRange::OURS, credentials, forward };
-        match Connection::open(stream, &hello).await {
+        match Connection::open(stream, &hello, leadership::finder(cluster)).await {
             Err(Problem::Closed) => Err(why_closed(node, cluster).await),
             opened => opened,
         }

@@ -21,14 +21,19 @@ use crate::client::Client;
 use crate::client::perform::is_final;
 use crate::command::Limits;
 use crate::connection::deadline::Deadline;
+use crate::connection::timeouts::Timeouts;
 use crate::error::{Cause, Error};
 use crate::protocol::{Answer, Body, WatchQuery};
 use crate::response::Response;
 use crate::routing::cluster::Cluster;
 
 /// The time limit of a watch request. If no watched key changes, the node sends an empty answer
-/// before the limit.
+/// before the limit. A response that is still arriving may take longer.
 const POLL: Duration = Duration::from_secs(10);
+
+/// How long a watch waits for a connection before it tries the next node. The connection keeps opening in the
+/// background, and the wait grows with each round so that a slow refusal is seen too.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
 
 /// The longest pause before a watch retries, after it has tried every node without success.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -145,10 +150,15 @@ async fn ask(client: Client, known: Weak<Cluster>, mut next_endpoint: usize, que
     let body = Body::Watch(query);
     // `unusable` counts the nodes in a row that have failed with a permanent problem.
     let (mut unusable, mut has_logged_in, first) = (0, false, next_endpoint);
+    let mut connect_wait = CONNECT_WAIT;
     loop {
         let nodes = client.cluster.nodes();
         let node = &nodes[next_endpoint % nodes.len()];
-        let problem = match client.send(node, &body, &Bytes::new(), Deadline::of(POLL)).await {
+        let answered = match client.connect(node, Deadline::of(connect_wait)).await {
+            Ok(connection) => connection.query(&body, Timeouts::extensible(Deadline::of(POLL))).await,
+            Err(failed) => Err(failed),
+        };
+        let problem = match answered {
             Ok(response) => return (next_endpoint, Ok(response)),
             Err(failed) => failed.problem,
         };
@@ -161,6 +171,7 @@ async fn ask(client: Client, known: Weak<Cluster>, mut next_endpoint: usize, que
         }
         next_endpoint += 1;
         if (next_endpoint - first).is_multiple_of(nodes.len()) {
+            connect_wait = POLL.min(connect_wait + CONNECT_WAIT);
             // Other calls may have found new members since the watch was created.
             if let Some(known) = known.upgrade() {
                 client.cluster.add_nodes_of(&known);

@@ -1,0 +1,87 @@
+//! Decides how long a request may stay unanswered on a live connection.
+//!
+//! Invariant (no resend in transit): An attempt times out on inactivity, not on age. A connection is ordered, so
+//! a second copy of a request would only queue behind the first.
+//!
+//! Downloads are observable: every reply byte restarts the timeout. Uploads are not, because socket buffers and
+//! proxies accept megabytes at once, and replication is invisible to the client. The timeout therefore grows with
+//! the size of the unanswered requests.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::deadline::Deadline;
+
+/// A working path uploads and commits at least this many bytes per attempt timeout: 131 kbit/s by default.
+pub(super) const MIN_TRANSFER_BYTES: usize = 32 * 1024;
+
+/// A node waits no longer than this for a request to arrive, or for a write to commit.
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(60);
+
+/// The node's timeout is 10% shorter than the client's, up to this margin, so that its refusal arrives in time.
+const MAX_MARGIN: Duration = Duration::from_millis(100);
+
+/// The timeouts of one request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timeouts {
+    /// When the request times out on an otherwise idle connection.
+    pub(crate) attempt: Deadline,
+    /// The tolerated time without reply bytes.
+    pub(crate) inactivity: Duration,
+    /// When the request fails despite progress. `None` for watches and bulk transfers.
+    pub(crate) deadline: Option<Instant>,
+    /// Whether the node may wait for the commit until `deadline`, instead of for one attempt.
+    pub(crate) awaits_commit: bool,
+    /// Whether the request should be retried once another node is known to lead.
+    pub(crate) follows_leader: bool,
+}
+
+/// What a connection is carrying.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Traffic {
+    /// When the last reply bytes arrived. Keep-alives do not count.
+    pub(super) replied_at: Instant,
+    pub(super) unanswered_bytes: usize,
+    pub(super) round_trip: Duration,
+}
+
+impl Timeouts {
+    /// The request ends at `limit`, regardless of progress.
+    pub(crate) const fn fixed(limit: Deadline) -> Self {
+        Self { deadline: Some(limit.ends_at), ..Self::extensible(limit) }
+    }
+
+    /// The request outlasts `limit` while its connection makes progress.
+    pub(crate) const fn extensible(limit: Deadline) -> Self {
+        Self {
+            attempt: limit,
+            inactivity: limit.length,
+            deadline: None,
+            awaits_commit: false,
+            follows_leader: false,
+        }
+    }
+
+    /// When the request times out unless more reply bytes arrive. Never before the end of `attempt`.
+    pub(super) fn expires_at(&self, traffic: Traffic) -> Instant {
+        let periods = u32::try_from(traffic.unanswered_bytes / MIN_TRANSFER_BYTES).unwrap_or(u32::MAX);
+        let transfer = self.inactivity.saturating_mul(periods).min(MAX_TRANSFER_TIME);
+        let inactive_at = Deadline::starting_at(traffic.replied_at, self.inactivity).ends_at;
+        let extended = inactive_at.max(self.attempt.ends_at) + traffic.round_trip + transfer;
+        self.deadline.map_or(extended, |deadline| deadline.min(extended))
+    }
+
+    /// The timeout that the node counts from the arrival of the request. Never 0, which selects its default.
+    pub(super) fn node_millis(&self, now: Instant) -> u32 {
+        let mut time = match self.deadline {
+            Some(deadline) => deadline - now,
+            None => self.inactivity.max(MAX_TRANSFER_TIME),
+        };
+        if !self.awaits_commit {
+            time = time.min(self.inactivity);
+        }
+        time -= (time / 10).min(MAX_MARGIN);
+        u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1)
+    }
+}
