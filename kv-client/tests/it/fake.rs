@@ -46,6 +46,8 @@ pub(crate) enum Action {
     Hold,
     /// Sends this reply without serving the request.
     Say(Answer),
+    /// Sends a reply with this payload without serving the request.
+    Send(Bytes),
 }
 
 /// A request that a node has received.
@@ -97,6 +99,8 @@ pub(crate) struct State {
     pub(crate) store: Model,
     /// The nodes to which clients have connected, in order.
     pub(crate) dials: Vec<usize>,
+    /// How long the nodes ignore a new connection.
+    pub(crate) handshake_time: Duration,
     script: Script,
     held: Vec<oneshot::Sender<()>>,
 }
@@ -137,6 +141,7 @@ impl Fake {
             leader: Some(0),
             store: Model { applied: 1, ..Model::default() },
             dials: Vec::new(),
+            handshake_time: Duration::ZERO,
             script: Box::new(|_| Action::Serve),
             held: Vec::new(),
         };
@@ -204,6 +209,10 @@ impl Fake {
     }
 
     pub(crate) async fn serve(self, node: usize, stream: impl ByteStream) {
+        let handshake_time = self.state().handshake_time;
+        if !handshake_time.is_zero() {
+            sleep(handshake_time).await;
+        }
         let (mut reader, mut writer) = split(stream);
         if !is_native(&mut reader).await || writer.write_all(&PREAMBLE).await.is_err() {
             return;
@@ -298,6 +307,7 @@ impl Fake {
             Action::Serve => replies.send(self.state().reply(&seen)).unwrap(),
             Action::Refuse(refusal) => replies.send((reply(id, 0, 0, Err(refusal)), Bytes::new())).unwrap(),
             Action::Say(answer) => replies.send((reply(id, 0, 0, Ok(answer)), Bytes::new())).unwrap(),
+            Action::Send(tail) => replies.send((reply(id, 0, 0, Ok(Answer::Value(None))), tail)).unwrap(),
             Action::ServeSilently => drop(self.state().reply(&seen)),
             Action::ServeAndClose => {
                 self.state().reply(&seen);
@@ -384,6 +394,7 @@ impl State {
             peer_address: members[at].peer_address.clone(),
             client_address: members[at].client_address.clone(),
             role: if self.leader == Some(at) { Role::Leader } else { Role::Follower },
+            leader_id: self.leader.map(|leader| format!("{:016x}", members[leader].id)),
             term: 1,
             log: LogStatus {
                 last_index: index,

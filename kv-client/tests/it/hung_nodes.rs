@@ -1,18 +1,15 @@
 //! Tests with nodes that accept requests without serving them. Some of the tests use slow nodes,
 //! which the client must distinguish from nodes that hang.
 
-use std::io;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use kv_client::protocol::Refusal;
-use kv_client::{BoxStream, Client, Connector, Options};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, split};
-use tokio::sync::mpsc;
+use kv_client::{Client, Options};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use crate::fake::{Action, Fake, Reachability};
+use crate::link::Link;
 
 /// Repeats a call until it succeeds, for at most a minute. Returns the number of failed calls.
 async fn failures_before_success(client: &Client) -> usize {
@@ -73,41 +70,6 @@ async fn a_large_value_over_a_slow_link_is_sent_once() {
     assert_eq!(fake.state().dials, [0]);
 }
 
-/// Connects to the fake nodes over links that delay each byte by the given time.
-struct Distant(Fake, Duration);
-
-#[async_trait]
-impl Connector for Distant {
-    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
-        let (near_reader, near_writer) = split(self.0.connect(address).await?);
-        let (stream, far) = duplex(1 << 16);
-        let (far_reader, far_writer) = split(far);
-        tokio::spawn(carry(near_reader, far_writer, self.1));
-        tokio::spawn(carry(far_reader, near_writer, self.1));
-        Ok(Box::new(stream))
-    }
-}
-
-async fn carry(
-    mut from: impl AsyncRead + Unpin + Send + 'static,
-    mut to: impl AsyncWrite + Unpin + Send + 'static,
-    travel: Duration,
-) {
-    let (sender, mut on_the_way) = mpsc::unbounded_channel();
-    tokio::spawn(async move {
-        let mut bytes = vec![0; 1 << 16];
-        while let Ok(count @ 1..) = from.read(&mut bytes).await {
-            sender.send((Instant::now() + travel, bytes[..count].to_vec())).unwrap_or_default();
-        }
-    });
-    while let Some((arrival, bytes)) = on_the_way.recv().await {
-        sleep_until(arrival).await;
-        if to.write_all(&bytes).await.is_err() {
-            return;
-        }
-    }
-}
-
 /// Over a high-latency link, a healthy node can seem silent for one round trip plus the keepalive
 /// interval `SIGN_OF_LIFE`. The client must not close the connection during that time.
 #[tokio::test(start_paused = true)]
@@ -120,7 +82,8 @@ async fn a_distant_node_is_not_taken_for_a_hung_one() {
             connect_timeout: Duration::from_secs(10),
             ..Options::default()
         };
-        let client = Client::with_connector(["n0"], options, Distant(fake.clone(), travel)).unwrap();
+        let link = Link { fake: fake.clone(), travel, byte_time: Duration::ZERO };
+        let client = Client::with_connector(["n0"], options, link).unwrap();
         for _ in 0..10 {
             client.put(b"k", b"v").await.unwrap();
         }

@@ -1,7 +1,6 @@
 //! Creates the clients of the program and closes their sessions.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Result;
 use kv_client::tls::{Identity, Servers, Tls, TlsConnector, TlsOptions};
@@ -11,21 +10,26 @@ use tokio::task::JoinSet;
 use crate::exit::Usage;
 use crate::options::{Global, TlsArgs};
 
-/// The time limit for closing the sessions. A failure to close one is harmless and not reported,
-/// because the cluster removes idle sessions by itself.
-const CLOSE_WITHIN: Duration = Duration::from_secs(1);
-
 /// Creates a client for the endpoints of the command line. With `exactly_once`, the writes of the
 /// client belong to a session. A single write needs three commits with a session (open, write,
 /// close), and one commit without a session.
 pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
+    let defaults = Options::default();
+    let mut attempt_timeout = defaults.attempt_timeout;
+    if global.endpoints_only {
+        // A forwarded write without a session gets one attempt to commit, so that attempt scales with `--timeout`.
+        attempt_timeout = attempt_timeout.max(2 * global.grace());
+    }
     let options = Options {
         deadline: global.timeout,
+        attempt_timeout,
+        // The deadline ends the wait anyway, and a line of the shell can have a longer one.
+        connect_timeout: global.timeout.max(defaults.deadline),
         exactly_once,
         endpoints_only: global.endpoints_only,
         serializable_anywhere: true,
         credentials: global.login.credentials.clone(),
-        ..Options::default()
+        ..defaults
     };
     let client = Client::with_connector(&global.endpoints, options, connector(&global.tls)?)?;
     client.allow_relays();
@@ -53,9 +57,10 @@ pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
     Ok(Arc::new(TlsConnector::new(TcpConnector, Arc::new(Tls::load_with(options)?))))
 }
 
-/// Closes the sessions of these clients.
+/// Closes the sessions of these clients. A failure is harmless and not reported, because the cluster removes
+/// idle sessions by itself.
 pub(crate) async fn close(global: &Global, clients: impl IntoIterator<Item = Client>) {
-    let within = CLOSE_WITHIN.min(global.timeout);
+    let within = global.grace();
     let clients = clients.into_iter().map(|client| client.with_deadline(within));
     let mut closing: JoinSet<_> = clients.map(|client| async move { client.close().await }).collect();
     while closing.join_next().await.is_some() {}

@@ -1,24 +1,16 @@
 //! Requests the status of all nodes, and explains why a cluster serves no requests.
 
+mod survey;
+
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::time::Duration;
 
 use kv_client::escape::printable;
-use kv_client::protocol::{BACKUP_NOTE, HelloRefusal, MemberStatus, NodeStatus, Refusal, Role, WARNING_NOTE};
+use kv_client::protocol::{BACKUP_NOTE, HelloRefusal, NodeStatus, Refusal, Role, WARNING_NOTE};
 use kv_client::{Cause, Client, Error, NodeError, Problem};
-use serde::Deserialize;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use crate::options::Global;
-use crate::pages;
-
-/// The maximum time to wait for the status of the nodes.
-const ASK_WITHIN: Duration = Duration::from_secs(1);
-
-/// The time limit for the status of the members through another node, which waits a second for each of them.
-const RELAY_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) use survey::{ask_all, ask_all_directly};
 
 /// The result of a request for a node's status.
 #[derive(Debug)]
@@ -26,8 +18,17 @@ pub(crate) struct Asked {
     /// The address to which `kvctl` has sent the request.
     pub(crate) address: String,
     pub(crate) status: Result<NodeStatus, NodeError>,
-    /// Whether `address` does not lead `kvctl` to this member, so that its status has come another way.
-    pub(crate) is_out_of_reach: bool,
+    pub(crate) reach: Reach,
+}
+
+/// Whether a result comes from the address that was asked, or why a member's status has come another way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reach {
+    Direct,
+    /// The address has not answered in time.
+    Late,
+    /// The address does not lead `kvctl` to the member.
+    Unreachable,
 }
 
 /// Returns the status of the leader with the latest term.
@@ -45,17 +46,22 @@ fn answers(asked: &[Asked]) -> impl Iterator<Item = &NodeStatus> {
     asked.iter().flat_map(|node| &node.status)
 }
 
-/// Names the members that run, although their client addresses do not lead `kvctl` to them.
+/// Names the members that run, although they have not answered at their client addresses.
 pub(crate) fn out_of_reach(asked: &[Asked]) -> Option<String> {
-    let hidden = asked.iter().filter(|node| node.is_out_of_reach).flat_map(|node| &node.status);
-    let names: BTreeSet<_> = hidden.map(|status| printable(&status.name)).collect();
-    if names.is_empty() {
-        return None;
+    let symptoms = [
+        (Reach::Unreachable, "do not work from this machine, as behind a port-forward"),
+        (Reach::Late, "did not answer this machine in time (try a longer --timeout)"),
+    ];
+    let mut notes = Vec::new();
+    for (reach, symptom) in symptoms {
+        let statuses = asked.iter().filter(|node| node.reach == reach).flat_map(|node| &node.status);
+        let names: BTreeSet<_> = statuses.map(|status| printable(&status.name)).collect();
+        if !names.is_empty() {
+            let names = Vec::from_iter(names).join(", ");
+            notes.push(format!("these members run, but their client addresses {symptom}: {names}"));
+        }
     }
-    Some(format!(
-        "these members run, but their client addresses do not work from this machine, as behind a port-forward: {}",
-        Vec::from_iter(names).join(", ")
-    ))
+    (!notes.is_empty()).then(|| notes.join("; "))
 }
 
 /// Fails if all status requests have failed, and at least one node has refused the user or the credentials.
@@ -73,74 +79,9 @@ pub(crate) fn check_login(asked: &[Asked]) -> Result<(), Error> {
     }
 }
 
-/// Requests the status of all endpoints in parallel. If an answer lists members that were not asked
-/// yet, requests their status too: at their client addresses, or else through a node that has answered.
-pub(crate) async fn ask_all(client: &Client, global: &Global) -> Vec<Asked> {
-    let mut known: BTreeSet<String> = global.endpoints.iter().cloned().collect();
-    let mut asking: JoinSet<_> = known.iter().map(|address| ask(client, address)).collect();
-    let mut nodes = Vec::new();
-    while let Some(joined) = asking.join_next().await {
-        let node = joined.expect("asking neither panics nor is aborted");
-        let members = node.status.iter().flat_map(|status| &status.members);
-        for address in members.map(|member| &member.client_address) {
-            // A member that has not started has no client address.
-            if !address.is_empty() && known.insert(address.clone()) {
-                asking.spawn(ask(client, address));
-            }
-        }
-        nodes.push(node);
-    }
-    add_members_out_of_reach(global, &mut nodes).await;
-    nodes
-}
-
-/// Replaces the failures at the client addresses of members whose status is available in another way.
-async fn add_members_out_of_reach(global: &Global, nodes: &mut Vec<Asked>) {
-    let answers_at_address = |member: &MemberStatus| {
-        let at_address = nodes.iter().filter(|node| node.address == member.client_address);
-        at_address.flat_map(|node| &node.status).any(|status| status.node_id == member.node_id)
-    };
-    let mut missed = newest(nodes).map(|status| status.members.clone()).unwrap_or_default();
-    missed.retain(|member| !member.client_address.is_empty() && !answers_at_address(member));
-    let mut statuses: Vec<_> = answers(nodes).cloned().collect();
-    if missed.iter().any(|member| statuses.iter().all(|status| status.node_id != member.node_id)) {
-        statuses.extend(relayed_statuses(global, nodes).await.unwrap_or_default());
-    }
-    for MemberStatus { node_id, client_address: address, .. } in missed {
-        let Some(status) = statuses.iter().find(|status| status.node_id == node_id) else { continue };
-        if !global.endpoints.contains(&address) {
-            nodes.retain(|node| node.address != address || node.status.is_ok());
-        }
-        nodes.push(Asked { address, status: Ok(status.clone()), is_out_of_reach: true });
-    }
-}
-
-/// Returns the statuses that the member with the newest log gets over the peer ports.
-async fn relayed_statuses(global: &Global, nodes: &[Asked]) -> Option<Vec<NodeStatus>> {
-    #[derive(Deserialize)]
-    struct Page {
-        members: Vec<Member>,
-    }
-    #[derive(Deserialize)]
-    struct Member {
-        status: Option<NodeStatus>,
-    }
-
-    let relay = newest(nodes)?;
-    let is_relay = |node: &&Asked| node.status.as_ref().is_ok_and(|status| status.node_id == relay.node_id);
-    let address = &nodes.iter().find(is_relay)?.address;
-    let page = timeout(RELAY_WITHIN, pages::json::<Page>(global, address, "/ui/cluster")).await.ok()??;
-    Some(page.members.into_iter().filter_map(|member| member.status).collect())
-}
-
-fn ask(client: &Client, address: &str) -> impl Future<Output = Asked> + use<> {
-    let (client, address) = (client.clone(), address.to_owned());
-    async move { Asked { status: client.status(&address).await, address, is_out_of_reach: false } }
-}
-
 /// Requests the status of all nodes, and returns a remedy for the operator.
 pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
-    let client = client.clone().with_deadline(ASK_WITHIN.min(global.timeout));
+    let client = client.clone().with_deadline(global.grace());
     remedy(&ask_all(&client, global).await)
 }
 

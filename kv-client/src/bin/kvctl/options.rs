@@ -13,6 +13,9 @@ use raft_net::connector::UNIX_PREFIX;
 
 use crate::format;
 
+/// The shortest [`Global::grace`], unless `--timeout` is shorter still.
+pub(crate) const MIN_GRACE: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Connection and output")]
 pub(crate) struct Global {
@@ -49,6 +52,14 @@ pub(crate) struct Global {
     /// The options of the shell, if the command is a line of the shell.
     #[arg(skip)]
     pub(crate) shell: Option<ShellArgs>,
+}
+
+impl Global {
+    /// The timeout of a step that the command can do without, such as a diagnosis. It scales with `--timeout`, but
+    /// is shorter, so that a hung node does not double the duration of a command.
+    pub(crate) fn grace(&self) -> Duration {
+        (self.timeout / 5).max(MIN_GRACE).min(self.timeout)
+    }
 }
 
 /// Parses an address. Also accepts the URLs that `etcdctl` uses without TLS.

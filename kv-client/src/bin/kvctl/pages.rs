@@ -4,24 +4,24 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, HOST, WWW_AUTHENTICATE};
-use hyper::{Request, Response, StatusCode};
+use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use kv_client::command::AccessError;
 use kv_client::protocol::{Credentials, Refusal};
 use kv_client::{Cause, Connector, Error, NodeError, Problem};
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::clients::connector;
 use crate::options::Global;
 
-/// The maximum wait for the next bytes of a page. The limit is long, because the node may read all keys before it
-/// sends the first bytes.
+/// The maximum wait for the next bytes from a responsive node, unless `--timeout` is longer. The node may read all
+/// keys before it sends the first bytes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
@@ -32,27 +32,80 @@ pub(crate) struct Refused {
     reason: String,
 }
 
+/// The node that serves a page.
+struct Server<'a> {
+    connector: &'a dyn Connector,
+    global: &'a Global,
+    endpoint: &'a str,
+}
+
+impl Server<'_> {
+    async fn connect(&self) -> Result<http1::SendRequest<String>> {
+        let stream = self.connector.connect(self.endpoint).await?;
+        let (requests, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        // The connection's task ends when the response has been read or dropped.
+        tokio::spawn(connection);
+        Ok(requests)
+    }
+
+    /// Waits for the next bytes of a page. `--timeout` applies to a hung node, but not to one that is still working.
+    async fn wait<T>(&self, bytes: impl Future<Output = T>) -> Result<T> {
+        tokio::select! {
+            biased;
+            arrived = timeout(STALL_TIMEOUT.max(self.global.timeout), bytes) => Ok(arrived?),
+            () = self.hangs() => bail!("no response within {:?}", self.global.timeout),
+        }
+    }
+
+    /// Completes when the node ignores a probe for `--timeout`. Even a refusal shows that it runs.
+    async fn hangs(&self) {
+        loop {
+            sleep(self.global.grace()).await;
+            if timeout(self.global.timeout, self.probe()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn probe(&self) -> Result<()> {
+        let request = Request::get("/version").header(HOST, self.endpoint).body(String::new())?;
+        self.connect().await?.send_request(request).await?;
+        Ok(())
+    }
+}
+
+/// A response whose body is still to be read.
+pub(crate) struct Download<'a> {
+    server: Server<'a>,
+    body: Incoming,
+}
+
+impl Download<'_> {
+    /// The number of unread bytes, if the node has announced it.
+    pub(crate) fn remaining(&self) -> Option<u64> {
+        self.body.size_hint().exact()
+    }
+}
+
 /// Requests a page from a node. `subject` names its contents in an error.
-pub(crate) async fn request(
-    connector: &dyn Connector,
-    global: &Global,
-    endpoint: &str,
+pub(crate) async fn request<'a>(
+    connector: &'a dyn Connector,
+    global: &'a Global,
+    endpoint: &'a str,
     path: &str,
     subject: &'static str,
-) -> Result<Response<Incoming>> {
-    let stream =
-        timeout(global.timeout, connector.connect(endpoint)).await.context("cannot connect in time")??;
-    let (mut requests, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // The connection's task ends when the response has been read or dropped.
-    tokio::spawn(connection);
+) -> Result<Download<'a>> {
+    let server = Server { connector, global, endpoint };
+    let mut requests =
+        timeout(global.timeout, server.connect()).await.context("cannot connect in time")??;
     let mut request = Request::get(path).header(HOST, endpoint);
     if let Some(Credentials::Password { user, password }) = &global.login.credentials {
         let login = BASE64_STANDARD.encode(format!("{user}:{}", password.0));
         request = request.header(AUTHORIZATION, format!("Basic {login}"));
     }
     let request = request.body(String::new())?;
-    let response = timeout(STALL_TIMEOUT, requests.send_request(request)).await;
-    let mut response = response.context("the node does not answer")??;
+    let response = server.wait(requests.send_request(request)).await;
+    let response = response.context("the node does not answer")??;
     let needs_login = response.headers().contains_key(WWW_AUTHENTICATE);
     let problem = match response.status() {
         StatusCode::UNAUTHORIZED if needs_login => match global.login.credentials {
@@ -67,10 +120,12 @@ pub(crate) async fn request(
             NodeError { address: endpoint.to_owned(), problem: Problem::Refused(Refusal::Access(problem)) };
         return Err(Error::NotApplied(Cause::Refused(Box::new(node))).into());
     }
-    if !response.status().is_success() {
+    let status = response.status();
+    let mut response = Download { server, body: response.into_body() };
+    if !status.is_success() {
         let reason = next(&mut response).await?.unwrap_or_default();
         let reason = String::from_utf8_lossy(&reason).trim().to_owned();
-        return Err(Refused { subject, status: response.status(), reason }.into());
+        return Err(Refused { subject, status, reason }.into());
     }
     Ok(response)
 }
@@ -83,7 +138,7 @@ pub(crate) async fn json<T: DeserializeOwned>(global: &Global, endpoint: &str, p
 }
 
 /// Returns the whole body of a response.
-pub(crate) async fn whole(mut response: Response<Incoming>) -> Result<Vec<u8>> {
+pub(crate) async fn whole(mut response: Download<'_>) -> Result<Vec<u8>> {
     let mut body = Vec::new();
     while let Some(part) = next(&mut response).await? {
         body.extend(part);
@@ -92,10 +147,10 @@ pub(crate) async fn whole(mut response: Response<Incoming>) -> Result<Vec<u8>> {
 }
 
 /// Returns the next bytes of the response, or `None` at its end.
-pub(crate) async fn next(response: &mut Response<Incoming>) -> Result<Option<Bytes>> {
+pub(crate) async fn next(response: &mut Download<'_>) -> Result<Option<Bytes>> {
     loop {
-        let frame = poll_fn(|context| Pin::new(response.body_mut()).poll_frame(context));
-        let frame = timeout(STALL_TIMEOUT, frame).await.context("the node has stopped sending")?;
+        let frame = poll_fn(|context| Pin::new(&mut response.body).poll_frame(context));
+        let frame = response.server.wait(frame).await.context("the node has stopped sending")?;
         match frame.transpose()?.map(|frame| frame.into_data()) {
             None => return Ok(None),
             Some(Ok(data)) => return Ok(Some(data)),

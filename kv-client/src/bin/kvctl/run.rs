@@ -19,9 +19,11 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     // Collects the extra clients that `bench` creates, so that their sessions are closed even if a signal
     // interrupts the command.
     let mut opened = Vec::new();
+    let is_bulk = matches!(command, Command::Import(_) | Command::Export(_) | Command::Undo(_));
+    let client = &if is_bulk { client.clone().for_bulk_transfer() } else { client.clone() };
     let done = match command {
         // This import handles signals itself: a signal tells it to copy the last changes and finish.
-        Command::Import(args) if args.etcd.is_used() => import::follow(client, args.etcd).await,
+        Command::Import(args) if args.etcd.is_used() => import::follow(client, global, args.etcd).await,
         // `lock` also handles signals itself: it forwards them to the user's command.
         command @ Command::Lock(_) => perform(client, &mut opened, global, command).await,
         command => {

@@ -16,22 +16,22 @@ use tokio::time::{Instant, sleep};
 use super::snapshot::locked_out_users;
 use super::upgrade;
 use crate::diagnosis;
-use crate::diagnosis::{Asked, CHECK_CREDENTIALS, ask_all, check_login, is_refusal};
+use crate::diagnosis::{Asked, CHECK_CREDENTIALS, Reach, ask_all, ask_all_directly, check_login, is_refusal};
 use crate::exit::Kind;
 use crate::options::Global;
 
 /// An fsync that takes longer than this is reported as slow.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
-/// A stage of a write (queue, disk, quorum or apply) that takes longer than this time counts as slow.
+/// A stage of a write (queue, disk, quorum or apply) that takes longer than this time counts as slow. The
+/// quorum stage also gets the time that the distance between the voters explains.
 const SLOW_STAGE: Duration = Duration::from_millis(20);
 
 /// A node counts as starved of CPU time if its timers often fire late by more than this time.
 const SLOW_TASK: Duration = Duration::from_millis(20);
 
-/// A link between two members is reported as slow if its round-trip time exceeds both [`SLOW_TASK`] and
-/// `election timeout / SLOW_CONNECTION_PART`.
-const SLOW_CONNECTION_PART: u32 = 10;
+/// The round trips that must fit into the election timeout: the pre-vote and the vote.
+const ELECTION_ROUND_TRIPS: u32 = 2;
 
 /// The election timeout to assume for a node that does not report its own.
 const USUAL_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -90,13 +90,13 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     }
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let asked_at = now();
-    let after = ask_all(client, global).await;
+    let after = ask_all_directly(client, global).await;
     let own_clock_ms = asked_at..now();
     let remedy = diagnosis::remedy(&after);
     let has_leader = diagnosis::leading(&after).is_some();
     let mut findings = unreachable(&after, &global.endpoints);
     if let Some(problem) = diagnosis::out_of_reach(&after) {
-        let is_direct = |node: &Asked| node.status.is_ok() && !node.is_out_of_reach;
+        let is_direct = |node: &Asked| node.status.is_ok() && node.reach == Reach::Direct;
         // A machine that reaches further members should reach all of them.
         if after.iter().any(|node| is_direct(node) && !global.endpoints.contains(&node.address)) {
             let remedy = "Check the advertised client addresses, and the firewall.";
@@ -140,7 +140,7 @@ async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding>
 }
 
 fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
-    let is_out_of_reach = asked.iter().any(|node| node.is_out_of_reach);
+    let is_out_of_reach = asked.iter().any(|node| node.reach != Reach::Direct);
     let failed = asked.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
     let finding = |(address, error): (&String, &NodeError)| {
         let (problem, remedy) = match &error.problem {
@@ -234,9 +234,28 @@ fn slow_stage(leader: &Measured) -> Option<Finding> {
         (times::APPLY, "Check the disk of the leader, and whether clients delete large ranges."),
     ];
     let measured = stages.map(|(stage, remedy)| (leader.quantile(stage, 0.5), stage, remedy));
-    let (time, stage, remedy) = measured.into_iter().max().filter(|(time, ..)| *time > SLOW_STAGE)?;
+    // A quantile is the upper bound of its bucket, which is up to twice the measured time.
+    let distance = 2 * quorum_round_trip(&leader.after).min(allowed_round_trip(&leader.after));
+    let limit = |stage: &str| if stage == times::QUORUM { SLOW_STAGE + distance } else { SLOW_STAGE };
+    let (time, stage, remedy) = measured.into_iter().filter(|(time, stage, _)| *time > limit(stage)).max()?;
     let problem = format!("writes are slow: half of them spend {time:.0?} or more in the stage {stage:?}");
     Some(Finding { node: None, problem, remedy })
+}
+
+/// The round-trip time to the farthest voter that the leader needs for a quorum.
+fn quorum_round_trip(leader: &NodeStatus) -> Duration {
+    let peers = || leader.members.iter().filter(|member| member.voter && member.node_id != leader.node_id);
+    let mut micros: Vec<_> = peers().filter_map(|member| member.round_trip_micros).collect();
+    micros.sort_unstable();
+    micros.truncate(peers().count().div_ceil(2));
+    Duration::from_micros(micros.pop().unwrap_or(0))
+}
+
+/// The longest round-trip time between members that the election timeout allows.
+fn allowed_round_trip(leader: &NodeStatus) -> Duration {
+    let setting = leader.shared_settings.get("election-timeout");
+    let election = setting.and_then(|time| humantime::parse_duration(time).ok());
+    (election.unwrap_or(USUAL_ELECTION_TIMEOUT) / ELECTION_ROUND_TRIPS).max(SLOW_TASK)
 }
 
 /// Returns the problems that are evident from this node's status alone.
@@ -342,11 +361,8 @@ fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> O
     if leader.is_starved() || other.is_some_and(Measured::is_starved) {
         return None;
     }
-    let setting = leader.after.shared_settings.get("election-timeout");
-    let election =
-        setting.and_then(|time| humantime::parse_duration(time).ok()).unwrap_or(USUAL_ELECTION_TIMEOUT);
     let round_trip = Duration::from_micros(member.round_trip_micros?);
-    (round_trip > (election / SLOW_CONNECTION_PART).max(SLOW_TASK)).then(|| Finding {
+    (round_trip > allowed_round_trip(&leader.after)).then(|| Finding {
         node: Some(member.name.clone()),
         problem: format!(
             "the network between {} and {} is slow: an answer takes {round_trip:.0?}",
@@ -392,6 +408,7 @@ mod tests {
         let member = |name: &str| MemberStatus {
             name: name.to_owned(),
             node_id: name.to_owned(),
+            voter: true,
             round_trip_micros: Some(200),
             ..MemberStatus::default()
         };
@@ -413,7 +430,7 @@ mod tests {
         assert!(found.len() == 1 && found[0].starts_with("n2: the disk is slow"), "{found:?}");
 
         let mut network = cluster();
-        network[0].after.members[1].round_trip_micros = Some(90_000);
+        network[0].after.members[1].round_trip_micros = Some(300_000);
         let found = problems(&network);
         assert!(found.len() == 1 && found[0].contains("the network between n1 and n3 is slow"), "{found:?}");
 
@@ -423,11 +440,29 @@ mod tests {
         // A node with too little CPU time also syncs and answers slowly. `doctor` must report only the lack
         // of CPU time, which causes the other symptoms.
         let mut starved = cluster();
-        starved[0].after.members[1].round_trip_micros = Some(90_000);
+        starved[0].after.members[1].round_trip_micros = Some(300_000);
         slow(&mut starved[2], times::SYNC);
         slow(&mut starved[2], times::DELAY);
         let found = problems(&starved);
         assert!(found.len() == 1 && found[0].contains("n3: the process gets too little CPU"), "{found:?}");
+    }
+
+    #[test]
+    fn a_distance_that_the_election_timeout_allows_is_no_problem() {
+        let cases = [("500ms", 19_000, 0), ("500ms", 150_000, 0), ("1s", 400_000, 0), ("500ms", 400_000, 3)];
+        for (election_timeout, micros, expected) in cases {
+            let mut nodes = cluster();
+            for node in &mut nodes {
+                node.after.shared_settings.insert("election-timeout".to_owned(), election_timeout.to_owned());
+            }
+            let leader = &mut nodes[0].after;
+            for member in &mut leader.members {
+                member.round_trip_micros = Some(micros);
+            }
+            let bucket = (0..20_usize).find(|bucket| 16_u64 << bucket >= micros).unwrap();
+            leader.durations.get_mut(times::QUORUM).unwrap().counts[bucket] = 900;
+            assert_eq!(problems(&nodes).len(), expected, "{micros} µs: {:?}", problems(&nodes));
+        }
     }
 
     #[test]

@@ -48,6 +48,7 @@ pub(crate) async fn export(client: &Client, global: &Global, args: ExportArgs) -
 /// Returns the approximate number of keys, for the progress bar. Returns `None` if the first
 /// endpoint does not answer.
 async fn number_of_keys(client: &Client, global: &Global) -> Option<u64> {
+    let client = client.clone().with_deadline(global.grace());
     let status = client.status(global.endpoints.first()?).await.ok()?;
     Some(status.store.keys)
 }

@@ -2,6 +2,7 @@
 //! `--from-etcd`, the submodule `etcd` copies the keys from a running etcd instead of a file.
 
 mod etcd;
+mod window;
 
 use std::collections::{HashSet, VecDeque};
 use std::path::PathBuf;
@@ -21,12 +22,10 @@ use crate::lines::Lines;
 use crate::options::Global;
 use crate::{jsonl, progress, value};
 pub(crate) use etcd::{EtcdArgs, follow};
+use window::ByteWindow;
 
 /// The maximum length of a line, in bytes. JSON needs up to six bytes for each byte of the longest value.
 const MOST_LINE_BYTES: usize = 64 << 20;
-
-/// The approximate maximum size of the values of all puts in flight, in bytes.
-const MOST_BYTES_IN_FLIGHT: usize = 32 << 20;
 
 /// The size of the buffer for reads, in bytes.
 const READ_BYTES: usize = 256 * 1024;
@@ -68,7 +67,7 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
         bar: progress::bytes(total),
         puts: JoinSet::new(),
         keys: HashSet::new(),
-        bytes_in_flight: 0,
+        backlog: ByteWindow::new(),
         imported: 0,
         bytes: 0,
         first_error: None,
@@ -97,6 +96,7 @@ struct Put {
     line: u64,
     key: Vec<u8>,
     value_bytes: usize,
+    latency: Duration,
     result: Result<(), kv_client::Error>,
 }
 
@@ -106,7 +106,7 @@ struct Import<'a> {
     puts: JoinSet<Put>,
     /// The keys of the puts in flight.
     keys: HashSet<Vec<u8>>,
-    bytes_in_flight: usize,
+    backlog: ByteWindow,
     imported: u64,
     bytes: u64,
     /// The first line whose put has failed, and its error.
@@ -139,18 +139,16 @@ impl Import<'_> {
     /// Starts a put. First waits until the number and the size of the puts in flight are below their limits,
     /// and no put of the same key is in flight.
     async fn put(&mut self, line: u64, key: Vec<u8>, value: Vec<u8>, window: usize) {
-        while self.puts.len() >= window
-            || self.bytes_in_flight >= MOST_BYTES_IN_FLIGHT
-            || self.keys.contains(&key)
-        {
+        while self.puts.len() >= window || self.backlog.is_full() || self.keys.contains(&key) {
             self.finish_one().await;
         }
         self.keys.insert(key.clone());
-        self.bytes_in_flight += value.len();
+        self.backlog.start(key.len() + value.len());
         let client = self.client.clone();
         self.puts.spawn(async move {
+            let started = Instant::now();
             let result = put(&client, &key, &value).await;
-            Put { line, key, value_bytes: value.len(), result }
+            Put { line, key, value_bytes: value.len(), latency: started.elapsed(), result }
         });
     }
 
@@ -159,7 +157,7 @@ impl Import<'_> {
         let Some(joined) = self.puts.join_next().await else { return false };
         let put = joined.expect("a put neither panics nor is aborted");
         self.keys.remove(&put.key);
-        self.bytes_in_flight -= put.value_bytes;
+        self.backlog.finish(put.key.len() + put.value_bytes, put.latency);
         match put.result {
             Ok(()) => {
                 self.imported += 1;

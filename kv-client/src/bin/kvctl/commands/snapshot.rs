@@ -6,14 +6,12 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
-use hyper::Response;
-use hyper::body::{Body, Incoming};
 use tokio::time::timeout;
 
 use crate::clients::connector;
 use crate::new_file::NewFile;
 use crate::options::Global;
-use crate::pages::{self, Refused, next, request};
+use crate::pages::{self, Download, Refused, next, request};
 use crate::progress;
 
 #[derive(Debug, Subcommand)]
@@ -56,9 +54,9 @@ pub(crate) async fn locked_out_users(global: &Global, endpoint: &str) -> Option<
     timeout(global.timeout, pages::json(global, endpoint, "/snapshot/locked-out-users")).await.ok()?
 }
 
-async fn save(mut response: Response<Incoming>, path: &Path) -> Result<()> {
+async fn save(mut response: Download<'_>, path: &Path) -> Result<()> {
     let started = Instant::now();
-    let total = response.body().size_hint().exact().context("the node does not announce the length")?;
+    let total = response.remaining().context("the node does not announce the length")?;
     let mut file = NewFile::create(path)?;
     let (bar, mut saved) = (progress::bytes(Some(total)), 0);
     while let Some(part) = next(&mut response).await? {

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::upgrade::{self, Trial};
-use crate::diagnosis::{self, Asked, ask_all, check_login};
+use crate::diagnosis::{self, Asked, ask_all_directly, check_login};
 use crate::exit::Kind;
 use crate::format::{self, Format};
 use crate::options::Global;
@@ -40,7 +40,7 @@ struct Mismatch {
 /// whether the cluster has a leader, whether the states are equal, and whether all nodes belong to one
 /// cluster. A node that is down changes only the table, and not the exit code.
 pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
-    let asked = ask_all(client, global).await;
+    let asked = ask_all_directly(client, global).await;
     check_login(&asked)?;
     let remedy = diagnosis::remedy(&asked);
     let has_leader = diagnosis::leading(&asked).is_some();

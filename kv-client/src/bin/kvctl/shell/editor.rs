@@ -29,7 +29,9 @@ impl Editor {
         let config = Config::builder().behavior(Behavior::PreferTerm).completion_type(CompletionType::List);
         let config = config.max_history_size(MOST_ENTRIES)?.history_ignore_space(true).build();
         let mut editor = rustyline::Editor::with_config(config)?;
-        editor.set_helper(Some(LineHelper::new(shell.client.clone(), runtime.clone())));
+        // Completion blocks the prompt, so it gives up early and offers no keys.
+        let client = shell.client.clone().with_deadline(shell.global.grace() / 2);
+        editor.set_helper(Some(LineHelper::new(client, runtime.clone())));
         let history = history::path().and_then(|path| {
             let created = history::create(&path).map_err(ReadlineError::from);
             let loaded = created.and_then(|()| editor.load_history(&path));

@@ -1,7 +1,5 @@
 //! Completes words for the line editor, and decides whether the input is complete.
 
-use std::time::Duration;
-
 use clap::{Command, CommandFactory};
 use kv_client::command::{RangeQuery, prefix_end};
 use kv_client::escape::printable;
@@ -21,9 +19,6 @@ use crate::words::{self, Typed};
 /// The maximum number of keys that tab completion offers.
 const MOST_KEYS: u32 = 100;
 
-/// The time limit for fetching keys for tab completion. After a timeout, no keys are offered.
-const KEYS_WITHIN: Duration = Duration::from_millis(500);
-
 /// Completes and checks the input of the line editor.
 pub(super) struct LineHelper {
     definition: Command,
@@ -38,7 +33,7 @@ impl LineHelper {
         definition.build();
         // Completion uses serializable reads, because they work even if the cluster has no leader.
         let reads = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
-        Self { definition, client: client.with_deadline(KEYS_WITHIN).with_reads(reads), runtime }
+        Self { definition, client: client.with_reads(reads), runtime }
     }
 
     /// Returns the first keys that start with `prefix`, and whether the store contains more such

@@ -10,6 +10,7 @@
 //! the revisions instead.
 
 mod leases;
+mod metered;
 mod replay;
 mod revisions;
 mod source;
@@ -27,6 +28,7 @@ use kv_client::{Client, Error, Rejection};
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
 
+use crate::options::Global;
 use crate::progress;
 use crate::signals::Signals;
 use leases::Leases;
@@ -92,14 +94,14 @@ impl EtcdArgs {
 
 /// Copies all keys from etcd, and keeps copying new changes until a signal tells the import to finish. A
 /// signal during the initial copy, or a second signal, aborts the import. Returns the exit code.
-pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
+pub(crate) async fn follow(client: &Client, global: &Global, args: EtcdArgs) -> Result<u8> {
     let mut signals = Signals::new().context("cannot watch for signals")?;
     if args.keep_revisions {
-        return revisions::follow(client, args, signals).await;
+        return revisions::follow(client, args, global.timeout, signals).await;
     }
     let aborted = || format!("the import is incomplete ({START_AGAIN})");
     let (mut mirror, revision) = tokio::select! {
-        started = start(client, args) => started?,
+        started = start(client, args, global.timeout) => started?,
         signal = signals.next() => return Err(signal).with_context(aborted),
     };
     let switch = Notify::new();
@@ -119,7 +121,7 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
 }
 
 /// Connects to etcd, and copies all keys. Also returns the revision of the copy.
-async fn start(client: &Client, args: EtcdArgs) -> Result<(Mirror<'_>, i64)> {
+async fn start(client: &Client, args: EtcdArgs, timeout: Duration) -> Result<(Mirror<'_>, i64)> {
     let first = client.scan(RangeQuery { keys_only: true, ..RangeQuery::default() }).next_page().await?;
     let is_empty = first.is_none_or(|page| page.records.is_empty());
     ensure!(
@@ -132,8 +134,12 @@ async fn start(client: &Client, args: EtcdArgs) -> Result<(Mirror<'_>, i64)> {
             "warning: users and roles are not copied, and the new cluster requires no login: see kvctl auth"
         );
     }
-    let mut mirror =
-        Mirror { source: Source::connect(args).await?, client, leases: Leases::renewed_by(client), keys: 0 };
+    let mut mirror = Mirror {
+        source: Source::connect(args, timeout).await?,
+        client,
+        leases: Leases::renewed_by(client),
+        keys: 0,
+    };
     let revision = mirror.copy().await?;
     eprintln!(
         "copied {} keys of revision {revision}; following the changes\n\

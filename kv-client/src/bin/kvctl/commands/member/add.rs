@@ -106,7 +106,7 @@ pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Resu
         id: args.id,
         must_answer: args.voter && !args.force.on,
     };
-    let mut wished = candidate.wished(client, &roster, role).await?;
+    let mut wished = candidate.wished(client, global, &roster, role).await?;
     let id = format!("{:016x}", wished.id);
     if let Some(namesake) = roster.named(&wished.name).filter(|member| member.node_id != id) {
         return Err(Misfit::NameTaken { name: wished.name, id: namesake.node_id.clone() }.into());
@@ -144,7 +144,7 @@ fn is_as_wished(member: &MemberStatus, wished: &WishedMember) -> bool {
 pub(crate) async fn replace(client: &Client, global: &Global, args: ReplaceArgs) -> Result<()> {
     let roster = Roster::of(client, global).await?;
     let limit = args.patience.limit;
-    let Newcomer { name, id, role, index } = put_in_place(client, &roster, args).await?;
+    let Newcomer { name, id, role, index } = put_in_place(client, global, &roster, args).await?;
     match role {
         WishedRole::Promotable => wait::until_voter(client, global, &id, limit).await?,
         _ => wait::until_caught_up(client, global, &id, &roster, limit).await?,
@@ -170,7 +170,12 @@ impl Newcomer {
 }
 
 /// Replaces the member, unless an earlier attempt has already replaced it.
-async fn put_in_place(client: &Client, roster: &Roster, args: ReplaceArgs) -> Result<Newcomer> {
+async fn put_in_place(
+    client: &Client,
+    global: &Global,
+    roster: &Roster,
+    args: ReplaceArgs,
+) -> Result<Newcomer> {
     let old = match roster.member(&args.old) {
         Ok(old) => old,
         Err(unknown) => {
@@ -193,7 +198,7 @@ async fn put_in_place(client: &Client, roster: &Roster, args: ReplaceArgs) -> Re
         must_answer: false,
     };
     let asked = candidate.client.clone();
-    let mut wished = candidate.wished(client, roster, counts_for(old.role)).await?;
+    let mut wished = candidate.wished(client, global, roster, counts_for(old.role)).await?;
     let (name, id) = (wished.name.clone(), format!("{:016x}", wished.id));
     if let Some(newcomer) = roster.with_id(&id) {
         if id == old.node_id || is_about_to_go(old) {
@@ -242,8 +247,14 @@ impl Candidate {
     /// Requests the node's status and compares it with the command line. If the node does not
     /// answer, but the command line contains the node's id, uses the values from the command line
     /// without a check.
-    async fn wished(self, client: &Client, roster: &Roster, role: WishedRole) -> Result<WishedMember> {
-        let (id, newest_version) = match (self.asked(client).await, &self.id) {
+    async fn wished(
+        self,
+        client: &Client,
+        global: &Global,
+        roster: &Roster,
+        role: WishedRole,
+    ) -> Result<WishedMember> {
+        let (id, newest_version) = match (self.asked(client, global).await, &self.id) {
             (Ok(status), _) => {
                 self.check(&status, roster)?;
                 (parse_id(&status.node_id)?, status.newest_version)
@@ -265,9 +276,9 @@ impl Candidate {
     }
 
     /// Requests the node's status. The node may still be starting, so failed connections are retried for up
-    /// to [`STARTING`]. With `--id`, the node need not run yet, and there is no retry.
-    async fn asked(&self, client: &Client) -> Result<NodeStatus, NodeError> {
-        let give_up = Instant::now() + STARTING;
+    /// to [`STARTING`], adjusted to `--timeout`. With `--id`, the node need not run yet, and there is no retry.
+    async fn asked(&self, client: &Client, global: &Global) -> Result<NodeStatus, NodeError> {
+        let give_up = Instant::now() + STARTING.max(global.grace()).min(global.timeout);
         loop {
             match client.status(&self.client).await {
                 Err(NodeError { problem: Problem::Unreachable(_) | Problem::ConnectTimeout(_), .. })

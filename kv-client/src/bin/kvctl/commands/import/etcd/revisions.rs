@@ -28,7 +28,12 @@ const ENDED_TTL: Duration = Duration::from_secs(60);
 const CONTINUE: &str = "run the same command again to continue";
 
 /// Follows etcd until a signal, and then until the new cluster has caught up. A second signal aborts.
-pub(super) async fn follow(client: &Client, args: EtcdArgs, mut signals: Signals) -> Result<u8> {
+pub(super) async fn follow(
+    client: &Client,
+    args: EtcdArgs,
+    timeout: Duration,
+    mut signals: Signals,
+) -> Result<u8> {
     let switch = Notify::new();
     let second_signal = async {
         signals.next().await;
@@ -37,7 +42,7 @@ pub(super) async fn follow(client: &Client, args: EtcdArgs, mut signals: Signals
         signals.next().await
     };
     let import = async {
-        let mut follower = Follower::start(client, args).await?;
+        let mut follower = Follower::start(client, args, timeout).await?;
         let newest = follower.source.revision().await?;
         follower.follow(newest, &Notify::new()).await?;
         eprintln!(
@@ -62,8 +67,8 @@ struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    async fn start(client: &'a Client, args: EtcdArgs) -> Result<Self> {
-        let mut source = Source::connect(args).await?;
+    async fn start(client: &'a Client, args: EtcdArgs, timeout: Duration) -> Result<Self> {
+        let mut source = Source::connect(args, timeout).await?;
         // A renewal ends the effect of `--hold-leases`, so the import first checks that it can read etcd.
         source.revision().await?;
         let leases = Leases::renewed_by(client);

@@ -20,25 +20,26 @@ use kv_client::tls::{Tls, TlsConnector, TlsFiles};
 use kv_client::{Connector, TcpConnector};
 use prost::Message;
 use tokio::time::error::Elapsed;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::leases::AT_ONCE;
+use super::metered::Metered;
 use super::{EtcdArgs, RESTORE_AGAIN, START_AGAIN};
 use crate::exit::Usage;
 
 /// The environment variable with the password of the user.
 const PASSWORD: &str = "KV_ETCD_PASSWORD";
 
-/// The time limit for a connection and for each answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// etcd may be silent for this multiple of `--timeout`, because it builds a whole page before it sends any of it.
+const IDLE_TIMEOUTS: u32 = 2;
 
-/// The pause before the next attempt to connect.
+/// The pause before a failed request is retried.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The number of attempts to connect to each server.
-const ATTEMPTS: usize = 20;
+/// The number of attempts to connect to each server. The pauses between them add up to one idle timeout.
+const ATTEMPTS: u32 = 20;
 
-/// The number of keys that one call reads, if the network is fast enough.
+/// The number of keys that one call reads, if etcd is fast enough.
 const PAGE_KEYS: i64 = 1000;
 
 /// etcd's marker for an unbounded side of a range: from the first key, or through the last key.
@@ -46,7 +47,7 @@ const OPEN: &[u8] = b"\0";
 
 pub(super) struct Source {
     args: EtcdArgs,
-    connector: Arc<dyn Connector>,
+    connector: Metered,
     grpc: Grpc,
     /// The watch of all keys, if it is open on the current connection.
     watch: Option<Call<WatchRequest, WatchResponse>>,
@@ -55,7 +56,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) async fn connect(mut args: EtcdArgs) -> Result<Self> {
+    pub(super) async fn connect(mut args: EtcdArgs, timeout: Duration) -> Result<Self> {
         args.from_etcd = items(&args.from_etcd);
         if args.from_etcd.is_empty() {
             return Err(Usage("--from-etcd is empty (expected HOST:PORT)").into());
@@ -72,14 +73,15 @@ impl Source {
                 Arc::new(TlsConnector::for_http2(TcpConnector, Arc::new(tls)))
             }
         };
-        let grpc = any_server(&mut args, &*connector).await?;
+        let connector = Metered::new(connector, timeout.saturating_mul(IDLE_TIMEOUTS));
+        let grpc = any_server(&mut args, &connector).await?;
         Ok(Self { args, connector, grpc, watch: None, page_keys: PAGE_KEYS })
     }
 
     /// Makes a call. If the server cannot answer now, connects to another one and repeats the call.
     async fn call<Q: Message, A: Message + Default>(&mut self, path: &str, request: &Q) -> Result<A> {
         loop {
-            let answered = timeout(PATIENCE, self.grpc.call(path, request)).await;
+            let answered = self.connector.until_idle(self.grpc.call(path, request)).await;
             if let Some(answer) = self.settle(answered).await? {
                 return Ok(answer);
             }
@@ -93,7 +95,7 @@ impl Source {
             Ok(Ok(answer)) => return Ok(Some(answer)),
             Ok(Err(error)) if !is_temporary(&error) => return Err(error).context("etcd"),
             Ok(Err(_)) => sleep(PAUSE).await,
-            // The page may be too large for a slow network, so the next call requests fewer keys.
+            // The page may be too large for a slow server, so the next call requests fewer keys.
             Err(_elapsed) => self.page_keys = (self.page_keys / 2).max(1),
         }
         self.reconnect().await?;
@@ -104,7 +106,7 @@ impl Source {
     /// indefinitely if the server hangs.
     async fn reconnect(&mut self) -> Result<()> {
         self.watch = None;
-        self.grpc = any_server(&mut self.args, &*self.connector).await?;
+        self.grpc = any_server(&mut self.args, &self.connector).await?;
         Ok(())
     }
 
@@ -121,7 +123,7 @@ impl Source {
         loop {
             let (key, range_end, limit) = (key.clone().into(), OPEN.into(), self.page_keys);
             let request = RangeRequest { key, range_end, limit, revision, ..RangeRequest::default() };
-            let answered = timeout(PATIENCE, self.grpc.call("etcdserverpb.KV/Range", &request)).await;
+            let answered = self.connector.until_idle(self.grpc.call("etcdserverpb.KV/Range", &request)).await;
             if let Some(page) = self.settle(answered).await? {
                 return Ok(page);
             }
@@ -141,7 +143,7 @@ impl Source {
             let requests: Vec<_> = next.map(|&id| LeaseTimeToLiveRequest { id, keys: false }).collect();
             let calls =
                 requests.iter().map(|request| self.grpc.call("etcdserverpb.Lease/LeaseTimeToLive", request));
-            let answered = timeout(PATIENCE, try_join_all(calls)).await;
+            let answered = self.connector.until_idle(try_join_all(calls)).await;
             for LeaseTimeToLiveResponse { ttl, granted_ttl, .. } in
                 self.settle(answered).await?.unwrap_or_default()
             {
@@ -233,20 +235,20 @@ const fn is_temporary(error: &GrpcError) -> bool {
 /// Connects to the next server that accepts a connection. Each address that is tried moves to the end of the
 /// list, even on success. A hung server may still accept connections, so the next reconnect must start with a
 /// different server.
-async fn any_server(args: &mut EtcdArgs, connector: &dyn Connector) -> Result<Grpc> {
+async fn any_server(args: &mut EtcdArgs, connector: &Metered) -> Result<Grpc> {
     let mut last_error = None;
     for _ in 0..ATTEMPTS {
         for _ in 0..args.from_etcd.len() {
             let address = args.from_etcd[0].clone();
             args.from_etcd.rotate_left(1);
-            match timeout(PATIENCE, log_in(args, connector, &address)).await {
+            match connector.until_idle(log_in(args, connector, &address)).await {
                 Ok(Ok(grpc)) => return Ok(grpc),
                 Ok(Err(error)) if !is_temporary(&error) => return Err(error).context(address),
                 Ok(Err(error)) => last_error = Some(anyhow::Error::new(error).context(address)),
                 Err(_elapsed) => last_error = Some(anyhow::anyhow!("{address} does not answer")),
             }
         }
-        sleep(PAUSE).await;
+        sleep(connector.idle_timeout / ATTEMPTS).await;
     }
     Err(last_error.context("there is no address")?)
 }

@@ -1,0 +1,64 @@
+//! Sizes the import's backlog to the bandwidth of the path.
+//!
+//! A backlog beyond what the slowest link carries in a few seconds adds no throughput. It only delays the writes of
+//! other clients, and has to be sent again after a leader change.
+
+use std::time::Duration;
+
+const MIN_BYTES: usize = 256 << 10;
+const MAX_BYTES: usize = 32 << 20;
+
+/// Longer than the round trips of any write, so that only queueing shrinks the window.
+const TARGET_LATENCY: Duration = Duration::from_secs(2);
+
+/// The bytes of the puts in flight, and their limit.
+pub(super) struct ByteWindow {
+    limit: usize,
+    in_flight: usize,
+}
+
+impl ByteWindow {
+    pub(super) const fn new() -> Self {
+        Self { limit: MIN_BYTES, in_flight: 0 }
+    }
+
+    /// An empty window is never full, so it admits a put of any size.
+    pub(super) const fn is_full(&self) -> bool {
+        self.in_flight >= self.limit
+    }
+
+    pub(super) const fn start(&mut self, bytes: usize) {
+        self.in_flight += bytes;
+    }
+
+    /// The limit doubles with each window of fast puts, and halves with each window of slow ones. A limit that
+    /// is mostly unused does not grow, because the latency says nothing about it.
+    pub(super) fn finish(&mut self, bytes: usize, latency: Duration) {
+        if latency > TARGET_LATENCY {
+            self.limit = self.limit.saturating_sub(bytes / 2).max(MIN_BYTES);
+        } else if self.in_flight >= self.limit / 2 {
+            self.limit = (self.limit + bytes).min(MAX_BYTES);
+        }
+        self.in_flight -= bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backlog_follows_the_bandwidth() {
+        const PUT_BYTES: usize = 100_000;
+        let mut window = ByteWindow::new();
+        for (bytes_per_second, expected) in [(1e9, MAX_BYTES..=MAX_BYTES), (5e5, 800_000..=1_200_000)] {
+            for _ in 0..1000 {
+                while !window.is_full() {
+                    window.start(PUT_BYTES);
+                }
+                window.finish(PUT_BYTES, Duration::from_secs_f64(window.in_flight as f64 / bytes_per_second));
+            }
+            assert!(expected.contains(&window.limit), "{}", window.limit);
+        }
+    }
+}

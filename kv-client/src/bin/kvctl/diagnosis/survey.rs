@@ -1,0 +1,182 @@
+//! Requests the status of all nodes: directly, or else through a node that has answered.
+//!
+//! Every request may take `--timeout`. A hung member must not cost each command that long, so the survey stops
+//! waiting for a late member once a node reports that the member does not answer its peers either.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kv_client::protocol::{MemberStatus, NodeStatus};
+use kv_client::{Client, NodeError, Problem};
+use serde::Deserialize;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::{Asked, Reach, answers, newest};
+use crate::options::{Global, MIN_GRACE};
+use crate::pages;
+
+/// How long a node waits for a silent peer before it reports the statuses of the others.
+const PEER_STATUS_TIME: Duration = Duration::from_secs(1);
+
+/// Returns the status of the endpoints and of the members that they list, by whichever route is faster.
+pub(crate) async fn ask_all(client: &Client, global: &Global) -> Vec<Asked> {
+    let mut survey = Survey::start(client, global);
+    survey.gather(MIN_GRACE).await;
+    survey.finish()
+}
+
+/// Like [`ask_all`], for a command that reports on the client addresses. Each running member gets the whole
+/// `--timeout` to answer at its own address.
+pub(crate) async fn ask_all_directly(client: &Client, global: &Global) -> Vec<Asked> {
+    let mut survey = Survey::start(client, global);
+    survey.gather(global.grace()).await;
+    while survey.awaits_running_member() && survey.receive().await {}
+    survey.finish()
+}
+
+struct Survey<'a> {
+    client: &'a Client,
+    global: &'a Global,
+    began: Instant,
+    requests: JoinSet<Asked>,
+    /// The addresses of `requests`.
+    pending: BTreeSet<String>,
+    nodes: Vec<Asked>,
+    /// The statuses that a node has collected over the peer ports.
+    relayed: Vec<NodeStatus>,
+}
+
+impl<'a> Survey<'a> {
+    fn start(client: &'a Client, global: &'a Global) -> Self {
+        let mut survey = Self {
+            client,
+            global,
+            began: Instant::now(),
+            requests: JoinSet::new(),
+            pending: BTreeSet::new(),
+            nodes: Vec::new(),
+            relayed: Vec::new(),
+        };
+        for address in &global.endpoints {
+            survey.ask(address.clone());
+        }
+        survey
+    }
+
+    fn ask(&mut self, address: String) {
+        // A member that has not started has no client address.
+        let is_new = !address.is_empty() && self.nodes.iter().all(|node| node.address != address);
+        if is_new && self.pending.insert(address.clone()) {
+            let client = self.client.clone();
+            self.requests.spawn(async move {
+                Asked { status: client.status(&address).await, address, reach: Reach::Direct }
+            });
+        }
+    }
+
+    /// Waits for one result, and asks the members that it lists. Returns false if none is pending. Cancel-safe.
+    async fn receive(&mut self) -> bool {
+        let Some(joined) = self.requests.join_next().await else { return false };
+        let node = joined.expect("asking neither panics nor is aborted");
+        for member in node.status.iter().flat_map(|status| &status.members) {
+            self.ask(member.client_address.clone());
+        }
+        self.pending.remove(&node.address);
+        self.nodes.push(node);
+        true
+    }
+
+    async fn receive_all(&mut self) {
+        while self.receive().await {}
+    }
+
+    /// Waits for a first member, and gives the others as long again plus `grace`. Then asks it about the rest.
+    async fn gather(&mut self, grace: Duration) {
+        while newest(&self.nodes).is_none() && self.receive().await {}
+        _ = timeout(self.began.elapsed() + grace, self.receive_all()).await;
+        if self.missed().iter().all(|member| self.status_of(member).is_some()) {
+            return;
+        }
+        match relayed_statuses(self.global, &self.nodes).await {
+            Some(relayed) => self.relayed = relayed,
+            None => self.receive_all().await,
+        }
+        // Takes the results that have arrived meanwhile.
+        _ = timeout(Duration::ZERO, self.receive_all()).await;
+    }
+
+    /// The members that have not answered at their own client address.
+    fn missed(&self) -> Vec<MemberStatus> {
+        let answers_at_address = |member: &MemberStatus| {
+            let at_address = self.nodes.iter().filter(|node| node.address == member.client_address);
+            at_address.flat_map(|node| &node.status).any(|status| status.node_id == member.node_id)
+        };
+        let mut missed = newest(&self.nodes).map(|status| status.members.clone()).unwrap_or_default();
+        missed.retain(|member| !member.client_address.is_empty() && !answers_at_address(member));
+        missed
+    }
+
+    fn status_of(&self, member: &MemberStatus) -> Option<&NodeStatus> {
+        answers(&self.nodes).chain(&self.relayed).find(|status| status.node_id == member.node_id)
+    }
+
+    fn awaits_running_member(&self) -> bool {
+        self.missed()
+            .iter()
+            .any(|member| self.pending.contains(&member.client_address) && self.status_of(member).is_some())
+    }
+
+    /// Replaces the failures at the client addresses of members whose status is available in another way.
+    fn finish(mut self) -> Vec<Asked> {
+        let waited = Duration::from_secs(self.began.elapsed().as_secs());
+        for address in std::mem::take(&mut self.pending) {
+            let error = NodeError { address: address.clone(), problem: Problem::NoReply(waited) };
+            self.nodes.push(Asked { address, status: Err(error), reach: Reach::Direct });
+        }
+        let missed = self.missed();
+        // A timeout suggests a port-forward only if some member answers at an address that is not its own.
+        let is_forwarded =
+            answers(&self.nodes).any(|status| missed.iter().any(|member| member.node_id == status.node_id));
+        for member in missed {
+            let Some(status) = self.status_of(&member).cloned() else { continue };
+            let address = member.client_address;
+            let is_late = self.nodes.iter().any(|node| node.address == address && has_timed_out(node));
+            let reach = if is_late && !is_forwarded { Reach::Late } else { Reach::Unreachable };
+            if !self.global.endpoints.contains(&address) {
+                self.nodes.retain(|node| node.address != address || node.status.is_ok());
+            }
+            self.nodes.push(Asked { address, status: Ok(status), reach });
+        }
+        self.nodes
+    }
+}
+
+fn has_timed_out(node: &Asked) -> bool {
+    node.status.as_ref().is_err_and(|error| {
+        matches!(error.problem, Problem::ConnectTimeout(_) | Problem::NoReply(_) | Problem::Silent(_))
+    })
+}
+
+/// Returns the statuses that the member with the newest log gets over the peer ports.
+async fn relayed_statuses(global: &Global, nodes: &[Asked]) -> Option<Vec<NodeStatus>> {
+    #[derive(Deserialize)]
+    struct Page {
+        members: Vec<Member>,
+    }
+    #[derive(Deserialize)]
+    struct Member {
+        status: Option<NodeStatus>,
+    }
+
+    let relay = newest(nodes)?;
+    let is_relay = |node: &&Asked| node.status.as_ref().is_ok_and(|status| status.node_id == relay.node_id);
+    let address = &nodes.iter().find(is_relay)?.address;
+    let page = timeout(
+        global.timeout.saturating_add(PEER_STATUS_TIME),
+        pages::json::<Page>(global, address, "/ui/cluster"),
+    )
+    .await
+    .ok()??;
+    Some(page.members.into_iter().filter_map(|member| member.status).collect())
+}
