@@ -3,7 +3,7 @@
 # Each client has its own folder. If a client cannot be installed, its folder is missing.
 # With the argument etcd-newest, installs only the server that `cargo xtask bench --etcd` measures.
 # With the argument etcd-3.5, installs only what `cargo xtask test --images` needs.
-# With the arguments bench NAME…, installs only these other programs of that command: kubernetes, etcd-load, strace.
+# With the arguments bench NAME…, installs only these other programs of that command: kubernetes, etcd-load, grpc, strace.
 # With the argument kubernetes-source, installs only what `cargo xtask test --conformance` compiles.
 set -uo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -125,6 +125,7 @@ if [ "${1-}" = bench ]; then
     for name in "${@:2}"; do
         case $name in
             kubernetes) provide kubernetes kubernetes ;;
+            grpc) provide grpc grpc ;;
             strace) command -v strace > /dev/null || apt-get install -y --no-install-recommends strace >&2 ;;
             etcd-load)
                 provide rust rust

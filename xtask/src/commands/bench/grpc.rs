@@ -1,6 +1,7 @@
-//! `bench --etcd` and `bench --turns`, which start their own clusters.
+//! `bench --etcd`, `bench --distance` and `bench --turns`, which start their own clusters.
 //!
 //! `clients/side_by_side.py` measures the table of `--etcd`. The example `grpc_bench` has the minimal client.
+//! `clients/bench_distance.py` measures the table of `--distance`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -40,6 +41,7 @@ enum Row {
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Benchmarks that start their own clusters")]
+#[command(group = clap::ArgGroup::new("own_clusters").multiple(true))]
 pub(super) struct GrpcArgs {
     /// Compare kvd with this program over gRPC [default: Debian's newest etcd]
     #[arg(long, value_name = "FILE", group = "own_clusters", conflicts_with_all = LOCAL)]
@@ -67,8 +69,14 @@ pub(super) struct GrpcArgs {
     /// Write the chart of the minimal client to this file [default: etcd.svg in the target folder]
     #[arg(long, value_name = "FILE", requires = "etcd")]
     svg: Option<PathBuf>,
+    /// Count the round trips of kvd and etcd at 150 ms RTT. Needs root, iproute2 and /dev/net/tun; --etcd FILE
+    /// selects the etcd binary
+    #[arg(long, group = "own_clusters", conflicts_with_all = LOCAL, conflicts_with_all = COMPARISON)]
+    #[arg(conflicts_with_all = ["sizes", "events"])]
+    distance: bool,
     /// Measure the longest turn of the node's loop with many keys, leases or watches
     #[arg(long, group = "own_clusters", conflicts_with_all = LOCAL, conflicts_with_all = COMPARISON)]
+    #[arg(conflicts_with_all = ["etcd", "distance"])]
     turns: bool,
     /// Numbers of keys, leases or watches [default: 100000,1000000]
     #[arg(long, value_name = "N,…", requires = "turns")]
@@ -83,7 +91,7 @@ pub(super) struct GrpcArgs {
 
 impl GrpcArgs {
     pub(super) const fn is_set(&self) -> bool {
-        self.etcd.is_some() || self.turns
+        self.etcd.is_some() || self.distance || self.turns
     }
 
     /// Returns the chosen rows in the order of the output.
@@ -92,6 +100,14 @@ impl GrpcArgs {
         let minimal = self.loads.is_some() || self.svg.is_some();
         let chosen = |row: &Row| all || self.rows.contains(row) || (minimal && *row == Row::Minimal);
         Row::value_variants().iter().copied().filter(chosen).collect()
+    }
+
+    /// Returns the etcd binary, which is installed unless `--etcd` names a file.
+    fn etcd(&self, tools: &Tools) -> Result<PathBuf> {
+        match &self.etcd {
+            Some(Some(file)) => Ok(file.clone()),
+            _ => tools.etcd(),
+        }
     }
 
     /// Returns the folder of kvd, and its version. Builds kvd only without `--bin-dir`.
@@ -105,7 +121,27 @@ impl GrpcArgs {
 pub(super) fn run(args: &GrpcArgs, seconds: Option<u32>) -> Result<ExitCode> {
     let target = workspace::target()?;
     let tools = Tools::new(&target)?;
+    if args.distance {
+        return distance(args, &tools);
+    }
     if args.turns { turns(args, &tools) } else { compare(args, seconds, &tools, &target) }
+}
+
+fn distance(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
+    command::run(Command::new("unshare").args(["--mount", "--net", "ip", "link", "set", "lo", "up"]))
+        .context("--distance needs iproute2, and root with the right to create namespaces")?;
+    let python = tools.grpc_python()?;
+    let etcd = args.etcd(tools)?;
+    let etcd_version = version(Command::new(&etcd).arg("--version"))
+        .context("etcd does not run: name a working binary with --etcd FILE")?;
+    let (bin_dir, kvd_version) = args.kvd()?;
+    println!("Machine: {}.\nVersions: kvd {kvd_version}, etcd {etcd_version}.", Machine::here());
+    // The mount namespace releases the script's tmpfs mounts even if the script is killed.
+    let mut script = Command::new("unshare");
+    script.arg("--mount").arg(python);
+    script.arg("-B").arg(workspace::root().join("xtask/clients/bench_distance.py"));
+    script.arg("--etcd").arg(etcd).arg("--kvd").arg(bin_dir.join("kvd"));
+    command::status(&mut script)
 }
 
 fn turns(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
@@ -125,7 +161,7 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
     let mut versions = Vec::new();
     // The other programs come before kvd, so that an error appears before the long build.
     if !args.kvd_only {
-        let etcd = args.etcd.clone().flatten().map_or_else(|| tools.etcd(), Ok)?;
+        let etcd = args.etcd(tools)?;
         let version = version(Command::new(&etcd).arg("--version"))
             .context("etcd does not run: name a working program with --etcd FILE, or add --kvd-only")?;
         versions.push(format!("etcd {version}"));
@@ -206,6 +242,17 @@ mod tests {
         assert_eq!(rows(&["--loads=put"]), [Row::Minimal]);
         assert_eq!(rows(&["--rows=restart,puts,puts"]), [Row::Puts, Row::Restart]);
         assert_eq!(rows(&["--rows=restart", "--loads=put"]), [Row::Restart, Row::Minimal]);
+    }
+
+    #[test]
+    fn the_distance_benchmark_accepts_only_the_options_that_select_binaries() {
+        let parses = |flag| Cli::try_parse_from(["bench", "--distance", flag]).is_ok();
+        for flag in ["--etcd=file", "--bin-dir=dir"] {
+            assert!(parses(flag), "{flag}");
+        }
+        for flag in ["--turns", "--peers", "--rounds=2", "--sizes=1", "--callers=8"] {
+            assert!(!parses(flag), "{flag}");
+        }
     }
 
     #[test]

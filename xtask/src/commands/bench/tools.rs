@@ -38,6 +38,13 @@ impl Tools {
         self.installed("kubernetes", advice).map(|folder| folder.join("bin/kube-apiserver"))
     }
 
+    /// Returns a Python interpreter that has grpcio.
+    pub(super) fn grpc_python(&self) -> Result<PathBuf> {
+        self.install(&["bench", "grpc"])?;
+        let environment = self.installed("grpc", "install python3 with its venv module")?;
+        Ok(environment.join("bin/python"))
+    }
+
     pub(super) fn strace(&self) -> Result<()> {
         self.install(&["bench", "strace"])?;
         let advice = "slow syncs need strace: install it, or use --rows without slow-disk";
