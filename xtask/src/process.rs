@@ -29,6 +29,7 @@ struct Stat {
     state: char,
     /// User and system time of all threads, in clock ticks.
     cpu_ticks: u64,
+    threads: u64,
     start_time: u64,
 }
 
@@ -55,7 +56,7 @@ impl Process {
 
     fn stat(self) -> Option<Stat> {
         let stat = Stat::read(self.pid).filter(|stat| stat.start_time == self.start_time)?;
-        (!matches!(stat.state, 'Z' | 'X')).then_some(stat)
+        (!stat.has_exited()).then_some(stat)
     }
 
     /// Whether the process runs or is frozen.
@@ -133,6 +134,12 @@ impl Process {
 }
 
 impl Stat {
+    /// The state is that of the main thread, which can be a zombie while other threads still complete system calls
+    /// in the data directory, and keep its lock and the ports.
+    const fn has_exited(self) -> bool {
+        matches!(self.state, 'Z' | 'X') && self.threads <= 1
+    }
+
     fn read(pid: u32) -> Option<Self> {
         Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
     }
@@ -147,6 +154,7 @@ impl Stat {
         Some(Self {
             state: fields.first()?.chars().next()?,
             cpu_ticks: number(14)? + number(15)?,
+            threads: number(20)?,
             start_time: number(22)?,
         })
     }

@@ -9,8 +9,15 @@ fn sleeper() -> Child {
 #[test]
 fn the_fields_start_after_the_last_parenthesis() {
     let text = "4101 (a b) (c)) S 1 4101 4101 0 -1 4194560 900 0 0 0 150 25 0 0 20 0 6 0 88123 1 2 3";
-    assert_eq!(Stat::parse(text), Some(Stat { state: 'S', cpu_ticks: 175, start_time: 88123 }));
+    assert_eq!(Stat::parse(text), Some(Stat { state: 'S', cpu_ticks: 175, threads: 6, start_time: 88123 }));
     assert_eq!(Stat::parse("4101 (kvd) S 1"), None);
+}
+
+#[test]
+fn a_zombie_has_exited_only_after_its_last_thread() {
+    let zombie = Stat { state: 'Z', cpu_ticks: 0, threads: 1, start_time: 0 };
+    assert!(zombie.has_exited());
+    assert!(!Stat { threads: 2, ..zombie }.has_exited());
 }
 
 #[test]
