@@ -4,8 +4,9 @@
 //! request  head: id | cluster of the caller (postcard) | head of the application    tail: of the application
 //! answer   head: id | `Verdict` (postcard) | head of the application                tail: of the application
 //! ```
-//! A node has one stream to each peer that it calls, and many calls share this stream. The transport finds the peer and
-//! checks its id. The call id 0 is a ping, with which the caller detects a dead connection.
+//! Calls to a peer share a main stream. Payloads that would delay the other calls use a second, bulk stream. The
+//! transport finds the peer and checks its id. The call id 0 is a ping, with which the caller detects a dead connection.
+//! A ping can wait behind a large request, so the receiver sends [`PROGRESS`] while bytes keep arriving.
 //!
 //! A node that stops ends each stream with a [`GOODBYE`]. Its head is the id of the last request that the node has
 //! started (8 bytes, little-endian), so the caller can repeat all later requests at another node.
@@ -28,6 +29,14 @@ const PING: u64 = 0;
 
 /// The start of the last frame of a stream. Older programs ignore it, as they ignore each answer to a ping.
 const GOODBYE: AnswerStart = (PING, Verdict::Unknown);
+
+/// The start of a frame that shows the caller that its bytes arrive. It is also the first frame of a peer's stream, where
+/// it announces that the node accepts a bulk stream. Releases up to 0.1.4 take it for the response to a ping. They never
+/// send it, and would close the main stream when a second one opens.
+const PROGRESS: AnswerStart = (PING, Verdict::Done { committed: None });
+
+/// The payload of the pending calls on a main stream, which takes half a second at 1 Mbit/s.
+const MAIN_STREAM_BYTES: usize = 64 << 10;
 
 /// A request or an answer of the application.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

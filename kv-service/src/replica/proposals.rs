@@ -43,6 +43,26 @@ struct Doubt {
     term: Term,
     /// The entry of the attempt is after this index.
     after: LogIndex,
+    since: Instant,
+    /// The earliest time for another attempt in the same term.
+    resend_at: Instant,
+}
+
+impl Doubt {
+    fn new(term: Term, after: LogIndex) -> Self {
+        let now = Instant::now();
+        Self { term, after, since: now, resend_at: now }
+    }
+
+    /// Records an unknown outcome. The first retry is immediate, because the command may be lost. The pause then doubles:
+    /// a leader that has the command reports an unknown outcome for each copy, and copies slow down its replication.
+    fn back_off(&mut self) {
+        self.resend_at = Instant::now() + self.since.elapsed();
+    }
+
+    fn may_resend(self) -> bool {
+        Instant::now() >= self.resend_at
+    }
 }
 
 /// The result of one attempt.
@@ -113,7 +133,9 @@ impl<M: StateMachine> Proposer<M> {
                     }
                     continue;
                 }
-            } else if let Some(leader) = leader {
+            } else if let Some(leader) = leader
+                && doubt.is_none_or(Doubt::may_resend)
+            {
                 let after = self.tags.last_seen();
                 let attempted = match leader == self.forwarder.id {
                     true => timeout_at(deadline, self.submit(command.clone(), term))
@@ -131,7 +153,7 @@ impl<M: StateMachine> Proposer<M> {
                         }));
                     }
                     Attempted::Unknown if tag.is_none() => return Err(ProposeError::Unknown),
-                    Attempted::Unknown => _ = doubt.get_or_insert(Doubt { term, after }),
+                    Attempted::Unknown => doubt.get_or_insert(Doubt::new(term, after)).back_off(),
                 }
             }
             self.pause().await;
@@ -245,4 +267,24 @@ const fn is_temporary(error: &ProposeError) -> bool {
             | ProposeError::Busy { .. }
             | ProposeError::NotApplied { .. }
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_command_in_doubt_is_resent_at_once_and_then_ever_more_rarely() {
+        let mut doubt = Doubt::new(Term(1), LogIndex::ZERO);
+        doubt.back_off();
+        let mut resent = Vec::new();
+        for pauses in 1..100 {
+            sleep(PAUSE).await;
+            if doubt.may_resend() {
+                resent.push(pauses);
+                doubt.back_off();
+            }
+        }
+        assert_eq!(resent, [1, 2, 4, 8, 16, 32, 64]);
+    }
 }

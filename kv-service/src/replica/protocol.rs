@@ -44,7 +44,7 @@ impl Request {
         }
     }
 
-    /// Returns the answer of a member, if it arrives within `limit`.
+    /// Returns the answer of a member, if it arrives within `limit`. Distant members get longer.
     pub(super) async fn send(
         self,
         tail: Bytes,
@@ -53,6 +53,7 @@ impl Request {
         limit: Duration,
     ) -> Option<Answer> {
         let cluster = forwarder.observed.borrow().cluster_id;
+        let limit = forwarder.allowing_for_distance(limit);
         forwarder.calls.call(to, cluster, self.encode(tail), sleep(limit)).await.ok()
     }
 

@@ -28,7 +28,7 @@ use crate::node::data_folder::SideFiles;
 
 const FILE: &str = "types";
 
-/// The first command after a start waits at most this long for the shapes of a member.
+/// The first command after a start waits at most this long for the shapes of a nearby member.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The pause before the next question to a member that has not answered.

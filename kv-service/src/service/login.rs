@@ -26,6 +26,7 @@ use crate::limits::{
     ACCESS_CATCH_UP_TIMEOUT, ACCESS_CHECK_INTERVAL, ACCESS_SAVE_INTERVAL, LOGIN_WARNING_INTERVAL,
     MAX_REMEMBERED_LOGINS,
 };
+use crate::node::poller::Poller;
 use crate::store::token::{token, user_of};
 use crate::store::{Access, SharedAccess, VERSION_3};
 use crate::tasks::workers::spawn;
@@ -96,7 +97,8 @@ impl Service {
     pub(crate) async fn sure_access(&self) -> Result<Arc<Access>, Refusal> {
         if !self.knows_access() {
             let late = |_elapsed| Refusal::NotApplied(Reason::DeadlinePassed);
-            timeout(ACCESS_CATCH_UP_TIMEOUT, self.catch_up()).await.map_err(late)??;
+            let limit = self.parts.forwarder.allowing_for_distance(ACCESS_CATCH_UP_TIMEOUT);
+            timeout(limit, self.catch_up()).await.map_err(late)??;
         }
         Ok(self.access())
     }
@@ -105,8 +107,9 @@ impl Service {
     /// it has a leader, and an older program takes its rules from there. Returns when the node has stopped.
     pub(crate) async fn run_access_saving(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
+        let mut poller = Poller::new(node);
         loop {
-            sleep(ACCESS_CHECK_INTERVAL).await;
+            poller.wait(ACCESS_CHECK_INTERVAL, self.access().awaits_secret()).await;
             let access = self.access();
             if access.awaits_secret() {
                 self.propose_secret().await;
@@ -141,7 +144,7 @@ impl Service {
     async fn wait_for_secret(&self) -> Result<(), Refusal> {
         let began = Instant::now();
         while self.access().awaits_secret() {
-            if began.elapsed() >= ACCESS_CATCH_UP_TIMEOUT {
+            if began.elapsed() >= self.parts.forwarder.allowing_for_distance(ACCESS_CATCH_UP_TIMEOUT) {
                 return Err(Refusal::NotApplied(Reason::DeadlinePassed));
             }
             sleep(ACCESS_CHECK_INTERVAL).await;

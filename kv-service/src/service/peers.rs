@@ -4,6 +4,7 @@
 //! a member names, as it trusts the member's entries.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
@@ -240,22 +241,25 @@ impl Service {
         self.answered(Ok(Answer::MembersChanged), encode_head(tail).into())
     }
 
-    /// Sends a request to all other members. Returns the answers that arrive within a second.
+    fn status_timeout(&self) -> Duration {
+        self.parts.forwarder.allowing_for_distance(PEER_STATUS_TIMEOUT)
+    }
+
+    /// Sends a request to all other members. Returns the answers that arrive in time.
     pub(super) async fn call_members(&self, request: &PeerRequest) -> Vec<Message> {
         let seen = self.observed.borrow().clone();
         let members = seen.configuration.iter().flat_map(|members| members.members());
+        let limit = self.status_timeout();
         let mut calling = JoinSet::new();
         for id in members.map(|member| member.id).filter(|id| *id != self.parts.local.node_id) {
             let calls = self.parts.forwarder.calls.clone();
             let request = request.encode(Bytes::new());
-            calling.spawn(async move {
-                calls.call(id, seen.cluster_id, request, sleep(PEER_STATUS_TIMEOUT)).await
-            });
+            calling.spawn(async move { calls.call(id, seen.cluster_id, request, sleep(limit)).await });
         }
         calling.join_all().await.into_iter().flatten().map(|answer| answer.message).collect()
     }
 
-    /// Returns the status of each other member that answers within a second.
+    /// Returns the status of each other member that answers in time.
     pub(super) async fn ask_members(&self) -> Vec<Told> {
         self.call_members(&PeerRequest::Status).await.into_iter().filter_map(decode_status).collect()
     }
@@ -266,10 +270,10 @@ impl Service {
         self.call_members(&PeerRequest::AdmitRecorded(member)).await;
     }
 
-    /// Requests the status of a member. Returns `None` if the member does not answer within a second.
+    /// Requests the status of a member. Returns `None` if the member does not answer in time.
     pub(crate) async fn status_of(&self, id: NodeId, client_address: &str) -> Option<NodeStatus> {
         let request = PeerRequest::Status.encode(Bytes::new());
-        match self.parts.forwarder.calls.call(id, None, request, sleep(PEER_STATUS_TIMEOUT)).await {
+        match self.parts.forwarder.calls.call(id, None, request, sleep(self.status_timeout())).await {
             Err(CallError::OldPeer) => {
                 self.ask_old_peer(client_address, own_credentials(&self.parts.shared.access)).await
             }
@@ -280,10 +284,10 @@ impl Service {
     /// Requests the status of a node that is not a member yet. Returns `None` if no node answers at this address.
     pub(crate) async fn ask_newcomer(&self, peer_address: &str) -> Option<NodeStatus> {
         let (connector, local) = (&*self.parts.connector, self.local());
-        if let Some(stream) = open_stream(connector, peer_address, local, PEER_STATUS_TIMEOUT).await.ok()? {
+        if let Some(stream) = open_stream(connector, peer_address, local, GREETING_TIMEOUT).await.ok()? {
             return ask_status(stream).await.map(|told| told.status);
         }
-        let greeting = raft_net::greet(connector, peer_address, local, PEER_STATUS_TIMEOUT).await.ok()?;
+        let greeting = raft_net::greet(connector, peer_address, local, GREETING_TIMEOUT).await.ok()?;
         // The request has no credentials, because a non-member must not learn this node's token.
         self.ask_old_peer(&greeting.hello.body.client_address, None).await
     }
@@ -297,6 +301,6 @@ impl Service {
         let (options, connector) =
             (Options { credentials, ..Options::default() }, Arc::clone(&self.parts.connector));
         let client = Client::with_connector([address], options, connector).ok()?;
-        client.with_deadline(PEER_STATUS_TIMEOUT).status(address).await.ok()
+        client.with_deadline(self.status_timeout()).status(address).await.ok()
     }
 }

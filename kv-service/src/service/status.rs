@@ -118,7 +118,7 @@ impl Service {
         }
     }
 
-    /// Returns the status of each member that answers within a second, in the order of the members.
+    /// Returns the status of each member that answers in time, in the order of the members.
     /// Returns `None` if the node has stopped.
     pub(super) async fn statuses(self: &Arc<Self>) -> Option<Vec<Option<NodeStatus>>> {
         let own = self.status().await?;

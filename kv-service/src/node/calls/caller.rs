@@ -2,20 +2,23 @@
 //!
 //! Invariant (sent is known): either the task claims a request and sends it, or the caller claims it and the
 //! request is never sent. So a caller that stops waiting knows whether its request can have an effect.
+//!
+//! The task claims a request only when the socket has taken most of the earlier ones. On a slow link, the backlog thus
+//! stays with the callers, and disappears when they give up.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use raft_core::types::{ClusterId, NodeId};
 use raft_net::{PeerStream, Peers};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 
-use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Wire};
-use super::{Answer, AnswerStart, GOODBYE, Message, PING};
+use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire};
+use super::{Answer, AnswerStart, GOODBYE, MAIN_STREAM_BYTES, Message, PING, PROGRESS};
 
 /// The interval at which a stream checks that the other node sends bytes.
 const CHECK: Duration = Duration::from_millis(500);
@@ -50,22 +53,45 @@ pub(crate) struct Calls(Arc<Shared>);
 
 struct Shared {
     peers: Peers,
-    /// The queue of each stream, by the peer's id. The callers hold the memory of their requests.
-    queues: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<Request>>>,
+    streams: Mutex<BTreeMap<(NodeId, Lane), Stream>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    Main,
+    Bulk,
+}
+
+/// The callers' side of a stream's task.
+struct Stream {
+    /// The queue needs no limit, because the callers hold the memory of their requests.
+    queue: mpsc::UnboundedSender<Request>,
+    /// The unused part of [`MAIN_STREAM_BYTES`].
+    headroom: Arc<Semaphore>,
+    /// Whether the stream is open and the peer has sent [`PROGRESS`] on it.
+    accepts_bulk: Arc<AtomicBool>,
+}
+
+/// A message that neither the task nor the caller has claimed yet.
+struct Unsent(Mutex<Option<Message>>);
+
+impl Unsent {
+    fn claim(&self) -> Option<Message> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
 }
 
 type Done = oneshot::Sender<Result<Answer, CallError>>;
 
 struct Request {
     cluster: Option<ClusterId>,
-    message: Message,
-    is_claimed: Arc<AtomicBool>,
+    message: Weak<Unsent>,
     done: Done,
 }
 
 impl Calls {
     pub(crate) fn new(peers: Peers) -> Self {
-        Self(Arc::new(Shared { peers, queues: Mutex::default() }))
+        Self(Arc::new(Shared { peers, streams: Mutex::default() }))
     }
 
     pub(crate) fn peers(&self) -> &Peers {
@@ -81,35 +107,53 @@ impl Calls {
         message: Message,
         give_up: impl Future<Output = ()>,
     ) -> Result<Answer, CallError> {
-        let ((done, answered), is_claimed) = (oneshot::channel(), Arc::<AtomicBool>::default());
-        self.enqueue(to, Request { cluster, message, is_claimed: Arc::clone(&is_claimed), done });
+        let (done, answered) = oneshot::channel();
+        let payload_bytes = u32::try_from(message.tail.len()).unwrap_or(u32::MAX);
+        let unsent = Arc::new(Unsent(Mutex::new(Some(message))));
+        let request = Request { cluster, message: Arc::downgrade(&unsent), done };
+        let _headroom = self.enqueue(to, request, payload_bytes);
         let answered = tokio::select! {
             biased;
             answered = answered => answered.ok(),
             () = give_up => None,
         };
-        answered.unwrap_or_else(|| match is_claimed.swap(true, Ordering::Relaxed) {
-            true => Err(CallError::Lost),
-            false => Err(CallError::NotSent),
+        answered.unwrap_or_else(|| match unsent.claim() {
+            Some(_) => Err(CallError::NotSent),
+            None => Err(CallError::Lost),
         })
     }
 
-    fn enqueue(&self, to: NodeId, request: Request) {
+    /// Queues a request on the main stream if its payload fits there, and returns the headroom that it takes. Requests
+    /// without a payload, such as lease renewals, always fit.
+    fn enqueue(&self, to: NodeId, mut request: Request, payload_bytes: u32) -> Option<OwnedSemaphorePermit> {
         // A panic never leaves the map invalid, so a poisoned lock is safe to use.
-        let mut queues = self.0.queues.lock().unwrap_or_else(PoisonError::into_inner);
-        let request = match queues.get(&to) {
-            Some(queue) => match queue.send(request) {
-                Ok(()) => return,
-                Err(ended) => ended.0,
-            },
-            None => request,
-        };
+        let mut streams = self.0.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lane = Lane::Main;
+        let mut headroom = None;
+        if let Some(main) = streams.get(&(to, Lane::Main)) {
+            headroom = Arc::clone(&main.headroom).try_acquire_many_owned(payload_bytes).ok();
+            if headroom.is_none() && main.accepts_bulk.load(Ordering::Relaxed) {
+                lane = Lane::Bulk;
+            }
+        }
+        if let Some(stream) = streams.get(&(to, lane)) {
+            match stream.queue.send(request) {
+                Ok(()) => return headroom,
+                Err(ended) => request = ended.0,
+            }
+        }
+        streams.retain(|_, stream| !stream.queue.is_closed());
+        streams.insert((to, lane), self.open(to, request));
+        headroom
+    }
+
+    fn open(&self, to: NodeId, first: Request) -> Stream {
         let (queue, requests) = mpsc::unbounded_channel();
         // The send cannot fail, because the receiver exists.
-        drop(queue.send(request));
-        queues.retain(|_, queue| !queue.is_closed());
-        queues.insert(to, queue);
-        tokio::spawn(run(self.0.peers.clone(), to, requests));
+        drop(queue.send(first));
+        let accepts_bulk = Arc::default();
+        tokio::spawn(run(self.0.peers.clone(), to, requests, Arc::clone(&accepts_bulk)));
+        Stream { queue, headroom: Arc::new(Semaphore::new(MAIN_STREAM_BYTES)), accepts_bulk }
     }
 }
 
@@ -127,12 +171,20 @@ pub(crate) async fn call_once(stream: PeerStream, request: &Message, limit: Dura
 }
 
 /// Opens a stream, and uses it until it ends. The requests that are left then fail, because they are dropped.
-async fn run(peers: Peers, to: NodeId, mut requests: mpsc::UnboundedReceiver<Request>) {
+async fn run(
+    peers: Peers,
+    to: NodeId,
+    mut requests: mpsc::UnboundedReceiver<Request>,
+    accepts_bulk: Arc<AtomicBool>,
+) {
     match peers.open_stream(to).await {
         Ok(Some(PeerStream { stream, .. })) => {
             let wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
-            let mut link = Link { wire, waiting: BTreeMap::new(), last_id: PING };
-            match link.run(&mut requests).await {
+            let mut link = Link { wire, waiting: BTreeMap::new(), last_id: PING, accepts_bulk };
+            let ended = link.run(&mut requests).await;
+            // The peer may be shutting down, and may return with an older release.
+            link.accepts_bulk.store(false, Ordering::Relaxed);
+            match ended {
                 Ok(End::Idle) => {}
                 Ok(End::Goodbye) => {
                     drop(link);
@@ -166,6 +218,7 @@ struct Link {
     wire: Wire,
     waiting: BTreeMap<u64, Done>,
     last_id: u64,
+    accepts_bulk: Arc<AtomicBool>,
 }
 
 impl Link {
@@ -177,12 +230,14 @@ impl Link {
         while idle < MOST_IDLE {
             tokio::select! {
                 biased;
-                request = requests.recv() => match request {
+                request = requests.recv(), if !self.wire.is_full() => match request {
                     Some(request) => self.send(request)?,
                     None => break,
                 },
                 transferred = self.wire.transfer() => {
-                    transferred?;
+                    if transferred? == Transferred::Drained {
+                        continue;
+                    }
                     (idle, silent) = (0, 0);
                     if let Some(end) = self.answer_callers()? {
                         return Ok(end);
@@ -190,7 +245,7 @@ impl Link {
                 }
                 _ = checks.tick() => {
                     idle += 1;
-                    if silent > 0 || !self.waiting.is_empty() {
+                    if silent > 0 || !self.waiting.is_empty() || self.wire.is_full() {
                         silent += 1;
                         self.wire.push(&(PING, None::<ClusterId>), &Message::default())?;
                     }
@@ -204,10 +259,8 @@ impl Link {
         Ok(End::Idle)
     }
 
-    fn send(&mut self, Request { cluster, message, is_claimed, done }: Request) -> io::Result<()> {
-        if done.is_closed() || is_claimed.swap(true, Ordering::Relaxed) {
-            return Ok(());
-        }
+    fn send(&mut self, Request { cluster, message, done }: Request) -> io::Result<()> {
+        let Some(message) = message.upgrade().and_then(|unsent| unsent.claim()) else { return Ok(()) };
         self.last_id += 1;
         self.waiting.insert(self.last_id, done);
         self.wire.push(&(self.last_id, cluster), &message)
@@ -215,6 +268,9 @@ impl Link {
 
     fn answer_callers(&mut self) -> io::Result<Option<End>> {
         while let Some(((id, verdict), message)) = self.wire.pop::<AnswerStart>()? {
+            if (id, verdict) == PROGRESS {
+                self.accepts_bulk.store(true, Ordering::Relaxed);
+            }
             if (id, verdict) == GOODBYE
                 && let Some(last_started) = message.head.first_chunk().copied().map(u64::from_le_bytes)
             {

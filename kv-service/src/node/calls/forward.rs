@@ -14,11 +14,14 @@ use raft_net::StatisticsByPeer;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{Answer, CallError, Calls, Message, Verdict};
+use super::{Answer, CallError, Calls, MAIN_STREAM_BYTES, Message, Verdict};
 
 /// The first and the longest pause before a request is repeated at the same leader.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+
+/// The time for a call that must first open its stream: four round trips with TLS, at up to 500 ms each.
+const DISTANT_CALL_TIME: Duration = Duration::from_secs(2);
 
 /// Sends requests to the leader. Clones share the same streams.
 #[derive(Clone)]
@@ -55,6 +58,11 @@ pub(crate) enum Forwarded {
 }
 
 impl Forwarder {
+    /// Extends the timeout of a short call if the election timeout says that the members may be far apart.
+    pub(crate) fn allowing_for_distance(&self, timeout: Duration) -> Duration {
+        timeout.max(self.election_timeout.min(DISTANT_CALL_TIME))
+    }
+
     /// Sends a request to the leader, and waits for the answer until `deadline`.
     pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
         let (mut observed, mut pause) = (self.observed.clone(), FIRST_PAUSE);
@@ -71,14 +79,21 @@ impl Forwarder {
             let is_replaced = |now: &Observation| (now.term, now.leader) != (seen.term, seen.leader);
             let give_up = async {
                 let replaced = async {
-                    drop(observed.wait_for(is_replaced).await);
-                    // A leader that has handed over still learns the outcomes of its last entries.
-                    if repeat == Repeat::Never {
-                        sleep(2 * self.election_timeout).await;
+                    loop {
+                        let has_stopped = observed.wait_for(is_replaced).await.is_err();
+                        // A leader that has handed over still learns the outcomes of its last entries.
+                        if repeat == Repeat::Never {
+                            sleep(2 * self.election_timeout).await;
+                        }
+                        // Congestion can delay heartbeats. If the same leader is back, the request is still under way.
+                        if has_stopped || is_replaced(&observed.borrow()) {
+                            break;
+                        }
                     }
                 };
                 _ = timeout_at(deadline, replaced).await;
             };
+            let began = Instant::now();
             match self.calls.call(leader, seen.cluster_id, request.clone(), give_up).await {
                 Ok(Answer { verdict: Verdict::Done { committed }, message }) => {
                     if let Some(entry) = committed {
@@ -92,7 +107,8 @@ impl Forwarder {
                 {
                     return Forwarded::Unknown;
                 }
-                Ok(_) | Err(CallError::NotSent | CallError::Lost) => {}
+                Ok(_) => pause = pause.max(pause_after_refusal(&request, began.elapsed())),
+                Err(CallError::NotSent | CallError::Lost) => {}
             }
             let changed = async { drop(observed.wait_for(is_replaced).await) };
             _ = timeout(pause.min(deadline.saturating_duration_since(Instant::now())), changed).await;
@@ -108,4 +124,10 @@ impl Forwarder {
         // If the channel is full, the node learns of the commit from the leader's next message.
         drop(self.inbox.try_send(TransportEvent::Message { from, message }));
     }
+}
+
+/// The minimum pause after an attempt that `took` this long. Copies of a large request that a busy leader keeps refusing
+/// then occupy the link for at most a quarter of the time.
+pub(super) fn pause_after_refusal(request: &Message, took: Duration) -> Duration {
+    if request.tail.len() > MAIN_STREAM_BYTES { 3 * took } else { Duration::ZERO }
 }

@@ -9,16 +9,21 @@ use std::time::Duration;
 use raft_core::node::{Observation, Submitted};
 use raft_core::types::{ClusterId, NodeId};
 use raft_net::PeerStream;
-use raft_net::connector::BoxStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Wire};
-use super::{AnswerStart, GOODBYE, Message, PING, RequestStart, Verdict};
+use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire};
+use super::{AnswerStart, GOODBYE, Message, PING, PROGRESS, RequestStart, Verdict};
 
 /// The maximum number of streams. At the limit, a new stream replaces the oldest one.
 const MOST_STREAMS: usize = 64;
+
+/// The same limit for one caller: its main and bulk streams, and a predecessor of each whose close has not arrived.
+const MOST_STREAMS_PER_CALLER: usize = 4;
+
+/// The node sends [`PROGRESS`] when bytes have been arriving for this long without any frame in return.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The longest time for which a node that stops waits for the answers to running requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -90,8 +95,7 @@ async fn closed(closing: &mut watch::Receiver<bool>) {
     drop(closing.wait_for(|closes| *closes).await);
 }
 
-/// A node needs only one stream to this peer, so its new stream replaces its old one. A stream for any node replaces only
-/// another such stream.
+/// Streams addressed to any node count separately from those addressed to this one, so they cannot displace them.
 async fn serve(
     mut streams: mpsc::Receiver<PeerStream>,
     handler: Arc<impl Handler>,
@@ -103,24 +107,28 @@ async fn serve(
             closed(&mut closing).await;
             while tasks.join_next().await.is_some() {}
         };
-        let PeerStream { peer, stream, .. } = tokio::select! {
+        let stream = tokio::select! {
             biased;
             Some(stream) = streams.recv() => stream,
             () = all_ended => return,
         };
         while tasks.try_join_next().is_some() {}
         callers.retain(|(_, task)| !task.is_finished());
-        let (caller, handler) = (peer.opening.node, Arc::clone(&handler));
-        let key = (caller.id, peer.body.receiver);
-        let replaced = callers.iter().position(|(other, _)| *other == key);
-        if let Some((_, task)) =
-            replaced.or((callers.len() >= MOST_STREAMS).then_some(0)).and_then(|at| callers.remove(at))
+        let caller = stream.peer.opening.node.clone();
+        let key = (caller.id, stream.peer.body.receiver);
+        let replaced = if callers.iter().filter(|(other, _)| *other == key).count() >= MOST_STREAMS_PER_CALLER
         {
+            callers.iter().position(|(other, _)| *other == key)
+        } else {
+            (callers.len() >= MOST_STREAMS).then_some(0)
+        };
+        if let Some((_, task)) = replaced.and_then(|at| callers.remove(at)) {
             task.abort();
         }
-        let (id, closing) = (caller.id, closing.clone());
+        let handler = Arc::clone(&handler);
+        let closing = closing.clone();
         let task = tasks.spawn(async move {
-            if let Err(error) = serve_stream(id, stream, &handler, closing).await {
+            if let Err(error) = serve_stream(stream, &handler, closing).await {
                 tracing::debug!(%caller, %error, "the stream of a peer's calls ended");
             }
         });
@@ -129,12 +137,16 @@ async fn serve(
 }
 
 async fn serve_stream(
-    node: NodeId,
-    stream: BoxStream,
+    PeerStream { peer, stream, .. }: PeerStream,
     handler: &Arc<impl Handler>,
     mut closing: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let mut wire = Wire::new(stream, REQUEST_LIMITS, ANSWER_LIMITS);
+    let node = peer.opening.node.id;
+    // A stream addressed to any node belongs to `call_once`, which takes the first frame for its response.
+    let reports_progress = peer.body.receiver.is_some();
+    // The first report is due with the first bytes of the caller, whose handshake fails if a frame arrives earlier.
+    let mut report_at = Some(Instant::now());
     let (sender, mut answers) = mpsc::unbounded_channel();
     // Without this sender, the channel ends when the running requests have ended.
     let (mut sender, mut last_started) = (Some(sender), PING);
@@ -142,12 +154,21 @@ async fn serve_stream(
     loop {
         tokio::select! {
             biased;
-            answer = answers.recv() => match answer {
-                Some((start, message)) => wire.push(&start, &message)?,
-                None => break,
-            },
+            answer = answers.recv() => {
+                let Some((start, message)) = answer else { break };
+                wire.push(&start, &message)?;
+                report_at = None;
+            }
             () = &mut closed, if sender.is_some() => sender = None,
-            transferred = wire.transfer() => transferred?,
+            transferred = wire.transfer() => {
+                if transferred? == Transferred::Received && reports_progress {
+                    let now = Instant::now();
+                    if now >= *report_at.get_or_insert(now + PROGRESS_INTERVAL) {
+                        wire.push(&PROGRESS, &Message::default())?;
+                        report_at = Some(now + PROGRESS_INTERVAL);
+                    }
+                }
+            }
         }
         while let Some(((id, cluster), request)) = wire.pop::<RequestStart>()? {
             match sender.clone().filter(|_| id != PING) {

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use raft_net::connector::{BoxStream, write_some};
 use raft_net::frame::{FrameDecoder, FrameLimits, WriteBuffer};
 use serde::Serialize;
@@ -17,6 +17,18 @@ pub(super) const ANSWER_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20,
 
 /// The buffer for reads has at least this many free bytes.
 const READ_BYTES: usize = 16 << 10;
+
+/// A wire is full while this many bytes wait for the socket.
+const FULL_BYTES: usize = 128 << 10;
+
+/// Why [`Wire::transfer`] has returned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transferred {
+    /// Bytes have arrived.
+    Received,
+    /// The wire is no longer full.
+    Drained,
+}
 
 pub(super) struct Wire {
     reader: ReadHalf<BoxStream>,
@@ -42,8 +54,13 @@ impl Wire {
         self.outbox.push(&head, [&message.tail]).map_err(io::Error::other)
     }
 
-    /// Sends the queued frames, and returns when bytes have arrived. Cancel-safe.
-    pub(super) async fn transfer(&mut self) -> io::Result<()> {
+    pub(super) fn is_full(&self) -> bool {
+        self.outbox.remaining() >= FULL_BYTES
+    }
+
+    /// Sends the queued frames until there is something to report. Cancel-safe.
+    pub(super) async fn transfer(&mut self) -> io::Result<Transferred> {
+        let was_full = self.is_full();
         loop {
             self.inbox.reserve(READ_BYTES);
             tokio::select! {
@@ -51,9 +68,15 @@ impl Wire {
                 written = write_some(&mut self.writer, &mut self.outbox), if self.is_writing => {
                     // The read reports a failed connection, after the last answers that have arrived.
                     self.is_writing = written.unwrap_or(false);
+                    if was_full && !self.is_full() {
+                        return Ok(Transferred::Drained);
+                    }
                 }
                 read = self.reader.read_buf(&mut self.inbox) => {
-                    return if read? == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) };
+                    if read? == 0 {
+                        return Err(io::ErrorKind::UnexpectedEof.into());
+                    }
+                    return Ok(Transferred::Received);
                 }
             }
         }

@@ -1,0 +1,146 @@
+//! Calls through a proxy that passes 1 Mbit/s of each stream.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+use futures_util::future::join_all;
+use raft_net::connector::BoxStream;
+use tokio::io::{AsyncReadExt, copy, duplex, split};
+use tokio::time::Instant;
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const LARGE_BYTES: usize = 1_400_000;
+
+#[derive(Default)]
+struct Proxy {
+    carried: AtomicUsize,
+    is_cut: AtomicBool,
+}
+
+impl Proxy {
+    /// Returns the server's end of the stream. The proxy accepts `buffer_bytes` ahead of its rate.
+    fn insert(self: Arc<Self>, caller: BoxStream, buffer_bytes: usize) -> BoxStream {
+        let (own, server) = duplex(64 << 10);
+        let (mut from_caller, mut to_caller) = split(caller);
+        let (mut from_server, mut to_server) = split(own);
+        let (mut to_buffer, mut from_buffer) = duplex(buffer_bytes);
+        tokio::spawn(async move { copy(&mut from_server, &mut to_caller).await });
+        tokio::spawn(async move { copy(&mut from_caller, &mut to_buffer).await });
+        tokio::spawn(async move {
+            let mut part = vec![0; 12_500];
+            while let Ok(count @ 1..) = from_buffer.read(&mut part).await {
+                sleep(SECOND / 10).await;
+                if !self.is_cut.load(Relaxed) && to_server.write_all(&part[..count]).await.is_ok() {
+                    self.carried.fetch_add(count, Relaxed);
+                }
+            }
+        });
+        Box::new(server)
+    }
+}
+
+struct Pair {
+    calls: Calls,
+    proxy: Arc<Proxy>,
+    _server: Server,
+    _transports: [NetTransport; 2],
+}
+
+fn payload(bytes: usize) -> Message {
+    Message { head: Bytes::new(), tail: vec![0; bytes].into() }
+}
+
+impl Pair {
+    async fn new(buffer_bytes: usize) -> Self {
+        let (transports, mut accepted, calls) = connect();
+        let (sender, streams) = mpsc::channel(4);
+        let proxy = Arc::<Proxy>::default();
+        let shared = Arc::clone(&proxy);
+        tokio::spawn(async move {
+            while let Some(mut opened) = accepted.recv().await {
+                opened.stream = Arc::clone(&shared).insert(opened.stream, buffer_bytes);
+                drop(sender.send(opened).await);
+            }
+        });
+        let server = Server::start(streams, Arc::<Echo>::default());
+        let pair = Self { calls, proxy, _server: server, _transports: transports };
+        pair.call(0, SECOND).await.unwrap();
+        pair
+    }
+
+    async fn call(&self, bytes: usize, limit: Duration) -> Result<(), CallError> {
+        self.calls.call(N2, None, payload(bytes), sleep(limit)).await.map(drop)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_request_arrives_once_wherever_its_bytes_wait() {
+    for buffer_bytes in [16 << 10, 8 << 20] {
+        let pair = Pair::new(buffer_bytes).await;
+        assert_eq!(pair.call(LARGE_BYTES, 60 * SECOND).await, Ok(()));
+        assert!(pair.proxy.carried.load(Relaxed) < LARGE_BYTES + 10_000);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_without_a_payload_overtakes_a_backlog_of_large_or_small_requests() {
+    for bytes in [LARGE_BYTES, 2000] {
+        let pair = Pair::new(8 << 20).await;
+        let backlog = join_all((0..LARGE_BYTES / bytes).map(|_| pair.call(bytes, 60 * SECOND)));
+        let renewal = async {
+            sleep(SECOND / 10).await;
+            pair.call(0, SECOND).await
+        };
+        let (backlog, renewal) = tokio::join!(backlog, renewal);
+        assert_eq!(renewal, Ok(()));
+        assert!(backlog.iter().all(Result::is_ok));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_requests_are_not_sent_after_their_callers_have_given_up() {
+    let pair = Pair::new(16 << 10).await;
+    let results = join_all((0..10).map(|_| pair.call(LARGE_BYTES, SECOND))).await;
+    assert_eq!(results[0], Err(CallError::Lost));
+    assert_eq!(results[1..], [Err(CallError::NotSent); 9]);
+    assert_eq!(pair.call(LARGE_BYTES, 30 * SECOND).await, Ok(()));
+    assert!(pair.proxy.carried.load(Relaxed) < 2 * LARGE_BYTES + 10_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_dies_during_a_request_is_noticed_although_a_proxy_still_accepts_bytes() {
+    let pair = Pair::new(16 << 10).await;
+    let cut = async {
+        sleep(5 * SECOND).await;
+        pair.proxy.is_cut.store(true, Relaxed);
+        Instant::now()
+    };
+    let (result, cut_at) = tokio::join!(pair.call(LARGE_BYTES, 60 * SECOND), cut);
+    assert_eq!(result, Err(CallError::Lost));
+    assert!((2 * SECOND..=7 * SECOND / 2).contains(&cut_at.elapsed()), "{:?}", cut_at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_reports_no_progress_gets_all_requests_on_one_stream() {
+    let (_transports, mut streams, calls) = connect();
+    tokio::spawn(async move {
+        let stream = streams.recv().await.unwrap().stream;
+        let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::ANSWER_LIMITS);
+        while wire.transfer().await.is_ok() {
+            while let Some(((id, _), _)) = wire.pop::<RequestStart>().unwrap() {
+                wire.push(&(id, Verdict::Retry), &Message::default()).unwrap();
+            }
+        }
+    });
+    for bytes in [0, LARGE_BYTES, LARGE_BYTES] {
+        calls.call(N2, None, payload(bytes), pending()).await.unwrap();
+    }
+}
+
+#[test]
+fn only_a_large_request_pauses_in_proportion_to_its_refused_attempt() {
+    assert_eq!(forward::pause_after_refusal(&payload(LARGE_BYTES), SECOND), 3 * SECOND);
+    assert_eq!(forward::pause_after_refusal(&payload(100), SECOND), Duration::ZERO);
+}
