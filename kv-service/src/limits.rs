@@ -24,6 +24,7 @@ pub(crate) mod guards;
 #[cfg(test)]
 mod tests;
 pub(crate) mod top;
+pub(crate) mod windows;
 
 use std::time::Duration;
 
@@ -195,7 +196,8 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// the node has reserved memory for it.
 pub(crate) const REQUEST_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time limit for a refused client to close its connection.
+/// How long a closing connection waits for the client to close its side. It must exceed the RTT, because an earlier
+/// close can reset the connection and discard the last responses.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The size of the buffer with which an idle connection waits.
@@ -238,19 +240,6 @@ pub(crate) const DEFAULT_CALLS_PER_CONNECTION: usize = 1 << 14;
 /// The maximum number of calls that run before the connection lets other tasks run.
 pub(crate) const MAX_CALLS_PER_TURN: usize = 256;
 
-/// The window for all requests of a connection. The node renews it when bytes arrive, so a call that does not
-/// read cannot block the others. The memory budget limits the bytes that wait.
-pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
-
-/// The HTTP/2 flow-control window of one request.
-pub(crate) const STREAM_WINDOW_BYTES: usize = 256 << 10;
-
-/// The client gets a window update when the handler has read this many bytes.
-pub(crate) const MIN_WINDOW_UPDATE_BYTES: usize = STREAM_WINDOW_BYTES / 4;
-
-/// While a connection withholds a window update, it checks this often whether it can send the update.
-pub(crate) const WINDOW_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-
 /// No stream adds data while this many bytes wait for the socket.
 pub(crate) const MAX_HTTP2_OUTPUT_BYTES: usize = 64 << 10;
 
@@ -265,9 +254,6 @@ pub(crate) const MAX_UNCONFIRMED_BYTES: usize = 128 << 10;
 /// The maximum number of answered calls of a connection whose requests the node lets finish.
 pub(crate) const MAX_DISCARDED_REQUESTS_PER_CONNECTION: usize = 1024;
 
-/// How long a closing connection waits until the client has got the last frames.
-pub(crate) const HTTP2_LINGER_TIMEOUT: Duration = Duration::from_millis(200);
-
 // hyper panics if the buffer of an HTTP/1 connection is smaller.
 const _: () = assert!(MAX_HTTP_HEADER_BYTES >= 8192);
 
@@ -276,7 +262,10 @@ const _: () = assert!(MAX_HTTP_HEADER_BYTES >= 8192);
 /// A complete request of at most this length waits for the memory that its execution needs.
 pub(crate) const MAX_SHORT_MESSAGE_BYTES: usize = 4096;
 
-/// The time in which the rest of a request must arrive, once its length is known.
+/// A partly received gRPC message must grow by this much in each [`PARTIAL_MESSAGE_TIMEOUT`].
+pub(crate) const MIN_MESSAGE_PROGRESS_BYTES: usize = 64 << 10;
+
+/// The time in which the rest of a message, or its next [`MIN_MESSAGE_PROGRESS_BYTES`], must arrive.
 pub(crate) const PARTIAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum length of a request in a JSON stream.
@@ -554,7 +543,7 @@ pub(crate) const APPLY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// the store.
 pub(crate) const STORE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time limit for the status of another node.
+/// The time limit for the status of another node. A long election timeout extends it.
 pub(crate) const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time limit for the leader's answer to a claim. The claiming node waits longer.

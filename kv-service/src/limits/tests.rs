@@ -38,7 +38,7 @@ fn each_row_of_the_table_in_the_manual_has_the_value_of_its_limit() {
         ("long requests of all clients that must still log in", size(MAX_ANONYMOUS_REQUEST_BYTES)),
         ("backups that a node sends at once", count(MAX_BACKUPS_PER_NODE as u64)),
         ("arrival of a request", time(REQUEST_ARRIVAL_TIMEOUT)),
-        ("arrival of a gRPC message after its length", time(PARTIAL_MESSAGE_TIMEOUT)),
+        ("arrival of the next 64 KiB of a gRPC message", time(PARTIAL_MESSAGE_TIMEOUT)),
         ("no progress of a native frame", time(STALL_TIMEOUT)),
         ("unread long range or backup of the etcd API", time(UNREAD_ANSWER_TIMEOUT)),
         ("silence of an HTTP/2 client", time(HTTP2_PING_INTERVAL)),
@@ -64,6 +64,11 @@ fn the_text_of_the_manual_has_the_values_of_the_limits() {
         format!("held much more for {}", time(EVICTION_INTERVAL)),
         format!("less than {} in {}", size(MAX_UNREAD_BYTES), time(STALLED_STREAM_TIME)),
         format!("`--max-concurrent-streams` ({})", count(DEFAULT_CALLS_PER_CONNECTION as u64)),
+        format!("the next {} of a gRPC message", size(MIN_MESSAGE_PROGRESS_BYTES)),
+        format!("{} per request", size(windows::STREAM_WINDOW_BYTES)),
+        format!("{} per connection", size(windows::CONNECTION_WINDOW_BYTES as usize)),
+        format!("has uploaded {}", size(windows::MIN_UPLOAD_BYTES)),
+        format!("grow by {}", size(windows::WINDOW_GROWTH_BYTES)),
         format!("visit more than {} keys", count(MAX_VISITS_PER_WRITE)),
     ] {
         assert!(page.contains(&phrase), "docs/sizing.md does not say {phrase:?}; update it");

@@ -10,6 +10,7 @@ mod eviction;
 mod pressure;
 #[cfg(test)]
 mod tests;
+mod windows;
 
 use std::collections::BTreeMap;
 use std::ops::Index;
@@ -23,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use eviction::{Lack, Stalled};
 use pressure::Pressure;
+pub(crate) use windows::WindowGrant;
 
 use crate::limits::{
     BUDGET_RESERVE_BYTES, GUARANTEED_CONNECTION_BYTES, INITIAL_MEMORY_BACKOFF, MAX_ANONYMOUS_REQUEST_BYTES,
@@ -96,6 +98,8 @@ pub(crate) struct Budget {
     /// The part of the budget that long requests can use, in bytes.
     request_bytes: usize,
     used: Counters,
+    /// The bytes of all [`WindowGrant`]s.
+    granted: AtomicUsize,
     pressure: Pressure,
     accounts: Mutex<BTreeMap<u64, Weak<Account>>>,
     last_id: AtomicU64,
@@ -136,6 +140,7 @@ impl Budget {
         Arc::new(Self {
             request_bytes,
             used: Counters::default(),
+            granted: AtomicUsize::new(0),
             pressure: Pressure::default(),
             accounts: Mutex::default(),
             last_id: AtomicU64::new(0),
@@ -148,6 +153,11 @@ impl Budget {
     /// The size of the budget in bytes.
     pub(crate) const fn total(&self) -> usize {
         self.request_bytes.saturating_add(BUDGET_RESERVE_BYTES)
+    }
+
+    /// The limit for requests, and again for streams, so that neither can leave the answers without memory.
+    const fn most_per_use(&self) -> usize {
+        self.total() / 5 * 3
     }
 
     /// The used part of the budget. The allocator rounds sizes up and leaves gaps, which adds a quarter.
@@ -211,8 +221,7 @@ impl Account {
         if held <= GUARANTEED_CONNECTION_BYTES {
             return true;
         }
-        // Neither requests nor streams can leave the answers without memory.
-        let most = total / 5 * 3;
+        let most = self.budget.most_per_use();
         let fits_requests = || used.sum(Use::REQUESTS) + bytes <= most.min(*request_bytes);
         let fits_purpose = match purpose {
             Use::Open => used.sum(&[purpose]) + bytes <= most,

@@ -66,7 +66,7 @@ use tokio::time::{Instant, timeout_at};
 pub(crate) use availability::{Condition, Health};
 pub(crate) use backpressure::Backpressure;
 pub(crate) use backups::WithoutLeader;
-pub(crate) use budget::{Account, Budget, Share, Use};
+pub(crate) use budget::{Account, Budget, Share, Use, WindowGrant};
 pub(crate) use client::Client;
 use fairness::Permits;
 pub(crate) use fairness::{Permit, Work};

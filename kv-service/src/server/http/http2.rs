@@ -9,6 +9,7 @@ mod frames;
 mod fuzz;
 mod hpack;
 mod huffman;
+mod receive_windows;
 mod session;
 mod stream;
 #[cfg(test)]
@@ -30,10 +31,8 @@ use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep, timeout};
 
-use crate::limits::{
-    HTTP2_LINGER_TIMEOUT, HTTP2_PING_INTERVAL, MAX_HTTP2_OUTPUT_BYTES, READ_BUFFER_BYTES,
-    WINDOW_CHECK_INTERVAL,
-};
+use crate::limits::windows::WINDOW_CHECK_INTERVAL;
+use crate::limits::{CLOSE_TIMEOUT, HTTP2_PING_INTERVAL, MAX_HTTP2_OUTPUT_BYTES, READ_BUFFER_BYTES};
 use crate::server::close::close_gracefully;
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::responses::Outgoing;
@@ -77,6 +76,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
                 interval.set(sleep(HTTP2_PING_INTERVAL));
                 connection.check_silence()?;
                 connection.session.discarded.expire(&mut connection.session.out);
+                connection.session.receive_windows.end_interval(&mut connection.session.out);
             }
             () = &mut needed => {
                 needed.set(account.memory_is_needed());
@@ -99,7 +99,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
             close_gracefully(connection.socket).await;
         }
     };
-    _ = timeout(HTTP2_LINGER_TIMEOUT, close).await;
+    _ = timeout(CLOSE_TIMEOUT, close).await;
     ended
 }
 
@@ -153,7 +153,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
         if has_input && self.may_read() || !self.session.wait(context.waker()) {
             return Poll::Ready(Ok(Step::Busy));
         }
-        self.window_check = self.session.owes_window().then(|| Box::pin(sleep(WINDOW_CHECK_INTERVAL)));
+        self.window_check =
+            self.session.receive_windows.owes_update().then(|| Box::pin(sleep(WINDOW_CHECK_INTERVAL)));
         if self.window_check.as_mut().is_some_and(|check| check.as_mut().poll(context).is_ready()) {
             return Poll::Ready(Ok(Step::Busy));
         }

@@ -13,7 +13,8 @@ use tokio::time::timeout;
 
 use super::errors::too_many_requests;
 use super::status::{Code, Status};
-use crate::limits::{MAX_UNCHARGED_REQUEST_BYTES, MIN_WINDOW_UPDATE_BYTES, REQUEST_ARRIVAL_TIMEOUT};
+use crate::limits::windows::MIN_WINDOW_UPDATE_BYTES;
+use crate::limits::{MAX_UNCHARGED_REQUEST_BYTES, REQUEST_ARRIVAL_TIMEOUT};
 use crate::service::{Account, Share, Use};
 
 pub(crate) enum Incoming {

@@ -89,8 +89,13 @@ impl Exchange {
             return Err(errors::no_leader());
         }
         let requests = Requests::new(self.body, self.encoding, &self.api);
+        let upload_began = self.expires.is_none().then(Instant::now);
         let (request, share) = requests.only_encoded().await?;
-        let Self { api, deadline, expires, needs_leader, .. } = self;
+        let Self { api, mut deadline, expires, needs_leader, .. } = self;
+        // A client's own timeout includes the upload. The default timeout limits only the node's work.
+        if let Some(began) = upload_began {
+            deadline += began.elapsed();
+        }
         Ok((Call { api, deadline, expires, share, needs_leader }, request))
     }
 

@@ -23,8 +23,8 @@ use super::status::{Code, Status};
 use super::{Api, json};
 use crate::limits::{
     DEFAULT_EXPECTED_REQUEST_BYTES, MAX_JSON_STREAM_MESSAGE_BYTES, MAX_SHORT_MESSAGE_BYTES,
-    MAX_UNCHARGED_REQUEST_BYTES, MAX_UNRESERVED_REQUEST_BYTES, PARTIAL_MESSAGE_TIMEOUT,
-    REQUEST_ARRIVAL_TIMEOUT, REQUEST_COST_BYTES,
+    MAX_UNCHARGED_REQUEST_BYTES, MAX_UNRESERVED_REQUEST_BYTES, MIN_MESSAGE_PROGRESS_BYTES,
+    PARTIAL_MESSAGE_TIMEOUT, REQUEST_ARRIVAL_TIMEOUT, REQUEST_COST_BYTES,
 };
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Account, Share, Use};
@@ -128,17 +128,20 @@ impl Requests {
         }
     }
 
-    /// Reads the next gRPC message. After its length prefix, the rest must arrive within [`PARTIAL_MESSAGE_TIMEOUT`].
+    /// Reads the next gRPC message. After its length prefix, it must make progress in each [`PARTIAL_MESSAGE_TIMEOUT`].
     async fn next_message(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
         let Some(length) = announced(&self.rest, self.most_bytes)? else { return Ok(None) };
-        let rest = async {
-            while self.rest.len() < length {
-                self.expect(length).await;
-                self.continue_request().await?;
-            }
-            Ok::<_, Status>(())
-        };
-        within(PARTIAL_MESSAGE_TIMEOUT, rest).await?;
+        while self.rest.len() < length {
+            let goal = length.min(self.rest.len() + MIN_MESSAGE_PROGRESS_BYTES);
+            let part = async {
+                while self.rest.len() < goal {
+                    self.expect(length).await;
+                    self.continue_request().await?;
+                }
+                Ok::<_, Status>(())
+            };
+            within(PARTIAL_MESSAGE_TIMEOUT, part).await?;
+        }
         let (share, message) = if is_compressed(&self.rest) {
             let message = self.decompress(length).await?;
             (self.share(message.len()).await, message)

@@ -4,7 +4,8 @@ use bytes::{BufMut, BytesMut};
 use hyper::{HeaderMap, StatusCode};
 
 use super::hpack;
-use crate::limits::{CONNECTION_WINDOW_BYTES, MAX_UNCONFIRMED_BYTES, READ_BUFFER_BYTES, STREAM_WINDOW_BYTES};
+use crate::limits::windows::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+use crate::limits::{MAX_UNCONFIRMED_BYTES, READ_BUFFER_BYTES};
 
 /// The bytes with which a client starts.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -191,6 +192,15 @@ impl Output {
 
     pub(super) fn window_update(&mut self, stream: u32, bytes: u32) {
         self.frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
+    }
+
+    pub(super) fn settings(&mut self, settings: &[(u16, usize)]) {
+        let mut payload = Vec::new();
+        for &(id, value) in settings {
+            payload.put_u16(id);
+            payload.put_u32(value as u32);
+        }
+        self.frame(SETTINGS, 0, 0, &payload);
     }
 
     pub(super) fn go_away(&mut self, last_stream: u32, code: Code, reason: &str) {

@@ -13,11 +13,12 @@ use super::frames::{
     self, ACK, Code, END_HEADERS, END_STREAM, FIRST_WINDOW, Frame, MAX_31, Output, Violation,
 };
 use super::hpack::{Decoder, Head};
+use super::receive_windows::ReceiveWindows;
 use super::stream::{Progress, Stream, Windows};
 use super::wakers::Woken;
+use crate::limits::windows::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::limits::{
-    CONNECTION_WINDOW_BYTES, DEFAULT_CALLS_PER_CONNECTION, MAX_CALLS_PER_TURN, MAX_HTTP_HEADER_BYTES,
-    MAX_HTTP2_OUTPUT_BYTES, STREAM_WINDOW_BYTES,
+    DEFAULT_CALLS_PER_CONNECTION, MAX_CALLS_PER_TURN, MAX_HTTP_HEADER_BYTES, MAX_HTTP2_OUTPUT_BYTES,
 };
 use crate::server::http::calls::count_start;
 use crate::server::rpc::body::Incoming;
@@ -58,8 +59,7 @@ pub(super) struct Session<A, F> {
     windows: Windows,
     /// Whether the client has raised the windows of all streams since they last ran.
     has_larger_windows: bool,
-    /// The bytes of requests for which the connection has got no window update.
-    received: u32,
+    pub(super) receive_windows: ReceiveWindows,
     last_stream: u32,
     /// Headers that wait for a `CONTINUATION`: their stream, whether they end it, and their bytes so far.
     partial: Option<(u32, bool, Vec<u8>)>,
@@ -76,10 +76,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             (frames::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
             (frames::MAX_HEADER_LIST_SIZE, MAX_HTTP_HEADER_BYTES),
         ];
-        let settings =
-            settings.map(|(id, value)| [&id.to_be_bytes()[..], &(value as u32).to_be_bytes()].concat());
         let mut out = Output::default();
-        out.frame(frames::SETTINGS, 0, 0, &settings.concat());
+        out.settings(&settings);
         out.window_update(0, CONNECTION_WINDOW_BYTES - FIRST_WINDOW);
         Self {
             answer,
@@ -93,7 +91,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             blocked: VecDeque::new(),
             windows: Windows { connection: FIRST_WINDOW.into(), initial: FIRST_WINDOW.into() },
             has_larger_windows: false,
-            received: 0,
+            receive_windows: ReceiveWindows::new(),
             last_stream: 0,
             partial: None,
             has_read: false,
@@ -144,7 +142,10 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             frames::WINDOW_UPDATE if is_known || frame.stream == 0 => self.on_window_update(frame)?,
             frames::PING if frame.has(ACK) && frame.payload == LAST_PING => self.close(Code::NoError, ""),
             frames::PING if frame.stream == 0 && frame.has(ACK) => frame.fixed::<8>().map(drop)?,
-            frames::SETTINGS if frame.stream == 0 && frame.has(ACK) => frame.fixed::<0>().map(drop)?,
+            frames::SETTINGS if frame.stream == 0 && frame.has(ACK) => {
+                frame.fixed::<0>()?;
+                self.receive_windows.on_settings_ack(self.last_stream);
+            }
             frames::SETTINGS if frame.stream == 0 => self.on_settings(frame.payload)?,
             frames::PING if frame.stream == 0 => self.out.frame(frames::PING, ACK, 0, &frame.fixed::<8>()?),
             frames::GOAWAY if frame.stream == 0 => self.close(Code::NoError, ""),
@@ -158,7 +159,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     }
 
     fn on_data(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
-        self.received = self.received.saturating_add(frame.payload.len() as u32);
+        self.receive_windows.on_data(frame.payload.len());
         let data = frame.content()?;
         self.pass(frame.stream, data, frame.payload.len() - data.len(), frame.has(END_STREAM));
         Ok(())
@@ -167,7 +168,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     /// Passes a part of a request to its stream. A stream may have ended while the part was on its way.
     fn pass(&mut self, id: u32, data: &[u8], padding: usize, is_last: bool) {
         let received = match self.streams.get_mut(&id) {
-            Some(stream) => stream.receive(data, padding, is_last),
+            Some(stream) => stream.receive(data, padding, is_last, self.receive_windows.of_stream(id)),
             None if self.discarded.receive(id, data.len() + padding, is_last, &mut self.out) => Ok(()),
             None => Err(Code::StreamClosed),
         };
@@ -345,14 +346,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             let Some(id) = self.ready.pop_front() else { break };
             self.advance(id, false);
         }
-        if self.owes_window() && !self.resources.account.is_saturated() {
-            self.out.window_update(0, mem::take(&mut self.received));
-        }
-    }
-
-    /// Whether the client waits for a window update, which it gets when enough of its requests have ended.
-    pub(super) const fn owes_window(&self) -> bool {
-        self.received >= CONNECTION_WINDOW_BYTES / 4
+        self.receive_windows.update(&self.resources.account, &mut self.out);
     }
 
     /// Tells the client to start no more calls. The calls that are on their way arrive before the answer to the ping, so

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::frames::{Code, DATA, END_STREAM, Output, PAYLOAD_BYTES};
 use super::wakers::{StreamWaker, Woken};
-use crate::limits::{HTTP2_CALL_COST_BYTES, MAX_HTTP2_OUTPUT_BYTES, MAX_UNREAD_BYTES, STREAM_WINDOW_BYTES};
+use crate::limits::{HTTP2_CALL_COST_BYTES, MAX_HTTP2_OUTPUT_BYTES, MAX_UNREAD_BYTES};
 use crate::server::http::calls::running_use;
 use crate::server::rpc::body::{Incoming, Pipe};
 use crate::server::rpc::responses::Outgoing;
@@ -102,12 +102,18 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
     }
 
     /// Passes bytes of the request to the handler. `padding` counts only for the window.
-    pub(super) fn receive(&mut self, data: &[u8], padding: usize, is_last: bool) -> Result<(), Code> {
+    pub(super) fn receive(
+        &mut self,
+        data: &[u8],
+        padding: usize,
+        is_last: bool,
+        window: usize,
+    ) -> Result<(), Code> {
         self.received += data.len() + padding;
         if self.has_whole_request {
             return Err(Code::StreamClosed);
         }
-        if self.received > STREAM_WINDOW_BYTES {
+        if self.received > window {
             return Err(Code::FlowControl);
         }
         self.has_whole_request = is_last;

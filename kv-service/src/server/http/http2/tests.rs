@@ -5,7 +5,9 @@ use tokio::io::duplex;
 
 use super::frames::*;
 use super::*;
-use crate::limits::{MAX_DISCARDED_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEOUT, STREAM_WINDOW_BYTES};
+use crate::limits::windows::{STREAM_WINDOW_BYTES, WINDOW_GROWTH_BYTES};
+use crate::limits::{MAX_DISCARDED_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEOUT};
+use crate::memory::Clients;
 use crate::service::Budget;
 
 type Answer = Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
@@ -34,7 +36,10 @@ struct Peer {
 
 impl Peer {
     fn new() -> Self {
-        let budget = Budget::new(8 << 20);
+        Self::within(Budget::new(8 << 20))
+    }
+
+    fn within(budget: Arc<Budget>) -> Self {
         let mut session = Session::new(Resources::of(budget.open_account()), echo as _);
         session.receive(&mut &*PREFACE).unwrap();
         session.out.bytes.clear();
@@ -49,6 +54,24 @@ impl Peer {
 
     fn send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
         self.try_send(kind, flags, stream, payload).unwrap();
+    }
+
+    /// Sends a request at once. The stream stays open.
+    fn upload(&mut self, stream: u32, bytes: usize) {
+        self.send(HEADERS, END_HEADERS, stream, POST);
+        for _ in 0..bytes / PAYLOAD_BYTES {
+            self.send(DATA, 0, stream, &[0; PAYLOAD_BYTES]);
+        }
+    }
+
+    /// The stream window that the node has announced since the last call.
+    fn new_window(&mut self) -> Option<usize> {
+        self.take(SETTINGS).last_chunk().map(|value| u32::from_be_bytes(*value) as usize)
+    }
+
+    /// Acknowledges the first settings, a growth and a shrink.
+    fn acknowledge_settings(&mut self) {
+        (0..3).for_each(|_| self.send(SETTINGS, ACK, 0, &[]));
     }
 
     /// Runs the calls, and returns the joined payloads of the node's frames of this kind.
@@ -118,6 +141,71 @@ fn a_mistake_in_one_call_ends_only_that_call() {
     assert_eq!(peer.take(HEADERS), b"\x08\x03400");
     peer.send(HEADERS, END_HEADERS, 5, &[POST, &[0x93; 1000]].concat());
     assert_eq!((peer.take(HEADERS), peer.budget.used()), (b"\x08\x03431".to_vec(), 0));
+}
+
+const GROWN_WINDOW: usize = STREAM_WINDOW_BYTES + WINDOW_GROWTH_BYTES;
+
+#[test]
+fn after_one_upload_the_largest_request_fits_both_windows() {
+    let mut peer = Peer::within(Budget::new(256 << 20));
+    peer.upload(1, STREAM_WINDOW_BYTES);
+    assert!(peer.take(WINDOW_UPDATE).ends_with(&(GROWN_WINDOW as u32).to_be_bytes()));
+    peer.upload(3, GROWN_WINDOW);
+    assert!(peer.take(RST_STREAM).is_empty());
+    peer.upload(5, GROWN_WINDOW + PAYLOAD_BYTES);
+    assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::FlowControl as u8]);
+}
+
+#[test]
+fn windows_shrink_when_memory_gets_short_and_requests_in_transit_still_arrive() {
+    for shortage in [None, Some((Use::Running, 96 << 20)), Some((Use::Answers, 250 << 20))] {
+        let mut peer = Peer::within(Budget::new(256 << 20));
+        peer.upload(1, STREAM_WINDOW_BYTES);
+        assert_eq!(peer.new_window(), Some(GROWN_WINDOW));
+        let held = shortage.map(|(purpose, bytes)| peer.budget.open_account().charge(purpose, bytes));
+        if held.is_none() {
+            peer.budget.limit_to(64 << 20, false);
+        }
+        assert_eq!(peer.new_window(), Some(STREAM_WINDOW_BYTES));
+        peer.upload(3, 1 << 20);
+        assert!(!peer.session.receive_windows.owes_update(), "the connection window shrinks too");
+        peer.acknowledge_settings();
+        peer.send(DATA, 0, 3, b"late");
+        assert!(peer.take(RST_STREAM).is_empty());
+        peer.upload(5, STREAM_WINDOW_BYTES + PAYLOAD_BYTES);
+        assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::FlowControl as u8]);
+    }
+}
+
+#[test]
+fn an_idle_connection_leaves_its_grown_windows_to_another() {
+    let budget = Budget::new(3 * WINDOW_GROWTH_BYTES);
+    let mut first = Peer::within(Arc::clone(&budget));
+    let mut second = Peer::within(budget);
+    first.upload(1, STREAM_WINDOW_BYTES);
+    assert_eq!(first.new_window(), Some(GROWN_WINDOW));
+    second.upload(1, STREAM_WINDOW_BYTES);
+    assert_eq!(second.new_window(), None);
+    for expected in [None, Some(STREAM_WINDOW_BYTES)] {
+        first.session.receive_windows.end_interval(&mut first.session.out);
+        assert_eq!(first.new_window(), expected);
+    }
+    first.acknowledge_settings();
+    second.upload(3, STREAM_WINDOW_BYTES);
+    assert_eq!(second.new_window(), Some(GROWN_WINDOW));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_closing_connection_still_takes_the_frames_of_a_distant_client() {
+    let (mut client, socket) = duplex(4096);
+    let (_stop, stopping) = watch::channel(false);
+    tokio::spawn(serve(Box::new(socket), Resources::of(Budget::new(0).open_account()), stopping, echo));
+    let mut out = Output::default();
+    out.go_away(0, Code::NoError, "");
+    client.write_all(&[PREFACE, &out.bytes.split()].concat()).await.unwrap();
+    sleep(std::time::Duration::from_millis(400)).await;
+    out.window_update(0, 1000);
+    client.write_all(&out.bytes).await.expect("a closed socket would reset the connection");
 }
 
 #[test]

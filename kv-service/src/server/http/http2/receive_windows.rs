@@ -1,0 +1,111 @@
+//! The flow-control windows for requests. They grow while a client uploads and the memory budget allows it.
+//!
+//! A request must fit the *initial* window of its stream to arrive in one round trip, so the node changes that setting
+//! for the whole connection. `[RFC 9113 §6.9.2]`
+
+use std::mem;
+use std::sync::Arc;
+
+use super::frames::{INITIAL_WINDOW_SIZE, Output};
+use crate::limits::windows::{
+    CONNECTION_WINDOW_BYTES, MIN_UPLOAD_BYTES, MIN_UPLOAD_FRAME_BYTES, STREAM_WINDOW_BYTES,
+    WINDOW_GROWTH_BYTES,
+};
+use crate::service::{Account, WindowGrant};
+
+pub(super) struct ReceiveWindows {
+    /// The bytes for the next update of the connection window. That window cannot be taken back, so it shrinks by making
+    /// this number negative.
+    owed: i64,
+    /// The bytes of long `DATA` frames in the current interval.
+    uploaded: usize,
+    /// Held from the growth until the client has acknowledged that the windows have shrunk.
+    grant: Option<WindowGrant>,
+    is_grown: bool,
+    unacknowledged_settings: u32,
+    /// The streams through this id may have used the grown window.
+    grown_through: u32,
+}
+
+impl ReceiveWindows {
+    /// The windows of a connection that has sent its first settings.
+    pub(super) const fn new() -> Self {
+        Self {
+            owed: 0,
+            uploaded: 0,
+            grant: None,
+            is_grown: false,
+            unacknowledged_settings: 1,
+            grown_through: 0,
+        }
+    }
+
+    pub(super) const fn on_data(&mut self, bytes: usize) {
+        self.owed += bytes as i64;
+        if bytes >= MIN_UPLOAD_FRAME_BYTES {
+            self.uploaded = self.uploaded.saturating_add(bytes);
+        }
+    }
+
+    pub(super) fn on_settings_ack(&mut self, last_stream: u32) {
+        self.unacknowledged_settings = self.unacknowledged_settings.saturating_sub(1);
+        if self.unacknowledged_settings == 0 && !self.is_grown && self.grant.is_some() {
+            self.grant = None;
+            self.grown_through = last_stream;
+        }
+    }
+
+    /// The window that the node enforces for a stream.
+    pub(super) const fn of_stream(&self, id: u32) -> usize {
+        if id <= self.grown_through { STREAM_WINDOW_BYTES + WINDOW_GROWTH_BYTES } else { STREAM_WINDOW_BYTES }
+    }
+
+    /// Whether the client waits for a window update, which it gets when enough of its requests have ended.
+    pub(super) const fn owes_update(&self) -> bool {
+        self.owed >= CONNECTION_WINDOW_BYTES as i64 / 4
+    }
+
+    /// Adapts the windows to the budget, and renews the connection window.
+    pub(super) fn update(&mut self, account: &Arc<Account>, out: &mut Output) {
+        match &self.grant {
+            None if self.uploaded >= MIN_UPLOAD_BYTES => self.try_grow(account, out),
+            Some(grant) if self.is_grown && !grant.is_covered() => self.shrink(out),
+            _ => {}
+        }
+        if self.owes_update() && !account.is_saturated() {
+            out.window_update(0, u32::try_from(mem::take(&mut self.owed)).unwrap_or(u32::MAX));
+        }
+    }
+
+    /// Shrinks the windows of a client that has stopped uploading, so that another connection can get the grant.
+    pub(super) fn end_interval(&mut self, out: &mut Output) {
+        if self.is_grown && self.uploaded < MIN_UPLOAD_BYTES {
+            self.shrink(out);
+        }
+        self.uploaded = 0;
+    }
+
+    fn try_grow(&mut self, account: &Arc<Account>, out: &mut Output) {
+        self.grant = WindowGrant::try_new(account);
+        if self.grant.is_none() {
+            self.uploaded = 0;
+            return;
+        }
+        self.is_grown = true;
+        self.grown_through = u32::MAX;
+        self.owed += WINDOW_GROWTH_BYTES as i64;
+        self.announce(STREAM_WINDOW_BYTES + WINDOW_GROWTH_BYTES, out);
+    }
+
+    fn shrink(&mut self, out: &mut Output) {
+        self.is_grown = false;
+        self.uploaded = 0;
+        self.owed -= WINDOW_GROWTH_BYTES as i64;
+        self.announce(STREAM_WINDOW_BYTES, out);
+    }
+
+    fn announce(&mut self, stream_window: usize, out: &mut Output) {
+        self.unacknowledged_settings += 1;
+        out.settings(&[(INITIAL_WINDOW_SIZE, stream_window)]);
+    }
+}
