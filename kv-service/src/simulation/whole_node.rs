@@ -3,7 +3,7 @@
 //! Each node is the `Daemon` of `kvd`, with its service, both fronts, the leader's tasks, the transport, the log and
 //! the snapshots. Only the machine, the disk and the network are simulated. The [`ledger`] records what the cluster
 //! commits, and the clients compare each answer with it. In some scenarios, an [`operator`] changes the cluster instead,
-//! or the cluster has a continuous [`backup`].
+//! or the cluster has a continuous [`backup`] or [`slow_links`].
 //!
 //! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. `KV_SCENARIO=TEXT` skips those whose scenario has
 //! no such text in its name. With `KV_LOG=debug`, a single seed prints its log.
@@ -20,6 +20,7 @@ mod node;
 mod operator;
 mod replacement;
 mod scenario;
+mod slow_links;
 mod target;
 mod world;
 
@@ -30,7 +31,7 @@ use std::panic;
 use std::sync::{Mutex, Once};
 
 use ledger::{Summary, Violation};
-use scenario::{SCENARIOS, Scenario};
+use scenario::{SCENARIOS, SLOW_LINK_SCENARIOS, Scenario};
 use world::World;
 
 use super::store::{on_all_cores, seeds};
@@ -43,7 +44,7 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-fn run(seed: u64) -> Result<Summary, Violation> {
+fn run(seed: u64, scenario: &'static Scenario) -> Result<Summary, Violation> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let print = panic::take_hook();
@@ -52,20 +53,26 @@ fn run(seed: u64) -> Result<Summary, Violation> {
             print(info);
         }));
     });
-    let result = panic::catch_unwind(|| World::new(seed).run());
+    let result = panic::catch_unwind(|| World::new(seed, scenario).run());
     PANIC.take().map_or_else(|| result.unwrap(), |detail| Err(Violation { rule: "Panic", detail }))
 }
 
 /// Runs the seeds whose scenario has `text` in its name, on all cores, until one fails. Returns the results by their
 /// seed.
-fn run_all(seeds: Range<u64>, text: &str) -> BTreeMap<u64, Result<Summary, Violation>> {
-    assert!(SCENARIOS.iter().any(|scenario| scenario.name.contains(text)), "no scenario has `{text}`");
+fn run_all(
+    scenarios: &'static [Scenario],
+    seeds: Range<u64>,
+    text: &str,
+) -> BTreeMap<u64, Result<Summary, Violation>> {
+    let mut known = SCENARIOS.iter().chain(SLOW_LINK_SCENARIOS);
+    assert!(known.any(|scenario| scenario.name.contains(text)), "no scenario has `{text}`");
     let results = Mutex::new(BTreeMap::new());
     on_all_cores(seeds, |seed| {
-        if !Scenario::of(seed).name.contains(text) {
+        let scenario = Scenario::of(seed, scenarios);
+        if !scenario.name.contains(text) {
             return ControlFlow::Continue(());
         }
-        let result = run(seed);
+        let result = run(seed, scenario);
         let flow = if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
         results.lock().unwrap().insert(seed, result);
         flow
@@ -73,24 +80,41 @@ fn run_all(seeds: Range<u64>, text: &str) -> BTreeMap<u64, Result<Summary, Viola
     results.into_inner().unwrap()
 }
 
-#[test]
-fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
+/// Runs the seeds that `KV_SCENARIO` selects, and panics at a violation. Returns how often each thing has happened.
+fn check(scenarios: &'static [Scenario], seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
     if let Ok(filter) = std::env::var("KV_LOG") {
-        tracing_subscriber::fmt().with_env_filter(filter).without_time().with_test_writer().init();
+        _ = tracing_subscriber::fmt().with_env_filter(filter).without_time().with_test_writer().try_init();
     }
-    let (seeds, mut counts) = (seeds(SLICE), BTreeMap::<&str, u64>::new());
+    let mut counts = BTreeMap::new();
     let scenario = std::env::var("KV_SCENARIO").unwrap_or_default();
-    let results = run_all(seeds.clone(), &scenario);
+    let results = run_all(scenarios, seeds.clone(), &scenario);
     let runs = results.len();
     for (seed, result) in results {
         let summary = result.unwrap_or_else(|Violation { rule, detail }| {
             // `cargo xtask bugs` reads this line.
             println!("\n{rule} after {} seeds", seed - seeds.start + 1);
-            panic!("{}: {detail}\nrepeat it with KV_SEEDS={seed}..{}", Scenario::of(seed).name, seed + 1);
+            panic!(
+                "{}: {detail}\nrepeat it with KV_SEEDS={seed}..{}",
+                Scenario::of(seed, scenarios).name,
+                seed + 1
+            );
         });
         summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
     }
     println!("{runs} seeds: {counts:#?}");
+    counts
+}
+
+#[test]
+fn whole_nodes_keep_writing_on_slow_links() {
+    check(SLOW_LINK_SCENARIOS, seeds(6 * SLOW_LINK_SCENARIOS.len() as u64));
+}
+
+#[test]
+fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
+    let seeds = seeds(SLICE);
+    let counts = check(SCENARIOS, seeds.clone());
+    let scenario = std::env::var("KV_SCENARIO").unwrap_or_default();
     if scenario.is_empty() && seeds.end - seeds.start >= SLICE {
         let expected = [
             "writes",
@@ -137,7 +161,8 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let seeds = seeds(SCENARIOS.len() as u64);
-    let (first, second) = (run_all(seeds.clone(), ""), run_all(seeds, ""));
+    let first = run_all(SCENARIOS, seeds.clone(), "");
+    let second = run_all(SCENARIOS, seeds, "");
     for (seed, summary) in &first {
         assert_eq!(summary.as_ref().unwrap(), second[seed].as_ref().unwrap(), "seed {seed}");
     }

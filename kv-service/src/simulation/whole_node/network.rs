@@ -1,5 +1,5 @@
 //! A simulated network with the behaviour of TCP: bytes arrive in order, late, or not until a blocked link works
-//! again. A writer waits if its reader is slow.
+//! again. A writer waits if its reader is slow. A link with a [`Shape`] also has a bandwidth, a delay and queues.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -26,6 +26,22 @@ pub(super) const HOSTS: usize = 24;
 /// The number of unread bytes in one direction at which a writer waits.
 const WINDOW_BYTES: usize = 64 << 10;
 
+/// The properties of a slow link, in each direction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shape {
+    /// The connections with queued bytes get equal shares of this bandwidth.
+    pub(super) bytes_per_second: usize,
+    pub(super) round_trip: Duration,
+    /// The bytes of a connection that the kernels and any proxy accept before the writer waits.
+    pub(super) queue_bytes: usize,
+}
+
+impl Shape {
+    pub(super) const fn bytes_in(self, time: Duration) -> usize {
+        self.bytes_per_second * time.as_millis() as usize / 1000
+    }
+}
+
 /// Clones share the same network.
 #[derive(Clone)]
 pub(super) struct Network(Arc<Mutex<State>>);
@@ -37,6 +53,9 @@ struct State {
     latency: Duration,
     /// The number of faults that block the link from one host to another.
     blocks: [[u8; HOSTS]; HOSTS],
+    shapes: BTreeMap<(usize, usize), Shape>,
+    /// The bytes that were written to links with a shape.
+    shaped_bytes: usize,
     listeners: BTreeMap<String, (usize, mpsc::UnboundedSender<Accepted>)>,
     /// The addresses for which each name stands, and the time that a lookup takes.
     names: BTreeMap<String, Vec<String>>,
@@ -64,6 +83,50 @@ struct Pipe {
     writer: Option<Waker>,
 }
 
+impl Pipe {
+    const fn link(&self) -> (usize, usize) {
+        (self.from, self.to)
+    }
+
+    /// The queued bytes that only the bandwidth holds back.
+    fn due_bytes(&self, now: Duration) -> usize {
+        self.sent.iter().take_while(|(due, _)| *due <= now).map(|(_, bytes)| bytes.len()).sum()
+    }
+
+    /// Delivers at most `allowance` of the bytes that are due.
+    fn deliver(&mut self, now: Duration, mut allowance: usize) {
+        while allowance > 0
+            && let Some((due, mut bytes)) = self.sent.pop_front_if(|(due, _)| *due <= now)
+        {
+            if bytes.len() > allowance {
+                self.sent.push_front((due, bytes.split_off(allowance)));
+            }
+            allowance -= bytes.len();
+            self.has_ended |= bytes.is_empty();
+            self.arrived.extend_from_slice(&bytes);
+            wake(&mut self.reader);
+        }
+    }
+}
+
+impl State {
+    /// The bytes that each connection of a link may deliver in this tick. What one leaves unused goes to the others.
+    fn fair_share(&self, link: (usize, usize), shape: Shape) -> usize {
+        let pipes = self.connections.values().flatten().filter(|pipe| pipe.link() == link);
+        let mut demands: Vec<_> = pipes.map(|pipe| pipe.due_bytes(self.now)).collect();
+        demands.sort_unstable();
+        let mut left = shape.bytes_in(TICK);
+        for (served, demand) in demands.iter().enumerate() {
+            let share = left / (demands.len() - served);
+            if *demand > share {
+                return share;
+            }
+            left -= demand;
+        }
+        usize::MAX
+    }
+}
+
 pub(super) fn client_address(node: usize) -> String {
     format!("n{node}:7101")
 }
@@ -85,6 +148,8 @@ impl Network {
             dice,
             latency,
             blocks,
+            shapes: BTreeMap::new(),
+            shaped_bytes: 0,
             listeners,
             names,
             lookup_time: Duration::ZERO,
@@ -129,6 +194,21 @@ impl Network {
         self.state().vacant.insert(address);
     }
 
+    pub(super) fn shape(&self, a: usize, b: usize, shape: Shape) {
+        self.state().shapes.extend([((a, b), shape), ((b, a), shape)]);
+    }
+
+    pub(super) fn shaped_bytes(&self) -> usize {
+        self.state().shaped_bytes
+    }
+
+    /// The time for the TCP and TLS handshakes, if the link has a shape.
+    fn handshake_time(&self, from: usize, address: &str) -> Option<Duration> {
+        let state = self.state();
+        let (to, _) = state.listeners.get(address)?;
+        Some(2 * state.shapes.get(&(from, *to))?.round_trip)
+    }
+
     /// Adds a block to each link, or removes one.
     pub(super) fn block(&self, links: &[(usize, usize)], is_blocked: bool) {
         let blocks = &mut self.state().blocks;
@@ -150,21 +230,19 @@ impl Network {
         });
     }
 
-    /// Delivers the bytes that arrive until `now`.
+    /// Delivers the bytes that arrive in the tick that ends at `now`.
     pub(super) fn deliver(&self, now: Duration) {
         let state = &mut *self.state();
         state.now = now;
+        let shares: BTreeMap<_, _> =
+            state.shapes.iter().map(|(link, shape)| (*link, state.fair_share(*link, *shape))).collect();
         for pipes in state.connections.values_mut() {
             for side in 0..2 {
                 let pipe = &mut pipes[side];
                 if pipe.sent.is_empty() || state.blocks[pipe.from][pipe.to] > 0 {
                     continue;
                 }
-                while let Some((_, bytes)) = pipe.sent.pop_front_if(|(due, _)| *due <= now) {
-                    pipe.has_ended |= bytes.is_empty();
-                    pipe.arrived.extend_from_slice(&bytes);
-                    wake(&mut pipe.reader);
-                }
+                pipe.deliver(now, shares.get(&pipe.link()).copied().unwrap_or(usize::MAX));
                 if pipe.has_ended {
                     wake(&mut pipes[1 - side].writer);
                 }
@@ -191,6 +269,9 @@ impl Connector for Dialer {
     }
 
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        if let Some(time) = self.network.handshake_time(self.host, address) {
+            sleep(time).await;
+        }
         loop {
             sleep(TICK).await;
             let (id, listener) = {
@@ -239,8 +320,12 @@ struct End {
 impl End {
     fn send(&self, state: &mut State, bytes: &[u8]) {
         state.trace.add_all([state.now.as_millis() as u64, self.id]);
-        let due = state.now + state.dice.between(Duration::ZERO, state.latency);
+        let mut due = state.now + state.dice.between(Duration::ZERO, state.latency);
         if let Some(pipes) = state.connections.get_mut(&self.id) {
+            if let Some(shape) = state.shapes.get(&pipes[self.side].link()) {
+                due += shape.round_trip / 2;
+                state.shaped_bytes += bytes.len();
+            }
             pipes[self.side].unread += bytes.len();
             pipes[self.side].sent.push_back((due, Bytes::copy_from_slice(bytes)));
         }
@@ -272,15 +357,17 @@ impl AsyncRead for End {
 
 impl AsyncWrite for End {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut state = self.network.state();
+        let state = &mut *self.network.state();
         let pipes =
             state.connections.get_mut(&self.id).ok_or(io::Error::from(io::ErrorKind::ConnectionReset))?;
         if pipes[self.side].has_no_reader && pipes[1 - self.side].has_ended {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let count = bytes.len().min(WINDOW_BYTES - pipes[self.side].unread);
+        let shape = state.shapes.get(&pipes[self.side].link());
+        let window = shape.map_or(WINDOW_BYTES, |shape| shape.bytes_in(shape.round_trip) + shape.queue_bytes);
+        let count = bytes.len().min(window.saturating_sub(pipes[self.side].unread));
         if count > 0 {
-            self.send(&mut state, &bytes[..count]);
+            self.send(state, &bytes[..count]);
         } else if !bytes.is_empty() {
             pipes[self.side].writer = Some(context.waker().clone());
             return Poll::Pending;

@@ -9,6 +9,7 @@ use super::clients::Role::{self, *};
 use super::faults::Fault::{self, *};
 use super::network::NODES;
 use super::operator::Site;
+use super::slow_links::Load;
 
 pub(super) struct Scenario {
     pub(super) name: &'static str,
@@ -20,6 +21,8 @@ pub(super) struct Scenario {
     pub(super) site: Option<Site>,
     /// With this, the cluster has a continuous backup.
     pub(super) backup: Option<Surroundings>,
+    /// With this, some links are slow. Such a scenario has no other clients.
+    pub(super) slow_links: Option<Load>,
 }
 
 const ALL_FAULTS: &[Fault] = &[
@@ -39,7 +42,7 @@ const ALL_FAULTS: &[Fault] = &[
 ];
 
 const fn of_three(name: &'static str, faults: &'static [Fault], clients: &'static [Role]) -> Scenario {
-    Scenario { name, nodes: &[3], faults, clients, site: None, backup: None }
+    Scenario { name, nodes: &[3], faults, clients, site: None, backup: None, slow_links: None }
 }
 
 const fn operated(name: &'static str, like_etcd: bool, has_names: bool) -> Scenario {
@@ -51,6 +54,7 @@ const fn operated(name: &'static str, like_etcd: bool, has_names: bool) -> Scena
         clients: &[],
         site: Some(Site { like_etcd, has_names }),
         backup: None,
+        slow_links: None,
     }
 }
 
@@ -68,7 +72,7 @@ const fn backed_up(name: &'static str, nodes: &'static [usize], surroundings: Su
         Transfer,
         Snapshot,
     ];
-    Scenario { name, nodes, faults, clients: &[], site: None, backup: Some(surroundings) }
+    Scenario { name, nodes, faults, clients: &[], site: None, backup: Some(surroundings), slow_links: None }
 }
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -79,6 +83,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         clients: &[Keys, Native, Watch, Renew, Lock, Lock, Compact],
         site: None,
         backup: None,
+        slow_links: None,
     },
     of_three("leases under all faults", ALL_FAULTS, &[Renew, Renew, Abandon]),
     of_three("leases under changing leaders", &[Transfer], &[Renew, Abandon]),
@@ -94,6 +99,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         clients: &[Keys, Watch, Watch, Renew, Remove],
         site: None,
         backup: None,
+        slow_links: None,
     },
     of_three("#13766 crashes under load", &[Kill, LosePower, LoseAllPower], &[Keys, Keys, Keys, Watch]),
     Scenario {
@@ -103,6 +109,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         clients: &[Keys, Keys, Native, Watch, Lock],
         site: None,
         backup: None,
+        slow_links: None,
     },
     of_three(
         "#14571 a member learns of authentication from a snapshot",
@@ -152,8 +159,21 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     backed_up("a continuous backup beside a second cluster", &[1], Surroundings::SecondCluster),
 ];
 
+const fn on_slow_links(name: &'static str, load: Load) -> Scenario {
+    Scenario { slow_links: Some(load), ..of_three(name, &[], &[]) }
+}
+
+/// These scenarios move megabytes, so they have their own, smaller range of seeds.
+pub(super) const SLOW_LINK_SCENARIOS: &[Scenario] = &[
+    on_slow_links("slow links: a burst at the leader", Load::BurstAtLeader),
+    on_slow_links("slow links: a burst at a follower", Load::BurstAtFollower),
+    on_slow_links("slow links: a follower misses heartbeats", Load::MissedHeartbeats),
+    on_slow_links("slow links: a client uploads", Load::SlowUpload),
+    on_slow_links("slow links: a distant client", Load::DistantClient),
+];
+
 impl Scenario {
-    pub(super) const fn of(seed: u64) -> &'static Self {
-        &SCENARIOS[seed as usize % SCENARIOS.len()]
+    pub(super) const fn of(seed: u64, scenarios: &'static [Self]) -> &'static Self {
+        &scenarios[seed as usize % scenarios.len()]
     }
 }

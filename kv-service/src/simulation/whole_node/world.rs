@@ -16,7 +16,7 @@ use super::network::{NODES, Network, client_address, peer_address};
 use super::node::Node;
 use super::scenario::Scenario;
 use super::target::SimTarget;
-use super::{backup, operator};
+use super::{backup, operator, slow_links};
 use crate::config::Config;
 
 /// The length of the phase with faults.
@@ -57,9 +57,10 @@ fn config(node: usize, count: usize, mut dice: Dice) -> Config {
 }
 
 impl World {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64, scenario: &'static Scenario) -> Self {
         kv_client::disable_jitter();
-        let (scenario, mut dice, now) = (Scenario::of(seed), Dice::new(seed, 0), Duration::ZERO);
+        let mut dice = Dice::new(seed, 0);
+        let now = Duration::ZERO;
         let (count, latency) = (dice.pick(scenario.nodes), dice.pick(&[1, 1, 3]) * TICK);
         let network = Network::new(Dice::new(seed, 1), latency);
         let like_etcd = scenario.clients.contains(&Role::Replace);
@@ -76,6 +77,9 @@ impl World {
             node.target = target.for_node();
             node.extra.backup_to = scenario.backup.map(|_| "/simulated/target".into());
             node.extra.backup_retention = Some(backup::RETENTION);
+            if let Some(load) = scenario.slow_links {
+                load.configure(&mut node.config);
+            }
         }
         nodes.iter_mut().for_each(|node| node.start(&network, dice.next_u64(), now));
         let ledger = Rc::new(RefCell::new(Ledger::new(count, scenario.faults == [Fault::Transfer])));
@@ -93,6 +97,10 @@ impl World {
             return Ok(self.ledger.borrow().summary(self.network.trace()));
         }
         self.run_until("the cluster forms", |world| world.leader_term().is_some())?;
+        if let Some(load) = self.scenario.slow_links {
+            slow_links::run(&mut self, load)?;
+            return Ok(self.ledger.borrow().summary(self.network.trace()));
+        }
         let roles = self.scenario.clients;
         let start = |(number, role): (usize, &Role)| (*role, self.start_client(NODES + number, *role));
         let clients: Vec<_> = roles.iter().enumerate().map(start).collect();
