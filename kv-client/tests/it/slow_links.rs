@@ -181,3 +181,12 @@ fn a_download_from_a_hung_node_ends_with_the_timeout() {
         .exits_with(1)
         .says("no response within 300ms");
 }
+
+#[test]
+fn an_import_starts_no_put_after_a_failure() {
+    let bed = Bed::new();
+    bed.fake.script(|seen| if seen.is_tagged() { Action::Refuse(Refusal::NoRoom) } else { Action::Serve });
+    let file = bed.file("pairs", "{\"key\":\"k\",\"value\":\"v\"}\n".repeat(2));
+    bed.run(&["import", &file]).says("import stopped early");
+    assert!(bed.fake.tags().iter().all(|tag| tag.sequence == 0));
+}

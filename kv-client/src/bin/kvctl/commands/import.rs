@@ -142,6 +142,10 @@ impl Import<'_> {
         while self.puts.len() >= window || self.backlog.is_full() || self.keys.contains(&key) {
             self.finish_one().await;
         }
+        // Another put after a failure would make the command wait for a second timeout.
+        if self.first_error.is_some() {
+            return;
+        }
         self.keys.insert(key.clone());
         self.backlog.start(key.len() + value.len());
         let client = self.client.clone();
