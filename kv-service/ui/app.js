@@ -1,7 +1,7 @@
 // Shows the status of the cluster. The page requests the status from its node every second, because
 // the node can also reach the members that the browser cannot reach.
 
-import { UNKNOWN, age, bytes, duration, list, number, plural, rate } from './texts.js';
+import { UNKNOWN, age, bytes, duration, list, milliseconds, number, plural, rate } from './texts.js';
 
 /** The time between two requests for the status, in milliseconds. */
 const POLL_PAUSE = 1000;
@@ -14,10 +14,10 @@ const RECENT = 5;
 /** The time within which an election usually ends, in milliseconds. */
 const ELECTION = 3000;
 /**
- * The limits in milliseconds for the median sync, round trips, delays, and the p99 of a stage.
+ * The limits in milliseconds for the median sync, delays, and the p99 of a stage.
  * Longer times count as slow, as for `kvctl doctor`.
  */
-const SLOW = { sync: 20, trip: 50, delay: 20, stage: 20 };
+const SLOW = { sync: 20, delay: 20, stage: 20 };
 /** A member is behind if it lacks the entries of more seconds than this. */
 const BEHIND = 2;
 /** A disk is almost full if more than this fraction of it is in use. */
@@ -156,6 +156,17 @@ function stateOfSilent({ name, address, member, recorder }, { own }) {
   return state('bad', text, `${name} does not answer.`, action);
 }
 
+/** The longest acceptable round trip in milliseconds: a pre-vote and a vote must fit into the election timeout. */
+const allowedRoundTrip = (status) =>
+  Math.max(SLOW.delay, milliseconds(status.shared_settings?.['election-timeout'] ?? '500ms') / 2);
+
+/** The round trip to the farthest voter that the leader needs for a quorum, up to the acceptable one. */
+function quorumRoundTrip(status) {
+  const peers = status.members.filter((member) => member.voter && member.node_id !== status.node_id);
+  const trips = peers.flatMap((member) => member.round_trip_micros ?? []).sort((a, b) => a - b);
+  return Math.min((trips[Math.ceil(peers.length / 2) - 1] ?? 0) / 1000, allowedRoundTrip(status));
+}
+
 /** Returns the state of a node that is slow or lacks entries, or undefined if it is neither. */
 function stateOfSlow({ name, status, member, recorder }, { leader }) {
   const lag = status === leader.status ? 0 : (member?.lag ?? 0);
@@ -175,7 +186,7 @@ function stateOfSlow({ name, status, member, recorder }, { leader }) {
     const action = 'Check the disk, and whether other programs use it.';
     return state('warn', `Slow disk${behind}`, `The disk of ${name} is slow.`, action);
   }
-  if (member?.round_trip_micros > 1000 * SLOW.trip && !leader.recorder.isStarved()) {
+  if (member?.round_trip_micros > 1000 * allowedRoundTrip(leader.status) && !leader.recorder.isStarved()) {
     const title = `The network between ${leader.name} and ${name} is slow.`;
     return state('warn', `Slow network${behind}`, title, 'Check the connection between the two machines.');
   }
@@ -519,7 +530,10 @@ function showStages({ leader }) {
     $('.bar i', element).hidden = time == null;
     $('.bar i', element).style.width = `${(100 * time) / (slowest.time || 1)}%`;
   });
-  const hint = slowest.time > SLOW.stage ? slowest.reason(leader.name) : 'No stage is slow.';
+  // The histogram can overstate the round trip of the quorum stage by a factor of two.
+  const limit = (key) => SLOW.stage + (key === 'quorum' && leader ? 2 * quorumRoundTrip(leader.status) : 0);
+  const [slow] = stages.filter(({ key, time }) => time > limit(key)).sort((a, b) => b.time - a.time);
+  const hint = slow ? slow.reason(leader.name) : 'No stage is slow.';
   write($('#stages'), { hint: slowest.time == null ? `No writes in the last ${RECENT} seconds.` : hint });
 }
 

@@ -26,3 +26,10 @@ export function age(ms) {
   const [unit, size] = Object.entries(units).find(([, size]) => ms >= 1000 * size) ?? ['second', 1];
   return plural(Math.floor(ms / 1000 / size), unit);
 }
+
+/** Parses a duration from the settings of a node, such as `1s 500ms`, into milliseconds. */
+export function milliseconds(text) {
+  const units = { ms: 1, s: 1000, m: 60_000, h: 3_600_000 };
+  const parts = [...text.matchAll(/(\d+)([a-z]+)/g)];
+  return parts.reduce((total, [, count, unit]) => total + count * (units[unit] ?? 0), 0);
+}

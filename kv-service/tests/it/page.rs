@@ -81,7 +81,7 @@ async fn a_slow_network_is_named() {
     let address = detour.local_addr().unwrap().to_string();
     node.restart_with(&["--advertise-peer", &address, "--join-existing"]);
     node.serves().await;
-    let _fault = slow::network(detour, node.peer.clone(), Duration::from_millis(100));
+    let _fault = slow::network(detour, node.peer.clone(), Duration::from_millis(300));
     let add =
         ["member", "add", "n2", "--learner", "--peer", &address, "--client", &cluster.nodes[far].client];
     cluster.kvctl(&add).await.succeeds();

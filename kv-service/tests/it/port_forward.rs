@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::cluster::{Cluster, PATIENCE, eventually, free_addresses, kvctl};
 use crate::operator::Said;
+use crate::slow;
 
 /// Starts three nodes that advertise these client addresses.
 async fn advertising(addresses: &[String]) -> Cluster {
@@ -67,9 +68,10 @@ async fn all_commands_work(cluster: &Cluster) {
         run(&add).await.succeeds();
         assert!(run("member list").await.succeeds().out.contains("ghost"));
         run("member remove ghost").await.succeeds();
-        let status = run("status").await.succeeds();
+        // These two commands wait for the whole timeout if an address hangs.
+        let status = through(cluster, at, "status").await.succeeds();
         assert!(status.err.contains("port-forward"), "{status:?}");
-        let doctor = run("doctor --seconds 0").await;
+        let doctor = through(cluster, at, "doctor --seconds 0").await;
         assert!(doctor.out.contains("port-forward") && !doctor.out.contains("not answer"), "{doctor:?}");
         assert!(status.out.contains("LEADER") && !status.out.contains("unreachable"), "{status:?}");
         for advice in ["recover", "empty data folders", "no leader", "Start the node"] {
@@ -160,4 +162,26 @@ async fn a_node_that_is_down_is_not_blamed_on_a_port_forward() {
     })
     .await;
     assert_eq!(through(&cluster, leader, "status").await.succeeds().err, "");
+}
+
+#[tokio::test]
+async fn a_member_that_answers_slowly_is_not_blamed_on_a_port_forward() {
+    let mut cluster = Cluster::plan(3, &[]);
+    let detour = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = detour.local_addr().unwrap().to_string();
+    let _link = slow::network(detour, cluster.nodes[2].client.clone(), Duration::from_secs(2));
+    cluster.nodes[0].start_with(&[]);
+    cluster.nodes[1].start_with(&[]);
+    cluster.nodes[2].start_with(&["--advertise-client", address.as_str()]);
+    eventually("a write", async || cluster.client_through(&[0]).put("ready", "1").await.ok()).await;
+    eventually("a status without a note", async || {
+        through(&cluster, 0, "--timeout 15s status").await.err.is_empty().then_some(())
+    })
+    .await;
+    eventually("the advice to wait longer", async || {
+        let status = through(&cluster, 0, "--timeout 3s status").await;
+        assert!(!status.err.contains("port-forward"), "{status:?}");
+        status.err.contains("(try a longer --timeout): n3").then_some(())
+    })
+    .await;
 }
