@@ -1,6 +1,6 @@
 //! `test --upgrade`: upgrades a loaded cluster from the last release to this tree, node by node.
 //!
-//! `release` builds the old programs, and `nodes` runs the cluster. `data` fills it, and `writers` write during
+//! `release` builds the old programs, and `nodes` runs the cluster. `data` fills it, and `writers` write and read during
 //! the upgrade, also through the `gateway`. `subcommands` tests `kvctl` against nodes of the other version.
 //! `trial` also returns to the release.
 //! All files are in the folder `upgrade` of the target folder. The logs of a failed run stay there.
@@ -72,7 +72,8 @@ pub(crate) fn run(args: &UpgradeArgs, new: &Path) -> Result<ExitCode> {
     if args.from.has_flags_of_etcd() {
         trial::test(&dir, args.from, programs, Flags::Etcd)
             .with_context(|| failed("trial under kvd etcd"))?;
-        trial::test_new_folders(&dir, programs).with_context(|| failed("new folders of kvd etcd"))?;
+        trial::test_new_folders(&dir, args.from, programs)
+            .with_context(|| failed("new folders of kvd etcd"))?;
     }
     println!("the upgrade from {0}, and the return to {0} from a trial, passed", args.from.commit());
     Ok(ExitCode::SUCCESS)

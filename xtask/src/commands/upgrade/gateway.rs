@@ -17,6 +17,13 @@ pub(super) fn put(address: &str, key: &str, value: &str) -> Result<()> {
     Ok(())
 }
 
+/// Reads a key linearizably. A missing key has the empty value.
+pub(super) fn value_of(address: &str, key: &str) -> Result<Vec<u8>> {
+    let reply = call(address, "kv/range", &json!({ "key": BASE64_STANDARD.encode(key) }))?;
+    let value = reply["kvs"][0]["value"].as_str().unwrap_or_default();
+    BASE64_STANDARD.decode(value).with_context(|| format!("kv/range: {reply}"))
+}
+
 pub(super) fn keep_alive(address: &str, lease: u64) -> Result<()> {
     let reply = call(address, "lease/keepalive", &json!({ "ID": lease }))?;
     ensure!(reply["result"]["TTL"].as_str().is_some_and(|ttl| ttl != "0"), "lease/keepalive: {reply}");

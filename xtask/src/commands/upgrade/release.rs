@@ -15,9 +15,11 @@ pub(super) enum Release {
     V0_1_1,
     #[value(name = "0.1.2")]
     V0_1_2,
-    #[default]
     #[value(name = "0.1.3")]
     V0_1_3,
+    #[default]
+    #[value(name = "0.1.4")]
+    V0_1_4,
 }
 
 impl Release {
@@ -26,11 +28,17 @@ impl Release {
         !matches!(self, Self::V0_1_1)
     }
 
+    /// Whether the release's `kvd etcd` creates and opens data directories with the `member/` layout.
+    pub(super) const fn has_member_layout(self) -> bool {
+        !matches!(self, Self::V0_1_1 | Self::V0_1_2 | Self::V0_1_3)
+    }
+
     pub(super) const fn commit(self) -> &'static str {
         match self {
             Self::V0_1_1 => "1b1be66",
             Self::V0_1_2 => "d58f4f50",
             Self::V0_1_3 => "f6d7e4df",
+            Self::V0_1_4 => "f00a2b5b",
         }
     }
 }

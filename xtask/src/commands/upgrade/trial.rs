@@ -27,7 +27,8 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     let writers = Writers::start("trial", programs, &nodes.addresses());
 
     replace_nodes(&mut nodes, &writers, on_trial)?;
-    let has_guard = nodes.data_dir(0).join("member").is_file();
+    let guard = if release.has_member_layout() { "member/snap" } else { "member" };
+    let has_guard = nodes.data_dir(0).join(guard).is_file();
     ensure!(
         has_guard == (flags == Flags::Etcd),
         "only under kvd etcd, a file must keep etcd out of the folder"
@@ -74,8 +75,13 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     })
 }
 
-/// Lets the release start on new folders of `kvd etcd`. It opens that of a trial, and refuses the other one.
-pub(super) fn test_new_folders(dir: &Path, Programs { old, new }: Programs<'_>) -> Result<()> {
+/// Starts the release on data directories that the new `kvd etcd` has created. Every release opens the flat layout of a
+/// trial. A release that predates the `member/` layout must refuse that layout.
+pub(super) fn test_new_folders(
+    dir: &Path,
+    release: Release,
+    Programs { old, new }: Programs<'_>,
+) -> Result<()> {
     for program in [Program::on_trial(new), Program::plain(new)] {
         let mut nodes = Nodes::plan(&dir.join("cluster"), 1, BASE_PORT, Flags::Etcd)?;
         nodes.start(program)?;
@@ -87,8 +93,12 @@ pub(super) fn test_new_folders(dir: &Path, Programs { old, new }: Programs<'_>) 
             nodes.start(Program::plain(old))?;
         } else {
             ensure!(member.join("wal").is_dir(), "{} has no folder wal", member.display());
-            nodes.expect_refusal(0, Program::plain(old), "contains the data of etcd")?;
-            nodes.start(program)?;
+            if release.has_member_layout() {
+                nodes.start(Program::plain(old))?;
+            } else {
+                nodes.expect_refusal(0, Program::plain(old), "contains the data of etcd")?;
+                nodes.start(program)?;
+            }
         }
         let value = nodes.kvctl(old).run(&["get", "key"])?;
         ensure!(value.trim() == "kept", "the key has the value {value:?}");

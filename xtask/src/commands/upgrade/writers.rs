@@ -1,6 +1,8 @@
 //! Clients that write during the whole upgrade, and remember which writes the cluster has acknowledged.
 //!
 //! Each writer sends to one node after the other. So followers forward most of the writes to the leader.
+//! A linearizable read at the next node follows each put, so followers of either version serve reads under leaders
+//! of either version.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,7 +66,8 @@ impl Writers {
             writers.threads.push(thread::spawn(move || {
                 for round in (0..).take_while(|_| !stopped.load(Ordering::Relaxed)) {
                     let node = round % addresses.len();
-                    match client.write(&addresses[node], &format!("{name}/{round}"), &writes) {
+                    let next = &addresses[(node + 1) % addresses.len()];
+                    match client.round(&addresses[node], next, &format!("{name}/{round}"), &writes) {
                         Ok(()) => lock(&writes).rounds[node] += 1,
                         Err(error) => lock(&writes).last_error = format!("{}: {error:#}", addresses[node]),
                     }
@@ -115,32 +118,46 @@ impl Drop for Writers {
 }
 
 impl Client {
-    /// Runs one round at one node.
-    fn write(&self, address: &str, key: &str, writes: &Mutex<Writes>) -> Result<()> {
-        let Self::Kvctl(program) = self else {
-            gateway::put(address, key, key)?;
-            lock(writes).keys.push(key.to_owned());
-            return gateway::keep_alive(address, LEASE);
-        };
-        let run = |arguments: &[&str]| {
-            let mut command = Kvctl::new(program.clone(), address.to_owned()).command();
-            let output = command.arg("--endpoints-only").args(arguments).output()?;
-            let error = format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
-            match output.status.code() {
-                Some(0) => return Ok(()),
-                Some(UNAVAILABLE) => {}
-                Some(UNKNOWN) => lock(writes).unknown_increments += u64::from(arguments[0] == "incr"),
-                _ => lock(writes).unexpected = Some(error.clone()),
+    /// Writes at `address`, and then reads the new key at `other`.
+    fn round(&self, address: &str, other: &str, key: &str, writes: &Mutex<Writes>) -> Result<()> {
+        let value = match self {
+            Self::Gateway => {
+                gateway::keep_alive(address, LEASE)?;
+                gateway::put(address, key, key)?;
+                lock(writes).keys.push(key.to_owned());
+                gateway::value_of(other, key)?
             }
-            bail!(error)
+            Self::Kvctl(program) => {
+                let counter = lock(writes).name.clone();
+                run_kvctl(program, address, &["incr", &counter], writes)?;
+                lock(writes).increments += 1;
+                run_kvctl(program, address, &["put", key, key], writes)?;
+                lock(writes).keys.push(key.to_owned());
+                run_kvctl(program, other, &["get", key], writes)?
+            }
         };
-        run(&["put", key, key])?;
-        lock(writes).keys.push(key.to_owned());
-        let counter = lock(writes).name.clone();
-        run(&["incr", &counter])?;
-        lock(writes).increments += 1;
+        let value = String::from_utf8_lossy(&value);
+        if value.trim_end() != key {
+            let error = format!("stale read at {other}: found {value:?} after the acknowledged put of {key}");
+            lock(writes).unexpected = Some(error.clone());
+            bail!(error);
+        }
         Ok(())
     }
+}
+
+/// Runs `kvctl` against one node, and returns its output. Records unknown increments and unexpected errors.
+fn run_kvctl(program: &Path, address: &str, arguments: &[&str], writes: &Mutex<Writes>) -> Result<Vec<u8>> {
+    let mut command = Kvctl::new(program.to_owned(), address.to_owned()).command();
+    let output = command.arg("--endpoints-only").args(arguments).output()?;
+    let error = format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    match output.status.code() {
+        Some(0) => return Ok(output.stdout),
+        Some(UNAVAILABLE) => {}
+        Some(UNKNOWN) => lock(writes).unknown_increments += u64::from(arguments[0] == "incr"),
+        _ => lock(writes).unexpected = Some(error.clone()),
+    }
+    bail!(error)
 }
 
 impl Writes {
