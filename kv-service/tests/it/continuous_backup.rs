@@ -111,11 +111,17 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
     let found = copy.own_client().get("key").await.unwrap();
     assert!(found.value.is_some_and(|value| value.bytes == "value") && found.revision > deleted);
     copy.says("stored a full backup").await;
-    let first = objects(&target, ".kvd").into_iter().find(|path| !old.contains(path)).unwrap();
+    // A listing can miss both backups while retention replaces one with the next.
+    let first = eventually("a full backup of the copy", async || {
+        objects(&target, ".kvd").into_iter().find(|path| !old.contains(path))
+    })
+    .await;
     let last = copy.own_client().put("key", "later").await.unwrap().revision;
     eventually("the retention", async || (!first.exists()).then_some(())).await;
     assert!(old.iter().all(|path| path.exists()));
     has_revision(&program, text(&target), last).await;
+    // Retention must not delete objects while the commands below list and read the target.
+    assert!(copy.terminate().await.success());
 
     restore(&cluster, text(&target), &[]).1.fails(1, &["several clusters"]);
     let old_cluster = old[0].ancestors().nth(2).unwrap();
@@ -160,7 +166,8 @@ async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
     let (mut cluster, target) = with_folder(1, &[]);
     cluster.nodes[0].start();
     cluster.nodes[0].says("stored a full backup").await;
-    fs::remove_dir_all(&target).unwrap();
+    // A rename is atomic, whereas a recursive delete fails if the node creates a file meanwhile.
+    fs::rename(&target, target.with_file_name("unmounted")).unwrap();
     assert!(fails(&cluster.nodes[0], true).await.contains(text(&target)));
     // A restart must not hide the absent disk behind a new folder.
     cluster.nodes[0].restart_with(&[]);
@@ -173,8 +180,9 @@ async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
     has_revision(&kvd(), text(&target), revision).await;
 
     // The next leader replaces a full backup that is damaged.
+    cluster.nodes[0].kill();
     fs::write(&objects(&target, ".kvd")[0], "damaged").unwrap();
-    cluster.nodes[0].restart_with(&[]);
+    cluster.nodes[0].start();
     has_revision(&kvd(), text(&target), revision).await;
 }
 
