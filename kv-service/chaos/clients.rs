@@ -3,8 +3,9 @@
 //! Each submodule implements one kind of client: `callers` read and write keys, `owners` renew leases,
 //! `contenders` compete for a lock, and `watchers` watch for changes. These use the native protocol. The
 //! module `grpc` has the same four kinds for etcd's API, and a writer for each node. `probers` poll the pages that
-//! show the health of a node.
+//! show the health of a node. A `burst` of large writes runs only as part of a fault.
 
+mod burst;
 mod callers;
 mod contenders;
 mod grpc;
@@ -25,6 +26,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use crate::record::{Call, Outcome, Page, Protocol, Record, Source, Watched};
+pub(crate) use burst::Burst;
 use callers::Caller;
 use owners::Owner;
 pub(crate) use probers::metric;

@@ -49,7 +49,7 @@ pub(crate) struct Cluster {
     processes: Processes,
     /// The folder with `kvd` and `kvctl`.
     programs: PathBuf,
-    runtime: Handle,
+    pub(crate) runtime: Handle,
     client: Client,
     pub(crate) shared: Arc<Shared>,
     /// Whether each node joins an existing cluster, because it is a spare node or has lost its data.

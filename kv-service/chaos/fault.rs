@@ -74,6 +74,11 @@ static GROUPS: [Group; 6] = [
             fault("part-bridge", "Cut the link between two members", Nemesis::cut_one_link),
             fault("unplug", "Separate a member from all nodes and clients", Nemesis::unplug),
             fault("lossy", "Drop some of the packets that a member receives", Nemesis::lose_packets),
+            long(fault(
+                "narrow",
+                "Limit the links between nodes to 8 Mbit/s, and write 7 MB at once",
+                Nemesis::narrow_links,
+            )),
             fault("compound", "Two faults that overlap", Nemesis::overlap),
         ],
     },

@@ -175,6 +175,7 @@ fn torment(
     let faults = faults?;
     let mut record = runtime.block_on(clients.stopped())?;
     record.calms = nemesis.calms;
+    record.calls.extend(nemesis.calls);
     let historian = runtime.block_on(historian)?;
 
     // The next steps check that the cluster keeps its state after a crash of all nodes.

@@ -18,7 +18,7 @@ use rustix::process::Signal;
 
 use crate::cluster::Cluster;
 use crate::nodes::{name, names};
-use crate::record::Calm;
+use crate::record::{Call, Calm};
 
 /// The time limit for [`WRITES`] successful writes after the end of a fault.
 const SERVE_LIMIT: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ pub(crate) struct Fault {
     pub(crate) help: &'static str,
     /// The function that starts the fault and ends it.
     pub(crate) inject: fn(&mut Nemesis) -> Result<()>,
-    /// Whether the fault lasts for [`LONG`].
+    /// Whether the fault lasts for about [`LONG`].
     pub(crate) is_long: bool,
 }
 
@@ -51,6 +51,8 @@ pub(crate) struct Nemesis {
     rng: Rng,
     /// The times between the faults.
     pub(crate) calms: Vec<Calm>,
+    /// The requests that were sent as part of a fault.
+    pub(crate) calls: Vec<Call>,
 }
 
 #[derive(Clone, Copy)]
@@ -63,7 +65,7 @@ pub(crate) enum Target {
 
 impl Nemesis {
     pub(crate) const fn new(cluster: Cluster, seed: u64) -> Self {
-        Self { cluster, rng: Rng::new(seed), calms: Vec::new() }
+        Self { cluster, rng: Rng::new(seed), calms: Vec::new(), calls: Vec::new() }
     }
 
     /// Injects each of `faults` once, in random order, and repeats this until `time` has passed.

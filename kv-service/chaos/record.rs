@@ -13,6 +13,9 @@ use kv_client::command::{
 };
 use kv_client::model::{Model, Versioned};
 
+/// The description of a call shows only the length of a longer value.
+const MAX_SHOWN_BYTES: usize = 1024;
+
 /// All keys that exist at one revision.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Versioned>;
 
@@ -375,6 +378,9 @@ fn operations(operations: &[Operation<'_>]) -> String {
 
 fn operation(operation: &Operation<'_>) -> String {
     match operation {
+        Operation::Put(Put { key, value: Some(value), .. }) if value.len() > MAX_SHOWN_BYTES => {
+            format!("put {} ({} bytes)", text(key), value.len())
+        }
         Operation::Put(Put { key, value: Some(value), .. }) => format!("put {} {}", text(key), text(value)),
         Operation::Delete(Delete { keys: Keys::One(key), .. }) => format!("delete {}", text(key)),
         Operation::Append { key, value } => format!("append {} {}", text(key), text(value)),

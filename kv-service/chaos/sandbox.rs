@@ -63,6 +63,21 @@ pub(crate) fn filter(node: usize, rule: &str) -> Result<()> {
     run("nsenter", [&network_of(node), "--", "nft", rule])
 }
 
+/// Limits the rate at which a node receives from the other nodes, like a router with a 100 ms queue. Client
+/// traffic bypasses the limit.
+pub(crate) fn limit_bandwidth(node: usize, bytes_per_second: usize) -> Result<()> {
+    let port = format!("dev p{}", node + 1);
+    // HTB only classifies. TBF sets the rate, because it splits offloaded segments into real packets.
+    tc(&format!("qdisc add {port} root handle 1: htb default 1"))?;
+    tc(&format!("class add {port} parent 1: classid 1:1 htb rate 1gbit quantum 1514"))?;
+    tc(&format!("qdisc add {port} parent 1:1 tbf rate {bytes_per_second}bps burst 16k latency 100ms"))?;
+    tc(&format!("filter add {port} parent 1: protocol ip u32 match ip src {NETWORK}.{CLIENTS} flowid 1:0"))
+}
+
+pub(crate) fn restore_bandwidth(node: usize) -> Result<()> {
+    tc(&format!("qdisc del dev p{} root", node + 1))
+}
+
 /// Creates an ext4 file system of `size` MiB in a file, and mounts it.
 pub(crate) fn create_disk(folder: &Path, size: u64) -> Result<()> {
     fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
@@ -84,6 +99,11 @@ pub(crate) fn image(folder: &Path) -> PathBuf {
 
 fn ip(arguments: &str) -> Result<()> {
     run("ip", arguments.split(' '))
+}
+
+fn tc(arguments: &str) -> Result<()> {
+    run("tc", arguments.split(' '))
+        .context("the fault narrow needs a kernel with sch_htb, sch_tbf and cls_u32")
 }
 
 /// Runs a program until it ends. Returns an error if the program fails.

@@ -1,11 +1,24 @@
 //! Faults of the network.
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use anyhow::Result;
 
-use super::{Nemesis, Target};
+use super::{Nemesis, SERVE_LIMIT, Target};
+use crate::clients::Burst;
 use crate::cluster::Cluster;
 use crate::nodes::{NODES, name};
 use crate::sandbox::{self, CLIENTS, NETWORK};
+use crate::testkit::waiting::POLL;
+
+/// The bandwidth of a narrow link, in bytes per second.
+const NARROW_RATE: usize = 1_000_000;
+/// On a narrow link, each of these values is in transit for longer than an election timeout.
+const BURST: Burst = Burst { writes: 5, value_bytes: 1_400_000 };
+/// The burst may take this multiple of its transmission time, plus [`SERVE_LIMIT`]. The margin covers the other
+/// clients, TCP retransmissions and an election.
+const DRAIN_FACTOR: u32 = 3;
 
 impl Nemesis {
     /// Partitions a member from the other nodes. Clients can still reach it.
@@ -48,6 +61,43 @@ impl Nemesis {
         self.cluster.say(format!("{name} loses {percent} % of the packets that it receives"));
         sandbox::filter(node, &format!("add rule inet chaos loss numgen random mod 100 < {percent} drop"))?;
         self.heal_after(2000, 8000)
+    }
+
+    /// Overloads narrow links with one burst. The backlog must drain, and every member must complete new writes,
+    /// while the links are still narrow.
+    pub(crate) fn narrow_links(&mut self) -> Result<()> {
+        let (leader, name) = self.choose(Target::Leader)?;
+        self.cluster.say(format!("narrow all links, and write {} bytes at {name}", BURST.bytes()));
+        (0..NODES).try_for_each(|node| sandbox::limit_bandwidth(node, NARROW_RATE))?;
+        if self.drain_burst(leader)? {
+            let members = self.cluster.members.clone();
+            self.require_service(&members, "after a burst on narrow links")?;
+        }
+        (0..NODES).try_for_each(sandbox::restore_bandwidth)
+    }
+
+    /// Sends [`BURST`] to a node. Records a violation and returns `false` unless all writes succeed in time.
+    fn drain_burst(&mut self, node: usize) -> Result<bool> {
+        let transmission = Duration::from_secs_f64(BURST.bytes() as f64 / NARROW_RATE as f64);
+        let timeout = DRAIN_FACTOR * transmission + SERVE_LIMIT;
+        let began = Instant::now();
+        let burst = self.cluster.runtime.spawn(BURST.send(node, timeout, Arc::clone(&self.cluster.shared)));
+        while !burst.is_finished() {
+            self.cluster.wait(POLL)?;
+        }
+        let calls = self.cluster.runtime.block_on(burst)?;
+        let failed = calls.iter().find(|call| !call.has_changed());
+        match failed {
+            Some(call) => self.cluster.violation(&format!(
+                "a backlog of {transmission:?} on narrow links did not drain within {timeout:?}\n{call}"
+            ))?,
+            None => {
+                self.cluster.say(format!("a backlog of {transmission:?} drained in {:.1?}", began.elapsed()))
+            }
+        }
+        let has_drained = failed.is_none();
+        self.calls.extend(calls);
+        Ok(has_drained)
     }
 
     fn heal_after(&mut self, least: u64, most: u64) -> Result<()> {
