@@ -4,6 +4,8 @@
 //! names. `make.sh` in that folder creates such archives. Their members have the fixed addresses `127.0.61.1` to
 //! `127.0.61.3`, so one test opens them, one after the other.
 
+mod replicas;
+
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -37,6 +39,16 @@ fn run(command: &mut Command) -> Said {
 
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
+}
+
+fn kvd_etcd(node: &Node) -> Command {
+    let client = format!("http://{}", node.client);
+    let peer = format!("http://{}", node.peer);
+    let mut command = kvd();
+    command.args(["etcd", "--name", &node.name, "--data-dir"]).arg(&node.dir);
+    command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+    command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+    command
 }
 
 /// An unpacked archive, and the nodes that run on it.
@@ -79,14 +91,29 @@ impl Fixture {
         command
     }
 
+    /// Whether `kvd etcd` has created the data directories.
+    fn is_etcd(&self) -> bool {
+        self.name.ends_with("-kvd-etcd.tar.gz")
+    }
+
+    fn has_format(&self, format: u32) -> bool {
+        let dir = if self.path("n1/member").is_dir() { "n1/member/kvd" } else { "n1" };
+        self.path(&format!("{dir}/format-{format}")).exists()
+    }
+
     fn start(&mut self) {
         let join: Vec<_> = (1..=self.members()).map(|node| self.address(node, 7201)).collect();
         let flags = self.text("flags").expect("each fixture has it");
         for node in 1..=self.members() {
             let (client, peer) = (self.address(node, 7101), self.address(node, 7201));
             let mut node = Node::new(&kvd(), self.dir.path(), format!("n{node}"), &client, &peer);
-            node.join_instead(&join.join(","));
-            node.start_with(&Vec::from_iter(flags.split_whitespace()));
+            if self.is_etcd() {
+                let mut command = kvd_etcd(&node);
+                node.spawn(command.args(flags.split_whitespace())).expect("kvd starts");
+            } else {
+                node.join_instead(&join.join(","));
+                node.start_with(&Vec::from_iter(flags.split_whitespace()));
+            }
             self.nodes.push(node);
         }
     }
@@ -170,7 +197,7 @@ fn archives() -> Vec<String> {
     let files = fs::read_dir(fixtures()).expect("the folder exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 23, "{names:?}");
+    assert!(names.len() >= 31, "{names:?}");
     names
 }
 
@@ -208,8 +235,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
         }
         fixture.start();
         fixture.has_its_data().await;
-        eventually("the folder states format 3", async || fixture.path("n1/format-3").exists().then_some(()))
-            .await;
+        eventually("the folder states format 3", async || fixture.has_format(3).then_some(())).await;
         // After these writes, the log of an old release has entries of both formats.
         fixture.kvctl(1, "put new value").await;
         fixture.kvctl(1, "del new").await;
@@ -218,10 +244,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
         fixture.has_its_data().await;
 
         let is_format_0 = name.starts_with("cd7c1a0");
-        assert_eq!(
-            (fixture.path("n1/format-0").exists(), fixture.path("n1/format-2").exists()),
-            (is_format_0, true)
-        );
+        assert_eq!((fixture.has_format(0), fixture.has_format(2)), (is_format_0, true));
         let stranger = raft_net::Local {
             node_id: raft_core::NodeId::new(1).unwrap(),
             name: "stranger".to_owned(),
