@@ -18,8 +18,8 @@ use crate::node::Address;
 use crate::node::network::{anonymous, has_answered, is_unanswered};
 use crate::service::{Told, ask_status};
 
-/// The time limit for each member's answer.
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for each member's response. A distant member needs up to four round trips, and must not count as lost.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the answer of another member prevents the recovery.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
