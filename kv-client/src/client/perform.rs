@@ -54,7 +54,7 @@ impl Client {
             if self.stays(attempts, body) {
                 attempt.limit = attempts.limit;
             }
-            let timeouts = self.timeouts(attempts, body, &attempt, &connection);
+            let timeouts = self.timeouts(attempts, body, tail.len(), &attempt, &connection);
             let failed = match connection.call(attempts.user, body, tail, &timeouts).await {
                 Ok(response) => {
                     let is_write = attempts.is_write(body);
@@ -86,18 +86,21 @@ impl Client {
         &self,
         attempts: &Attempts,
         body: &Body,
+        payload_bytes: usize,
         attempt: &Attempt,
         connection: &Connection,
     ) -> Timeouts {
         let is_proposal = matches!(body, Body::Write { .. }) && !attempts.is_read_only;
         // A follower without a leader holds a forwarded write until it times out, so that timeout starts short.
-        let may_wait = !connection.forwards() || attempts.is_commit_slow || self.stays(attempts, body);
+        // A large write is too costly to repeat, so the driver checks the follower's leader instead.
+        let is_short = connection.forwards() && (attempts.once || payload_bytes < LARGE_WRITE_BYTES);
+        let may_wait = !is_short || attempts.is_commit_slow || self.stays(attempts, body);
         Timeouts {
             attempt: attempt.limit,
             inactivity: attempt.limit.ends_at - attempt.began,
             deadline: (!self.is_bulk).then_some(attempts.limit.ends_at),
             awaits_commit: is_proposal && may_wait,
-            follows_leader: is_proposal && !attempts.once && !connection.forwards(),
+            follows_leader: is_proposal && !attempts.once && !is_short,
         }
     }
 
@@ -247,6 +250,7 @@ impl Client {
                 let next = self.way_to(leader, node, attempts.limit).await;
                 attempts.round.hint(next);
             }
+            Problem::Refused(Refusal::NotLeader { leader: Some(_) }) => attempts.round.leave(node),
             problem if problem.is_timeout() => attempts.round.leave(node),
             _ => {}
         }

@@ -146,7 +146,7 @@ async fn connect(node: &Node, cluster: &Arc<Cluster>) -> Dialed {
         let credentials = options.credentials.clone();
         let forward = options.endpoints_only || node.is_relay;
         let hello = ClientHello { protocol: ProtocolRange::OURS, credentials, forward };
-        match Connection::open(stream, &hello, leadership::finder(cluster)).await {
+        match Connection::open(stream, &hello, leadership::finder(cluster, forward)).await {
             Err(Problem::Closed) => Err(why_closed(node, cluster).await),
             opened => opened,
         }

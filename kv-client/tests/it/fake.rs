@@ -106,6 +106,8 @@ pub(crate) struct State {
 }
 
 pub(crate) struct FakeNode {
+    /// Whether the status of the node names no leader.
+    pub(crate) is_partitioned: bool,
     pub(crate) address: String,
     pub(crate) reachability: Reachability,
     pub(crate) cluster_id: u128,
@@ -129,6 +131,7 @@ impl Fake {
     /// Creates a cluster of nodes with these addresses. The first node leads.
     pub(crate) fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let node = |address: String| FakeNode {
+            is_partitioned: false,
             address,
             reachability: Reachability::Up,
             cluster_id: CLUSTER_ID,
@@ -256,10 +259,7 @@ impl Fake {
                 _ = hung_up.changed() => return,
                 read = async {
                     deaf.wait_for(|deaf| !deaf || node != 0).await.unwrap();
-                    let pause = self.shared.read_pause.load(Relaxed);
-                    if pause > 0 {
-                        sleep(Duration::from_millis(pause)).await;
-                    }
+                    self.pause_before_read().await;
                     reader.read_buf(&mut buffer).await
                 } => {
                     if !read.is_ok_and(|count| count > 0) {
@@ -277,6 +277,13 @@ impl Fake {
                     replies.send((encode_head(&self.hello(node)), Bytes::new())).unwrap();
                 }
             }
+        }
+    }
+
+    async fn pause_before_read(&self) {
+        let pause = self.shared.read_pause.load(Relaxed);
+        if pause > 0 {
+            sleep(Duration::from_millis(pause)).await;
         }
     }
 
@@ -394,7 +401,10 @@ impl State {
             peer_address: members[at].peer_address.clone(),
             client_address: members[at].client_address.clone(),
             role: if self.leader == Some(at) { Role::Leader } else { Role::Follower },
-            leader_id: self.leader.map(|leader| format!("{:016x}", members[leader].id)),
+            leader_id: self
+                .leader
+                .filter(|_| !self.nodes[at].is_partitioned)
+                .map(|leader| format!("{:016x}", members[leader].id)),
             term: 1,
             log: LogStatus {
                 last_index: index,

@@ -106,10 +106,10 @@ async fn a_large_write_is_not_uploaded_to_a_follower() {
 
 #[tokio::test(start_paused = true)]
 async fn client_and_node_both_wait_for_the_slow_commit_of_a_large_write() {
-    for endpoints_only in [false, true] {
+    for (endpoints_only, endpoints) in [(false, 1), (true, 1), (true, 3)] {
         let fake = Fake::three();
-        let client =
-            fake.client_with(&["n0"], Options { endpoints_only, deadline: LONG, ..Options::default() });
+        let client = fake
+            .client_with(&ALL[..endpoints], Options { endpoints_only, deadline: LONG, ..Options::default() });
         fake.script(|seen| if seen.is_tagged() { Action::Hold } else { Action::Serve });
         let put = tokio::spawn(async move { client.put("k", large()).await });
         sleep(Duration::from_secs(30)).await;
@@ -131,7 +131,24 @@ async fn a_forwarded_write_gets_the_remaining_time_after_one_slow_commit() {
         }
         Action::Serve
     });
-    client.put("k", large()).await.unwrap();
+    client.put("k", "v").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_forwarded_write_leaves_its_follower_only_if_that_has_lost_the_leader() {
+    let fake = Fake::three();
+    let client =
+        fake.client_with(&ALL, Options { endpoints_only: true, deadline: LONG, ..Options::default() });
+    client.put("k", "v").await.unwrap();
+    fake.state().leader = Some(1);
+    fake.script(|seen| if seen.node == 0 && seen.is_write() { Action::Ignore } else { Action::Serve });
+    let put = tokio::spawn(async move { client.put("k", large()).await });
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(fake.seen().iter().filter(|seen| seen.is_tagged()).count(), 2);
+    fake.state().nodes[0].is_partitioned = true;
+    let began = Instant::now();
+    put.await.unwrap().unwrap();
+    assert!(began.elapsed() <= Duration::from_secs(2), "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
