@@ -4,7 +4,7 @@
 //! request  head: id | cluster of the caller (postcard) | head of the application    tail: of the application
 //! answer   head: id | `Verdict` (postcard) | head of the application                tail: of the application
 //! ```
-//! Calls to a peer share a main stream. Payloads that would delay the other calls use a second, bulk stream. The
+//! Calls to a peer share a main stream. While it has a backlog, calls without a payload use a bypass stream. The
 //! transport finds the peer and checks its id. The call id 0 is a ping, with which the caller detects a dead connection.
 //! A ping can wait behind a large request, so the receiver sends [`PROGRESS`] while bytes keep arriving.
 //!
@@ -31,11 +31,11 @@ const PING: u64 = 0;
 const GOODBYE: AnswerStart = (PING, Verdict::Unknown);
 
 /// The start of a frame that shows the caller that its bytes arrive. It is also the first frame of a peer's stream, where
-/// it announces that the node accepts a bulk stream. Releases up to 0.1.4 take it for the response to a ping. They never
+/// it announces that the node accepts a bypass stream. Releases up to 0.1.4 take it for the response to a ping. They never
 /// send it, and would close the main stream when a second one opens.
 const PROGRESS: AnswerStart = (PING, Verdict::Done { committed: None });
 
-/// The payload of the pending calls on a main stream, which takes half a second at 1 Mbit/s.
+/// The unanswered payload from which a main stream has a backlog. It takes half a second at 1 Mbit/s.
 const MAIN_STREAM_BYTES: usize = 64 << 10;
 
 /// A request or an answer of the application.

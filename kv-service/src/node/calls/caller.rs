@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use raft_core::types::{ClusterId, NodeId};
 use raft_net::{PeerStream, Peers};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 
 use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire};
@@ -59,23 +59,21 @@ struct Shared {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Main,
-    Bulk,
+    Bypass,
 }
 
 /// The callers' side of a stream's task.
 struct Stream {
     /// The queue needs no limit, because the callers hold the memory of their requests.
     queue: mpsc::UnboundedSender<Request>,
-    /// The unused part of [`MAIN_STREAM_BYTES`].
-    headroom: Arc<Semaphore>,
-    /// Whether the stream is open and the peer has sent [`PROGRESS`] on it.
-    accepts_bulk: Arc<AtomicBool>,
+    /// Whether more than [`MAIN_STREAM_BYTES`] are unanswered, and the peer accepts a bypass stream.
+    needs_bypass: Arc<AtomicBool>,
 }
 
 /// A message that neither the task nor the caller has claimed yet.
-struct Unsent(Mutex<Option<Message>>);
+struct Unclaimed(Mutex<Option<Message>>);
 
-impl Unsent {
+impl Unclaimed {
     fn claim(&self) -> Option<Message> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -85,7 +83,7 @@ type Done = oneshot::Sender<Result<Answer, CallError>>;
 
 struct Request {
     cluster: Option<ClusterId>,
-    message: Weak<Unsent>,
+    message: Weak<Unclaimed>,
     done: Done,
 }
 
@@ -108,52 +106,46 @@ impl Calls {
         give_up: impl Future<Output = ()>,
     ) -> Result<Answer, CallError> {
         let (done, answered) = oneshot::channel();
-        let payload_bytes = u32::try_from(message.tail.len()).unwrap_or(u32::MAX);
-        let unsent = Arc::new(Unsent(Mutex::new(Some(message))));
-        let request = Request { cluster, message: Arc::downgrade(&unsent), done };
-        let _headroom = self.enqueue(to, request, payload_bytes);
+        let has_payload = !message.tail.is_empty();
+        let unclaimed = Arc::new(Unclaimed(Mutex::new(Some(message))));
+        let request = Request { cluster, message: Arc::downgrade(&unclaimed), done };
+        self.enqueue(to, request, has_payload);
         let answered = tokio::select! {
             biased;
             answered = answered => answered.ok(),
             () = give_up => None,
         };
-        answered.unwrap_or_else(|| match unsent.claim() {
+        answered.unwrap_or_else(|| match unclaimed.claim() {
             Some(_) => Err(CallError::NotSent),
             None => Err(CallError::Lost),
         })
     }
 
-    /// Queues a request on the main stream if its payload fits there, and returns the headroom that it takes. Requests
-    /// without a payload, such as lease renewals, always fit.
-    fn enqueue(&self, to: NodeId, mut request: Request, payload_bytes: u32) -> Option<OwnedSemaphorePermit> {
+    /// Requests with a payload all use the main stream, so pipelined writes keep their order. The others, such as lease
+    /// renewals, bypass a backlog.
+    fn enqueue(&self, to: NodeId, mut request: Request, has_payload: bool) {
         // A panic never leaves the map invalid, so a poisoned lock is safe to use.
         let mut streams = self.0.streams.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut lane = Lane::Main;
-        let mut headroom = None;
-        if let Some(main) = streams.get(&(to, Lane::Main)) {
-            headroom = Arc::clone(&main.headroom).try_acquire_many_owned(payload_bytes).ok();
-            if headroom.is_none() && main.accepts_bulk.load(Ordering::Relaxed) {
-                lane = Lane::Bulk;
-            }
-        }
+        let needs_bypass =
+            streams.get(&(to, Lane::Main)).is_some_and(|main| main.needs_bypass.load(Ordering::Relaxed));
+        let lane = if needs_bypass && !has_payload { Lane::Bypass } else { Lane::Main };
         if let Some(stream) = streams.get(&(to, lane)) {
             match stream.queue.send(request) {
-                Ok(()) => return headroom,
+                Ok(()) => return,
                 Err(ended) => request = ended.0,
             }
         }
         streams.retain(|_, stream| !stream.queue.is_closed());
         streams.insert((to, lane), self.open(to, request));
-        headroom
     }
 
     fn open(&self, to: NodeId, first: Request) -> Stream {
         let (queue, requests) = mpsc::unbounded_channel();
         // The send cannot fail, because the receiver exists.
         drop(queue.send(first));
-        let accepts_bulk = Arc::default();
-        tokio::spawn(run(self.0.peers.clone(), to, requests, Arc::clone(&accepts_bulk)));
-        Stream { queue, headroom: Arc::new(Semaphore::new(MAIN_STREAM_BYTES)), accepts_bulk }
+        let needs_bypass = Arc::default();
+        tokio::spawn(run(self.0.peers.clone(), to, requests, Arc::clone(&needs_bypass)));
+        Stream { queue, needs_bypass }
     }
 }
 
@@ -175,15 +167,22 @@ async fn run(
     peers: Peers,
     to: NodeId,
     mut requests: mpsc::UnboundedReceiver<Request>,
-    accepts_bulk: Arc<AtomicBool>,
+    needs_bypass: Arc<AtomicBool>,
 ) {
     match peers.open_stream(to).await {
         Ok(Some(PeerStream { stream, .. })) => {
             let wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
-            let mut link = Link { wire, waiting: BTreeMap::new(), last_id: PING, accepts_bulk };
+            let mut link = Link {
+                wire,
+                waiting: BTreeMap::new(),
+                last_id: PING,
+                unanswered_bytes: 0,
+                accepts_bypass: false,
+                needs_bypass,
+            };
             let ended = link.run(&mut requests).await;
             // The peer may be shutting down, and may return with an older release.
-            link.accepts_bulk.store(false, Ordering::Relaxed);
+            link.needs_bypass.store(false, Ordering::Relaxed);
             match ended {
                 Ok(End::Idle) => {}
                 Ok(End::Goodbye) => {
@@ -216,9 +215,13 @@ enum End {
 /// An open stream.
 struct Link {
     wire: Wire,
-    waiting: BTreeMap<u64, Done>,
+    /// The caller and the payload size of each unanswered request.
+    waiting: BTreeMap<u64, (Done, usize)>,
+    unanswered_bytes: usize,
+    /// Whether the peer has sent [`PROGRESS`].
+    accepts_bypass: bool,
     last_id: u64,
-    accepts_bulk: Arc<AtomicBool>,
+    needs_bypass: Arc<AtomicBool>,
 }
 
 impl Link {
@@ -228,6 +231,8 @@ impl Link {
         // The checks since the last bytes arrived, and those among them at which the peer owed an answer.
         let (mut idle, mut silent) = (0, 0);
         while idle < MOST_IDLE {
+            let has_backlog = self.unanswered_bytes > MAIN_STREAM_BYTES || self.wire.is_full();
+            self.needs_bypass.store(has_backlog && self.accepts_bypass, Ordering::Relaxed);
             tokio::select! {
                 biased;
                 request = requests.recv(), if !self.wire.is_full() => match request {
@@ -252,7 +257,9 @@ impl Link {
                     if silent > MOST_SILENT {
                         return Err(io::ErrorKind::TimedOut.into());
                     }
-                    self.waiting.retain(|_, done| !done.is_closed());
+                    for (_, (_, bytes)) in self.waiting.extract_if(.., |_, (done, _)| done.is_closed()) {
+                        self.unanswered_bytes -= bytes;
+                    }
                 }
             }
         }
@@ -260,26 +267,28 @@ impl Link {
     }
 
     fn send(&mut self, Request { cluster, message, done }: Request) -> io::Result<()> {
-        let Some(message) = message.upgrade().and_then(|unsent| unsent.claim()) else { return Ok(()) };
+        let Some(message) = message.upgrade().and_then(|unclaimed| unclaimed.claim()) else { return Ok(()) };
         self.last_id += 1;
-        self.waiting.insert(self.last_id, done);
+        self.waiting.insert(self.last_id, (done, message.tail.len()));
+        self.unanswered_bytes += message.tail.len();
         self.wire.push(&(self.last_id, cluster), &message)
     }
 
     fn answer_callers(&mut self) -> io::Result<Option<End>> {
         while let Some(((id, verdict), message)) = self.wire.pop::<AnswerStart>()? {
             if (id, verdict) == PROGRESS {
-                self.accepts_bulk.store(true, Ordering::Relaxed);
+                self.accepts_bypass = true;
             }
             if (id, verdict) == GOODBYE
                 && let Some(last_started) = message.head.first_chunk().copied().map(u64::from_le_bytes)
             {
-                for (_, done) in self.waiting.extract_if(.., |id, _| *id > last_started) {
+                for (_, (done, _)) in self.waiting.extract_if(.., |id, _| *id > last_started) {
                     drop(done.send(Err(CallError::NotSent)));
                 }
                 return Ok(Some(End::Goodbye));
             }
-            if let Some(done) = self.waiting.remove(&id) {
+            if let Some((done, bytes)) = self.waiting.remove(&id) {
+                self.unanswered_bytes -= bytes;
                 // The send fails if the caller has stopped waiting, which is harmless.
                 drop(done.send(Ok(Answer { verdict, message })));
             }

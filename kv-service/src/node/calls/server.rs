@@ -19,7 +19,7 @@ use super::{AnswerStart, GOODBYE, Message, PING, PROGRESS, RequestStart, Verdict
 /// The maximum number of streams. At the limit, a new stream replaces the oldest one.
 const MOST_STREAMS: usize = 64;
 
-/// The same limit for one caller: its main and bulk streams, and a predecessor of each whose close has not arrived.
+/// The same limit for one caller: its main and bypass streams, and a predecessor of each whose close has not arrived.
 const MOST_STREAMS_PER_CALLER: usize = 4;
 
 /// The node sends [`PROGRESS`] when bytes have been arriving for this long without any frame in return.

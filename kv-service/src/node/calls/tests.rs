@@ -111,9 +111,7 @@ async fn a_server_that_closes_answers_the_running_calls_and_starts_no_others() {
     let others = async {
         calls.call(N2, None, message("a"), pending()).await.unwrap();
         let during = async {
-            let bulk = calls.call(N2, None, message("a"), pending()).await;
-            assert_eq!(bulk.unwrap_err(), CallError::NotSent, "a stream without running calls ends at once");
-            let refused = calls.call(N2, None, Message::default(), pending()).await;
+            let refused = calls.call(N2, None, message("a"), pending()).await;
             assert_eq!(refused.unwrap().verdict, Verdict::Retry);
             echo.0.lock().unwrap().remove(0).send(Verdict::Done { committed: None }, Message::default());
             echo.0.lock().unwrap().clear();

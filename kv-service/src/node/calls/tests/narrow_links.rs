@@ -100,6 +100,17 @@ async fn a_call_without_a_payload_overtakes_a_backlog_of_large_or_small_requests
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_small_write_does_not_overtake_a_large_one() {
+    let pair = Pair::new(8 << 20).await;
+    let small = async {
+        sleep(SECOND / 10).await;
+        pair.call(1, 60 * SECOND).await.unwrap();
+        assert!(pair.proxy.carried.load(Relaxed) > LARGE_BYTES);
+    };
+    assert_eq!(tokio::join!(pair.call(LARGE_BYTES, 60 * SECOND), small).0, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn queued_requests_are_not_sent_after_their_callers_have_given_up() {
     let pair = Pair::new(16 << 10).await;
     let results = join_all((0..10).map(|_| pair.call(LARGE_BYTES, SECOND))).await;
@@ -130,13 +141,16 @@ async fn a_node_that_reports_no_progress_gets_all_requests_on_one_stream() {
         let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::ANSWER_LIMITS);
         while wire.transfer().await.is_ok() {
             while let Some(((id, _), _)) = wire.pop::<RequestStart>().unwrap() {
+                sleep(SECOND / 2).await;
                 wire.push(&(id, Verdict::Retry), &Message::default()).unwrap();
             }
         }
     });
-    for bytes in [0, LARGE_BYTES, LARGE_BYTES] {
-        calls.call(N2, None, payload(bytes), pending()).await.unwrap();
-    }
+    let renewal = async {
+        sleep(SECOND / 4).await;
+        calls.call(N2, None, payload(0), pending()).await
+    };
+    tokio::try_join!(calls.call(N2, None, payload(LARGE_BYTES), pending()), renewal).unwrap();
 }
 
 #[test]
