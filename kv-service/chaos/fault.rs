@@ -154,6 +154,11 @@ pub(crate) fn choose(wished: &[&'static Fault]) -> Result<Vec<&'static Fault>> {
             missing => eprintln!("SKIPPED: this machine lacks {missing} [faults of {}]", group.title),
         }
     }
+    let is_narrow = |fault: &&Fault| fault.name == "narrow";
+    if wished.is_empty() && chosen.iter().any(is_narrow) && !may_limit_bandwidth() {
+        eprintln!("SKIPPED: this machine lacks sch_htb, sch_tbf or cls_u32 [the fault narrow]");
+        chosen.retain(|fault| !is_narrow(fault));
+    }
     Ok(chosen)
 }
 
@@ -168,8 +173,19 @@ pub(crate) fn help() -> String {
     text
 }
 
+fn may_limit_bandwidth() -> bool {
+    succeeds_in_sandbox(
+        "tc qdisc add dev lo root tbf rate 1mbit burst 16k latency 1s && tc qdisc replace dev lo root handle 1: htb \
+         && tc filter add dev lo parent 1: u32 match u32 0 0 flowid 1:0",
+    )
+}
+
 fn may_isolate() -> bool {
+    succeeds_in_sandbox("true")
+}
+
+fn succeeds_in_sandbox(script: &str) -> bool {
     let mut probe = Command::new("unshare");
-    probe.args(["--mount", "--net", "true"]).stderr(Stdio::null());
+    probe.args(["--mount", "--net", "sh", "-c", script]).stderr(Stdio::null());
     probe.status().is_ok_and(|status| status.success())
 }
