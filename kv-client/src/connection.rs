@@ -28,7 +28,7 @@ use raft_net::frame::FrameLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use self::leader_check::{FindOtherLeader, LeaderCheck};
+use self::leader_check::{LeaderCheck, StartLeaderQuery};
 use self::timeouts::Timeouts;
 use crate::command::{MAX_COMMAND_BYTES, UserId};
 use crate::error::Problem;
@@ -125,7 +125,7 @@ impl Connection {
     pub(crate) async fn open(
         mut stream: BoxStream,
         hello: &ClientHello,
-        find: FindOtherLeader,
+        find: StartLeaderQuery,
     ) -> Result<Self, Problem> {
         let began = Instant::now();
         let (welcome, incoming) = handshake::greet(&mut stream, hello).await?;

@@ -100,7 +100,7 @@ impl Client {
             inactivity: attempt.limit.ends_at - attempt.began,
             deadline: (!self.is_bulk).then_some(attempts.limit.ends_at),
             awaits_commit: is_proposal && may_wait,
-            follows_leader: is_proposal && !attempts.once && !is_short,
+            follows_leader: is_proposal && !attempts.once && (!is_short || self.is_bulk),
         }
     }
 
@@ -250,7 +250,9 @@ impl Client {
                 let next = self.way_to(leader, node, attempts.limit).await;
                 attempts.round.hint(next);
             }
-            Problem::Refused(Refusal::NotLeader { leader: Some(_) }) => attempts.round.leave(node),
+            Problem::Refused(Refusal::NotLeader { .. }) if self.cluster.options().endpoints_only => {
+                attempts.round.leave(node)
+            }
             problem if problem.is_timeout() => attempts.round.leave(node),
             _ => {}
         }

@@ -18,7 +18,7 @@ use crate::connection::deadline::Deadline;
 use crate::protocol::{Body, Leader, NodeStatus};
 use crate::routing::node::Node;
 
-/// The time that the client waits for a connection to the leader before it tries a relay.
+/// The time that the client waits for a connection to the leader before it tries a relay, beyond its round trips.
 const DIRECT_WITHIN: Duration = Duration::from_millis(300);
 
 /// The least time that a follower gets to confirm its leader. A long deadline raises it to a fifth of the deadline,
@@ -41,14 +41,15 @@ impl Client {
         if !self.cluster.allows_relays() {
             return direct;
         }
-        let patience = limit.ends_at.min(Instant::now() + DIRECT_WITHIN);
+        let round_trip = follower.open_connection().map_or(Duration::ZERO, |open| open.round_trip());
+        let patience =
+            limit.ends_at.min(Instant::now() + DIRECT_WITHIN + FIRST_REQUEST_ROUND_TRIPS * round_trip);
         // The id shows the result, because another node can answer at the leader's address.
         drop(timeout_at(patience, direct.connection(&self.cluster)).await);
         if direct.has_id(leader.id) {
             return direct;
         }
         let relay = follower.relay();
-        let round_trip = follower.open_connection().map_or(Duration::ZERO, |open| open.round_trip());
         let time = MIN_CONFIRM_TIME.max(limit.length / 5) + FIRST_REQUEST_ROUND_TRIPS * round_trip;
         let confirmed = timeout_at(limit.ends_at, self.confirm(&relay, time)).await;
         let working_leader = confirmed.ok().flatten().and_then(|status| status.leader_id);

@@ -19,7 +19,7 @@ use super::timeouts::{MIN_TRANSFER_BYTES, Traffic};
 use super::{Answered, Call, Caller, Failed, Path, SLOTS, frame_limits};
 use crate::command::Limits;
 use crate::error::Problem;
-use crate::protocol::{Leader, Refusal, Reply, Request, SIGN_OF_LIFE, decode_head};
+use crate::protocol::{Refusal, Reply, Request, SIGN_OF_LIFE, decode_head};
 use raft_net::connector::{BoxStream, write_some};
 
 /// The size of the buffer for one read, in bytes. One read can return many small replies.
@@ -164,7 +164,7 @@ impl Driver {
                     }
                     self.deliver()?;
                 }
-                leader = self.leader_check.other_leader() => self.redirect(&leader),
+                refusal = self.leader_check.refusal() => self.redirect(refusal),
             }
         }
     }
@@ -230,6 +230,7 @@ impl Driver {
             }
             let reply: Reply = decode_head(&head).map_err(Problem::Head)?;
             self.replied_at = now;
+            self.leader_check.term = self.leader_check.term.max(reply.term);
             if let Some(caller) = self.sent.remove(&reply.id) {
                 self.unanswered_bytes -= caller.payload_bytes;
                 caller.end(Ok(Answered { reply, tail }));
@@ -278,12 +279,12 @@ impl Driver {
         }
     }
 
-    /// Stops extending timeouts for this node's sake, because `leader` has replaced it.
-    fn redirect(&mut self, leader: &Leader) {
+    /// Stops extending timeouts for this node's sake, because no write can commit through it.
+    fn redirect(&mut self, refusal: Refusal) {
         if self.grace_periods > 0 {
             self.grace_periods = TRANSFER_GRACE_PERIODS;
         }
-        let problem = Problem::Refused(Refusal::NotLeader { leader: Some(leader.clone()) });
+        let problem = Problem::Refused(refusal);
         self.abandon(
             |caller| caller.timeouts.follows_leader,
             |caller, may_be_applied| caller.end(Err(Failed { may_be_applied, problem: problem.clone() })),
@@ -298,7 +299,7 @@ impl Driver {
         self.abandon(|caller| caller.has_expired(now, traffic), Caller::give_up);
         self.check_for_life(now)?;
         if self.callers().any(|caller| caller.timeouts.follows_leader && caller.is_late(now)) {
-            self.leader_check.start(now, RECHECK_INTERVAL);
+            self.leader_check.start(now, RECHECK_INTERVAL, self.grace_periods > 0);
         }
         let checks = self.callers().map(|caller| caller.next_check(now, traffic));
         let earliest = checks.chain(self.silent_until).min();
@@ -326,7 +327,7 @@ impl Driver {
             return Err(Problem::Silent(self.patience));
         }
         if is_transferring {
-            self.leader_check.start(now, SIGN_OF_LIFE);
+            self.leader_check.start(now, SIGN_OF_LIFE, true);
         }
         self.grace_periods += 1;
         self.silent_until = Some(now + SIGN_OF_LIFE);

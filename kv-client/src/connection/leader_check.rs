@@ -9,42 +9,53 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::protocol::Leader;
+use crate::protocol::Refusal;
 
 /// A running query of the other nodes.
-pub(crate) type LeaderQuery = Pin<Box<dyn Future<Output = Option<Leader>> + Send>>;
+pub(crate) type LeaderQuery = Pin<Box<dyn Future<Output = Option<Refusal>> + Send>>;
 
-/// Starts a query for a leader other than the node with the given id.
-pub(crate) type FindOtherLeader = Box<dyn Fn(u64) -> LeaderQuery + Send>;
+/// The node whose requests are late.
+#[derive(Clone, Copy)]
+pub(crate) struct Suspect {
+    pub(crate) node_id: u64,
+    /// The term of its last reply. A member in an earlier term names an outdated leader.
+    pub(crate) term: u64,
+    /// Whether even its keep-alives are missing.
+    pub(crate) is_silent: bool,
+}
+
+/// Starts a query about the suspect.
+pub(crate) type StartLeaderQuery = Box<dyn Fn(Suspect) -> LeaderQuery + Send>;
 
 /// Runs at most one query at a time for a connection.
 pub(super) struct LeaderCheck {
     node_id: u64,
-    find: FindOtherLeader,
+    pub(super) term: u64,
+    find: StartLeaderQuery,
     query: Option<LeaderQuery>,
     started_at: Option<Instant>,
 }
 
 impl LeaderCheck {
-    pub(super) fn new(node_id: u64, find: FindOtherLeader) -> Self {
-        Self { node_id, find, query: None, started_at: None }
+    pub(super) fn new(node_id: u64, find: StartLeaderQuery) -> Self {
+        Self { node_id, term: 0, find, query: None, started_at: None }
     }
 
     /// Starts a query, unless one is running or has started within `interval`.
-    pub(super) fn start(&mut self, now: Instant, interval: Duration) {
+    pub(super) fn start(&mut self, now: Instant, interval: Duration, is_silent: bool) {
         if self.query.is_none() && self.started_at.is_none_or(|at| at + interval <= now) {
-            self.query = Some((self.find)(self.node_id));
+            self.query = Some((self.find)(Suspect { node_id: self.node_id, term: self.term, is_silent }));
             self.started_at = Some(now);
         }
     }
 
-    /// Completes only if the running query finds another leader. Cancel-safe.
-    pub(super) async fn other_leader(&mut self) -> Leader {
+    /// Completes only if the running query finds that the node has been replaced or has lost its leader. Cancel-safe.
+    pub(super) async fn refusal(&mut self) -> Refusal {
         if let Some(query) = &mut self.query {
             let found = query.await;
             self.query = None;
-            if let Some(leader) = found {
-                return leader;
+            if let Some(refusal) = found {
+                return refusal;
             }
         }
         pending().await

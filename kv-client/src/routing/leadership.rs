@@ -9,29 +9,34 @@ use tokio::time::timeout;
 use super::cluster::Cluster;
 use crate::connection::Connection;
 use crate::connection::deadline::Deadline;
-use crate::connection::leader_check::FindOtherLeader;
+use crate::connection::leader_check::{StartLeaderQuery, Suspect};
 use crate::connection::timeouts::Timeouts;
-use crate::protocol::{Body, Leader, NodeStatus, Role};
+use crate::protocol::{Body, Leader, NodeStatus, Refusal, Role};
 
 /// How long a query waits for a connection. A slower one opens in the background and serves the next query.
 const CONNECT_WAIT: Duration = Duration::from_millis(300);
 
 /// The result holds a weak reference, because the cluster owns the connection that stores it.
-pub(super) fn finder(cluster: &Arc<Cluster>, forwards: bool) -> FindOtherLeader {
+pub(super) fn finder(cluster: &Arc<Cluster>, forwards: bool) -> StartLeaderQuery {
     let cluster = Arc::downgrade(cluster);
-    Box::new(move |node_id| Box::pin(other_leader(Weak::clone(&cluster), node_id, forwards)))
+    Box::new(move |suspect| Box::pin(check(Weak::clone(&cluster), suspect, forwards)))
 }
 
-/// Asks all nodes except `node_id`, and returns the first leader that one of them names and that this node does not
-/// pass writes to. A node that `forwards` passes them to the leader that it knows, if any.
-async fn other_leader(cluster: Weak<Cluster>, node_id: u64, forwards: bool) -> Option<Leader> {
+/// Returns the reason why writes cannot commit through the suspect, if a node reports one.
+async fn check(cluster: Weak<Cluster>, suspect: Suspect, forwards: bool) -> Option<Refusal> {
     let cluster = cluster.upgrade()?;
-    let mut target = Some(node_id);
-    if forwards {
-        let connection = cluster.nodes().iter().find(|node| node.has_id(node_id))?.open_connection()?;
+    if forwards && !suspect.is_silent {
+        let connection =
+            cluster.nodes().iter().find(|node| node.has_id(suspect.node_id))?.open_connection()?;
         let own = status(&connection, Deadline::of(cluster.options().attempt_timeout)).await?;
-        target = leader_in(own).map(|leader| leader.id);
+        return own.leader_id.is_none().then_some(Refusal::NotLeader { leader: None });
     }
+    let leader = other_leader(cluster, suspect).await?;
+    Some(Refusal::NotLeader { leader: Some(leader) })
+}
+
+/// Asks all nodes except the suspect, and returns the first other leader that one of them names.
+async fn other_leader(cluster: Arc<Cluster>, Suspect { node_id, term, .. }: Suspect) -> Option<Leader> {
     let mut queries = JoinSet::new();
     for node in cluster.nodes() {
         if node.has_id(node_id) {
@@ -41,12 +46,12 @@ async fn other_leader(cluster: Weak<Cluster>, node_id: u64, forwards: bool) -> O
         queries.spawn(async move {
             let connection = timeout(CONNECT_WAIT, node.connection(&cluster)).await.ok()?.ok()?;
             let limit = Deadline::of(cluster.options().attempt_timeout);
-            leader_known_to(&connection, limit).await
+            leader_in(status(&connection, limit).await.filter(|status| status.term >= term)?)
         });
     }
     while let Some(joined) = queries.join_next().await {
         if let Ok(Some(leader)) = joined
-            && Some(leader.id) != target
+            && leader.id != node_id
         {
             return Some(leader);
         }

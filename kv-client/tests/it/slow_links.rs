@@ -37,6 +37,27 @@ fn is_read(seen: &Seen) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_distant_leader_is_not_taken_for_an_unreachable_one() {
+    let fake = Fake::three();
+    let client = distant(&fake, &["n1"], Options::default()).with_deadline(LONG);
+    client.allow_relays();
+    client.put("k", "v").await.unwrap();
+    assert_eq!(copies(&fake, |seen| seen.request.body == Body::Access).await, 0, "no relay is tried");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bulk_transfer_through_a_follower_ends_soon_without_a_leader() {
+    let fake = Fake::three();
+    let client = fake.client_with(&["n0"], Options { endpoints_only: true, ..Options::default() });
+    client.put("k", "v").await.unwrap();
+    fake.state().leader = None;
+    fake.script(|seen| if seen.is_write() { Action::Ignore } else { Action::Serve });
+    let began = Instant::now();
+    client.for_bulk_transfer().put("k", large()).await.unwrap_err();
+    assert!(began.elapsed() <= 2 * Options::default().deadline, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn queued_writes_of_any_size_are_sent_once() {
     for sizes in [vec![1_000_000, 1, 1_000_000, 1], vec![100_000; 20], vec![300; 1000]] {
         let fake = Fake::three();
@@ -153,9 +174,9 @@ async fn a_large_forwarded_write_leaves_its_follower_only_if_that_has_lost_the_l
 
 #[tokio::test(start_paused = true)]
 async fn a_large_write_leaves_a_replaced_leader_as_soon_as_a_small_one() {
-    for (is_silent, millis) in [(true, 600), (false, 2000)] {
+    for (is_silent, endpoints_only, millis) in [(true, false, 600), (true, true, 600), (false, false, 2000)] {
         let fake = Fake::three();
-        let client = fake.client(&ALL);
+        let client = fake.client_with(&ALL, Options { endpoints_only, ..Options::default() });
         client.put("k", "v").await.unwrap();
         fake.state().leader = Some(1);
         fake.deaf(is_silent);
