@@ -17,12 +17,16 @@ pub(crate) fn offer(length: u64) -> SnapshotOffer {
 
 /// The bytes of the snapshot file that `offer` describes.
 pub(crate) fn content(offer: &SnapshotOffer) -> Vec<u8> {
-    (0..offer.info.length).map(|at| (at * 31 % 251) as u8).collect()
+    bytes_in(0..offer.info.length)
+}
+
+fn bytes_in(range: std::ops::Range<u64>) -> Vec<u8> {
+    range.map(|at| (at * 31 % 251) as u8).collect()
 }
 
 pub(crate) fn chunk(offer: &SnapshotOffer, number: u64) -> Bytes {
     let (offset, length) = offer.info.chunk_range(number).unwrap();
-    Bytes::from(content(offer)).slice(offset as usize..offset as usize + length)
+    bytes_in(offset..offset + length as u64).into()
 }
 
 /// A snapshot file to send. An attempt to read the chunk `broken` fails.
