@@ -177,7 +177,7 @@ const _: () = assert!(MIN_RESULT_RESERVATION_BYTES <= MAX_RESULT_RESERVATION_BYT
 /// The pause before the next `accept` after one has failed, for example because of too many open files.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A node whose memory is exhausted accepts only this many clients. It closes connections down to half as many, so that an
+/// A node without memory for connections still accepts this many clients. It closes connections down to half as many, so that an
 /// operator can still delete keys.
 pub(crate) const MIN_CONNECTIONS_WITHOUT_MEMORY: u32 = 128;
 
@@ -348,6 +348,10 @@ pub(crate) const MAX_WHOLE_RESULT_BYTES: usize = 1 << 30;
 /// The maximum number of keys that the node reads at once while it sends a long range.
 pub(crate) const MAX_RANGE_KEYS_PER_TURN: u32 = 500;
 
+/// The most bytes of such a page, unless it has a single key. Each reader holds one page until its client has read it.
+/// Above 80 KiB, the allocator can release a block without the thread that has allocated it.
+pub(crate) const MAX_RANGE_PAGE_BYTES: usize = 120 << 10;
+
 /// The pause before a lock or a watch repeats a step that has failed, for example during an election.
 pub(crate) const FAILED_STEP_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -385,6 +389,15 @@ impl PermitLimits {
     pub(crate) fn per_node(self, workers: usize) -> usize {
         self.per_node.max(self.per_worker * workers)
     }
+}
+
+/// The pages of a worker's eight reads and their encodings take an eighth of this.
+const MIN_MEMORY_PER_WORKER_BYTES: u64 = 128 << 20;
+
+/// The most workers that a node starts by default. Further ones add no permits, and cache no freed memory. The headroom
+/// covers the first two.
+pub(crate) fn affordable_workers(memory_limit: u64) -> usize {
+    usize::try_from(memory_limit / MIN_MEMORY_PER_WORKER_BYTES).unwrap_or(usize::MAX).max(2)
 }
 
 /// Reads that run on a worker.

@@ -13,6 +13,7 @@ use raft_core::state_machine::StateMachine;
 use super::{Backup, BackupError, etcd};
 use crate::backup::format::{self, Contents};
 use crate::layout::{self, MEMBER};
+use crate::memory::Allowance;
 use crate::store::bcrypt;
 
 /// Only the owner can read the file, because it contains the values of the store.
@@ -61,13 +62,18 @@ pub fn convert(
     let failed = |source| BackupError::Output { path: path.to_owned(), source };
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     check_path(backup.path(), path, &folder.canonicalize().map_err(failed)?)?;
+    let too_large = |source| BackupError::Read { path: backup.path().to_owned(), source };
     let contents = match conversion {
         Conversion::ToKvd => Contents::of(backup.store.freeze()),
         Conversion::ToEtcd { root_password } => {
+            // etcd's format needs the keys sorted by revision.
+            let order_bytes = backup.store.stats().keys * size_of::<usize>() as u64;
+            Allowance::new(0).consume(order_bytes).map_err(too_large)?;
             etcd::contents(&backup.store, root_hash(backup, root_password.as_ref())?)
         }
     };
     let contents = contents.map_err(failed)?;
+    Allowance::reserve_files(folder, contents.length()).map_err(too_large)?;
     write_file(&contents, path, folder).map_err(failed)?;
     let (name, length) = (printable(&path.to_string_lossy()).into_owned(), contents.length());
     Ok(match conversion {

@@ -18,6 +18,7 @@ use raft_core::types::EntryId;
 use raft_log::{Inspection, OpenError};
 
 use super::BackupError;
+use crate::memory::Allowance;
 use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
 use crate::store::Store;
 
@@ -33,8 +34,29 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
     if let Some(refusal) = log.refusals.first() {
         return Err(damaged(dir, refusal));
     }
-    let (mut store, snapshot, newer_damage) = newest_snapshot(dir)?;
-    let last = replay(&mut store, snapshot.last, &log).map_err(|reason| damaged(dir, reason))?;
+    let allowance = Allowance::new(stored_bytes(dir));
+    let loaded = load(dir, &log, &allowance);
+    allowance.verdict().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
+    loaded
+}
+
+/// An upper bound of what a load reads: one snapshot, and the log.
+fn stored_bytes(dir: &Path) -> u64 {
+    let lengths = |name| {
+        let files = dir.join(name).read_dir().into_iter().flatten();
+        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
+    };
+    lengths(SNAPSHOTS).max().unwrap_or(0) + lengths(LOG).sum::<u64>()
+}
+
+fn load(
+    dir: &Path,
+    log: &Inspection<StdFs>,
+    allowance: &Allowance,
+) -> Result<(Store, Vec<String>), BackupError> {
+    let (mut store, snapshot, newer_damage) = newest_snapshot(dir, allowance)?;
+    let last =
+        replay(&mut store, snapshot.last, log, Some(allowance)).map_err(|reason| damaged(dir, reason))?;
     // Only a log that continues the older snapshot shows that the damaged one is not needed.
     if let Some(reason) = newer_damage.filter(|_| last == snapshot.last) {
         return Err(damaged(dir, reason));
@@ -66,7 +88,7 @@ pub(crate) fn continue_with_log(
     if let Some(refusal) = log.refusals.first() {
         return Err(damaged(dir, refusal));
     }
-    match replay(&mut store, applied, &log).map_err(|reason| damaged(dir, reason))? {
+    match replay(&mut store, applied, &log, None).map_err(|reason| damaged(dir, reason))? {
         EntryId::ZERO => Err(unusable(dir, "has neither a snapshot nor entries", "use another member")),
         last => Ok((store, last)),
     }
@@ -86,14 +108,17 @@ fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
 }
 
 /// Returns the state and the metadata of the newest intact snapshot, and the damage of a newer one.
-fn newest_snapshot(dir: &Path) -> Result<(Store, SnapshotMeta, Option<String>), BackupError> {
+fn newest_snapshot(
+    dir: &Path,
+    allowance: &Allowance,
+) -> Result<(Store, SnapshotMeta, Option<String>), BackupError> {
     let snapshots = raft_snapshot::inspect(&dir.join(SNAPSHOTS), &StdFs, raft_snapshot::Options::default());
     let (mut store, mut damage) = (Store::new(), None);
     for snapshot in snapshots.map_err(|error| unusable(dir, error, CHECK_ACCESS))?.into_iter().rev() {
         match snapshot.contents {
-            Ok((info, mut state)) => {
+            Ok((info, state)) => {
                 let failed = |error| damaged(dir, format!("{}: {error}", snapshot.path.display()));
-                store.restore(&mut state).map_err(failed)?;
+                store.restore(&mut allowance.meter(state)).map_err(failed)?;
                 return Ok((store, info.meta, damage));
             }
             Err(error) => damage = Some(error.to_string()),
@@ -103,7 +128,12 @@ fn newest_snapshot(dir: &Path) -> Result<(Store, SnapshotMeta, Option<String>), 
 }
 
 /// Applies the entries after `snapshot`, and returns the last one.
-fn replay(store: &mut Store, snapshot: EntryId, log: &Inspection<StdFs>) -> Result<EntryId, String> {
+fn replay(
+    store: &mut Store,
+    snapshot: EntryId,
+    log: &Inspection<StdFs>,
+    allowance: Option<&Allowance>,
+) -> Result<EntryId, String> {
     let mut last = snapshot;
     for blocks in log.entries() {
         let blocks = match blocks {
@@ -128,6 +158,9 @@ fn replay(store: &mut Store, snapshot: EntryId, log: &Inspection<StdFs>) -> Resu
                 ));
             }
             if block.last_index() >= next {
+                if let Some(allowance) = allowance {
+                    allowance.admit(store, &block).map_err(|error| error.to_string())?;
+                }
                 let applied = store.apply(&[block.slice(next, block.last_index())], &mut Vec::new());
                 applied.map_err(|error| error.to_string())?;
                 last = block.last_id();

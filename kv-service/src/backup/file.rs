@@ -10,12 +10,12 @@ use kv_client::escape::printable;
 use super::etcd::folder::EtcdFolder;
 use super::etcd::read as etcd;
 use super::unused::Unused;
-use super::{BackupError, data_folder, time};
+use super::{BackupError, RestoreOptions, data_folder, time};
 use crate::backup::format::{self, ReadError};
 use crate::layout::{self, Contents};
-use crate::memory;
+use crate::memory::{self, Allowance, Shortage};
 use crate::store::journal::Moment;
-use crate::store::{SNAPSHOT_FORMAT, Store};
+use crate::store::{Keep, Loaded, SNAPSHOT_FORMAT, Store, Summary};
 use crate::tasks::retention;
 
 /// A complete backup that was read into memory.
@@ -23,6 +23,7 @@ use crate::tasks::retention;
 pub struct Backup {
     path: PathBuf,
     pub(super) store: Store,
+    pub(super) summary: Summary,
     pub(super) is_of_etcd: bool,
     /// What the store lacks, or may lack.
     pub(super) warnings: Vec<String>,
@@ -45,17 +46,19 @@ impl fmt::Display for Origin {
 }
 
 impl Backup {
-    pub(super) fn new(path: &Path, store: Store, warnings: Vec<String>) -> Self {
-        Self { path: path.to_owned(), store, is_of_etcd: false, warnings, origin: None }
+    pub(super) fn new(path: &Path, loaded: impl Into<Loaded>, warnings: Vec<String>) -> Self {
+        let Loaded { store, summary } = loaded.into();
+        Self { path: path.to_owned(), store, summary, is_of_etcd: false, warnings, origin: None }
     }
 
     /// Reads a backup, a snapshot of etcd, or the data folder of a stopped node, and verifies all of it. Needs as
     /// much memory as a node that holds the same state.
     ///
     /// # Errors
-    /// [`BackupError`]: the file is not a backup, or it is damaged.
+    /// [`BackupError`]: the file is not a backup, it is damaged, or it does not fit into the memory that the
+    /// container has left.
     pub fn read(path: &Path) -> Result<Self, BackupError> {
-        Self::load(path, true)
+        Self::load_or_name_need(path, true, None)
     }
 
     /// Like [`read`](Self::read), but ignores the hash of a snapshot of etcd. A copy of `member/snap/db` has none.
@@ -63,14 +66,59 @@ impl Backup {
     /// # Errors
     /// See [`read`](Self::read).
     pub fn read_without_hash(path: &Path) -> Result<Self, BackupError> {
-        Self::load(path, false)
+        Self::load_or_name_need(path, false, None)
     }
 
-    /// Chooses the reader for the kind of source.
-    fn load(path: &Path, checks_hash: bool) -> Result<Self, BackupError> {
+    /// Like [`read`](Self::read), but does not load history that a [restore](super::restore_with) with these options
+    /// would drop. Without `checks_hash`, it is like [`read_without_hash`](Self::read_without_hash).
+    ///
+    /// # Errors
+    /// See [`read`](Self::read).
+    pub fn read_for(path: &Path, options: &RestoreOptions, checks_hash: bool) -> Result<Self, BackupError> {
+        Self::load_or_name_need(path, checks_hash, Some(options))
+    }
+
+    /// Makes the checks of [`read`](Self::read), and returns a report. For a file, it holds the keys in memory, but
+    /// neither their values nor their history.
+    ///
+    /// # Errors
+    /// See [`read`](Self::read).
+    pub fn verify(path: &Path, checks_hash: bool) -> Result<impl fmt::Display + use<>, BackupError> {
+        Self::load(path, checks_hash, &|_| Keep::Summary)
+    }
+
+    /// If the store does not fit, a second pass without the values finds its size.
+    fn load_or_name_need(
+        path: &Path,
+        checks_hash: bool,
+        restore: Option<&RestoreOptions>,
+    ) -> Result<Self, BackupError> {
+        let keep = |is_of_etcd| match restore {
+            Some(options) if !options.keeps_history(is_of_etcd) => Keep::NewestRevision,
+            _ => Keep::Everything,
+        };
+        let mut shortage = match Self::load(path, checks_hash, &keep) {
+            Err(BackupError::Read { source, .. }) if let Some(shortage) = Shortage::of(&source) => shortage,
+            result => return result,
+        };
+        let mut advice = String::new();
+        if let Ok(Self { summary, is_of_etcd, .. }) = Self::load(path, checks_hash, &|_| Keep::Summary) {
+            let whole = memory::allocated(summary.footprint.size());
+            let newest = memory::allocated(summary.peak_live);
+            shortage.needed = if keep(is_of_etcd) == Keep::Everything { whole } else { newest };
+            if restore.is_some() && newest < shortage.needed {
+                advice = format!(". With --without-history, it needs {} MiB less", (whole - newest) >> 20);
+            }
+        }
+        let source = io::Error::new(io::ErrorKind::OutOfMemory, format!("{shortage}{advice}"));
+        Err(BackupError::Read { path: path.to_owned(), source })
+    }
+
+    /// Chooses the reader for the kind of source. `keep` learns whether etcd has written it.
+    fn load(path: &Path, checks_hash: bool, keep: &dyn Fn(bool) -> Keep) -> Result<Self, BackupError> {
         if Contents::of(path) == Contents::Etcd {
             let folder = EtcdFolder::open(path, None)?;
-            let mut backup = folder.read()?;
+            let mut backup = folder.read(keep(true))?;
             backup.warnings.extend(folder.position_among_others());
             return Ok(backup);
         }
@@ -78,10 +126,10 @@ impl Backup {
             let (store, warnings) = data_folder::read(&layout::data(path))?;
             return Ok(Self::new(path, store, warnings));
         }
-        Self::load_file(path, checks_hash)
+        Self::load_file(path, checks_hash, keep)
     }
 
-    fn load_file(path: &Path, checks_hash: bool) -> Result<Self, BackupError> {
+    fn load_file(path: &Path, checks_hash: bool, keep: &dyn Fn(bool) -> Keep) -> Result<Self, BackupError> {
         let failed = |source| BackupError::Read { path: path.to_owned(), source };
         let file = File::open(path).map_err(failed)?;
         let metadata = file.metadata().map_err(failed)?;
@@ -92,16 +140,19 @@ impl Backup {
         let is_database = etcd::is_database(&file);
         let is_of_etcd = is_database && !etcd::is_backup(&file, found);
         let checks_hash = checks_hash || etcd::needs_hash_check(&file, found);
+        let keep = keep(is_of_etcd);
         let read = match is_of_etcd {
-            true => etcd::read(&file, found, checks_hash),
-            false if is_database => etcd::read_backup(&file, found).map(|store| (store, Vec::new())),
-            false => format::read(file, found).map(|store| (store, Vec::new())),
+            true => etcd::read(&file, found, checks_hash, keep),
+            false if is_database => etcd::read_backup(&file, found, keep).map(|loaded| (loaded, Vec::new())),
+            false => {
+                format::read(file, found, keep, &Allowance::new(found)).map(|loaded| (loaded, Vec::new()))
+            }
         };
-        let (store, mut warnings) = read.map_err(|error| read_error(path, found, error))?;
+        let (loaded, mut warnings) = read.map_err(|error| read_error(path, found, error))?;
         if is_of_etcd && !checks_hash {
             warnings.push("the hash was not checked, so damaged values stay undetected. A copy of member/snap/db can also lack the last writes".to_owned());
         }
-        Ok(Self { is_of_etcd, ..Self::new(path, store, warnings) })
+        Ok(Self { is_of_etcd, ..Self::new(path, loaded, warnings) })
     }
 
     /// The file or the folder.
@@ -132,7 +183,7 @@ pub(super) fn read_error(path: &Path, found: u64, error: ReadError) -> BackupErr
 
 impl fmt::Display for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let stats = self.store.stats();
+        let Summary { stats, footprint, users, .. } = self.summary;
         let kind = match self.is_of_etcd {
             true if self.path.is_dir() => "data folder of etcd",
             true => "snapshot of etcd",
@@ -146,7 +197,7 @@ impl fmt::Display for Backup {
         writeln!(f, "  keys       {}", stats.keys)?;
         writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
         let (used, mebibytes) = (retention::used_bytes(&stats), |bytes: u64| bytes.div_ceil(1 << 20));
-        let needed = memory::needed_limit(self.store.footprint());
+        let needed = memory::needed_limit(footprint);
         writeln!(
             f,
             "  memory     {} MiB of the quota; a node needs {} MiB",
@@ -156,7 +207,7 @@ impl fmt::Display for Backup {
         writeln!(f, "  revisions  {} to {}", stats.oldest_revision, stats.revision)?;
         writeln!(f, "  leases     {}", stats.leases)?;
         match self.is_of_etcd {
-            true => write!(f, "  users      {}", self.store.access().user_count())?,
+            true => write!(f, "  users      {users}")?,
             false => write!(f, "  sessions   {}", stats.sessions)?,
         }
         self.warnings.iter().try_for_each(|warning| write!(f, "\nwarning: {}", printable(warning)))

@@ -11,10 +11,10 @@
 use std::io::{self, Read, Write};
 
 use raft_core::snapshot::SnapshotView;
-use raft_core::state_machine::StateMachine;
 use sha2::{Digest, Sha256};
 
-use crate::store::{RestoreError, SNAPSHOT_FORMAT, Store};
+use crate::memory::Allowance;
+use crate::store::{Keep, Loaded, RestoreError, SNAPSHOT_FORMAT};
 
 /// The state is padded with zeros to a multiple of this length.
 pub(crate) const BLOCK_BYTES: u64 = 512;
@@ -113,14 +113,15 @@ pub(crate) fn check(file: impl Read, length: u64) -> Result<(), ReadError> {
 }
 
 /// Reads a backup of `length` bytes, and verifies all of it.
-pub(crate) fn read(file: impl Read, length: u64) -> Result<Store, ReadError> {
-    let mut store = Store::new();
-    let restored = verified(file, length, |state| store.restore(state))?;
-    restored.map_err(|error| match error.downcast::<RestoreError>() {
-        Ok(error) => ReadError::from(*error),
-        Err(error) => ReadError::Damaged(error.to_string()),
-    })?;
-    Ok(store)
+pub(crate) fn read(
+    file: impl Read,
+    length: u64,
+    keep: Keep,
+    allowance: &Allowance,
+) -> Result<Loaded, ReadError> {
+    let loaded = verified(allowance.meter(file), length, |state| Loaded::read(state, keep));
+    allowance.verdict().map_err(ReadError::Io)?;
+    Ok(loaded??)
 }
 
 /// A writer that counts the bytes and discards them.

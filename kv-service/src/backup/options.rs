@@ -21,9 +21,20 @@ pub struct RestoreOptions {
     /// Whether a new folder gets its data below the folder `member`, as under `kvd etcd`. A backup of a cluster
     /// version below 5 never does.
     pub nests: bool,
+    /// Whether the new cluster starts as after a compaction at the newest revision.
+    pub without_history: bool,
 }
 
 impl RestoreOptions {
+    /// Whether the revisions depend only on the file and the options, as with `etcdutl`.
+    pub(super) const fn keeps_revisions(&self, is_of_etcd: bool) -> bool {
+        is_of_etcd || !self.initial_cluster.is_empty() || self.bump_revision > 0
+    }
+
+    pub(super) const fn keeps_history(&self, is_of_etcd: bool) -> bool {
+        self.keeps_revisions(is_of_etcd) && self.bump_revision == 0 && !self.without_history
+    }
+
     /// Checks the options for this node, and a backup at this revision.
     pub(super) fn check(&self, name: &str, peer_address: &str, revision: u64) -> Result<(), String> {
         let most = MOST_COUNTED.saturating_sub(revision);

@@ -14,9 +14,11 @@ use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::layout::{self, Contents};
 use crate::membership::restored::{Seed, write_state};
+use crate::memory::Allowance;
 use crate::node::data_folder::DataFolder;
 use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
 use crate::store::{LEAST_SKIPPED, Stats, Store, VERSION_5};
+use crate::tasks::retention::used_bytes;
 use crate::wall_clock::system_ms;
 
 const OLD_CLUSTER: &str = "Make sure that no node of the old cluster runs. Its clients would still find it.";
@@ -61,6 +63,7 @@ pub struct Restored {
 /// [`BackupError`]: the node was not created. Remove any files that this call has left before you retry.
 pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
     let store = start_new(backup);
+    reserve_memory(&store, &node.dir)?;
     create(&node.dir, false, |_, unfinished| write(&store, node, unfinished))
 }
 
@@ -85,11 +88,12 @@ pub fn restore_with(
     if let Some(origin) = &backup.origin {
         text += &format!("The restored data is {origin}.\n");
     }
-    let keeps_revisions = keeps_revisions(&backup, options);
+    let keeps_revisions = options.keeps_revisions(backup.is_of_etcd);
     // A backup of an earlier cluster version can belong to a trial, and the previous release must open its folder.
     let nests = options.nests && (backup.is_of_etcd || backup.store.cluster_version() >= VERSION_5);
     let saved_revision = backup.store.stats().revision;
     let store = prepare(backup, options);
+    reserve_memory(&store, &node.dir)?;
     let Stats { keys, leases, revision, oldest_revision, applied_index, .. } = store.stats();
     if revision == saved_revision {
         text += &format!(
@@ -107,12 +111,7 @@ pub fn restore_with(
             join: options.initial_cluster.iter().map(|(_, address)| address.clone()).collect(),
         };
         create(&node.dir, nests, |folder, unfinished| {
-            write_state(
-                &DataFolder::lock(unfinished)?,
-                &LogOptions::default(),
-                applied_index,
-                store.freeze(),
-            )?;
+            write_state(&DataFolder::lock(unfinished)?, &log_options(), applied_index, store.freeze())?;
             Ok(seed.write(folder)?)
         })?;
         "Restore the same file with the same options on each other member. The cluster forms when all of them run."
@@ -136,7 +135,8 @@ pub fn restore_with(
 fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
     let mut options = options.clone();
     let unused = backup.origin.as_ref().map(|origin| origin.unused);
-    if let Some(Unused { after, unique, .. }) = unused.filter(|_| keeps_revisions(backup, &options)) {
+    if let Some(Unused { after, unique, .. }) = unused.filter(|_| options.keeps_revisions(backup.is_of_etcd))
+    {
         let first = match options.bump_revision {
             // All members must choose the same revision, even if the target grows between their restores.
             0 if options.initial_cluster.len() > 1 => after.next_multiple_of(LEAST_SKIPPED) + LEAST_SKIPPED,
@@ -153,19 +153,17 @@ fn time_for_revision(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
     match &backup.origin {
         _ if options.bump_revision > 0 || options.initial_cluster.len() > 1 => None,
         Some(origin) => Some(origin.unused.newest_ms),
-        None if keeps_revisions(backup, options) => None,
+        None if options.keeps_revisions(backup.is_of_etcd) => None,
         None => Some(backup.store.stats().revision / 1000),
     }
 }
 
-/// Whether the revisions depend only on the file and the options, as with `etcdutl`.
-const fn keeps_revisions(backup: &Backup, options: &RestoreOptions) -> bool {
-    backup.is_of_etcd || !options.initial_cluster.is_empty() || options.bump_revision > 0
-}
-
 /// Returns the state with which the new cluster starts.
 fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
-    let mut store = if keeps_revisions(&backup, options) {
+    if options.without_history {
+        backup.store.compact_to_newest();
+    }
+    let mut store = if options.keeps_revisions(backup.is_of_etcd) {
         backup.store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, options.bump_revision);
         backup.store
     } else {
@@ -180,6 +178,17 @@ fn start_new(Backup { mut store, origin, .. }: Backup) -> Store {
     let bump = origin.map(|origin| origin.unused.unique - store.stats().revision);
     store.start_new_cluster(INITIAL_CLUSTER_VERSION, bump);
     store
+}
+
+/// The restored log is empty, and the node creates its further segments with its own settings.
+fn log_options() -> LogOptions {
+    LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() }
+}
+
+/// Refuses a directory on tmpfs if its snapshot and its log would not fit beside the store.
+fn reserve_memory(store: &Store, dir: &Path) -> Result<(), BackupError> {
+    let bytes = used_bytes(&store.stats()) + 2 * log_options().segment_bytes;
+    Allowance::reserve_files(dir, bytes).map_err(|source| BackupError::Read { path: dir.to_owned(), source })
 }
 
 /// Creates the data folder `dir`. `write` gets this folder, and the temporary one for the log and the snapshot.
@@ -216,7 +225,7 @@ fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restored, BackupEr
     };
     let last = EntryId::new(TERM, stats.applied_index);
     let (member, cluster) =
-        write_alone(dir, &LogOptions::default(), |id| (member(id), Vec::new()), last, store.freeze())?;
+        write_alone(dir, &log_options(), |id| (member(id), Vec::new()), last, store.freeze())?;
     Ok(Restored { member, cluster, stats })
 }
 

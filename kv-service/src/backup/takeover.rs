@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use super::etcd::folder::EtcdFolder;
 use super::{BackupError, NewNode, RestoreOptions, restore_with};
 use crate::layout::{self, Contents, MEMBER};
+use crate::store::Keep;
 
 const UNFINISHED: &str = "takeover.part";
 
@@ -99,7 +100,7 @@ fn convert(folder: &EtcdFolder, node: &NewNode, options: Options<'_>) -> Result<
         }
         options.initial_cluster.sort();
     }
-    let backup = folder.read()?;
+    let backup = folder.read(Keep::Everything)?;
     for warning in &backup.warnings {
         tracing::warn!("{warning}");
     }

@@ -4,6 +4,7 @@ use std::fs;
 
 use kv_client::command::{Command, Operation, ROOT, RangeQuery, Secret, Transaction};
 use proptest::prelude::*;
+use raft_core::state_machine::StateMachine;
 use sha2::{Digest, Sha256};
 
 use super::*;
@@ -58,6 +59,23 @@ proptest! {
         prop_assert!(!backup.is_of_etcd && backup.warnings.is_empty());
         prop_assert_eq!(backup.store.checkpoint(), store.checkpoint());
         prop_assert!(snapshot(&backup.store) == snapshot(&store));
+    }
+
+    #[test]
+    fn loads_without_values_or_history_agree_with_a_whole_load_in_each_format(store in stores()) {
+        let mut native = Vec::new();
+        write(&format::Contents::of(store.freeze()).unwrap(), &mut native).unwrap();
+        let options = RestoreOptions { without_history: true, ..RestoreOptions::default() };
+        for bytes in [native, saved(&store), changed_by_etcd(saved(&store))] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(file.path(), bytes).unwrap();
+            let mut whole = Backup::read(file.path()).unwrap();
+            prop_assert_eq!(Backup::verify(file.path(), true).unwrap().to_string(), whole.to_string());
+            let newest = Backup::read_for(file.path(), &options, true).unwrap();
+            prop_assert_eq!(newest.summary.stats.history_bytes, whole.store.stats().history_bytes);
+            whole.store.compact_to_newest();
+            prop_assert!(snapshot(&newest.store) == snapshot(&whole.store));
+        }
     }
 
     #[test]
@@ -164,4 +182,16 @@ fn a_restore_warns_of_revisions_that_repeat_or_are_long() {
         [warnings(&["a"], 0), warnings(&[], 0), warnings(&["a"], 9)],
         [[true, false], [false, true], [false, false]]
     );
+}
+
+#[test]
+fn a_verification_notices_a_value_that_was_corrupt_before_the_file_got_its_hash() {
+    let mut bytes = saved(&with_keys(3, b"a value"));
+    let at = bytes.windows(7).position(|found| found == b"a value").unwrap();
+    bytes[at] ^= 1;
+    seal(&mut bytes);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), bytes).unwrap();
+    let error = Backup::verify(file.path(), true).err().unwrap();
+    assert!(error.to_string().contains("state hash"), "{error}");
 }

@@ -1,12 +1,12 @@
 //! `kvd`: a node of the replicated key-value store.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::env;
 use std::error::Error;
 use std::fmt::Display;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::num::NonZero;
 use std::process::ExitCode;
+use std::{env, fs};
 
 use clap::CommandFactory;
 use kv_client::command::ROOT;
@@ -57,6 +57,10 @@ fn main() -> ExitCode {
         let inherited = umask(Mode::RWXG | Mode::RWXO);
         let permitted = (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(inherited);
         invocation.extra.socket_mode = Some(permitted.bits() as _);
+    }
+    if matches!(invocation.command, Command::Inspect(_) | Command::Snapshot(_)) {
+        // If the memory runs out after all, the kernel must kill this command, and not a node beside it.
+        _ = fs::write("/proc/self/oom_score_adj", "1000");
     }
     let done = match &invocation.command {
         Command::Run(args) => return run(&invocation, args.settings.clone()),
@@ -198,6 +202,8 @@ fn try_snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<Ex
     options.bump_revision = flags.bump_revision;
     options.hold_leases = flags.hold_leases;
     options.nests = flags.nests;
+    options.without_history = flags.without_history;
+    let checks_hash = !flags.verify.skip_hash_check;
     ContinuousBackup::warnings(file).iter().for_each(|warning| progress(&format!("warning: {warning}")));
     let needs_target = listing.reads_only_names || listing.max_age.is_some() || listing.undo.is_some();
     let backup = match ContinuousBackup::open(file)? {
@@ -219,8 +225,13 @@ fn try_snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<Ex
         None if has_moment && file.exists() => usage(
             "this is no continuous backup, so it has only one moment: remove --to-revision and --to-time",
         ),
-        None if flags.verify.skip_hash_check => Backup::read_without_hash(file)?,
-        None => Backup::read(file)?,
+        None if config.is_some() => Backup::read_for(file, &options, checks_hash)?,
+        None if invocation.convert.is_none() => {
+            println!("{}", Backup::verify(file, checks_hash)?);
+            return Ok(ExitCode::SUCCESS);
+        }
+        None if checks_hash => Backup::read(file)?,
+        None => Backup::read_without_hash(file)?,
     };
     match config {
         None => {

@@ -22,12 +22,12 @@ const DEFAULT_BACKUP_RETENTION: Duration = Duration::from_hours(72);
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct ExtraSettings {
-    /// Number of threads that serve clients [default: one for each core; with one or two cores, the
-    /// consensus thread also serves the connections that cause little work]
+    /// Number of threads that serve clients [default: one for each core, but beyond two only one per 128MiB of memory;
+    /// with one or two cores, the consensus thread also serves the connections that cause little work]
     #[arg(long, env = "KV_CLIENT_THREADS", value_name = "COUNT")]
     pub client_threads: Option<u32>,
-    /// Memory that the node may use. Near it, the node delays clients, drops history, and then refuses writes [default: the limit of the
-    /// cgroup, or the memory of the machine]
+    /// Memory that the node may use. History takes only a share of it. Near it, the node delays clients, and then refuses
+    /// writes [default: the limit of the cgroup, or the memory of the machine]
     #[arg(long, env = "KV_MEMORY_LIMIT", value_name = "SIZE")]
     pub memory_limit: Option<ByteSize>,
     /// That limit, or its default. A node that a program embeds shares its process, and has none.

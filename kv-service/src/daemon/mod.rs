@@ -175,9 +175,20 @@ fn new_journal(host: &impl BackupHost, extra: &ExtraSettings) -> Journal {
 }
 
 /// Starts to measure the memory, which the load of the store already needs.
-fn start_memory(config: &Config, extra: &ExtraSettings) -> Result<(Arc<Budget>, Arc<Memory>), StartError> {
+fn start_memory(
+    config: &mut Config,
+    extra: &ExtraSettings,
+    workers: &Workers,
+) -> Result<(Arc<Budget>, Arc<Memory>), StartError> {
     let budget = Budget::new(config.request_memory);
-    let memory = Memory::new(extra.memory, Arc::default(), Arc::<Budget>::clone(&budget));
+    let is_on_tmpfs = extra.memory.is_some_and(|limit| limit.includes(&config.dir));
+    if is_on_tmpfs {
+        tracing::info!(
+            "the data directory is on tmpfs, so its log and snapshots count towards the memory limit"
+        );
+        settings::fit_log(config, extra);
+    }
+    let memory = Memory::new(extra.memory, workers.count(), is_on_tmpfs, Arc::<Budget>::clone(&budget));
     memory.start().map_err(StartError::Threads)?;
     Ok((budget, memory))
 }
@@ -197,7 +208,7 @@ fn start_archiver<H: BackupHost>(
 impl<F: Fs> Daemon<F> {
     pub(crate) async fn start(
         host: &impl BackupHost<Fs = F>,
-        config: Config,
+        mut config: Config,
         extra: &ExtraSettings,
         mut ports: Ports,
         mut metrics: Option<Box<dyn Listener>>,
@@ -205,7 +216,8 @@ impl<F: Fs> Daemon<F> {
     ) -> Result<Self, StartError> {
         let channels = node::channels();
         let (note, noted) = watch::channel(None);
-        let (budget, memory) = start_memory(&config, extra)?;
+        let shared_settings = config.shared_settings(extra);
+        let (budget, memory) = start_memory(&mut config, extra, &workers)?;
         let Opening { folder, opened, local, profile, transport, ancestors, access, preloaded } =
             Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, (&note, &memory))
                 .await?;
@@ -252,7 +264,7 @@ impl<F: Fs> Daemon<F> {
             budget,
             memory,
             request_timeout: config.request_timeout,
-            shared_settings: config.shared_settings(extra),
+            shared_settings,
             stopping: stop.clone(),
             tls: ports.network.tls(),
             backup: archiver.as_ref().map(Archiver::health),

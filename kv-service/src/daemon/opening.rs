@@ -97,8 +97,7 @@ impl<F: Fs> Opening<F> {
         let access = access_file::load(folder.side_files(), local.cluster_id.is_some());
         let preloaded = match preload {
             Some(preload) => {
-                let verified = opened.newest_snapshot.last;
-                preload.finish(verified, &config.name, (&mut *ports.client, metrics), (note, memory)).await
+                preload.finish(&opened, &config.name, (&mut *ports.client, metrics), (note, memory)).await
             }
             None => None,
         };

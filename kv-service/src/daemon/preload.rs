@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::memory::Memory;
 use crate::node::bootstrap::Note;
-use crate::node::data_folder::{DataFolder, SNAPSHOTS};
+use crate::node::data_folder::{DataFolder, Opened, SNAPSHOTS};
 use crate::server::waiting;
 use crate::store::Preloaded;
 
@@ -40,15 +40,17 @@ impl Preload {
         Some(Self { last, state })
     }
 
-    /// Returns the state if it is that of the snapshot `verified`. If it does not fit into the memory, the node waits for
+    /// Returns the state if it is that of the snapshot which `opened` has verified. If it does not fit into the memory, the node waits for
     /// a higher limit, and tells the reason on its ports.
     pub(super) async fn finish(
         self,
-        verified: EntryId,
+        opened: &Opened<impl Fs>,
         name: &str,
         (clients, metrics): (&mut dyn Listener, &mut Option<Box<dyn Listener>>),
         (note, memory): (&Note, &Memory),
     ) -> Option<Preloaded> {
+        let verified = opened.newest_snapshot.last;
+        let stored = opened.replay_bytes();
         let monitors = async {
             let Some(listener) = metrics else { return pending().await };
             waiting::answer(&mut **listener, name, note.subscribe()).await
@@ -57,6 +59,8 @@ impl Preload {
             while !memory.activity().memory.is_waiting() {
                 sleep(PAUSE).await;
             }
+            let loaded = memory.activity().memory.loaded_bytes();
+            memory.estimate_need(loaded, stored.saturating_sub(loaded));
             tracing::error!("{}", memory.shortage());
             note.send_replace(Some(memory.shortage()));
             tokio::join!(waiting::answer(clients, name, note.subscribe()), monitors).0

@@ -32,6 +32,16 @@ pub(super) fn of_raft(config: &Config, extra: &ExtraSettings) -> raft_core::Opti
     raft
 }
 
+/// Fits the log of a small store into an eighth of the memory, for a data directory on tmpfs.
+pub(super) fn fit_log(config: &mut Config, extra: &ExtraSettings) {
+    let fit = |bytes: u64, parts| Limit::fit(extra.memory, bytes as usize, parts) as u64;
+    config.log.segment_bytes = fit(config.log.segment_bytes, 64);
+    config.raft.max_lag_bytes = fit(config.raft.max_lag_bytes, 32);
+    config.snapshots.every_bytes = Limit::fit(extra.memory, config.snapshots.every_bytes, 32);
+    // The entries up to the next aligned index can have any size.
+    config.snapshots.alignment = 1;
+}
+
 pub(super) fn server(
     context: ServerContext,
     clients: Box<dyn Listener>,

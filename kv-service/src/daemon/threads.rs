@@ -8,7 +8,9 @@ use tokio::runtime::Builder;
 
 use super::{RunError, StartError};
 use crate::config::ExtraSettings;
+use crate::limits::affordable_workers;
 use crate::log_queue::RunningNode;
+use crate::memory::trim_idle_workers;
 use crate::tasks::workers::Workers;
 
 /// The maximum time to wait for background threads after the node has stopped.
@@ -28,8 +30,14 @@ pub(super) fn block_on(
     let _until_stopped = RunningNode::new();
     let cores = available_parallelism().map_or(1, NonZero::get);
     let consensus = Builder::new_current_thread().enable_all().build().map_err(StartError::Runtime)?;
-    let workers = Builder::new_multi_thread()
-        .worker_threads(settings.client_threads.map_or(cores, |count| count.max(1) as usize))
+    let affordable = settings.memory.map_or(usize::MAX, |limit| affordable_workers(limit.bytes()));
+    let count = settings.client_threads.map_or(cores.min(affordable), |count| count.max(1) as usize);
+    let mut builder = Builder::new_multi_thread();
+    if count > affordable {
+        trim_idle_workers(&mut builder);
+    }
+    let workers = builder
+        .worker_threads(count)
         .thread_name("kv-client")
         .event_interval(TASKS_BETWEEN_CHECKS)
         .enable_all()

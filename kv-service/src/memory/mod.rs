@@ -1,51 +1,62 @@
 //! Knows the limit and the real use of the memory of a node, and keeps the use below the limit.
 //!
-//! Without pressure, the node cuts and refuses nothing. Under pressure, it takes these steps in their order:
+//! History takes only a share of what the live data leaves of the [`ceiling`](Memory::ceiling), so a healthy node is not
+//! under pressure, and cuts and refuses nothing. Under pressure, it takes these steps in order:
 //!
 //! | step | where |
 //! |---|---|
-//! | returns free memory, and moves values out of sparse pages | [`reclaim`] |
+//! | returns free memory, and moves values out of sparse pages | [`allocator`], [`reclaim`] |
 //! | delays long requests and answers, and ends the copies of slow readers | [`Clients`], `store::Copies` |
 //! | delays the writes that make the store larger | [`gate`] |
-//! | drops history | `tasks::retention`, by the [`ceiling`](Memory::ceiling) |
+//! | refuses, and then closes, connections that take the memory of the keys | [`monitor`] |
 //! | refuses these writes | [`Memory::refuses_writes`] |
 //! | stops applying, if the other members hold more than this one can | `store::footprint` |
 //!
 //! [`pressure`] has the thresholds, [`monitor`] measures, and [`members`] adds the memory of the other voters.
+//! [`offline`] limits the commands that run beside a node.
 //!
 //! Invariant (deterministic): memory decides only what the leader proposes, and when a node applies. The effect of an
 //! entry never depends on it.
 
+mod allocator;
 mod gate;
 mod members;
 mod monitor;
+mod offline;
 mod pressure;
 mod reclaim;
 pub(crate) mod system;
 
 use std::fmt::Debug;
+use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::thread::Thread;
 
 use raft_core::metrics::Counter;
 use raft_core::types::NodeId;
 use tokio::sync::Mutex;
 
+pub(crate) use allocator::trim_idle_workers;
 use gate::Gate;
 pub(crate) use gate::Growth;
 pub(crate) use members::{Report, Reports};
+pub(crate) use offline::{Allowance, Shortage};
 use pressure::Reading;
-pub(crate) use pressure::needed_limit;
+pub(crate) use pressure::{allocated, needed_limit};
+use system::{Cgroup, Charges};
 
 use crate::store::Activity;
 
 /// The memory of the kernel for an idle socket.
 const SOCKET_BYTES: u64 = 4 << 10;
 
-/// The approximate memory of a connection with its socket and one watch.
-const CONNECTION_BYTES: u64 = 20 << 10;
+/// The approximate memory of an idle connection with its socket, without streams.
+const CONNECTION_BYTES: u64 = 12 << 10;
+
+/// The step in which a node names the memory that it needs. A finer figure would change, and be logged, again and again.
+const NEED_STEP_BYTES: u64 = 64 << 20;
 
 /// The limit at the start of a node, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +75,12 @@ impl Limit {
         if bytes < MOST { bytes } else { MOST }
     }
 
+    /// Whether the files in `dir` take their memory from this limit: they are on tmpfs, and the cgroup has less memory
+    /// beside the node than the node itself.
+    pub(crate) fn includes(self, dir: &Path) -> bool {
+        system::is_on_tmpfs(dir) && Cgroup::find().is_some_and(|cgroup| cgroup.capacity() < 2 * self.bytes())
+    }
+
     /// The size of a buffer that gets at most the `parts`-th part of the memory.
     pub(crate) fn fit(limit: Option<Self>, usual_bytes: usize, parts: u64) -> usize {
         let part = limit.and_then(|limit| usize::try_from(limit.bytes() / parts).ok());
@@ -78,7 +95,10 @@ pub(crate) trait Clients: Debug + Send + Sync {
 
     fn connections(&self) -> u64;
 
-    /// Closes a part of the connections, because the memory stays exhausted.
+    /// The bytes of open streams and watches.
+    fn stream_bytes(&self) -> u64;
+
+    /// Closes a part of the connections, because the node needs their memory.
     fn close_some(&self);
 
     /// Delays calls beyond `available` bytes. If the memory `is_exhausted`, also refuses what cannot wait.
@@ -93,13 +113,18 @@ pub(crate) trait Clients: Debug + Send + Sync {
 pub(crate) struct Memory {
     source: Option<Limit>,
     limit: AtomicU64,
+    workers: usize,
     activity: Arc<Activity>,
     clients: Arc<dyn Clients>,
     gate: Arc<Gate>,
     monitor: OnceLock<Thread>,
     spare: AtomicI64,
-    /// The buffers of sockets that the kernel counts towards the limit.
-    socket_bytes: AtomicU64,
+    /// What the cgroup is charged beside this process, as far as that reduces the limit.
+    beside: RwLock<Charges>,
+    has_data_on_tmpfs: bool,
+    admits_connections: AtomicBool,
+    /// The estimated limit with which a node that is too small would serve.
+    needed: AtomicU64,
     /// The size of the store that this node can hold, measured after it has freed what it can.
     capacity: AtomicU64,
     /// The size that the voters allow, while this node leads.
@@ -117,19 +142,25 @@ pub(crate) struct Memory {
 impl Memory {
     pub(crate) fn new(
         source: Option<Limit>,
-        activity: Arc<Activity>,
+        workers: usize,
+        has_data_on_tmpfs: bool,
         clients: Arc<dyn Clients>,
     ) -> Arc<Self> {
+        let activity = Arc::<Activity>::default();
         activity.memory.build_only_awaited();
         Arc::new(Self {
             source,
+            workers,
             limit: source.map_or(0, Limit::bytes).into(),
             activity,
             clients,
             gate: Arc::default(),
             monitor: OnceLock::new(),
             spare: i64::MAX.into(),
-            socket_bytes: 0.into(),
+            beside: RwLock::default(),
+            has_data_on_tmpfs,
+            admits_connections: true.into(),
+            needed: 0.into(),
             capacity: u64::MAX.into(),
             of_members: u64::MAX.into(),
             is_under_pressure: false.into(),
@@ -157,16 +188,28 @@ impl Memory {
 
     fn read(&self) -> Option<Reading> {
         let limit = self.limit()?;
-        let socket_bytes = self.socket_bytes.load(Relaxed);
-        let resident = system::resident()? + socket_bytes + self.clients.connections() * SOCKET_BYTES;
-        let transient = self.clients.transient_bytes() + self.activity.copies.kept() + socket_bytes;
-        Some(Reading { limit, resident, transient, store: self.activity.memory.footprint() })
+        let beside = *self.beside.read().unwrap_or_else(PoisonError::into_inner);
+        let connections = self.clients.connections();
+        Some(Reading {
+            limit,
+            workers: self.workers,
+            resident: system::resident()? + beside.sockets + beside.tmpfs + connections * SOCKET_BYTES,
+            transient: self.clients.transient_bytes() + self.activity.copies.kept() + beside.sockets,
+            connections: connections * CONNECTION_BYTES + self.clients.stream_bytes(),
+            files: beside.tmpfs,
+            has_data_on_tmpfs: self.has_data_on_tmpfs,
+            other_processes: beside.anonymous,
+            store: self.activity.memory.footprint(),
+        })
     }
 
-    /// The number of connections, if they take a large part of the memory from the store.
-    pub(crate) fn many_connections(&self) -> Option<u64> {
-        let live = self.activity.memory.footprint().live;
-        Some(self.clients.connections()).filter(|count| count * CONNECTION_BYTES > live / 4)
+    /// Whether files on tmpfs take more memory than the live data.
+    pub(crate) fn is_filled_by_files(&self) -> bool {
+        self.read().is_some_and(|reading| reading.files > reading.store.live)
+    }
+
+    pub(crate) fn admits_connections(&self) -> bool {
+        self.admits_connections.load(Relaxed)
     }
 
     /// The memory that one more long answer may take.
@@ -203,13 +246,23 @@ impl Memory {
         self.is_too_small.load(Relaxed)
     }
 
+    /// Records that the store waits for memory after `loaded` bytes of its snapshot and its log, before `remaining` more.
+    pub(crate) fn estimate_need(&self, loaded: u64, remaining: u64) {
+        if let Some(reading) = self.read() {
+            self.needed.store(reading.needed_limit(loaded, remaining), Relaxed);
+        }
+    }
+
     /// Tells the operator about a node that [is too small](Self::is_too_small).
     pub(crate) fn shortage(&self) -> String {
+        let limit = self.limit.load(Relaxed);
+        let steps = self.needed.load(Relaxed).max(limit) / NEED_STEP_BYTES + 1;
         format!(
-            "the data does not fit into the {} MiB of memory of this node, with the history at its place in the log. So \
-             the node has stopped applying, and serves no keys. Nothing is lost: give it more memory, or correct --memory-limit. It follows a higher limit of its cgroup \
-             without a restart",
-            self.limit.load(Relaxed) >> 20
+            "the data does not fit into the {} MiB of memory of this node: it needs about {} MiB to apply its log, with \
+             the history in it. The node serves no keys, and nothing is lost. Raise --memory-limit, or the limit of its \
+             cgroup, which it follows without a restart",
+            limit >> 20,
+            steps * (NEED_STEP_BYTES >> 20)
         )
     }
 

@@ -1,12 +1,13 @@
 //! Measures the memory on its own thread, which runs even while the node loads its store or applies a long entry.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, PoisonError};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use super::pressure::Reading;
+use super::allocator::Allocator;
+use super::system::{Cgroup, Charges};
 use super::{Limit, Memory, system};
 
 /// The longest and the shortest time between two measurements.
@@ -19,21 +20,15 @@ const MOST_BYTES_PER_MICROSECOND: u64 = 2000;
 /// The time between two readings of the limit.
 const LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
-/// The shortest time between two requests to the allocator.
-const COLLECT_PAUSE: Duration = Duration::from_millis(20);
-
-/// The time for which the memory is exhausted before the node closes connections, or further ones.
+/// How long the connections may not fit before the node closes some, or further ones.
 const CLOSE_PAUSE: Duration = Duration::from_millis(100);
 
-/// Huge pages make writes faster, and cost too much once the node has less than this to spare.
-const HUGE_PAGE_BYTES: i64 = 512 << 20;
-
 struct Monitor {
+    cgroup: Option<Cgroup>,
     limit_read_at: Instant,
-    collected_at: Instant,
-    /// The last time at which the memory was not exhausted, or the node closed connections.
+    /// The last time at which the connections did fit, or the node closed some.
     relieved_at: Instant,
-    has_huge_pages: bool,
+    allocator: Allocator,
 }
 
 impl Memory {
@@ -43,8 +38,12 @@ impl Memory {
             return Ok(());
         }
         let now = Instant::now();
-        let mut monitor =
-            Monitor { limit_read_at: now, collected_at: now, relieved_at: now, has_huge_pages: true };
+        let mut monitor = Monitor {
+            cgroup: Cgroup::find(),
+            limit_read_at: now,
+            relieved_at: now,
+            allocator: Allocator::new(),
+        };
         monitor.step(self);
         let memory = Arc::downgrade(self);
         let thread = thread::Builder::new().name("kv-memory".into()).spawn(move || {
@@ -63,6 +62,7 @@ impl Monitor {
     /// Measures, and tells each part of the node what it may take. Returns the time until the next step.
     fn step(&mut self, memory: &Memory) -> Duration {
         self.follow_limit(memory);
+        self.follow_charges(memory);
         let has_waiters = memory.gate.take_has_waiters();
         let mut measured = None;
         memory.gate.refill(|| {
@@ -79,41 +79,50 @@ impl Monitor {
         if has_waiters && reading.spare() < reading.headroom() / 8 {
             memory.clients.release_hoarded();
         }
-        if !reading.is_exhausted() {
+        // The margin keeps the node from closing the connections that it has just accepted.
+        let margin = reading.headroom().cast_unsigned() / 8;
+        memory.admits_connections.store(reading.fits_connections(margin), Relaxed);
+        if reading.fits_connections(0) {
             self.relieved_at = Instant::now();
         } else if self.relieved_at.elapsed() >= CLOSE_PAUSE {
             memory.clients.close_some();
             self.relieved_at = Instant::now();
         }
-        self.spare_allocator(&reading);
+        self.allocator.follow(&reading);
         if has_waiters {
             return 2 * SHORTEST_PAUSE;
         }
-        let left = reading.limit.saturating_sub(reading.resident);
+        let left = reading.limit.saturating_sub(reading.resident + reading.other_processes);
         Duration::from_micros(left / MOST_BYTES_PER_MICROSECOND).clamp(2 * SHORTEST_PAUSE, LONGEST_PAUSE)
     }
 
     fn follow_limit(&mut self, memory: &Memory) {
-        if !matches!(memory.source, Some(Limit::OfSystem(_))) || self.limit_read_at.elapsed() < LIMIT_PAUSE {
+        if self.limit_read_at.elapsed() < LIMIT_PAUSE {
             return;
         }
         self.limit_read_at = Instant::now();
-        memory.socket_bytes.store(system::socket_bytes().unwrap_or(0), Relaxed);
-        if let Some(limit) = system::limit()
+        self.cgroup = Cgroup::find();
+        if matches!(memory.source, Some(Limit::OfSystem(_)))
+            && let Some(limit) = system::limit()
             && memory.limit.swap(limit, Relaxed) != limit
         {
             tracing::info!("the limit of the memory is now {} MiB", limit >> 20);
         }
     }
 
-    fn spare_allocator(&mut self, reading: &Reading) {
-        if self.has_huge_pages && reading.spare() < HUGE_PAGE_BYTES {
-            self.has_huge_pages = false;
-            system::disable_huge_pages();
+    /// With swap, or with a `--memory-limit` below that of the cgroup, the charges use up that difference first.
+    fn follow_charges(&self, memory: &Memory) {
+        let mut beside = Charges::default();
+        if let Some(cgroup) = &self.cgroup {
+            beside = cgroup.charges();
+            beside.anonymous = beside.anonymous.saturating_sub(system::resident().unwrap_or(0));
+            let mut outside = cgroup.capacity().saturating_sub(memory.limit.load(Relaxed));
+            for bytes in [&mut beside.tmpfs, &mut beside.sockets, &mut beside.anonymous] {
+                let covered = outside.min(*bytes);
+                *bytes -= covered;
+                outside -= covered;
+            }
         }
-        if reading.spare() < reading.headroom() / 4 && self.collected_at.elapsed() >= COLLECT_PAUSE {
-            mimalloc::collect(true);
-            self.collected_at = Instant::now();
-        }
+        *memory.beside.write().unwrap_or_else(PoisonError::into_inner) = beside;
     }
 }

@@ -1,13 +1,15 @@
 //! Turns one measurement into the memory that each part of the node may take.
 //!
 //! ```text
-//! 0                                                  the headroom                          limit
-//! ├── store, buffers ── reserve for deleting all keys ──┼── clients, copies ──┼─ entries ─┼─ kernel ─┤
-//!                                                     room                  spare       free
+//! 0                                               ├──────────────── headroom ────────────────┤ limit
+//! ├── store, connections ── reserves ─────────────┼── requests, copies ──┼─ entries ─┼ kernel ┤
+//!                                             for_store       1/2      spare   1/4  free  1/4
 //! ```
-//! The store grows until `room` is used up. The calls of clients and the copies of the store wait or end when `spare` is
-//! used up, and the node stops applying when `free` is. So each part yields before the next one must.
+//! The store grows until `for_store` is used up. Requests and copies of the store wait or end when `spare` is, and the
+//! node stops applying when `free` is. So each part yields before the next one must. The last quarter is for what no
+//! measurement shows: the binary's own pages, dirty page cache, and the growth between two measurements.
 
+use crate::limits::affordable_workers;
 use crate::store::Footprint;
 
 const MIB: u64 = 1 << 20;
@@ -18,25 +20,62 @@ const FIXED_HEADROOM_BYTES: u64 = 48 * MIB;
 /// The memory of a busy node without data. Only estimates use it.
 const BASE_BYTES: u64 = 32 * MIB;
 
+/// The assumed memory for 100 further bytes of the store lies between these bounds. The allocator rounds sizes up by at
+/// most a quarter. The costliest data are empty keys: 100 bytes in the quota, and 144 more reserved for their deletion.
+const LEAST_COST_PERCENT: u64 = 125;
+const MOST_COST_PERCENT: u64 = 250;
+
+/// The stack and the partly used pages of a worker that [caches nothing](super::allocator).
+const WORKER_BYTES: u64 = MIB / 2;
+
+/// A data directory holds up to three snapshots, and a log as long as one of them.
+const COPIES_ON_DISK: u64 = 4;
+
 /// One measurement.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Reading {
     pub(super) limit: u64,
+    pub(super) workers: usize,
+    /// The process, its sockets, and the files on tmpfs.
     pub(super) resident: u64,
-    /// The part of `resident` that ends with running calls and with the copies of the store.
+    /// The part of `resident` that ends with running requests and with the copies of the store.
     pub(super) transient: u64,
+    /// The estimated part of `resident` for open connections, streams and watches.
+    pub(super) connections: u64,
+    /// The part of `resident` for files on tmpfs.
+    pub(super) files: u64,
+    /// Whether those files grow with the store.
+    pub(super) has_data_on_tmpfs: bool,
+    /// The memory of other processes in the cgroup. It delays only long requests, so a tool costs no history and no write.
+    pub(super) other_processes: u64,
     pub(super) store: Footprint,
 }
 
+/// A sixteenth of the limit is added because Raft's buffers and the allocator's gaps grow with it.
 const fn headroom(limit: u64) -> u64 {
     let usual = FIXED_HEADROOM_BYTES + limit / 16;
     if usual < limit / 2 { usual } else { limit / 2 }
 }
 
-/// Estimates the limit with which a node accepts writes to this store. The allocator rounds sizes up by at most a quarter.
+/// The limit that leaves a whole [`headroom`] beside `used`.
+const fn limit_for(used: u64) -> u64 {
+    (used.saturating_add(FIXED_HEADROOM_BYTES) / 15).saturating_mul(16)
+}
+
+/// The most memory that this many bytes of a store take.
+pub(crate) const fn allocated(store_bytes: u64) -> u64 {
+    (store_bytes / 100).saturating_mul(LEAST_COST_PERCENT)
+}
+
+/// Estimates the limit with which a node accepts writes to this store.
 pub(crate) const fn needed_limit(store: Footprint) -> u64 {
-    let used = (store.size() / 4).saturating_mul(5).saturating_add(store.deletion);
-    (used.saturating_add(BASE_BYTES + FIXED_HEADROOM_BYTES) / 15).saturating_mul(16)
+    limit_for(allocated(store.size()).saturating_add(store.deletion + BASE_BYTES))
+}
+
+/// Estimates the memory after `remaining` more bytes of snapshots and entries, if `loaded` bytes have taken `used`.
+pub(super) fn extrapolate(used: u64, loaded: u64, remaining: u64) -> u64 {
+    let percent = (100 * used / loaded.max(MIB)).max(LEAST_COST_PERCENT);
+    used.saturating_add((remaining / 100).saturating_mul(percent))
 }
 
 impl Reading {
@@ -52,37 +91,63 @@ impl Reading {
         self.free() - self.headroom() / 4 - self.store.deletion.cast_signed()
     }
 
-    const fn room(&self) -> i64 {
-        self.spare() - self.headroom() / 2 + self.transient.cast_signed()
+    /// Connections and threads take up to half of the memory for requests before they take any from the store.
+    fn for_store(&self) -> i64 {
+        let threads = self.workers.saturating_sub(affordable_workers(self.limit)) as u64 * WORKER_BYTES;
+        let in_headroom = self.transient + (self.connections + threads).min(headroom(self.limit) / 4);
+        self.spare() - self.headroom() / 2 + in_headroom.cast_signed() - self.file_reserve().cast_signed()
     }
 
-    const fn lasting(&self) -> u64 {
-        self.resident.saturating_sub(self.transient)
+    /// What the data directory can still add. Its log takes an eighth of the limit even if the store is empty.
+    const fn file_reserve(&self) -> u64 {
+        if !self.has_data_on_tmpfs {
+            return 0;
+        }
+        (COPIES_ON_DISK * self.store.size() + self.limit / 8).saturating_sub(self.files)
+    }
+
+    /// The memory of the store, with the gaps between its values.
+    const fn of_store(&self) -> u64 {
+        self.resident.saturating_sub(self.transient + self.connections + self.files + BASE_BYTES)
     }
 
     /// The size to which the store can grow, as the quota counts it. It is an estimate while much memory is left, and
     /// becomes exact as the store approaches it.
     pub(super) fn capacity(&self) -> u64 {
         let size = self.store.size();
-        let cost = (self.lasting() + self.store.deletion).saturating_sub(BASE_BYTES);
-        let percent = (100 * cost / size.max(BASE_BYTES)).clamp(125, 250).cast_signed();
-        size.saturating_add_signed(self.room() / percent * 100)
+        let measured = 100 * (self.of_store() + self.store.deletion) / size.max(BASE_BYTES);
+        let mut percent = measured.clamp(LEAST_COST_PERCENT, MOST_COST_PERCENT);
+        if self.has_data_on_tmpfs {
+            percent += 100 * COPIES_ON_DISK;
+        }
+        size.saturating_add_signed(self.for_store() / percent.cast_signed() * 100)
     }
 
-    /// Whether the node must soon delay clients or drop history, unless it frees memory.
+    /// The limit with which a node that has stopped after `loaded` bytes gets through `remaining` more.
+    pub(super) fn needed_limit(&self, loaded: u64, remaining: u64) -> u64 {
+        limit_for(extrapolate(self.resident + self.store.deletion, loaded, remaining))
+    }
+
+    /// Whether the node must soon delay clients, unless it frees memory.
     pub(super) fn is_under_pressure(&self) -> bool {
-        let needed = self.store.size() + self.store.history / 4 + self.headroom().cast_unsigned() / 4;
-        self.capacity() < needed || self.spare() < self.headroom() / 2
+        self.for_store().min(self.spare()) < self.headroom() / 2
     }
 
     /// The memory that the size of the store does not explain.
     pub(super) const fn unexplained(&self) -> u64 {
-        self.lasting().saturating_sub(self.store.size() / 4 * 5 + BASE_BYTES)
+        self.of_store().saturating_sub(allocated(self.store.size()))
     }
 
-    /// The memory for the calls of clients. It never ends, because reads and deletes need some.
+    /// The memory for requests and responses. It never ends, because reads and deletes need some.
     pub(super) fn for_clients(&self) -> u64 {
-        self.spare().max(self.headroom() / 4).cast_unsigned()
+        (self.spare() - self.other_processes.cast_signed()).max(self.headroom() / 4).cast_unsigned()
+    }
+
+    /// Whether the live data can grow by `growth` without a loss of connections. They always get a third of the memory below
+    /// the headroom, and beyond that only what the live data does not need.
+    pub(super) fn fits_connections(&self, growth: u64) -> bool {
+        let are_few = self.connections <= (self.limit - headroom(self.limit)) / 3;
+        !self.is_exhausted() && (are_few || self.capacity() > self.store.live + growth)
     }
 
     /// Whether the node refuses the bytes of clients that it cannot delay.
@@ -92,9 +157,17 @@ impl Reading {
 
     /// The memory that entries may take, if the copies of the store keep `kept` bytes. Such copies end soon, so entries
     /// wait for that before the memory is exhausted.
+    ///
+    /// A store with much history borrows half of the kernel's part. Entries apply in order, so it must get through the
+    /// earlier ones to reach the compaction that repays the loan.
     pub(super) const fn for_entries(&self, kept: u64) -> i64 {
-        let has_copies = kept.cast_signed() > self.headroom() / 8;
-        self.free() - if has_copies { self.headroom() * 3 / 16 } else { 0 }
+        if kept.cast_signed() > self.headroom() / 8 {
+            self.free() - self.headroom() * 3 / 16
+        } else if self.store.history.cast_signed() > self.headroom() / 2 {
+            self.free() + self.headroom() / 8
+        } else {
+            self.free()
+        }
     }
 
     /// What the copies of the store may keep, if they keep `kept` bytes now. They end before writes stand still.
@@ -117,7 +190,13 @@ mod tests {
     /// A node with 512 MiB, whose headroom is 80 MiB.
     fn reading(resident: u64, transient: u64, live: u64, deletion: u64) -> Reading {
         let store = Footprint { live: live * MIB, history: 0, deletion: deletion * MIB };
-        Reading { limit: 512 * MIB, resident: resident * MIB, transient: transient * MIB, store }
+        Reading {
+            limit: 512 * MIB,
+            resident: resident * MIB,
+            transient: transient * MIB,
+            store,
+            ..Reading::default()
+        }
     }
 
     #[test]
@@ -145,10 +224,48 @@ mod tests {
     }
 
     #[test]
+    fn many_connections_yield_to_the_keys_and_a_full_store_keeps_a_few() {
+        let with = |connections, live| Reading {
+            connections: connections * MIB,
+            ..reading(32 + connections + live, 0, live, 0)
+        };
+        assert!(with(400, 1).fits_connections(10 * MIB));
+        assert!(!with(410, 1).fits_connections(10 * MIB) && with(410, 1).fits_connections(0));
+        assert!(!with(410, 11).fits_connections(0));
+        assert!(with(100, 320).fits_connections(10 * MIB) && with(100, 320).for_writes(u64::MAX) == 0);
+    }
+
+    #[test]
+    fn a_data_directory_on_tmpfs_counts_before_its_snapshots_exist() {
+        let with =
+            |files| Reading { files: files * MIB, has_data_on_tmpfs: true, ..reading(82 + files, 0, 40, 0) };
+        assert_eq!(with(0).capacity(), with(200).capacity());
+        assert_eq!([0, 300].map(|files| with(files).capacity() / MIB), [63, 49]);
+    }
+
+    #[test]
+    fn another_process_delays_long_requests_and_no_write() {
+        let alone = reading(64, 0, 40, 2);
+        let beside = Reading { other_processes: 400 * MIB, ..alone };
+        assert_eq!(beside.for_clients(), 20 * MIB);
+        assert_eq!(beside.for_writes(u64::MAX), alone.for_writes(u64::MAX));
+    }
+
+    #[test]
+    fn only_a_store_that_a_compaction_can_shrink_borrows_memory_for_entries() {
+        let mut full = reading(495, 0, 400, 0);
+        assert!(full.for_entries(0) < 0);
+        full.store = Footprint { live: MIB, history: 400 * MIB, deletion: 0 };
+        assert!(full.for_entries(0) > 0);
+    }
+
+    #[test]
     fn the_estimated_limit_has_room_for_its_store() {
         let store = Footprint { live: 1000 * MIB, history: 200 * MIB, deletion: 70 * MIB };
         let limit = needed_limit(store);
-        assert!(Reading { limit, resident: 1520 * MIB, transient: 0, store }.capacity() > store.size());
+        assert!(
+            Reading { limit, resident: 1520 * MIB, store, ..Reading::default() }.capacity() > store.size()
+        );
         assert!(limit < 1800 * MIB);
     }
 }

@@ -1,60 +1,115 @@
 //! Asks the kernel for the limit and the use of the memory of this process.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const MIB: u64 = 1 << 20;
+
+/// Huge pages make writes faster, and cost too much once a process has less than this to spare.
+pub(super) const HUGE_PAGE_BYTES: u64 = 512 * MIB;
 
 /// Returns the lowest limit of the cgroups of this process and of the machine.
 pub(crate) fn limit() -> Option<u64> {
     limit_below("/".as_ref())
 }
 
-/// `root` has the folders `proc` and `sys`.
+/// `root` contains the directories `proc` and `sys`.
 fn limit_below(root: &Path) -> Option<u64> {
-    let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let mut limits: Vec<u64> = Vec::new();
-    for line in read("proc/self/cgroup".as_ref()).lines() {
-        let (mount, files, own): (_, &[_], _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            // Above `memory.high`, the kernel throttles a process without swap until it no longer answers.
-            [_, "", own] => ("sys/fs/cgroup", &["memory.max", "memory.high"], own),
-            [_, kinds, own] if kinds.split(',').any(|kind| kind == "memory") => {
-                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"], own)
-            }
-            _ => continue,
-        };
-        // A container can see only its own group, as the root of the mount.
-        let groups: Vec<_> = Path::new(own.trim_start_matches('/'))
-            .ancestors()
-            .map(|group| Path::new(mount).join(group))
-            .collect();
-        let paths = groups.iter().flat_map(|group| files.iter().map(|file| group.join(file)));
-        limits.extend(paths.filter_map(|path| read(&path).trim().parse::<u64>().ok()));
-        // With cgroup v1, the statistics of a group have the limit of its hidden parents.
-        if mount.ends_with("memory") {
-            let inherited = |group: &std::path::PathBuf| {
-                number(&read(&group.join("memory.stat")), "hierarchical_memory_limit ")
+    match Cgroup::below(root) {
+        Some(cgroup) => Some(cgroup.limit),
+        None => machine_bytes(&read(root.join("proc/meminfo"))),
+    }
+}
+
+/// Rounded down, because equal machines report slightly different sizes.
+fn machine_bytes(meminfo: &str) -> Option<u64> {
+    let bytes = kibibytes(meminfo, "MemTotal:").filter(|bytes| *bytes >= MIB)?;
+    Some(bytes - bytes % (1 << (bytes.ilog2() - 4)))
+}
+
+/// The cgroup with the lowest limit among those that contain this process.
+#[derive(Clone, Debug)]
+pub(super) struct Cgroup {
+    dir: PathBuf,
+    limit: u64,
+    /// The free swap space that the group may use.
+    swap: u64,
+}
+
+/// What a cgroup is charged for, and the kernel cannot drop.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Charges {
+    /// The heaps and stacks of all its processes.
+    pub(super) anonymous: u64,
+    /// Files on tmpfs, and shared memory.
+    pub(super) tmpfs: u64,
+    /// Socket buffers. Only cgroup v2 counts them towards the limit.
+    pub(super) sockets: u64,
+}
+
+impl Cgroup {
+    /// Returns `None` unless a limit is below the memory of the machine.
+    pub(super) fn find() -> Option<Self> {
+        Self::below("/".as_ref())
+    }
+
+    pub(super) fn below(root: &Path) -> Option<Self> {
+        let meminfo = read(root.join("proc/meminfo"));
+        let machine = machine_bytes(&meminfo).unwrap_or(u64::MAX);
+        let free_swap = kibibytes(&meminfo, "SwapFree:").unwrap_or(0);
+        let mut groups = Vec::new();
+        for line in read(root.join("proc/self/cgroup")).lines() {
+            let (mount, own) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+                [_, "", own] => ("sys/fs/cgroup", own),
+                [_, kinds, own] if kinds.split(',').any(|kind| kind == "memory") => {
+                    ("sys/fs/cgroup/memory", own)
+                }
+                _ => continue,
             };
-            limits.extend(groups.iter().find_map(inherited));
+            // A container can see only its own group, as the root of the mount.
+            for group in Path::new(own.trim_start_matches('/')).ancestors() {
+                groups.extend(Self::at(root.join(mount).join(group), free_swap));
+            }
+        }
+        groups.into_iter().filter(|group| group.limit < machine).min_by_key(|group| group.limit)
+    }
+
+    fn at(dir: PathBuf, free_swap: u64) -> Option<Self> {
+        let setting = |name| number(&read(dir.join(name)), "");
+        let (limit, swap) = if let Some(own) = setting("memory.limit_in_bytes") {
+            // With cgroup v1, the statistics have the limit of hidden parents.
+            let inherited = number(&read(dir.join("memory.stat")), "hierarchical_memory_limit ");
+            let limit = own.min(inherited.unwrap_or(own));
+            (limit, setting("memory.memsw.limit_in_bytes").map(|both| both.saturating_sub(limit)))
+        } else {
+            // Above `memory.high`, the kernel throttles a process without swap until it no longer responds.
+            let limit = ["memory.max", "memory.high"].into_iter().filter_map(setting).min()?;
+            (limit, setting("memory.swap.max"))
+        };
+        Some(Self { dir, limit, swap: free_swap.min(swap.unwrap_or(u64::MAX)) })
+    }
+
+    /// The charges at which the kernel kills a process of the group.
+    pub(super) const fn capacity(&self) -> u64 {
+        self.limit + self.swap
+    }
+
+    pub(super) fn charges(&self) -> Charges {
+        let statistics = read(self.dir.join("memory.stat"));
+        let first_of = |names: &[&str]| names.iter().find_map(|name| number(&statistics, name)).unwrap_or(0);
+        Charges {
+            anonymous: first_of(&["anon ", "total_rss "]),
+            tmpfs: first_of(&["total_shmem ", "shmem "]),
+            sockets: first_of(&["sock "]),
         }
     }
-    // Equal machines report slightly different sizes, and their limits should be equal.
-    let machine = kibibytes(&read("proc/meminfo".as_ref()), "MemTotal:").filter(|bytes| *bytes >= MIB);
-    limits.extend(machine.map(|bytes| bytes - bytes % (1 << (bytes.ilog2() - 4))));
-    limits.into_iter().min()
 }
 
-/// The buffers of the sockets of the cgroup of this process, if that group has a limit of cgroup v2, which counts them.
-pub(super) fn socket_bytes() -> Option<u64> {
-    socket_bytes_below("/".as_ref())
-}
-
-fn socket_bytes_below(root: &Path) -> Option<u64> {
-    let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let read = |name| fs::read_to_string(root.join("sys/fs/cgroup").join(own).join(name)).unwrap_or_default();
-    ["memory.max", "memory.high"].into_iter().find_map(|name| number(&read(name), ""))?;
-    number(&read("memory.stat"), "sock ")
+/// Whether files at this path are kept in memory. The path need not exist yet.
+pub(super) fn is_on_tmpfs(path: &Path) -> bool {
+    let nearest = path.ancestors().chain([Path::new(".")]).find_map(|path| rustix::fs::statfs(path).ok());
+    // TMPFS_MAGIC. The type of the field differs between platforms.
+    nearest.is_some_and(|file_system| file_system.f_type == 0x0102_1994)
 }
 
 /// The memory of this process that the kernel cannot reclaim. The page cache is not part of it.
@@ -69,6 +124,10 @@ pub(super) fn disable_huge_pages() {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         tracing::debug!(%error, "cannot turn off huge pages");
     }
+}
+
+fn read(path: PathBuf) -> String {
+    fs::read_to_string(path).unwrap_or_default()
 }
 
 fn number(text: &str, name: &str) -> Option<u64> {
@@ -95,12 +154,17 @@ mod tests {
         assert_eq!(write("proc/meminfo", "MemTotal:  8140000 kB\nMemFree: 1 kB\n"), Some(7936));
         assert_eq!(write("sys/fs/cgroup/pods/one/memory.max", "max\n"), Some(7936));
         assert_eq!(write("sys/fs/cgroup/pods/memory.max", "1073741824\n"), Some(1024));
-        write("sys/fs/cgroup/pods/one/memory.stat", "anon 1\nsock 4096\n");
-        assert_eq!(socket_bytes_below(root.path()), None, "other programs can share a group without a limit");
+        let charges = || Cgroup::below(root.path()).unwrap().charges();
+        write("sys/fs/cgroup/pods/one/memory.stat", "anon 1\nfile 9\nshmem 2\nsock 3\n");
         assert_eq!(write("sys/fs/cgroup/pods/one/memory.high", "805306368\n"), Some(768));
-        assert_eq!(socket_bytes_below(root.path()), Some(4096));
+        assert_eq!(charges(), Charges { anonymous: 1, tmpfs: 2, sockets: 3 });
         assert_eq!(write("sys/fs/cgroup/memory/memory.limit_in_bytes", "536870912\n"), Some(512));
-        let statistics = "rss 0\nhierarchical_memory_limit 268435456\n";
+        let statistics = "rss 0\nhierarchical_memory_limit 268435456\ntotal_rss 4\ntotal_shmem 5\n";
         assert_eq!(write("sys/fs/cgroup/memory/memory.stat", statistics), Some(256));
+        assert_eq!(charges(), Charges { anonymous: 4, tmpfs: 5, sockets: 0 });
+        write("sys/fs/cgroup/memory/memory.memsw.limit_in_bytes", "536870912\n");
+        assert_eq!(Cgroup::below(root.path()).unwrap().capacity(), 256 * MIB, "the machine has no swap");
+        write("proc/meminfo", "MemTotal:  8140000 kB\nSwapFree: 8140000 kB\n");
+        assert_eq!(Cgroup::below(root.path()).unwrap().capacity(), 512 * MIB);
     }
 }

@@ -300,6 +300,12 @@ impl<F: Fs> Opened<F> {
         &self.newest_snapshot
     }
 
+    /// The size of the newest snapshot and of the log after it.
+    pub(crate) fn replay_bytes(&self) -> u64 {
+        let snapshot = self.findings.snapshots.latest.as_ref().map_or(0, |info| info.length);
+        snapshot + self.log.stats().bytes_recovered.get()
+    }
+
     /// Performs one write to the log on this thread, and closes the log and the snapshots. If the write
     /// fails, the callback `Sinks::log` receives the error.
     pub(crate) fn write(mut self, write: Write) {

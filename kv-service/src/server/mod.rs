@@ -33,7 +33,7 @@ use raft_net::connector::{Accepted, Access, BoxStream, Listener};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use error::ConnectionError;
 use handshake::{Caller, Capacity, introduce};
@@ -42,6 +42,7 @@ pub(crate) use rpc::policy::Policy;
 pub(crate) use rpc::tokens::Tokens;
 use rpc::{Api, Scope};
 
+use crate::limits::guards::GUARD_REMINDER;
 use crate::limits::{ACCEPT_BACKOFF, MIN_CONNECTIONS_WITHOUT_MEMORY, RESTRICTED_CONNECTION_TIMEOUT};
 use crate::service::{Client, Service};
 
@@ -63,6 +64,8 @@ pub(crate) struct Server {
     policy: Arc<Policy>,
     monitoring: Option<Monitoring>,
     clients: Clients,
+    /// The last warning about connections for which the node has no memory.
+    warned_at: Option<Instant>,
 }
 
 /// The port for metrics and probes. Above its limit, a new connection replaces the oldest one. So idle connections
@@ -117,7 +120,7 @@ impl Server {
         monitoring: Option<Monitoring>,
     ) -> Self {
         let (policy, clients) = (Arc::new(policy), Clients::default());
-        Self { context, listener, max_clients, max_turned_away, policy, monitoring, clients }
+        Self { context, listener, max_clients, max_turned_away, policy, monitoring, clients, warned_at: None }
     }
 
     /// Accepts clients until the node begins to stop, and then returns their connections.
@@ -146,11 +149,24 @@ impl Server {
         }
     }
 
+    /// Without memory for further connections, those that the node has are its limit.
+    fn connection_limit(&mut self) -> u32 {
+        let open = self.clients.connections.len() as u32;
+        if open < MIN_CONNECTIONS_WITHOUT_MEMORY || self.context.service.parts().memory.admits_connections() {
+            return self.max_clients;
+        }
+        if self.warned_at.is_none_or(|at| at.elapsed() >= GUARD_REMINDER) {
+            self.warned_at = Some(Instant::now());
+            tracing::warn!(
+                open,
+                "refusing new connections for lack of memory: close some, or give the node more memory"
+            );
+        }
+        open
+    }
+
     fn admit(&mut self, accepted: Accepted, shared: Option<&Handle>) {
-        let most = match self.context.service.parts().budget.is_exhausted() {
-            true => self.max_clients.min(MIN_CONNECTIONS_WITHOUT_MEMORY),
-            false => self.max_clients,
-        };
+        let most = self.connection_limit();
         if self.clients.connections.len() < most as usize {
             let connection = self.connection(accepted, Capacity::Free);
             let (tasks, workers) = (&mut self.clients.connections, self.context.service.workers());

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::budget::{Account, Use};
+use super::budget::{Account, Share, Use};
 use crate::limits::{MAX_UNREAD_BYTES, MIN_CHARGED_ANSWER_BYTES};
 
 /// The unread bytes of one stream. All clones share the same counter. The bytes also count towards the memory budget,
@@ -48,6 +48,11 @@ impl Backpressure {
     /// Whether the client has read enough, and the budget has memory for an answer of this length.
     pub(crate) fn admits(&self, bytes: usize) -> bool {
         self.is_ready() && self.0.memory.admits(Use::Answers, bytes)
+    }
+
+    /// Like [`admits`](Self::admits), and keeps the memory from other streams while this one builds its response.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Share> {
+        self.admits(bytes).then(|| self.0.memory.charge(Use::Answers, bytes))
     }
 
     /// Waits until [`admits`](Self::admits) is true.

@@ -10,6 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::limits::{
     COPYING_WRITE_PERMITS, FORWARDED_READ_PERMITS, LONG_READ_PERMITS, LONG_RESULT_PERMITS,
     LONG_WRITE_PERMITS, PermitLimits, READ_PERMITS, SCANNING_WRITE_PERMITS, WATCH_PERMITS,
+    affordable_workers,
 };
 
 /// A kind of expensive work.
@@ -80,7 +81,8 @@ pub(crate) struct Permit {
 }
 
 impl Permits {
-    pub(super) fn of_node(workers: usize) -> Self {
+    pub(super) fn of_node(workers: usize, memory_limit: Option<u64>) -> Self {
+        let workers = workers.min(memory_limit.map_or(usize::MAX, affordable_workers));
         Self(Work::ALL.map(|work| Arc::new(Semaphore::new(work.limits().per_node(workers)))))
     }
 
@@ -118,7 +120,7 @@ mod tests {
     fn a_request_does_not_wait_behind_the_queue_of_another_connection() {
         for work in Work::ALL {
             let (node, noisy, quiet) =
-                (Permits::of_node(1), Permits::of_connection(), Permits::of_connection());
+                (Permits::of_node(1, None), Permits::of_connection(), Permits::of_connection());
             let size = work.limits().per_connection.div_ceil(100);
             let mut queue: Vec<_> = (0..2000).map(|_| Box::pin(node.acquire(&noisy, work, size))).collect();
             let running: Vec<_> = queue.iter_mut().filter_map(FutureExt::now_or_never).collect();

@@ -40,6 +40,9 @@ impl Service {
         let mut was_refusing = false;
         let mut poller = Poller::new(&self.parts.node);
         loop {
+            if memory.activity().memory.is_waiting() {
+                self.estimate_need().await;
+            }
             if self.follows() {
                 memory.follow_members(u64::MAX, false);
                 poller.wait(SHORTEST_PAUSE, false).await;
@@ -76,11 +79,32 @@ impl Service {
         }
     }
 
+    async fn estimate_need(&self) {
+        let memory = &self.parts.memory;
+        let Some(status) = self.parts.node.status().await else { return };
+        let snapshot = status.raft.snapshot.index;
+        let last = status.raft.last.index.0;
+        let entries = last.saturating_sub(snapshot.0).max(self.parts.log.entries.get());
+        let log_bytes = self.parts.log.bytes_recovered.get() + self.parts.log.bytes_written.get();
+        let unapplied = last.saturating_sub(status.applied.index.max(snapshot).0);
+        let in_log = unapplied * (log_bytes / entries.max(1));
+        if status.applied.index < snapshot {
+            let loaded = memory.activity().memory.loaded_bytes();
+            memory.estimate_need(loaded, status.snapshot_bytes.saturating_sub(loaded) + in_log);
+        } else {
+            memory.estimate_need(status.next_snapshot_bytes, in_log);
+        }
+    }
+
     pub(super) fn full_memory(&self) -> Option<String> {
-        let memory = Some(&self.parts.memory).filter(|memory| memory.refuses_writes())?;
-        let (cause, remedy) = match memory.many_connections() {
-            Some(count) => (format!("the keys and {count} connections"), "close connections, delete keys"),
-            None => ("the keys".to_owned(), "delete keys"),
+        let memory = &self.parts.memory;
+        if !memory.refuses_writes() {
+            return None;
+        }
+        let (cause, remedy) = if memory.is_filled_by_files() {
+            ("the keys and the files on tmpfs", "move those files to a disk, delete keys")
+        } else {
+            ("the keys", "delete keys")
         };
         Some(format!(
             "{cause} fill the memory of this leader or of a majority, so the cluster refuses writes that make the store \

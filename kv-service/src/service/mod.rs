@@ -201,7 +201,7 @@ impl Service {
             rng: Mutex::new(Rng::new(parts.seed)),
             lease_ids: LeaseIds::new(parts.seed),
             peers: Client::new(&parts.budget, None),
-            permits: Permits::of_node(parts.shared.workers.count()),
+            permits: Permits::of_node(parts.shared.workers.count(), parts.memory.limit()),
             load: Arc::new(Load::new(SlowLog::new(parts.settings.slow_request, parts.shared.access.clone()))),
             last_scan: LastScan::default(),
             divergence: divergence::Divergence::load(&parts),

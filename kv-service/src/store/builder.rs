@@ -5,9 +5,9 @@ use std::mem;
 use kv_client::command::{KeyValue, Limits};
 use raft_core::types::LogIndex;
 
-use super::keys::{Draft, Horizon, Keys, Version};
+use super::keys::{Draft, Horizon, Keep, Keys, Loading, Version};
 use super::state::State;
-use super::{Access, Lease, Store, VERSION_3};
+use super::{Access, Lease, Loaded, VERSION_3};
 
 /// Clients of etcd store revisions as `i64`.
 const HIGHEST_REVISION: u64 = i64::MAX as u64;
@@ -15,6 +15,7 @@ const HIGHEST_REVISION: u64 = i64::MAX as u64;
 /// Takes the changes in the order in which they were made. Equal input gives equal stores.
 pub(crate) struct Builder {
     state: State,
+    loading: Loading,
     /// The changes of the last revision.
     draft: Draft,
     /// The revision of the last change.
@@ -36,13 +37,13 @@ pub(crate) enum BuildError {
 
 impl Builder {
     /// `compacted` is the revision of the last compaction, or 0.
-    pub(crate) fn new(compacted: u64) -> Self {
+    pub(crate) fn new(compacted: u64, keep: Keep) -> Self {
         let mut state = State { cluster_version: VERSION_3, ..State::default() };
         if let oldest @ 2.. = compacted.min(HIGHEST_REVISION) {
             state.keys = Keys::starting_at(oldest - 1);
             state.keys.compact_before(oldest);
         }
-        Self { draft: state.draft(), state, last: 0 }
+        Self { draft: state.draft(), state, loading: Loading::new(keep), last: 0 }
     }
 
     pub(crate) fn put(&mut self, pair: KeyValue<'_>) -> Result<(), BuildError> {
@@ -51,11 +52,11 @@ impl Builder {
             return Err(BuildError::Metadata { revision });
         }
         if self.enter(revision, pair.key)? {
-            self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(pair));
+            self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(self.loading.reduce(pair)));
             return Ok(());
         }
         self.state.keys.unload(pair.key);
-        self.state.keys.load(pair).ok_or(BuildError::Metadata { revision })
+        self.state.keys.load(self.loading.reduce(pair)).ok_or(BuildError::Metadata { revision })
     }
 
     pub(crate) fn delete(&mut self, revision: u64, key: &[u8]) -> Result<(), BuildError> {
@@ -84,9 +85,10 @@ impl Builder {
     }
 
     /// Returns the store as the state after the entry `applied`.
-    pub(crate) fn finish(mut self, applied: LogIndex) -> Store {
+    pub(crate) fn finish(mut self, applied: LogIndex) -> Loaded {
         self.commit();
-        Store::with_state(State { applied, ..self.state })
+        let history_bytes = self.loading.finish(&mut self.state.keys);
+        Loaded::new(State { applied, ..self.state }, &self.loading, history_bytes)
     }
 
     /// Prepares a change. Returns whether it belongs to the history, and not to the state before it.
@@ -107,6 +109,7 @@ impl Builder {
     fn commit(&mut self) {
         let keys = &mut self.state.keys;
         keys.commit(mem::take(&mut self.draft));
+        self.loading.committed(keys);
         // The compaction can have removed all changes of its own revision.
         let horizon @ Horizon { oldest, .. } = keys.horizon;
         if keys.revision() < oldest {

@@ -1,7 +1,8 @@
 //! Counts the memory that long-lived copies of the store keep.
 //!
 //! A copy shares all memory with the store until the store frees old versions of keys. So a copy keeps at most the freed
-//! versions that are as old as the newest copy, and at most its own size. The owners of copies keep the sum within what
+//! versions that were current at one of the copied revisions, and at most its own size.
+//! The owners of copies keep the sum within what
 //! the memory has available. A copy is *large* from half of that, or from an eighth of the quota:
 //!
 //! | copy | if it is large | if the memory is not available |
@@ -11,6 +12,7 @@
 //! | long range or event | | the call ends |
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -19,10 +21,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub(crate) struct Copies {
     /// The bytes that the store has freed since the start of the node.
     freed: AtomicU64,
-    /// The part of them that a copy may have had.
+    /// The bytes that it has replaced or deleted, whether they are freed or still in the history.
+    changed: AtomicU64,
+    /// The part of `freed` that a copy may have had.
     left: AtomicU64,
-    /// The revision of the newest copy, or 0.
-    revision: AtomicU64,
+    /// The oldest and the newest revision of all copies, or 0.
+    oldest: AtomicU64,
+    newest: AtomicU64,
     /// The part of the quota for copies.
     share: AtomicU64,
     /// What the memory allows, or `u64::MAX` if the node knows no limit. The share then takes its place.
@@ -34,7 +39,7 @@ pub(crate) struct Copies {
 struct State {
     last_id: u64,
     all: BTreeSet<Key>,
-    /// The revision and the id of each copy.
+    /// The first and the last revision of each copy, with its id.
     revisions: BTreeSet<(u64, u64)>,
     sum: u64,
 }
@@ -47,7 +52,9 @@ type Key = (u64, u64);
 pub(crate) struct Held {
     copies: Arc<Copies>,
     key: Key,
-    revision: u64,
+    revisions: [u64; 2],
+    /// The copy keeps at most the growth of `changed` beyond this value. It is 0 for a copy with history.
+    changed_before: u64,
     bytes: u64,
 }
 
@@ -55,8 +62,10 @@ impl Default for Copies {
     fn default() -> Self {
         Self {
             freed: 0.into(),
+            changed: 0.into(),
             left: 0.into(),
-            revision: 0.into(),
+            oldest: 0.into(),
+            newest: 0.into(),
             share: u64::MAX.into(),
             available: u64::MAX.into(),
             state: Mutex::default(),
@@ -89,14 +98,16 @@ impl Copies {
         self.state().all.is_empty()
     }
 
-    /// No copy has a version from after this revision.
-    pub(super) fn revision(&self) -> u64 {
-        self.revision.load(Relaxed)
+    /// No copy has a revision outside this range.
+    pub(super) fn revisions(&self) -> RangeInclusive<u64> {
+        self.oldest.load(Relaxed)..=self.newest.load(Relaxed)
     }
 
-    /// Records freed bytes, and the part of them that is not newer than [`revision`](Self::revision).
-    pub(super) fn add_freed(&self, (all, old): (u64, u64)) {
-        self.freed.fetch_add(all, Relaxed);
+    /// Records freed bytes, and the part of them that was current at one of the [`revisions`](Self::revisions).
+    /// `history` is the size of the changes that remain.
+    pub(super) fn add_freed(&self, (all, old): (u64, u64), history: u64) {
+        let freed = self.freed.fetch_add(all, Relaxed) + all;
+        self.changed.store(freed + history, Relaxed);
         self.left.fetch_add(old, Relaxed);
     }
 
@@ -109,14 +120,16 @@ impl Copies {
     }
 
     /// Counts a new copy of this size.
-    pub(super) fn hold(self: &Arc<Self>, revision: u64, bytes: u64) -> Held {
+    pub(super) fn hold(self: &Arc<Self>, revisions: RangeInclusive<u64>, bytes: u64) -> Held {
+        let revisions = [*revisions.start(), *revisions.end()];
         let mut state = self.state();
         (state.last_id, state.sum) = (state.last_id + 1, state.sum + bytes);
         let key = (self.left(), state.last_id);
         state.all.insert(key);
-        state.revisions.insert((revision, key.1));
+        state.revisions.extend(revisions.map(|revision| (revision, key.1)));
         self.update(&state);
-        Held { copies: Arc::clone(self), key, revision, bytes }
+        let changed_before = if revisions[0] == revisions[1] { self.changed.load(Relaxed) } else { 0 };
+        Held { copies: Arc::clone(self), key, revisions, changed_before, bytes }
     }
 
     /// An upper bound of the bytes that only copies keep.
@@ -126,7 +139,8 @@ impl Copies {
     }
 
     fn update(&self, state: &State) {
-        self.revision.store(state.revisions.last().map_or(0, |(revision, _)| *revision), Relaxed);
+        self.oldest.store(state.revisions.first().map_or(0, |(revision, _)| *revision), Relaxed);
+        self.newest.store(state.revisions.last().map_or(0, |(revision, _)| *revision), Relaxed);
     }
 }
 
@@ -142,7 +156,8 @@ impl Held {
     }
 
     fn exceeds(&self, bytes: u64) -> bool {
-        self.copies.left() - self.key.0 > bytes && self.copies.kept() > bytes
+        let changed = self.copies.changed.load(Relaxed).saturating_sub(self.changed_before);
+        changed > bytes && self.copies.left() - self.key.0 > bytes && self.copies.kept() > bytes
     }
 }
 
@@ -151,7 +166,9 @@ impl Drop for Held {
         let mut state = self.copies.state();
         state.all.remove(&self.key);
         state.sum -= self.bytes;
-        state.revisions.remove(&(self.revision, self.key.1));
+        for revision in self.revisions {
+            state.revisions.remove(&(revision, self.key.1));
+        }
         self.copies.update(&state);
     }
 }
@@ -161,26 +178,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_list_does_not_end_for_the_history_that_a_snapshot_keeps() {
+        let copies = Arc::<Copies>::default();
+        copies.set_available(100);
+        copies.add_freed((0, 0), 1000);
+        let snapshot = copies.hold(1..=9, 1500);
+        let list = copies.hold(9..=9, 500);
+        copies.add_freed((1000, 1000), 0);
+        assert!(snapshot.is_too_large() && !list.is_too_large());
+    }
+
+    #[test]
     fn only_old_copies_of_a_large_store_count_and_none_is_too_large_while_memory_is_available() {
         let copies = Arc::<Copies>::default();
         copies.set_share(100);
-        let small = copies.hold(1, 40);
-        copies.add_freed((2000, 1000));
+        let small = copies.hold(1..=1, 40);
+        copies.add_freed((2000, 1000), 0);
         assert_eq!((copies.kept(), small.is_large()), (40, false));
         drop(small);
-        let old = copies.hold(2, 500);
-        copies.add_freed((2000, 60));
-        let young = copies.hold(3, 500);
+        let old = copies.hold(1..=2, 500);
+        copies.add_freed((2000, 60), 0);
+        let young = copies.hold(2..=3, 500);
         assert_eq!((old.is_large(), old.is_too_large()), (true, false));
-        copies.add_freed((2000, 45));
+        copies.add_freed((2000, 45), 0);
         assert_eq!((copies.kept(), old.is_too_large(), young.is_large()), (105, true, false));
         copies.set_available(1000);
         assert_eq!((old.is_large(), old.is_too_large()), (true, false));
         copies.set_available(80);
         assert_eq!((old.is_too_large(), young.is_large(), young.is_too_large()), (true, true, false));
         drop(old);
-        assert_eq!((copies.kept(), copies.revision()), (45, 3));
+        assert_eq!((copies.kept(), copies.revisions()), (45, 2..=3));
         drop(young);
-        assert_eq!((copies.revision(), copies.kept()), (0, 0));
+        assert_eq!((copies.revisions(), copies.kept()), (0..=0, 0));
     }
 }

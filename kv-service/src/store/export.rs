@@ -8,7 +8,7 @@ use kv_client::command::KeyValue;
 
 use super::keys::{Keys, Version, prefetch};
 use super::snapshot::{self, Records, Restored};
-use super::{KEY_BYTES, RestoreError, Store};
+use super::{KEY_BYTES, Keep, Loaded, RestoreError, Store};
 
 /// The lowest cluster version at which a node sends etcd's format. Programs of earlier versions would take such a
 /// file for a snapshot of etcd, and would restore it without the sessions and the jump of the revision.
@@ -101,9 +101,9 @@ pub(crate) struct Import<'a> {
 
 impl<'a> Import<'a> {
     /// `without_keys` has the bytes of [`Export::write_without_keys`].
-    pub(crate) fn new(without_keys: &'a mut dyn io::Read) -> Result<Self, RestoreError> {
+    pub(crate) fn new(without_keys: &'a mut dyn io::Read, keep: Keep) -> Result<Self, RestoreError> {
         let mut rest = Records::new(without_keys);
-        Ok(Self { restored: Restored::new(&rest.next()?)?, rest })
+        Ok(Self { restored: Restored::new(&rest.next()?, keep)?, rest })
     }
 
     /// Adds the next record. Returns `None` if it does not fit into the history.
@@ -114,8 +114,8 @@ impl<'a> Import<'a> {
         }
     }
 
-    pub(crate) fn finish(self) -> Result<Store, RestoreError> {
-        Ok(Store::with_state(self.restored.finish(self.rest)?))
+    pub(crate) fn finish(self) -> Result<Loaded, RestoreError> {
+        self.restored.finish(self.rest)
     }
 }
 
@@ -151,7 +151,7 @@ impl Store {
 
     /// Reads the cluster time from the first bytes of a snapshot.
     pub(crate) fn cluster_time_of_snapshot(mut head: &[u8]) -> Option<u64> {
-        let restored = Restored::new(&Records::new(&mut head).next().ok()?).ok()?;
+        let restored = Restored::new(&Records::new(&mut head).next().ok()?, Keep::Summary).ok()?;
         Some(restored.cluster_time())
     }
 

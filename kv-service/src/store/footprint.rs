@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use kv_client::command::{AccessError, Command, Delete, Keys as Selection, Operation, Transaction, UserId};
-use raft_core::block::EntryRef;
+use raft_core::block::{Block, EntryRef};
 
 use super::keys::Keys;
 use super::{Activity, Content, Entry, Store, parse};
@@ -47,6 +47,8 @@ pub(crate) struct MemoryState {
     /// The memory that the store may still take.
     free: AtomicI64,
     is_waiting: AtomicBool,
+    /// The bytes that the store has read of the snapshot that it loads.
+    loaded: AtomicU64,
     /// The length of the long results for which clients of this node wait.
     awaited: AtomicUsize,
     /// Whether the store builds long results only up to that length.
@@ -61,6 +63,7 @@ impl Default for MemoryState {
             deletion: 0.into(),
             free: i64::MAX.into(),
             is_waiting: false.into(),
+            loaded: 0.into(),
             awaited: 0.into(),
             builds_only_awaited: false.into(),
         }
@@ -96,6 +99,10 @@ impl MemoryState {
     /// Whether an entry or a snapshot waits for memory.
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_waiting.load(Relaxed)
+    }
+
+    pub(crate) fn loaded_bytes(&self) -> u64 {
+        self.loaded.load(Relaxed)
     }
 
     fn set_waiting(&self, is_waiting: bool) -> bool {
@@ -138,8 +145,17 @@ impl Drop for Awaited {
 
 /// A snapshot that yields its bytes only while the node has memory.
 pub(super) struct Paced<'a> {
-    pub(super) reader: &'a mut dyn Read,
-    pub(super) memory: &'a MemoryState,
+    reader: &'a mut dyn Read,
+    memory: &'a MemoryState,
+}
+
+impl<'a> Paced<'a> {
+    pub(super) fn new(reader: &'a mut dyn Read, memory: &'a MemoryState) -> Self {
+        memory.loaded.store(0, Relaxed);
+        // No compaction can shrink a store that is still loading.
+        memory.history.store(0, Relaxed);
+        Self { reader, memory }
+    }
 }
 
 impl Read for Paced<'_> {
@@ -147,13 +163,20 @@ impl Read for Paced<'_> {
         while self.memory.set_waiting(self.memory.free.load(Relaxed) < 0) {
             std::thread::sleep(LOAD_PAUSE);
         }
-        self.reader.read(buffer)
+        let count = self.reader.read(buffer)?;
+        self.memory.loaded.fetch_add(count as u64, Relaxed);
+        Ok(count)
     }
 }
 
 impl Store {
-    pub(crate) fn footprint(&self) -> Footprint {
-        self.state.keys.footprint()
+    /// Like [`deletion_bytes`](Self::deletion_bytes), for all commands of a block.
+    pub(crate) fn deletion_bytes_of(&self, block: &Block) -> u64 {
+        let of_entry = |entry| match parse(&entry) {
+            Content::Command(Ok(Entry { command, .. })) => self.deletion_bytes(&command),
+            _ => 0,
+        };
+        block.entries().map(of_entry).sum::<u64>().min(self.state.keys.deletion_bytes())
     }
 
     /// Whether the entry must wait for memory.

@@ -5,6 +5,7 @@ mod compaction;
 mod deletion;
 mod history;
 mod leases;
+mod loading;
 pub(super) mod prefetch;
 mod queue;
 mod relocation;
@@ -13,7 +14,7 @@ mod version;
 
 use std::cmp::Ordering;
 use std::iter;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, RangeBounds, RangeInclusive};
 
 use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 
@@ -24,6 +25,8 @@ use history::History;
 pub(super) use history::{Change, Draft};
 pub(super) use leases::Leases;
 pub use leases::{Lease, LeaseList};
+pub(crate) use loading::Keep;
+pub(super) use loading::Loading;
 pub(crate) use relocation::Relocation;
 use tree::{Bounds, Tree};
 pub(super) use version::Version;
@@ -319,9 +322,9 @@ impl Keys {
         self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
     }
 
-    /// Removes at most `most` compacted changes from memory. Returns their estimated memory, and the part of it that the
-    /// revision `copied` had.
-    pub(super) fn release(&mut self, most: usize, copied: u64) -> (u64, u64) {
+    /// Removes at most `most` compacted changes from memory. Returns their estimated memory, and the part of it that was
+    /// current at one of the revisions `copied`.
+    pub(super) fn release(&mut self, most: usize, copied: RangeInclusive<u64>) -> (u64, u64) {
         self.changes.release(most, copied, |Change { new, .. }| {
             if new.is_tombstone() && self.gone.get(new.key()).map(Version::revision) == Some(new.revision()) {
                 self.gone.remove(new.key());
@@ -351,6 +354,12 @@ impl Keys {
 
     pub(super) fn revision(&self) -> u64 {
         self.changes.newest()
+    }
+
+    /// The revisions whose versions this copy can hold, including compacted ones that are not released yet.
+    pub(super) fn revisions_in_memory(&self) -> RangeInclusive<u64> {
+        let first = if self.count_compacted() > 0 { 0 } else { self.history_start() };
+        first..=self.revision()
     }
 
     pub(super) fn len(&self) -> u64 {

@@ -43,6 +43,7 @@ pub(crate) mod fuzz;
 mod hash;
 pub(crate) mod journal;
 mod keys;
+mod loaded;
 mod new_cluster;
 mod query;
 mod record;
@@ -80,9 +81,10 @@ pub(crate) use entry::{
 };
 pub(crate) use extra::ExtraCommand;
 pub(crate) use footprint::{Awaited, Footprint};
-pub(crate) use keys::{KEY_BYTES, Relocation};
+pub(crate) use keys::{KEY_BYTES, Keep, Relocation};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
+pub(crate) use loaded::{Loaded, Summary};
 pub(crate) use new_cluster::EARLIEST_MS;
 pub(crate) use query::Sorted;
 pub use query::{Found, Page};
@@ -240,7 +242,7 @@ impl Store {
 
     /// Counts this copy of the store while the result lives.
     pub(crate) fn hold(&self) -> Held {
-        self.state.activity.copies.hold(self.state.keys.revision(), self.state.keys.memory())
+        self.state.activity.copies.hold(self.state.keys.revisions_in_memory(), self.state.keys.memory())
     }
 
     pub(crate) const fn cluster_version(&self) -> u32 {
@@ -496,11 +498,8 @@ fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
 
 /// Reads a snapshot of any format.
 fn read_state(reader: &mut dyn io::Read, activity: &Activity) -> Result<State, ApplyError> {
-    let mut reader = footprint::Paced { reader, memory: &activity.memory };
-    let mut records = snapshot::Records::new(&mut reader);
-    let first = records.next()?;
-    let read = if format_0::is_header(&first) { format_0::read } else { snapshot::read };
-    Ok(read(&first, records)?)
+    let mut reader = footprint::Paced::new(reader, &activity.memory);
+    Ok(Loaded::read(&mut reader, Keep::Everything)?.store.state)
 }
 
 impl StateMachine for Store {
@@ -556,7 +555,7 @@ impl StateMachine for Store {
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
         let activity = Arc::clone(&self.state.activity);
         activity.is_restoring.store(true, Ordering::Relaxed);
-        activity.copies.add_freed((self.state.keys.memory(), self.state.keys.memory()));
+        activity.copies.add_freed((self.state.keys.memory(), self.state.keys.memory()), 0);
         let preloaded = self.preloaded.take();
         // The old state is released first, so that memory never contains both states.
         *self = Self::sharing(self.shared.clone())

@@ -27,6 +27,8 @@ struct PageSize {
     overshoots: bool,
     /// The read returns no page if the page would have more bytes than this.
     refused_above: usize,
+    /// The bytes to allocate in advance.
+    capacity: usize,
 }
 
 impl PageSize {
@@ -35,8 +37,13 @@ impl PageSize {
     }
 }
 
-const PAGE: PageSize =
-    PageSize { keys: MAX_PAGE_KEYS, bytes: MAX_PAGE_BYTES, overshoots: false, refused_above: usize::MAX };
+const PAGE: PageSize = PageSize {
+    keys: MAX_PAGE_KEYS,
+    bytes: MAX_PAGE_BYTES,
+    overshoots: false,
+    refused_above: usize::MAX,
+    capacity: 0,
+};
 
 /// The value and metadata of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,6 +138,13 @@ impl Store {
     #[must_use]
     pub fn range(&self, query: &RangeQuery) -> Page {
         self.state.keys.page(query)
+    }
+
+    /// Like [`range`](Self::range), for a page of at most `bytes`. If the read `is_quick`, it has the limit of
+    /// [`quick_range`](Self::quick_range).
+    pub(crate) fn short_range(&self, query: &RangeQuery, bytes: usize, is_quick: bool) -> Option<Page> {
+        let most = if is_quick { QUICK_KEYS } else { usize::MAX };
+        self.state.keys.page_within(query, most, PageSize { bytes, capacity: bytes, ..PAGE })
     }
 
     /// Returns the keys of a query in the requested order. Ignores `query.limit` and the size
@@ -258,7 +272,8 @@ fn record<'a>(version: &'a Version, query: &RangeQuery) -> KeyValue<'a> {
 /// Creates a page from the next keys, up to the limits for the number of keys and the size of a
 /// page.
 fn fill<'a>(keys: impl Iterator<Item = &'a Version>, query: &RangeQuery, size: PageSize) -> Option<Page> {
-    let (mut page, limit) = (Page::default(), size.limit(query));
+    let mut page = Page { records: Vec::with_capacity(size.capacity), ..Page::default() };
+    let limit = size.limit(query);
     for version in keys {
         let record = record(version, query);
         let bytes = page.records.len() + record.encoded_len();

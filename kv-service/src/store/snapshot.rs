@@ -29,9 +29,9 @@ use raft_core::types::LogIndex;
 
 use super::alarms::Alarms;
 use super::keys::prefetch::{self, AT_ONCE};
-use super::keys::{Draft, Horizon, Keys, Version};
+use super::keys::{Draft, Horizon, Keep, Keys, Loading, Version};
 use super::state::State;
-use super::{Applied, Held, Lease, VERSION_3, record};
+use super::{Applied, Held, Lease, Loaded, VERSION_3, record};
 
 /// The size of the buffers for reading and writing, in bytes. The buffers reduce the number of
 /// system calls for small records.
@@ -186,11 +186,6 @@ pub enum RestoreError {
     },
 }
 
-/// Reads a state that [`View::write_to`] has written: the record `first`, and then `records`.
-pub(super) fn read(first: &Record, records: Records<'_>) -> Result<State, RestoreError> {
-    Restored::new(first)?.finish(records)
-}
-
 /// Whether a cluster can reach these revisions or indexes. The store adds to them without a check for overflow.
 ///
 /// An import and a skip each contribute at most 2^62, and no cluster applies 2^61 entries.
@@ -221,6 +216,9 @@ fn header(record: &Record) -> Option<(State, u64)> {
 /// The part of the state that was already read.
 pub(super) struct Restored {
     state: State,
+    loading: Loading,
+    /// The stored history has the changes after this revision.
+    history_start: u64,
     /// The revision that the complete state has.
     revision: u64,
     /// The changes of the last revision that was read. The next records can contain more changes of
@@ -231,9 +229,16 @@ pub(super) struct Restored {
 }
 
 impl Restored {
-    pub(super) fn new(first: &Record) -> Result<Self, RestoreError> {
+    pub(super) fn new(first: &Record, keep: Keep) -> Result<Self, RestoreError> {
         let (state, revision) = header(first).ok_or_else(|| first.unfit("the header"))?;
-        Ok(Self { draft: state.draft(), state, revision, counts: [0; 5] })
+        Ok(Self {
+            draft: state.draft(),
+            loading: Loading::new(keep),
+            history_start: state.keys.history_start(),
+            state,
+            revision,
+            counts: [0; 5],
+        })
     }
 
     pub(super) const fn cluster_time(&self) -> u64 {
@@ -241,7 +246,7 @@ impl Restored {
     }
 
     /// Adds the records after the header, and compares the result with the end record.
-    pub(super) fn finish(mut self, mut records: Records<'_>) -> Result<State, RestoreError> {
+    pub(super) fn finish(mut self, mut records: Records<'_>) -> Result<Loaded, RestoreError> {
         loop {
             let record = records.next()?;
             if record.kind != record::END {
@@ -253,28 +258,30 @@ impl Restored {
                 continue;
             }
             let (expected, hash) = end(&record.body).ok_or_else(|| record.unfit("the end"))?;
-            let Self { draft, mut state, revision, counts } = self;
+            let Self { draft, mut state, mut loading, history_start, revision, counts } = self;
             state.keys.commit(draft);
+            loading.committed(&mut state.keys);
+            let history_bytes = loading.finish(&mut state.keys);
             if counts != expected {
                 return Err(RestoreError::Counts { found: counts, expected });
             }
-            let found = state.hash();
+            let found = state.hash_with_history_from(history_start);
             if found != hash || state.keys.revision() != revision {
                 return Err(RestoreError::Hash { index: state.applied, found, expected: hash });
             }
             records.check_no_more(state.applied)?;
-            return Ok(state);
+            return Ok(Loaded::new(state, &loading, history_bytes));
         }
     }
 
     /// Adds a version that has no record in the stream. The versions must ascend by revision.
     pub(super) fn add_version(&mut self, pair: KeyValue<'_>) -> Option<()> {
-        let is_change = pair.meta.mod_revision > self.state.keys.history_start();
+        let is_change = pair.meta.mod_revision > self.history_start;
         self.counts[usize::from(is_change)] += 1;
         match is_change {
             _ if !Version::fits(pair.meta) => None,
             true => self.put(pair),
-            false => self.state.keys.load(pair),
+            false => self.load(pair),
         }
     }
 
@@ -311,9 +318,9 @@ impl Restored {
             record::KEY => {
                 let pair = pair(&record.body)?;
                 let follows = self.state.keys.last_key().is_none_or(|last| last < pair.key);
-                self.state.keys.load(pair).filter(|()| follows)
+                self.load(pair).filter(|()| follows)
             }
-            record::REPLACED => self.state.keys.load(pair(&record.body)?),
+            record::REPLACED => self.load(pair(&record.body)?),
             record::PUT => self.put(pair(&record.body)?),
             record::DELETE => self.delete(reader.u64()?, reader.rest()),
             record::LEASE => {
@@ -334,9 +341,17 @@ impl Restored {
         }
     }
 
+    /// Adds a version from before the history.
+    fn load(&mut self, pair: KeyValue<'_>) -> Option<()> {
+        if pair.meta.mod_revision > self.history_start {
+            return None;
+        }
+        self.state.keys.load(self.loading.reduce(pair))
+    }
+
     fn put(&mut self, pair: KeyValue<'_>) -> Option<()> {
         self.begin(pair.meta.mod_revision, pair.key)?;
-        self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(pair));
+        self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(self.loading.reduce(pair)));
         Some(())
     }
 
@@ -351,6 +366,7 @@ impl Restored {
         if revision == self.draft.revision + 1 && !self.draft.is_empty() {
             let next = Draft::after(&self.draft);
             self.state.keys.commit(mem::replace(&mut self.draft, next));
+            self.loading.committed(&mut self.state.keys);
         }
         let follows = self.draft.keeps_order || self.draft.last_key().is_none_or(|last| last < key);
         (revision == self.draft.revision && follows).then_some(())

@@ -222,7 +222,7 @@ impl State {
         Outcome::LeaseGranted { lease }
     }
 
-    fn compact(&mut self, revision: u64, user: UserId) -> Outcome {
+    pub(super) fn compact(&mut self, revision: u64, user: UserId) -> Outcome {
         let (oldest, newest) = (self.keys.oldest_revision(), self.keys.revision());
         let is_automatic = self.cluster_version >= VERSION_2 && user == UserId::CLUSTER;
         if revision <= oldest {
@@ -260,17 +260,27 @@ impl State {
     /// The state hash, which covers the header, all current versions of keys, the leases, the users
     /// and roles, and the sessions with their replies.
     pub(super) fn hash(&self) -> u128 {
+        self.hash_with_history_from(self.keys.history_start())
+    }
+
+    /// The hash that the state would have if its history began after `start`.
+    pub(super) fn hash_with_history_from(&self, start: u64) -> u128 {
         let (keys, leases, sessions) = (self.keys.sum(), self.keys.leases.sum(), self.sessions.sum());
-        (keys + leases + sessions + self.access_sum + HashSum::of(&self.header())).get()
+        (keys + leases + sessions + self.access_sum + HashSum::of(&self.header_with_history_from(start)))
+            .get()
     }
 
     pub(super) fn header(&self) -> record::SmallRecord {
+        self.header_with_history_from(self.keys.history_start())
+    }
+
+    fn header_with_history_from(&self, start: u64) -> record::SmallRecord {
         let Self { applied: LogIndex(applied), cluster_time: time, cluster_version: version, .. } = *self;
         let (revision, Horizon { oldest, forgotten }) = (self.keys.revision(), self.keys.horizon);
         if version < VERSION_2 {
             return record::header([applied, revision, oldest, time]);
         }
-        let numbers = [applied, revision, oldest, time, self.keys.history_start(), forgotten, version.into()];
+        let numbers = [applied, revision, oldest, time, start, forgotten, version.into()];
         record::later_header(version.min(VERSION_3) as u8, numbers, &self.alarms.encode())
     }
 

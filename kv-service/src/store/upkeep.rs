@@ -23,6 +23,11 @@ impl Store {
         Self { preloaded, ..self }
     }
 
+    /// Makes a copy hold only the newest revision, so that it keeps nothing of what a compaction up to there frees.
+    pub(crate) fn forget_history(&mut self) {
+        self.state.skip_to(self.state.keys.revision());
+    }
+
     /// Frees some compacted changes. Returns whether further ones remain.
     pub(crate) fn release_compacted(&mut self) -> bool {
         if self.state.keys.count_compacted() > 0 {
@@ -34,7 +39,8 @@ impl Store {
 
     pub(super) fn release(&mut self, most: usize) {
         let Activity { copies, memory, .. } = &*self.state.activity;
-        copies.add_freed(self.state.keys.release(most, copies.revision()));
+        let freed = self.state.keys.release(most, copies.revisions());
+        copies.add_freed(freed, self.state.keys.footprint().history);
         memory.publish(&self.state.keys);
     }
 

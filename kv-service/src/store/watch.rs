@@ -136,7 +136,8 @@ impl Feed {
     /// Counts this copy of the store while the result lives.
     pub(crate) fn hold(&self) -> Held {
         let history = self.keys.history_bytes() + self.keys.compacted_bytes();
-        self.copies.hold(self.revision(), if self.has_keys { self.keys.memory() } else { history })
+        self.copies
+            .hold(self.keys.revisions_in_memory(), if self.has_keys { self.keys.memory() } else { history })
     }
 
     /// The oldest revision from which every watch can start.

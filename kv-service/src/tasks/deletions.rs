@@ -36,7 +36,7 @@ pub(super) struct Deletions {
     sizes: VecDeque<Sample>,
     /// The distance of a later size from a sample in `sizes`, with the time and the revision of that sample.
     falls: VecDeque<Sample>,
-    inherited: Option<u64>,
+    inherited: Option<Sample>,
 }
 
 impl Deletions {
@@ -46,6 +46,9 @@ impl Deletions {
 
     /// `live` is the size of the keys and values.
     pub(super) fn measured(&mut self, now: Instant, live: u64, revision: u64, oldest_revision: u64) {
+        if let Some(inherited) = self.inherited.as_mut().filter(|fall| fall.revision < oldest_revision) {
+            inherited.bytes = 0;
+        }
         let stay = self.stay;
         let is_over = |sample: &mut Sample| {
             sample.at + if sample.revision < oldest_revision { COMPACTED_STAY } else { stay } < now
@@ -69,14 +72,15 @@ impl Deletions {
     }
 
     /// Takes over a fall from before the start of this process. Its time is unknown, so it counts from that start.
-    pub(super) const fn inherit(&mut self, fall: u64) {
-        self.inherited = Some(fall);
+    /// The fall has happened at `revision` or earlier.
+    pub(super) const fn inherit(&mut self, fall: u64, revision: u64) {
+        self.inherited = Some(Sample { at: self.started_at, revision, bytes: fall });
     }
 
     /// The bytes by which the history may exceed its limit.
     pub(super) fn allowance(&self, now: Instant) -> u64 {
         let seen = self.falls.front().map(|fall| fall.bytes);
-        let inherited = self.inherited.filter(|_| now < self.started_at + self.stay);
+        let inherited = self.inherited.filter(|fall| now < fall.at + self.stay).map(|fall| fall.bytes);
         // A key takes up to a third more memory in the history than it did before its deletion.
         seen.max(inherited).unwrap_or(0) / 3 * 4
     }
@@ -129,8 +133,10 @@ mod tests {
         let start = Instant::now();
         assert!(!Deletions::new(WATCH_STAY, start).may_inherit());
         let mut deletions = Deletions::new(UNDO_STAY, start);
-        deletions.inherit(300);
+        deletions.inherit(300, 7);
         assert!(!deletions.may_inherit());
         assert_eq!([start, start + UNDO_STAY].map(|now| deletions.allowance(now)), [400, 0]);
+        deletions.measured(start, 0, 9, 8);
+        assert_eq!(deletions.allowance(start), 0, "a compaction has removed the deletion");
     }
 }

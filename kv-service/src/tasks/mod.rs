@@ -4,6 +4,7 @@
 
 pub mod clock;
 pub(crate) mod deletions;
+mod history_size;
 pub(crate) mod lease_expiry;
 pub(crate) mod notifier;
 pub mod retention;

@@ -4,7 +4,8 @@
 //! While the cluster is low on disk space, the leader keeps at most 2 MiB of history. This makes
 //! the snapshots smaller, because they include the history.
 //!
-//! The history also yields to the memory of the voters. If the keys and their history reach the quota despite these compactions, the leader refuses
+//! The history also [yields to the memory](super::history_size) of the voters.
+//! If the keys and their history reach the quota despite these compactions, the leader refuses
 //! writes that can make the store larger. The leader still accepts deletes, and removes the history
 //! of the deleted keys. So deletes are enough to make room in the store again.
 
@@ -21,7 +22,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::clock::ClusterClock;
-use super::deletions::Deletions;
+use super::history_size::HistorySize;
 use crate::memory::Memory;
 use crate::node::poller::Poller;
 use crate::store::{KEY_BYTES, Stats, Store};
@@ -120,7 +121,7 @@ pub(crate) async fn run(
     node: NodeHandle<Store>,
 ) {
     let mut history = History::default();
-    let mut deletions = Deletions::new(deleted_stay, Instant::now());
+    let mut size = HistorySize::new(deleted_stay, Instant::now());
     let observed = node.observe();
     let mut poller = Poller::new(&node);
     memory.activity().copies.set_share(LEAST_COPY_BYTES.max(limits.quota / 4));
@@ -145,20 +146,16 @@ pub(crate) async fn run(
         };
         let now = Instant::now();
         history.measured(now, &stats);
-        deletions.measured(now, live_bytes(&stats), stats.revision, stats.oldest_revision);
+        size.measured(now, &stats, memory.ceiling());
         quota.set_reached(history.reaches(limits.quota, &stats), limits.quota);
-        let limits = Limits { quota: limits.quota.min(memory.ceiling()), ..limits };
-        quota.bytes.store(limits.quota, Ordering::Relaxed);
+        quota.bytes.store(limits.quota.min(memory.ceiling()), Ordering::Relaxed);
         if is_final {
             quota.measured_in.store(term.0, Ordering::Release);
-            if deletions.may_inherit() && stats.history_bytes > limits.history_bytes {
-                deletions.inherit(largest_fall(&node).await);
-            }
         }
         let is_changing = std::mem::replace(&mut revision, stats.revision) != stats.revision;
         let pause = match leads && !lacks_room {
             true if follows && !is_final => LEAST_PAUSE,
-            true => pause(limits.quota, &stats, is_changing),
+            true => pause(limits.quota.min(size.tolerated(&stats)), &stats, is_changing),
             false => PAUSE,
         };
         let limits = if lacks_room { limits.on_full_disks(&stats) } else { limits };
@@ -169,7 +166,10 @@ pub(crate) async fn run(
             // until the memory is free.
             let repeated = (stats.compacted_bytes > 0 && !lacks_room).then_some(stats.oldest_revision);
             let by_age = history.expired(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
-            let bytes = shrinks_to(&limits, &stats, deletions.allowance(now));
+            if size.must_inherit(&limits, &stats) {
+                size.inherit(largest_fall(&node).await, stats.revision);
+            }
+            let bytes = size.shrinks_to(&limits, &stats);
             compact(&node, &clock, term, bytes, by_age.max(by_count).max(repeated)).await;
         }
         if leads && checked_at.elapsed() >= CHECK_SESSIONS_EVERY {
@@ -250,14 +250,6 @@ fn report(is_reached: bool, quota: u64) {
     }
 }
 
-/// If the history is too large, returns the size to which it must shrink, in bytes. This size is
-/// below the limit, so that compactions are rare. The history may exceed the limit by `deleted` bytes.
-fn shrinks_to(limits: &Limits, stats: &Stats, deleted: u64) -> Option<u64> {
-    let free = limits.quota.saturating_sub(live_bytes(stats));
-    let allowed = limits.history_bytes.saturating_add(deleted).min(free - free / 8);
-    (stats.history_bytes > allowed).then(|| allowed - allowed.min(limits.history_bytes) / 4)
-}
-
 /// The growth of the history over time.
 #[derive(Debug, Default)]
 struct History {
@@ -321,6 +313,12 @@ mod tests {
 
     fn stats(bytes: u64, history_bytes: u64) -> Stats {
         Stats { bytes, history_bytes, ..Store::new().stats() }
+    }
+
+    fn shrinks_to(limits: &Limits, stats: &Stats, deleted: u64) -> Option<u64> {
+        let mut size = HistorySize::new(super::super::deletions::UNDO_STAY, Instant::now());
+        size.inherit(deleted / 4 * 3, 1);
+        size.shrinks_to(limits, stats)
     }
 
     #[test]

@@ -38,6 +38,9 @@ pub enum InspectError {
     /// The data folder cannot be listed, or has a newer format.
     #[error(transparent)]
     Folder(#[from] FolderError),
+    /// The snapshot does not fit into the memory that the container has left.
+    #[error("{0}")]
+    Memory(io::Error),
     /// The output cannot be written.
     #[error("cannot write the output: {0}")]
     Output(#[from] io::Error),

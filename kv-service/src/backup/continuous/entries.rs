@@ -148,6 +148,8 @@ pub(super) fn store(
 /// Reads and checks an object. The kind of the error is `InvalidData` if the object is damaged.
 pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> {
     let mut bytes = Vec::new();
+    // A growing buffer would need twice the memory. If the listed size is absurd, the read decides.
+    _ = bytes.try_reserve_exact(object.bytes as usize);
     target.open(&object.key)?.read_to_end(&mut bytes)?;
     let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
     let mut bytes = Bytes::from(bytes);

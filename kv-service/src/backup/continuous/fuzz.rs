@@ -54,8 +54,12 @@ fn check(input: &[u8]) -> bool {
     object.extend(xxh3_128(&object).to_le_bytes());
     let key = |kind, end| Object::new("c", kind, end, 0).key;
     let target = Memory([(key(Kind::Full, start), full), (key(Kind::Entries { first: 1 }, end), object)]);
-    let reader =
-        Reader { location: &Location::Folder("memory".into()), target: &target, progress: &|_, _| {} };
+    let reader = Reader {
+        location: &Location::Folder("memory".into()),
+        target: &target,
+        progress: &|_, _| {},
+        allowance: crate::memory::Allowance::new(0),
+    };
     let history = Catalog::list(&target, "").expect(IN_MEMORY).history("c").expect("it has a full backup");
     let number = u64::from(goal / 4);
     let cut = Timeline { target: &target, history: &history, now_ms: 64 }.cut(number).expect(IN_MEMORY);

@@ -13,8 +13,9 @@ use super::entries::{self, Entries, is_unusable};
 use super::names::Object;
 use super::target::{Location, Target};
 use crate::backup::format::{self, ReadError};
-use crate::store::Store;
+use crate::memory::Allowance;
 use crate::store::journal::{Moment, Record};
+use crate::store::{Keep, Store};
 
 /// The number of objects that are fetched at once.
 const PARALLEL_READS: usize = 16;
@@ -47,13 +48,14 @@ pub(super) struct Stopped {
     pub(super) newest: Option<Moment>,
 }
 
-/// Reads the objects of a target. An `io::Error` of its methods means that the target is not available, and says nothing
-/// about the backup.
+/// Reads the objects of a target. An `io::Error` of its methods means that the target is not available or that memory is
+/// short, and says nothing about the backup.
 pub(super) struct Reader<'a> {
     pub(super) location: &'a Location,
     pub(super) target: &'a dyn Target,
     /// Gets the object in progress, and the number of bytes that were read from it since the last call.
     pub(super) progress: &'a dyn Fn(&Object, u64),
+    pub(super) allowance: Allowance,
 }
 
 /// A store, and the moment to which it belongs.
@@ -86,7 +88,7 @@ impl Reader<'_> {
     pub(super) fn restore(&self, history: &History, goal: Goal) -> io::Result<Result<Replayed, Stopped>> {
         let mut problems = Vec::from_iter(self.missing_full(history));
         for full in history.fulls().rev().filter(|full| goal.locate(full.end).is_le()) {
-            let mut replayed = match self.load(full)? {
+            let mut replayed = match self.load(history, full)? {
                 Ok(store) => Replayed { store, moment: full.end, problems },
                 Err(problem) => {
                     problems.push(problem);
@@ -118,6 +120,7 @@ impl Reader<'_> {
 
     /// Describes an error that concerns the object, and passes each other one on.
     fn problem(&self, object: &Object, error: &io::Error) -> io::Result<String> {
+        self.allowance.verdict()?;
         let path = format!("{}/{}", self.location, object.key);
         match error.kind() {
             ErrorKind::InvalidData => Ok(format!("{path} is damaged: {error}")),
@@ -128,11 +131,16 @@ impl Reader<'_> {
     }
 
     /// Returns the store in a full backup, or its problem.
-    pub(super) fn load(&self, full: &Object) -> io::Result<Result<Store, String>> {
+    pub(super) fn load(&self, history: &History, full: &Object) -> io::Result<Result<Store, String>> {
+        let next = history.fulls().map(|other| other.end.index).find(|index| *index > full.end.index);
+        let entries = history.entries_between(full.end.index + 1, next.unwrap_or(u64::MAX));
+        self.allowance.restart(full.bytes + entries.map(|object| object.bytes).sum::<u64>());
         let damaged = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
         let read = || {
             let counting = Counting { inner: self.target.open(&full.key)?, reader: self, object: full };
-            match format::read(BufReader::with_capacity(256 << 10, counting), full.bytes) {
+            let file = BufReader::with_capacity(256 << 10, counting);
+            match format::read(file, full.bytes, Keep::Everything, &self.allowance).map(|loaded| loaded.store)
+            {
                 Ok(store) if Moment::of(&store, full.end.time_ms) == full.end => Ok(store),
                 Ok(_) => Err(damaged("it has another state than its name states")),
                 Err(ReadError::Io(error)) => Err(error),
@@ -160,17 +168,22 @@ impl Reader<'_> {
     ) -> io::Result<bool> {
         let known_problems = replayed.problems.len();
         loop {
-            let plan = plan(history, replayed.moment.index, goal, &|object| {
+            let mut plan = plan(history, replayed.moment.index, goal, &|object| {
                 replayed.problems.iter().any(|problem| problem.contains(&object.key))
             });
             if plan.is_empty() {
                 break;
             }
+            // The further objects take at most a quarter of the memory that is left, so that the store can grow.
+            let affordable = self.allowance.reserve(plan[0].bytes)? / 4;
+            while plan[1..].iter().map(|object| object.bytes).sum::<u64>() > affordable {
+                plan.pop();
+            }
             for (object, entries) in plan.iter().zip(self.fetch(&plan)) {
                 (self.progress)(object, object.bytes);
                 let applied = entries.and_then(|entries| {
                     observer.object(object, &entries, replayed.moment);
-                    advance(replayed, object, &entries, goal, observer)
+                    advance(replayed, object, &entries, goal, observer, &self.allowance)
                 });
                 match applied {
                     Ok(true) => return Ok(true),
@@ -244,11 +257,13 @@ fn advance(
     entries: &Entries,
     goal: Goal,
     observer: &mut dyn Observer,
+    allowance: &Allowance,
 ) -> io::Result<bool> {
     let mut store = replayed.store.clone();
     let mut moment = replayed.moment;
     let mut reached = moment;
     for record in &entries.records {
+        allowance.admit(&store, &record.block)?;
         let new = record.block.entries().filter(|entry| entry.id.index.0 > moment.index);
         let dates: Vec<_> = new.map(|entry| entries.dates.of(record, &entry)).collect();
         for (date, revision) in dates.into_iter().zip(apply(&mut store, &record.block, u64::MAX)?) {

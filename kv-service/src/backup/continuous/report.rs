@@ -123,7 +123,7 @@ impl Survey {
         full: &Object,
         until: u64,
     ) -> io::Result<Option<Moment>> {
-        let store = match reader.load(full)? {
+        let store = match reader.load(history, full)? {
             Ok(store) => store,
             Err(problem) => {
                 self.problems.push(problem);

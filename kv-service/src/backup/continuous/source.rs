@@ -18,6 +18,7 @@ use crate::backup::moment::MomentArgs;
 use crate::backup::time::{Time, shown};
 use crate::backup::unused::Unused;
 use crate::backup::{Backup, BackupError, RestoreOptions};
+use crate::memory::{Allowance, Shortage};
 use crate::store::journal::Moment;
 use crate::wall_clock::{SystemClock, system_ms};
 
@@ -142,6 +143,9 @@ impl ContinuousBackup {
     }
 
     pub(super) fn unavailable(&self, error: &io::Error) -> BackupError {
+        if let Some(shortage) = Shortage::of(error) {
+            return BackupError::Read { path: self.path.clone(), source: shortage.into() };
+        }
         let text = format!(
             "{error}; this says nothing about the backup: make the target available, and repeat the command"
         );
@@ -163,7 +167,12 @@ impl ContinuousBackup {
                 progress(&format!("{step} {} ({} MiB read)", shown(object.end), total.get() >> 20));
             }
         };
-        read(&Reader { location: &self.location, target: &*self.target, progress: &count })
+        read(&Reader {
+            location: &self.location,
+            target: &*self.target,
+            progress: &count,
+            allowance: Allowance::new(0),
+        })
     }
 
     /// Restores all full backups, and applies all entries. Returns the ranges of moments that can be restored, as a

@@ -80,7 +80,12 @@ impl Place {
     }
 
     fn survey(&self, listing: Listing) -> (Vec<(u64, u64)>, Vec<String>) {
-        let reader = Reader { location: &self.location, target: &*self.target, progress: &|_, _| {} };
+        let reader = Reader {
+            location: &self.location,
+            target: &*self.target,
+            progress: &|_, _| {},
+            allowance: crate::memory::Allowance::new(0),
+        };
         let mut found = (Vec::new(), Vec::new());
         for history in self.histories() {
             let Survey { ranges, problems, .. } =

@@ -18,6 +18,7 @@ use crate::backup::file::read_error;
 use crate::backup::{Backup, BackupError};
 use crate::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER};
 use crate::membership::url::Url;
+use crate::store::Keep;
 
 /// A member, as etcd describes it in JSON.
 #[derive(Clone, Debug, Deserialize)]
@@ -74,14 +75,14 @@ impl EtcdFolder {
     }
 
     /// Reads the database, if it has each change of the log.
-    pub(in crate::backup) fn read(&self) -> Result<Backup, BackupError> {
+    pub(in crate::backup) fn read(&self, keep: Keep) -> Result<Backup, BackupError> {
         if let Some(doubt) = self.log.doubt() {
             return Err(self.refusal(&self.explain(&doubt)));
         }
         let path = self.dir.join(MEMBER).join(ETCD_DATABASE);
-        let read = read::read(&self.database, self.length, false);
-        let (store, warnings) = read.map_err(|error| read_error(&path, self.length, error))?;
-        let mut backup = Backup::new(&self.dir, store, warnings);
+        let read = read::read(&self.database, self.length, false, keep);
+        let (loaded, warnings) = read.map_err(|error| read_error(&path, self.length, error))?;
+        let mut backup = Backup::new(&self.dir, loaded, warnings);
         backup.is_of_etcd = true;
         Ok(backup)
     }

@@ -23,8 +23,9 @@ use ring::digest::{Context, SHA256};
 
 use super::{Lease, SUPPLEMENT};
 use crate::backup::format::{BLOCK_BYTES, HASH_BYTES, ReadError};
+use crate::memory::Allowance;
 use crate::store::export::{Import, Record};
-use crate::store::{Builder, MOST_COUNTED, Store};
+use crate::store::{Builder, Keep, Loaded, MOST_COUNTED};
 use bbolt::Database;
 pub(in crate::backup) use bbolt::is_database;
 
@@ -45,7 +46,7 @@ pub(in crate::backup) fn needs_hash_check(file: &File, length: u64) -> bool {
 }
 
 /// Reads a file of `length` bytes for which [`is_backup`] holds.
-pub(in crate::backup) fn read_backup(file: &File, length: u64) -> Result<Store, ReadError> {
+pub(in crate::backup) fn read_backup(file: &File, length: u64, keep: Keep) -> Result<Loaded, ReadError> {
     if length % BLOCK_BYTES != HASH_BYTES {
         return Err(ReadError::Length);
     }
@@ -57,11 +58,11 @@ pub(in crate::backup) fn read_backup(file: &File, length: u64) -> Result<Store, 
             Ok(())
         })?;
         let mut supplement = &supplement[..];
-        let mut import = Import::new(&mut supplement)?;
+        let mut import = Import::new(&mut supplement, keep)?;
         let mut add = |record: Record<'_>| {
             import.add(record).ok_or_else(|| damaged("a record does not fit into the history"))
         };
-        database.scan("key", |position, value| match value {
+        scan_keys(&database, length, |position, value| match value {
             [] => Ok(()),
             _ => decode(position, value, &mut add),
         })?;
@@ -74,10 +75,11 @@ pub(in crate::backup) fn read(
     file: &File,
     length: u64,
     checks_hash: bool,
-) -> Result<(Store, Vec<String>), ReadError> {
+    keep: Keep,
+) -> Result<(Loaded, Vec<String>), ReadError> {
     let database = Database::open(file, length)?;
     if !checks_hash {
-        return convert(&database);
+        return convert(&database, length, keep);
     }
     if length % BLOCK_BYTES != HASH_BYTES {
         return Err(damaged(
@@ -85,7 +87,7 @@ pub(in crate::backup) fn read(
              --skip-hash-check)",
         ));
     }
-    while_hashing(file, length, || convert(&database))
+    while_hashing(file, length, || convert(&database, length, keep))
 }
 
 /// Returns the last entry that the database of a data folder has applied, and the descriptions of its members.
@@ -134,7 +136,7 @@ fn matches_hash(file: &File, hashed: u64) -> io::Result<bool> {
     Ok(hash.finish().as_ref() == expected)
 }
 
-fn convert(database: &Database<'_>) -> Result<(Store, Vec<String>), ReadError> {
+fn convert(database: &Database<'_>, length: u64, keep: Keep) -> Result<(Loaded, Vec<String>), ReadError> {
     let (mut compacted, mut index, mut warnings) = (0, 0, Vec::new());
     database.scan("meta", |name, value| {
         match name {
@@ -145,8 +147,8 @@ fn convert(database: &Database<'_>) -> Result<(Store, Vec<String>), ReadError> {
         }
         Ok(())
     })?;
-    let mut builder = Builder::new(compacted);
-    database.scan("key", |position, value| match value {
+    let mut builder = Builder::new(compacted, keep);
+    scan_keys(database, length, |position, value| match value {
         // `etcdutl snapshot restore --bump-revision` adds an empty record, and compacts at its revision.
         [] if counter(position)? <= compacted => Ok(()),
         _ => decode(position, value, &mut |record| {
@@ -171,6 +173,19 @@ fn convert(database: &Database<'_>) -> Result<(Store, Vec<String>), ReadError> {
     let applied = LogIndex(index.max(access.user_count() as u64 + 1));
     builder.access(access);
     Ok((builder.finish(applied), warnings))
+}
+
+/// Scans the bucket `key` of a file with `length` bytes, for as long as the process has memory.
+fn scan_keys(
+    database: &Database<'_>,
+    length: u64,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), ReadError>,
+) -> Result<(), ReadError> {
+    let allowance = Allowance::new(length);
+    database.scan("key", |position, value| {
+        allowance.consume((position.len() + value.len()) as u64).map_err(ReadError::Io)?;
+        visit(position, value)
+    })
 }
 
 /// Decodes a record of the bucket `key`, and passes it to `add`.

@@ -181,7 +181,7 @@ impl Node {
             note,
             shared: Shared::default(),
             budget: Budget::new(MAX_REQUEST_FRAME_BYTES),
-            memory: crate::memory::Memory::new(None, Arc::default(), Budget::new(0)),
+            memory: crate::memory::Memory::new(None, 1, false, Budget::new(0)),
             settings: Default::default(),
             request_limits: Default::default(),
             profile: Default::default(),

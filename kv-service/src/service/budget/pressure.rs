@@ -26,7 +26,7 @@ impl Default for Pressure {
 }
 
 impl Budget {
-    pub(crate) fn is_exhausted(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         self.pressure.is_exhausted.load(Relaxed)
     }
 
@@ -48,12 +48,17 @@ impl Clients for Budget {
         self.accounts().len() as u64
     }
 
+    fn stream_bytes(&self) -> u64 {
+        self.used.sum(&[Use::Open]) as u64
+    }
+
     fn close_some(&self) {
         let mut all: Vec<_> = self.open_accounts().collect();
         let count = all.len().saturating_sub(MIN_CONNECTIONS_WITHOUT_MEMORY as usize / 2).div_ceil(8);
-        // Of equal connections, the newest ones go first.
+        // Of the small connections, the newest ones go first, even if an older one has a request in progress.
         all.sort_by_cached_key(|account| {
-            Reverse((account.held(Use::CALLS) + account.held(&[Use::Open]), account.id))
+            let held = account.held(Use::CALLS) + account.held(&[Use::Open]);
+            Reverse((held / MAX_SMALL_CONNECTION_BYTES, account.id))
         });
         all.iter().take(count).for_each(|account| account.evict());
         if count > 0 {

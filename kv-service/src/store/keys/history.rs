@@ -3,7 +3,7 @@
 mod order;
 
 use std::iter::successors;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use arrayvec::ArrayVec;
 use smallvec::SmallVec;
@@ -302,7 +302,7 @@ impl History {
     pub(super) fn release(
         &mut self,
         most: usize,
-        copied: u64,
+        copied: RangeInclusive<u64>,
         mut released: impl FnMut(Change),
     ) -> (u64, u64) {
         let positions = (self.changes.start()..self.end_of(self.oldest)).take(most);
@@ -310,7 +310,8 @@ impl History {
         // lets the processor overlap the cache misses.
         let changes = positions.clone().filter_map(|position| self.get(position));
         let bytes = changes.fold((0, 0), |(all, old), change| {
-            let is_copied = change.old.as_ref().unwrap_or(&change.new).revision() <= copied;
+            let created = change.old.as_ref().unwrap_or(&change.new).revision();
+            let is_copied = created <= *copied.end() && change.new.revision() > *copied.start();
             (all + change.bytes(), old + u64::from(is_copied) * change.bytes())
         });
         self.released += bytes.0;
@@ -404,8 +405,13 @@ impl Change {
     }
 
     fn bytes(&self) -> u64 {
+        self.bytes_with(|version| version.value().len())
+    }
+
+    /// The estimated memory of the change, if `value_bytes` returns the length of a value.
+    pub(super) fn bytes_with(&self, value_bytes: impl Fn(&Version) -> usize) -> u64 {
         let kept = if self.is_superseded { Some(&self.new) } else { self.old.as_ref() };
-        let old_value = kept.map_or(0, |old| old.value().len());
+        let old_value = kept.map_or(0, value_bytes);
         CHANGE_BYTES + (self.new.key().len() + old_value) as u64
     }
 }

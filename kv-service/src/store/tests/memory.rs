@@ -86,3 +86,24 @@ fn a_store_without_memory_defers_growth_and_large_deletions_only() {
     assert_eq!(deferred(1000), [false, true, false, false]);
     assert_eq!(deferred(1 << 20), [false; 4]);
 }
+
+#[test]
+fn a_copy_of_the_newest_revision_keeps_only_what_changes_after_it() {
+    let activity = Arc::<Activity>::default();
+    let mut store = Store::new().with_activity(Arc::clone(&activity));
+    let overwrite =
+        |store: &mut Store| (0..100).for_each(|_| _ = apply(store, None, &put(b"key", &[0; 1000])));
+    let kept_after_compaction = |store: &mut Store| {
+        store.compact_to_newest();
+        while store.release_compacted() {}
+        activity.copies.kept()
+    };
+    overwrite(&mut store);
+    let mut copy = store.clone();
+    copy.forget_history();
+    let _held = copy.hold();
+    assert_eq!(kept_after_compaction(&mut store), 0);
+    overwrite(&mut store);
+    assert!((1000..2000).contains(&kept_after_compaction(&mut store)));
+    assert_eq!(copy.get_at(b"key", 101).unwrap().meta.version, 100);
+}

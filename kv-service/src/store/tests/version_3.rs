@@ -18,7 +18,7 @@ use crate::store::{Alarm, AlarmKind, Builder, ExtraCommand, Store};
 type Event = (u64, Vec<u8>, bool);
 
 fn store_of_version_3() -> Store {
-    Builder::new(0).finish(LogIndex(0))
+    Builder::new(0, crate::store::Keep::Everything).finish(LogIndex(0)).store
 }
 
 fn apply_encoded(store: &mut Store, encode: impl FnOnce(&mut Vec<u8>)) -> Outcome {
@@ -169,13 +169,13 @@ fn a_built_store_has_what_remains_of_the_compacted_revision() {
         key,
         value: b"",
     };
-    let mut builder = Builder::new(9);
+    let mut builder = Builder::new(9, crate::store::Keep::Everything);
     builder.put(pair(b"old", 4)).unwrap();
     builder.delete(9, b"z").unwrap();
     builder.put(pair(b"a", 9)).unwrap();
     assert!(builder.delete(10, b"missing").is_err() && builder.put(pair(b"a", 11)).is_err());
-    let store = builder.finish(LogIndex(1));
+    let store = builder.finish(LogIndex(1)).store;
     assert_eq!(events(&store, 9), [(9, b"z".to_vec(), true), (9, b"a".to_vec(), false)]);
-    let empty = Builder::new(9).finish(LogIndex(1));
+    let empty = Builder::new(9, crate::store::Keep::Everything).finish(LogIndex(1)).store;
     assert_eq!((store.stats().keys, empty.stats().revision, events(&empty, 9)), (2, 9, Vec::new()));
 }

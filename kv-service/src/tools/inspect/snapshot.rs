@@ -9,29 +9,29 @@ use kv_client::format::{self, Format};
 use kv_client::jsonl::Pair;
 use raft_core::fs::StdFs;
 use raft_core::snapshot::SnapshotInfo;
-use raft_core::state_machine::StateMachine;
 use raft_snapshot::{Inspected, Options};
 use serde_json::{Value, json};
 
 use super::{InspectError, member_table, members, readable};
+use crate::memory::Allowance;
 use crate::node::data_folder::SNAPSHOTS;
-use crate::store::Store;
+use crate::store::{Keep, Loaded};
 
 /// A snapshot with its restored state, or with the reason why the snapshot is damaged.
 struct Restored {
     path: PathBuf,
-    contents: Result<(SnapshotInfo, Store), String>,
+    contents: Result<(SnapshotInfo, Loaded), String>,
 }
 
 impl Restored {
-    fn of(Inspected { path, contents, .. }: Inspected) -> Self {
-        let contents = contents.map_err(|error| error.to_string()).and_then(|(info, mut reader)| {
-            let mut store = Store::new();
-            let restored = store.restore(&mut reader);
-            restored.map_err(|error| format!("{}: {error}", path.display()))?;
-            Ok((info, store))
+    fn of(Inspected { path, contents, .. }: Inspected, keep: Keep) -> Result<Self, InspectError> {
+        let allowance = Allowance::new(contents.as_ref().map_or(0, |(info, _)| info.length));
+        let contents = contents.map_err(|error| error.to_string()).and_then(|(info, reader)| {
+            let loaded = Loaded::read(&mut allowance.meter(reader), keep);
+            Ok((info, loaded.map_err(|error| format!("{}: {error}", path.display()))?))
         });
-        Self { path, contents }
+        allowance.verdict().map_err(InspectError::Memory)?;
+        Ok(Self { path, contents })
     }
 }
 
@@ -46,8 +46,7 @@ fn read(dir: &Path) -> Result<Vec<Inspected>, InspectError> {
 pub fn snapshots(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
     let (mut is_intact, mut count) = (true, 0);
     for inspected in read(dir)? {
-        // The loop restores one snapshot at a time, so that only one state is in memory.
-        let snapshot = Restored::of(inspected);
+        let snapshot = Restored::of(inspected, Keep::Summary)?;
         is_intact &= snapshot.contents.is_ok();
         count += 1;
         match output {
@@ -62,11 +61,11 @@ pub fn snapshots(dir: &Path, output: Format, out: &mut impl Write) -> Result<boo
 }
 
 fn print(Restored { path, contents }: &Restored, out: &mut impl Write) -> Result<(), InspectError> {
-    let (info, store) = match contents {
+    let (info, loaded) = match contents {
         Ok(contents) => contents,
         Err(damage) => return Ok(writeln!(out, "damaged: {}\n", printable(damage))?),
     };
-    let stats = store.stats();
+    let stats = loaded.summary.stats;
     writeln!(out, "{}", printable(&path.to_string_lossy()))?;
     writeln!(out, "  last entry  {} in term {}", info.meta.last.index, info.meta.last.term)?;
     writeln!(out, "  size        {} bytes, with {} bytes of keys and values", info.length, stats.bytes)?;
@@ -89,11 +88,11 @@ fn print(Restored { path, contents }: &Restored, out: &mut impl Write) -> Result
 
 fn document(Restored { path, contents }: &Restored) -> Value {
     let file = path.file_name().unwrap_or_default().display().to_string();
-    let (info, store) = match contents {
+    let (info, loaded) = match contents {
         Ok(contents) => contents,
         Err(damage) => return json!({ "file": file, "damage": damage }),
     };
-    let stats = store.stats();
+    let stats = loaded.summary.stats;
     json!({
         "file": file,
         "last_index": info.meta.last.index.0,
@@ -121,7 +120,7 @@ fn hex(bytes: &[u8]) -> String {
 pub fn keys(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
     let mut is_intact = true;
     for inspected in read(dir)?.into_iter().rev() {
-        let Ok((_, store)) = Restored::of(inspected).contents else {
+        let Ok((_, Loaded { store, .. })) = Restored::of(inspected, Keep::NewestRevision)?.contents else {
             is_intact = false;
             continue;
         };

@@ -11,6 +11,7 @@ use super::*;
 use crate::backup::etcd::bbolt::checksum;
 use crate::backup::format;
 use crate::fuzz::{SEPARATOR, Target, parts};
+use crate::store::Store;
 use crate::store::fuzz::{block, check_snapshot, empty_store, logs};
 
 const PAGE_BYTES: usize = 4096;
@@ -43,7 +44,11 @@ fn load(bytes: &[u8]) -> Result<Store, ReadError> {
     FILE.with(|file| {
         let length = bytes.len() as u64;
         file.write_all_at(bytes, 0).and_then(|()| file.set_len(length)).expect("the disk has space");
-        if is_backup(file, length) { read_backup(file, length) } else { Ok(read(file, length, false)?.0) }
+        if is_backup(file, length) {
+            Ok(read_backup(file, length, Keep::Everything)?.store)
+        } else {
+            Ok(read(file, length, false, Keep::Everything)?.0.store)
+        }
     })
 }
 

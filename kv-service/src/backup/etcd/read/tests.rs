@@ -9,6 +9,7 @@ use ring::digest::digest;
 
 use super::*;
 use crate::backup::etcd::bbolt::checksum;
+use crate::store::Store;
 use crate::store::bcrypt;
 
 const PAGE_BYTES: usize = 4096;
@@ -22,8 +23,8 @@ fn saved() -> [Vec<u8>; 3] {
 fn load(bytes: &[u8], checks_hash: bool) -> Result<Store, String> {
     let file = tempfile::tempfile().unwrap();
     file.write_all_at(bytes, 0).unwrap();
-    match read(&file, bytes.len() as u64, checks_hash) {
-        Ok((store, _)) => Ok(store),
+    match read(&file, bytes.len() as u64, checks_hash, Keep::Everything) {
+        Ok((loaded, _)) => Ok(loaded.store),
         Err(ReadError::Damaged(reason)) => Err(reason),
         Err(other) => panic!("{other:?}"),
     }

@@ -11,9 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::Response;
 use kv_client::Record;
-use kv_client::command::{
-    KeyRange, KeyValues, Keys, MAX_PAGE_BYTES, Order, Outcome, Query, RangeQuery, RevisionBounds, SortBy,
-};
+use kv_client::command::{KeyRange, KeyValues, Keys, Order, Outcome, Query, RangeQuery, SortBy};
 use kv_client::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader};
 use kv_client::etcd::mvccpb::KeyValue;
 use kv_client::protocol::{Answer, Body, Consistency};
@@ -21,7 +19,7 @@ use prost::Message;
 use tokio::task::spawn_blocking;
 
 use super::{key_value, operation};
-use crate::limits::MAX_RANGE_KEYS_PER_TURN;
+use crate::limits::{MAX_RANGE_KEYS_PER_TURN, MAX_RANGE_PAGE_BYTES};
 use crate::server::rpc::call::{Call, Served, unexpected, until};
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, prefix};
@@ -126,9 +124,10 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
         let count = if query.total { total } else { kvs.len() as i64 };
         return Ok(Found::Whole(RangeResponse { kvs, more, count, ..head }));
     }
+    drop((kvs, data));
     // The range has several pages, so it is read again from a copy of the store. The copy may be
     // newer than the page that was read above, so the response reports the revision of the copy.
-    let store = call.api.service.copy().await.map_err(|refusal| errors::refused(&refusal))?;
+    let mut store = call.api.service.copy().await.map_err(|refusal| errors::refused(&refusal))?;
     let rights = store.access_for_reads().rights(call.api.user);
     let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
     rights.and_then(|rights| rights.read(keys)).map_err(errors::access)?;
@@ -137,6 +136,9 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
         query.revision = stats.revision;
     } else if query.revision < stats.oldest_revision {
         return Err(errors::outcome(Outcome::Compacted { oldest: stats.oldest_revision }));
+    }
+    if query.revision == stats.revision {
+        store.forget_history();
     }
     let header = header.map(|header| ResponseHeader { revision: stats.revision.cast_signed(), ..header });
     let needs_total = mem::take(&mut query.total);
@@ -157,7 +159,7 @@ impl Long {
     /// without the head.
     fn measure(&mut self, mut pages: Pages) -> Result<usize, Status> {
         let (mut length, mut count, mut follows) = (0, 0, false);
-        while let Some((kvs, more)) = pages.next()? {
+        while let Some((kvs, more)) = pages.next(Work::LongRead)? {
             (count, follows) = (count + kvs.len() as i64, more);
             length += part(kvs).encoded_len();
         }
@@ -309,30 +311,43 @@ impl Pages {
         answers: &Answers,
         mut encode: impl FnMut(Vec<KeyValue>, Option<End>) -> Vec<u8>,
     ) -> Result<(), Status> {
-        // With a filter, one page can visit any number of keys.
-        let work = if self.query.bounds == RevisionBounds::default() { Work::Read } else { Work::LongRead };
+        let mut work = Work::Read;
         while self.rest.is_some() {
-            answers.ready_or_stalled(MAX_PAGE_BYTES).await?;
+            answers.ready_or_stalled(MAX_RANGE_PAGE_BYTES).await?;
             let permit = self.api.service.permit(&self.api.client, work).await;
-            if answers.backpressure().admits(MAX_PAGE_BYTES) {
-                let (page, _permit);
-                (page, self, _permit) = spawn_blocking(move || (self.next(), self, permit))
-                    .await
-                    .map_err(|_panicked| unexpected())?;
-                let (kvs, more) = page?.unwrap_or_default();
-                answers.send_part(encode(kvs, self.rest.is_none().then_some(End { more })));
+            let Some(_reserved) = answers.backpressure().try_reserve(MAX_RANGE_PAGE_BYTES) else { continue };
+            let page;
+            if work == Work::Read {
+                page = self.next(work);
+            } else {
+                let read = spawn_blocking(move || (self.next(work), self, permit));
+                (page, self, _) = read.await.map_err(|_panicked| unexpected())?;
             }
+            work = match page? {
+                Some((kvs, more)) => {
+                    answers.send_part(encode(kvs, self.rest.is_none().then_some(End { more })));
+                    Work::Read
+                }
+                // With a filter or at an old revision, one page can visit any number of keys.
+                None => Work::LongRead,
+            };
         }
         Ok(())
     }
 
-    /// Reads the next page. Returns its keys, and whether more keys follow.
-    fn next(&mut self) -> Result<Option<(Vec<KeyValue>, bool)>, Status> {
+    /// Reads the next page. Returns its keys, and whether more keys follow. Returns `None` after the last page, and
+    /// if the page needs more than `work`.
+    fn next(&mut self, work: Work) -> Result<Option<(Vec<KeyValue>, bool)>, Status> {
         let limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(MAX_RANGE_KEYS_PER_TURN);
         let (kvs, rest) = match self.rest.take() {
             None => return Ok(None),
             Some(Rest::After(after)) => {
-                let page = self.store.range(&RangeQuery { after, limit, ..(*self.query).clone() });
+                let query = RangeQuery { after, limit, ..(*self.query).clone() };
+                let Some(page) = self.store.short_range(&query, MAX_RANGE_PAGE_BYTES, work == Work::Read)
+                else {
+                    self.rest = Some(Rest::After(query.after));
+                    return Ok(None);
+                };
                 let kvs = pairs(&page.records.into())?;
                 let last = kvs.last().filter(|_| page.more).map(|last| Rest::After(last.key.to_vec()));
                 (kvs, last)
@@ -353,7 +368,7 @@ impl Pages {
     fn sorted_page(&self, keys: &Sorted, first: usize, limit: usize) -> Vec<KeyValue> {
         let (mut kvs, mut bytes) = (Vec::new(), 0);
         while let Some(found) =
-            keys.get(first + kvs.len()).filter(|_| kvs.len() < limit && bytes <= MAX_PAGE_BYTES)
+            keys.get(first + kvs.len()).filter(|_| kvs.len() < limit && bytes <= MAX_RANGE_PAGE_BYTES)
         {
             let value = if self.query.keys_only { &[] } else { found.value };
             bytes += found.key.len() + value.len();

@@ -1,0 +1,99 @@
+//! Drops what an offline command does not need while it loads a stored history.
+//!
+//! A running node always keeps [`Everything`](Keep::Everything): transactions can read old revisions, so only a
+//! committed compaction may remove one.
+
+use kv_client::command::KeyValue;
+
+use super::{HashSum, KEY_BYTES, Keys, Version};
+
+/// A value's part of the state hash, followed by its length.
+type Digest = [u8; HASH_BYTES + size_of::<u32>()];
+
+const HASH_BYTES: usize = size_of::<u128>();
+
+/// What a load keeps in memory. It reads and checks the whole input in each case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Keep {
+    Everything,
+    /// The store as it would be after a compaction at its newest revision.
+    NewestRevision,
+    /// Only the figures. Until the load ends, each key has a digest in the place of its value.
+    Summary,
+}
+
+/// Follows one load.
+pub(in crate::store) struct Loading {
+    pub(in crate::store) keep: Keep,
+    digest: Digest,
+    /// The last revision that the following sums include.
+    counted: u64,
+    history_bytes: u64,
+    /// The distance of the live data from its largest size so far.
+    pub(in crate::store) below_peak: u64,
+}
+
+impl Loading {
+    pub(in crate::store) const fn new(keep: Keep) -> Self {
+        Self { keep, digest: [0; _], counted: 0, history_bytes: 0, below_peak: 0 }
+    }
+
+    /// Returns what the keys get in the place of `pair`.
+    pub(in crate::store) fn reduce<'a>(&'a mut self, pair: KeyValue<'a>) -> KeyValue<'a> {
+        if self.keep != Keep::Summary {
+            return pair;
+        }
+        let (hash, length) = self.digest.split_at_mut(HASH_BYTES);
+        hash.copy_from_slice(&Version::new(pair).hash().to_le_bytes());
+        length.copy_from_slice(&(pair.value.len() as u32).to_le_bytes());
+        KeyValue { value: &self.digest, ..pair }
+    }
+
+    /// The length of the value before [`reduce`](Self::reduce).
+    fn value_bytes(&self, version: &Version) -> usize {
+        match version.value().last_chunk() {
+            Some(length) if self.keep == Keep::Summary => u32::from_le_bytes(*length) as usize,
+            _ => version.value().len(),
+        }
+    }
+
+    fn live_bytes(&self, version: &Version) -> u64 {
+        if version.is_tombstone() {
+            return 0;
+        }
+        (version.key().len() + self.value_bytes(version)) as u64 + KEY_BYTES
+    }
+
+    /// Call this after each [`Keys::commit`]. The horizon stays, because the state hash covers it.
+    pub(in crate::store) fn committed(&mut self, keys: &mut Keys) {
+        let revision = keys.revision();
+        if self.keep == Keep::Everything || revision <= self.counted.max(keys.history_start()) {
+            return;
+        }
+        self.counted = revision;
+        for change in keys.changes_as_made(revision, 0) {
+            self.history_bytes += change.bytes_with(|version| self.value_bytes(version));
+            if !change.is_repeated {
+                self.below_peak += change.old.as_ref().map_or(0, |old| self.live_bytes(old));
+                self.below_peak = self.below_peak.saturating_sub(self.live_bytes(&change.new));
+            }
+        }
+        keys.changes.compact(revision - 1);
+        keys.release(usize::MAX, 0..=0);
+    }
+
+    /// Gives the keys the hash and the size of their real values. Returns the size of the whole history.
+    pub(in crate::store) fn finish(&self, keys: &mut Keys) -> u64 {
+        if self.keep == Keep::Summary {
+            let mut sum = HashSum::default();
+            let mut bytes = 0;
+            for version in keys.current() {
+                sum.add_hash(u128::from_le_bytes(*version.value().first_chunk().expect("it is a digest")));
+                bytes += (version.key().len() + self.value_bytes(version)) as u64;
+            }
+            keys.sum = sum;
+            keys.bytes = bytes;
+        }
+        if self.keep == Keep::Everything { keys.history_bytes() } else { self.history_bytes }
+    }
+}

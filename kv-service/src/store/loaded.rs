@@ -1,0 +1,73 @@
+//! The result of loading a snapshot or a backup outside a node.
+
+use std::io::Read;
+
+use kv_client::command::UserId;
+
+use super::keys::{Keep, Loading};
+use super::snapshot::{Records, Restored};
+use super::{Footprint, RestoreError, State, Stats, Store, format_0};
+
+/// The figures of a stored state with its whole history, whatever the load has kept.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Summary {
+    pub(crate) stats: Stats,
+    pub(crate) footprint: Footprint,
+    pub(crate) users: usize,
+    /// The largest size of the live data within the history. Only a load that drops the history measures it.
+    pub(crate) peak_live: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Loaded {
+    /// Empty after [`Keep::Summary`].
+    pub(crate) store: Store,
+    pub(crate) summary: Summary,
+}
+
+impl Summary {
+    fn of(state: &State) -> Self {
+        let footprint = state.keys.footprint();
+        Self { stats: state.stats(), footprint, users: state.access.user_count(), peak_live: footprint.live }
+    }
+}
+
+impl From<Store> for Loaded {
+    fn from(store: Store) -> Self {
+        Self { summary: Summary::of(&store.state), store }
+    }
+}
+
+impl Loaded {
+    /// Reads a snapshot of any format.
+    pub(crate) fn read(reader: &mut dyn Read, keep: Keep) -> Result<Self, RestoreError> {
+        let mut records = Records::new(reader);
+        let first = records.next()?;
+        if format_0::is_header(&first) {
+            return Ok(Store::with_state(format_0::read(&first, records)?).into());
+        }
+        Restored::new(&first, keep)?.finish(records)
+    }
+
+    /// `history_bytes` is the result of [`Loading::finish`].
+    pub(super) fn new(state: State, loading: &Loading, history_bytes: u64) -> Self {
+        let mut summary = Summary::of(&state);
+        summary.stats.history_bytes = history_bytes;
+        summary.footprint.history = history_bytes;
+        summary.peak_live += loading.below_peak;
+        let mut store = Store::with_state(state);
+        match loading.keep {
+            Keep::Everything => {}
+            Keep::NewestRevision => store.compact_to_newest(),
+            Keep::Summary => store = Store::new(),
+        }
+        Self { store, summary }
+    }
+}
+
+impl Store {
+    /// Has the effect of a client's compaction at the newest revision. Only for the state of a new cluster.
+    pub(crate) fn compact_to_newest(&mut self) {
+        self.state.compact(self.state.keys.revision(), UserId::NONE);
+    }
+}

@@ -1,0 +1,147 @@
+//! Decides how large the history may be. The smallest of three bounds applies:
+//!
+//! | bound | after a large deletion |
+//! |---|---|
+//! | `--history-size` | grows by the deleted values, for an hour by default |
+//! | three eighths of the memory that live data leaves free | grows by the deleted values for an hour |
+//! | seven eighths of what live data leaves of the quota and the memory | stays |
+//!
+//! The rest of the memory is for bursts of lists, watches and connections. With three eighths, a node with few keys also
+//! restarts in two thirds of its limit, a tool can load a second copy beside it, and 1 GiB holds the default history.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::deletions::{Deletions, UNDO_STAY};
+use super::retention::{Limits, live_bytes};
+use crate::store::Stats;
+
+/// The share of a nearly full store still holds a few of the largest writes, so that a prompt watch receives them.
+const LEAST_SHARE_BYTES: u64 = 8 << 20;
+
+/// The time between two log lines that say that memory decides the retention.
+const REMINDER: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) struct HistorySize {
+    beyond_setting: Deletions,
+    beyond_share: Deletions,
+    /// The size of the store that the voters have memory for.
+    ceiling: u64,
+    now: Instant,
+    remind_at: Instant,
+}
+
+const fn seven_eighths(bytes: u64) -> u64 {
+    bytes - bytes / 8
+}
+
+impl HistorySize {
+    /// A large deletion may exceed `--history-size` for `deleted_stay`.
+    pub(super) const fn new(deleted_stay: Duration, now: Instant) -> Self {
+        Self {
+            beyond_setting: Deletions::new(deleted_stay, now),
+            beyond_share: Deletions::new(UNDO_STAY, now),
+            ceiling: u64::MAX,
+            now,
+            remind_at: now,
+        }
+    }
+
+    pub(super) fn measured(&mut self, now: Instant, stats: &Stats, ceiling: u64) {
+        self.now = now;
+        self.ceiling = ceiling;
+        for deletions in [&mut self.beyond_setting, &mut self.beyond_share] {
+            deletions.measured(now, live_bytes(stats), stats.revision, stats.oldest_revision);
+        }
+    }
+
+    /// Whether the next compaction could remove a deletion from before the start of this process.
+    pub(super) fn must_inherit(&self, limits: &Limits, stats: &Stats) -> bool {
+        (self.beyond_setting.may_inherit() && stats.history_bytes > limits.history_bytes)
+            || (self.beyond_share.may_inherit() && stats.history_bytes > self.share(stats))
+    }
+
+    /// See [`Deletions::inherit`].
+    pub(super) fn inherit(&mut self, fall: u64, revision: u64) {
+        for deletions in [&mut self.beyond_setting, &mut self.beyond_share] {
+            if deletions.may_inherit() {
+                deletions.inherit(fall, revision);
+            }
+        }
+    }
+
+    fn share(&self, stats: &Stats) -> u64 {
+        (self.ceiling.saturating_sub(live_bytes(stats)) / 8 * 3).max(LEAST_SHARE_BYTES)
+    }
+
+    fn by_memory(&self, stats: &Stats) -> u64 {
+        let free = self.ceiling.saturating_sub(live_bytes(stats));
+        (self.share(stats) + self.beyond_share.allowance(self.now)).min(seven_eighths(free))
+    }
+
+    fn by_settings(&self, limits: &Limits, stats: &Stats) -> u64 {
+        let free = limits.quota.saturating_sub(live_bytes(stats));
+        limits.history_bytes.saturating_add(self.beyond_setting.allowance(self.now)).min(seven_eighths(free))
+    }
+
+    /// The size that the store should not exceed before the next measurement. A restart passes through its largest size.
+    pub(super) fn tolerated(&self, stats: &Stats) -> u64 {
+        live_bytes(stats) + self.by_memory(stats) / 7 * 8
+    }
+
+    /// If the history is too large, returns the size to which it must shrink. That is a quarter below its bound, not
+    /// counting deleted values, so that compactions are rare.
+    pub(super) fn shrinks_to(&mut self, limits: &Limits, stats: &Stats) -> Option<u64> {
+        let by_settings = self.by_settings(limits, stats);
+        let allowed = by_settings.min(self.by_memory(stats));
+        if stats.history_bytes <= allowed {
+            return None;
+        }
+        if allowed < by_settings && self.now >= self.remind_at {
+            self.remind_at = self.now + REMINDER;
+            tracing::info!(
+                "memory limits the history to {} MiB, although the settings allow {} MiB: give the members more memory \
+                 to retain more",
+                allowed >> 20,
+                by_settings >> 20
+            );
+        }
+        Some(allowed - allowed.min(limits.history_bytes).min(self.share(stats)) / 4)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::Store;
+    use crate::tasks::deletions::WATCH_STAY;
+
+    /// Each step has a second, the live data and the history. Returns the decision after the last one. Sizes are in MiB.
+    fn shrinks_to(setting: u64, ceiling: u64, steps: &[(u64, u64, u64)]) -> Option<u64> {
+        let limits = Limits { history_age: Duration::MAX, history_bytes: setting << 20, quota: 2 << 30 };
+        let start = Instant::now();
+        let mut size = HistorySize::new(WATCH_STAY, start);
+        let mut stats = Store::new().stats();
+        for (second, live, history) in steps {
+            stats = Stats { bytes: live << 20, history_bytes: history << 20, ..stats };
+            size.measured(start + Duration::from_secs(*second), &stats, ceiling << 20);
+        }
+        size.shrinks_to(&limits, &stats).map(|bytes| bytes >> 20)
+    }
+
+    #[test]
+    fn history_takes_a_share_of_the_free_memory_and_never_more_than_its_setting() {
+        assert_eq!(shrinks_to(2048, 160, &[(0, 0, 60)]), None);
+        assert_eq!(shrinks_to(2048, 160, &[(0, 0, 61)]), Some(45));
+        assert_eq!(shrinks_to(2048, 160, &[(0, 96, 25)]), Some(18));
+        assert_eq!(shrinks_to(16, 160, &[(0, 0, 17)]), Some(12));
+        assert_eq!(shrinks_to(256, 700, &[(0, 1, 256)]), None);
+    }
+
+    #[test]
+    fn a_large_deletion_exceeds_the_share_for_an_hour_with_the_defaults_of_etcd_too() {
+        let after = |seconds| shrinks_to(2048, 160, &[(0, 100, 20), (1, 0, 120), (seconds, 0, 120)]);
+        assert_eq!([3600, 3601].map(after), [None, Some(45)]);
+    }
+}
