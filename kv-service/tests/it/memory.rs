@@ -102,6 +102,19 @@ async fn history_and_many_long_writes_cause_no_refusal() {
 }
 
 #[tokio::test]
+async fn an_aged_node_restarts_with_two_thirds_of_its_limit() {
+    let mut cluster = Cluster::start_with(1, &["--memory-limit=384MiB"]);
+    let client = cluster.client();
+    for round in 0..140 {
+        write(&client, 0..4, round).await;
+    }
+    cluster.nodes[0].says("memory limits the history").await;
+    limit(&mut cluster, 0, 256);
+    cluster.nodes[0].has_applied("3", &vec![139; 512 << 10]).await;
+    write(&client, 0..4, 0).await;
+}
+
+#[tokio::test]
 async fn a_small_majority_limits_a_large_leader() {
     let mut cluster = Cluster::start_with(3, &["--memory-limit=160MiB"]);
     cluster.settle().await;
@@ -149,7 +162,9 @@ async fn a_snapshot_that_does_not_fit_keeps_the_node_alive_and_not_ready() {
     cluster.nodes[0].says("does not fit into the 48 MiB").await;
     assert!(page(&cluster.nodes[0].client, "/readyz").contains("does not fit"));
     assert!(page(&cluster.nodes[0].client, "/livez").contains(" 200 "));
-    limit(&mut cluster, 0, 1024);
+    let reason = page(&cluster.nodes[0].client, "/readyz");
+    let needed = reason.split("needs about ").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
+    limit(&mut cluster, 0, needed.expect("the node names the memory that it needs"));
     assert_eq!(cluster.client().get(b"199").await.map(drop).ok(), Some(()));
 }
 

@@ -109,9 +109,12 @@ pub(crate) fn write_first_snapshot<F: Fs>(
     // The hard state is written first, so that the snapshot's term never exceeds the stored current term.
     open()?.write(Write { id: WriteId::default().next(), hard_state: Some(hard_state), ..Write::default() });
     check()?;
+    let last = meta.last;
     open()?.save(meta, state);
     check()?;
-    // Opening the folder again resets the empty log, so that it starts after the snapshot's last entry.
-    open()?;
+    // This resets the empty log, so that it starts after the snapshot. Opening the whole directory would read the
+    // snapshot back a second time.
+    raft_log::open(&folder.path.join(LOG), folder.fs.clone(), &folder.fitted(log), last, sinks.log.clone())
+        .map_err(|source| FolderError::Log { source: Box::new(source), damaged: Vec::new() })?;
     check()
 }

@@ -9,6 +9,8 @@ use std::ops::{Deref, DerefMut};
 use arrayvec::ArrayVec;
 use smallvec::SmallVec;
 
+use crate::store::keys::prefetch;
+
 /// The maximum number of items in a node.
 pub(super) const WIDTH: usize = 32;
 
@@ -112,6 +114,7 @@ impl<T: Keyed> Slots<T> {
     }
 
     fn compute_heads(&mut self) {
+        prefetch::load(self.items.iter().map(|item| item.key().first().copied().unwrap_or(0).into()));
         let [first, last] = [self.items.first(), self.items.last()].map(|item| item.map_or(&[][..], T::key));
         let shared = first.iter().zip(last).take_while(|(first, last)| first == last).count();
         self.prefix = SmallVec::from_slice(&first[..shared]);
