@@ -2,6 +2,10 @@
 
 For each limit, the store first takes values of 2 KiB until it refuses them. A seeded random load follows. No node may
 be killed, no acknowledged write may be lost, and deletes must make room again.
+
+Aged nodes, whose few keys were overwritten until ten times the limit was written, then meet ordinary events: bursts of
+lists, watches and connections, the manual's commands inside the container, and a restart with less memory. No node may
+be killed, no small write refused, and no list cut.
 """
 
 import argparse
@@ -12,6 +16,9 @@ import json
 import os
 import pathlib
 import random
+import re
+import resource
+import socket
 import subprocess
 import sys
 import threading
@@ -19,7 +26,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from base_images import import_programs, output
-from etcd_json import encode, until
+from etcd_json import Server, encode, until
 
 OWN = f"kvd-memory-{os.getpid()}"
 MIB = 1 << 20
@@ -27,6 +34,7 @@ MIB = 1 << 20
 LEAST_SHARE = {128: 1 / 4, 512: 1 / 3, 2048: 1 / 2}
 VALUE_BYTES = [0, 0, 30, 200, 1100, 2048, 2600, 5000, 20_000, 200_000, 1_000_000]
 WRITERS = 4
+LISTED_KEYS = 2560
 NO_ROOM = "database space exceeded"
 
 
@@ -39,10 +47,10 @@ def under(prefix):
 
 
 class Node:
-    def __init__(self, name, host, limit, flags):
+    def __init__(self, name, host, limit, flags, mount):
         self.name, self.host, self.runs, self.peak = f"{OWN}-{name}", host, False, 0
         memory = f"--memory {limit}m --memory-swap {limit}m"
-        place = f"--name {self.name} --label {OWN} --network {OWN} --ip {host} -v /data"
+        place = f"--name {self.name} --label {OWN} --network {OWN} --ip {host} {mount}"
         kvd = f"/bin/kvd run --name {name} --dir /data/node --client {host}:7101 --peer {host}:7201"
         docker(f"create {place} {memory} {OWN} {kvd} {flags}")
         self.start()
@@ -55,6 +63,29 @@ class Node:
         self.check()
         self.runs = False
         docker(f"kill {self.name}")
+
+    def restart_with(self, limit):
+        self.kill()
+        docker(f"update --memory {limit}m --memory-swap {limit}m {self.name}")
+        self.start()
+
+    def run(self, line):
+        """Runs a command inside the container. Returns its exit code and its output."""
+        command = ["docker", "exec", f"--env=KV_ENDPOINTS={self.host}:7101", self.name, *line.split()]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.check()
+        return done.returncode, done.stdout + done.stderr
+
+    def succeed(self, line):
+        code, text = self.run(line)
+        assert code == 0, (line, code, text)
+        return text
+
+    def refuse(self, line):
+        """Returns the memory that a command says it needs, in MiB."""
+        code, text = self.run(line)
+        assert code == 1 and "nothing was changed" in text, (line, code, text)
+        return int(re.search(r"needs about (\d+) MiB", text)[1])
 
     def state(self):
         return json.loads(docker(f"inspect {self.name}"))[0]["State"]
@@ -88,13 +119,13 @@ class Node:
 
 
 class Cluster(contextlib.ExitStack):
-    def __init__(self, limits, flags=""):
+    def __init__(self, limits, flags="", mount="-v /data"):
         super().__init__()
         self.nodes = []
         hosts = [f"{NETWORK}.{number + 2}" for number in range(len(limits))]
         flags += " --join " + ",".join(f"{host}:7201" for host in hosts)
         for number, (host, limit) in enumerate(zip(hosts, limits, strict=True)):
-            self.nodes.append(Node(f"n{number}", host, limit, flags))
+            self.nodes.append(Node(f"n{number}", host, limit, flags, mount))
         self.has_ended = threading.Event()
         threading.Thread(target=self.sample, daemon=True).start()
         self.push(self.end)
@@ -356,6 +387,204 @@ def lease_expires_after_the_limit_has_fallen():
         print("a large lease expires after the limit has fallen", flush=True)
 
 
+def put_all(node, prefix, count, value_bytes):
+    for first in range(0, count, 64):
+        keys = [b"%s/%d" % (prefix, number) for number in range(first, first + 64)]
+        puts = [{"request_put": {"key": key, "value": b"v" * value_bytes}} for key in keys]
+        answer = node.call("kv/txn", {"success": puts})
+        assert "error" not in answer, answer
+
+
+def age(node, mebibytes):
+    """Overwrites the same 64 keys, which have 1 MiB together."""
+    puts = [{"request_put": {"key": b"hot/%d" % number, "value": b"v" * 16384}} for number in range(64)]
+    body = json.dumps(encode({"success": puts}))
+    with ThreadPoolExecutor(WRITERS) as pool:
+        for answer in pool.map(lambda _: node.call("kv/txn", body), range(mebibytes)):
+            assert "error" not in answer, answer
+
+
+@contextlib.contextmanager
+def small_writes(node):
+    """Puts a short value every 50 ms, on one connection. Each put must succeed."""
+    server = Server(f"{node.host}:7101")
+    has_ended = threading.Event()
+
+    def write():
+        while True:
+            [answer] = server.call("kv/put", {"key": b"small", "value": b"write"})
+            assert "error" not in answer, answer
+            if has_ended.wait(0.05):
+                return
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            yield
+        finally:
+            has_ended.set()
+        writing.result()
+
+
+def list_in_burst(node):
+    """64 clients list the prefix app/ three times, over gRPC and JSON."""
+    curl = "curl -sS --noproxy * --http2-prior-knowledge -H content-type:application/grpc --data-binary @-"
+    url = f"http://{node.host}:7101/etcdserverpb.KV/Range"
+    request = b"\x0a\x04app/\x12\x04app0"
+
+    def read(number):
+        if number % 8 == 0:
+            answer = node.call("kv/range", under(b"app"))
+            assert len(answer.get("kvs", [])) == LISTED_KEYS, answer.get("error")
+            return
+        answer = subprocess.check_output([*curl.split(), url], input=len(request).to_bytes(5) + request)
+        assert len(answer) - 5 == int.from_bytes(answer[:5]) > LISTED_KEYS * 2048, len(answer)
+
+    with ThreadPoolExecutor(64) as pool:
+        list(pool.map(read, range(3 * 64)))
+
+
+def watch_in_burst(node):
+    """64 clients catch up with the same 4 MiB of changes."""
+    revision = int(node.call("kv/range", {"key": b"?"})["header"]["revision"])
+    age(node, 4)
+
+    def read(_):
+        request = {"create_request": under(b"hot") | {"start_revision": revision + 1}}
+        events = 0
+        with node.open("/v3/watch", request) as stream:
+            while events < 4 * 64:
+                line = stream.readline()
+                assert line.startswith(b'{"result"') and b"canceled" not in line, line[:300]
+                events += line.count(b'"kv"')
+
+    with ThreadPoolExecutor(64) as pool:
+        list(pool.map(read, range(64)))
+
+
+def aged_node(limit, members, mount="-v /data"):
+    with Cluster([limit] * members, "--client-threads 32", mount) as cluster:
+        node = cluster.nodes[0]
+        put_all(node, b"app", LISTED_KEYS, 2048)
+        with small_writes(node):
+            age(node, 10 * limit)
+            aged_peak = node.peak
+            list_in_burst(node)
+            watch_in_burst(node)
+        cluster.check()
+        print(f"{limit} MiB, {mount}: peak {aged_peak} MiB while aging, {node.peak} in bursts", flush=True)
+        if "tmpfs" in mount:
+            first = Group("first")
+            first.fill(cluster.nodes, 2048, 0, 60)
+            assert first.is_refused
+            first.delete(cluster, returns_values=False)
+            cluster.await_room()
+            return
+        with small_writes(node):
+            node.succeed("kvctl snapshot save /data/backup.kvd")
+            node.succeed("kvd snapshot verify /data/backup.kvd")
+            node.succeed("kvd snapshot restore /data/backup.kvd --dir /data/restored")
+            node.succeed("kvd inspect snapshot /data/node")
+            node.succeed("kvd inspect log /data/node")
+            code, text = node.run("kvd snapshot convert /data/backup.kvd /data/etcd.db --to etcd")
+            assert code == 0 or (limit < 256 and "needs about" in text), text
+        for member in cluster.nodes:
+            member.restart_with(limit * 2 // 3)
+            cluster.await_ready()
+        with small_writes(node):
+            age(node, limit)
+            list_in_burst(node)
+        cluster.check()
+
+
+def aged_nodes():
+    for limit in options.limits:
+        aged_node(limit, 1)
+    aged_node(256, 3)
+
+
+def data_directory_on_tmpfs():
+    aged_node(256, 1, "--tmpfs /data")
+
+
+def mostly_full_store():
+    with Cluster([256], "--client-threads 32 --backup-to /data/backups") as cluster:
+        [node] = cluster.nodes
+        put_all(node, b"app", LISTED_KEYS, 2048)
+        put_all(node, b"bulk", 90 * 64, 16000)
+        restore = "kvd snapshot restore /data/backup.kvd --dir /data/restored"
+        with small_writes(node):
+            age(node, 50)
+            list_in_burst(node)
+            node.succeed("kvctl snapshot save /data/backup.kvd")
+            node.succeed("kvd snapshot verify /data/backup.kvd")
+            node.refuse("kvd snapshot convert /data/backup.kvd /data/etcd.db --to etcd")
+            node.refuse("kvd snapshot verify /data/backups")
+            needed = node.refuse(restore)
+        docker(f"run --rm --network none --memory {needed}m --volumes-from {node.name} {OWN} {restore}")
+        revision = int(cluster.insist("kv/deleterange", under(b"bulk"))["header"]["revision"])
+        age(node, 4)
+        node.restart_with(256)
+        cluster.await_ready()
+        time.sleep(2)
+        before = node.call("kv/range", under(b"bulk") | {"count_only": True, "revision": revision - 1})
+        assert before.get("count") == str(90 * 64), before
+        print(f"a mostly full store peaks at {node.peak} MiB; its restore asks for {needed}", flush=True)
+
+
+def history_that_does_not_fit():
+    with Cluster([1024]) as cluster:
+        [node] = cluster.nodes
+        age(node, 240)
+        node.succeed("kvctl snapshot save /data/backup.kvd")
+        assert "revisions  1 to" in node.succeed("kvd snapshot verify /data/backup.kvd")
+        small = f"run --rm --network none --memory 32m --volumes-from {node.name} {OWN} kvd snapshot"
+        docker(f"{small} verify /data/backup.kvd")
+        docker(f"{small} restore /data/backup.kvd --data-dir /data/restored --without-history")
+        node.restart_with(192)
+
+        def named():
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                return re.search(rb"needs about (\d+) MiB", node.open("/readyz").read())
+
+        needed = int(until("the node names its need", named, 60)[1])
+        assert needed <= 512
+        node.restart_with(needed)
+        cluster.await_room()
+        print(f"a node whose history does not fit asks for {needed} MiB, and serves with that", flush=True)
+
+
+def idle_connections_yield_to_keys():
+    resource.setrlimit(resource.RLIMIT_NOFILE, (8192, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+    body = json.dumps(encode({"create_request": {"key": b"idle"}}))
+    request = f"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+    with Cluster([128]) as cluster:
+        [node] = cluster.nodes
+        age(node, 128)
+        writer = Server(f"{node.host}:7101")
+        writer.revision()
+        accepted = 0
+        with small_writes(node):
+            for _ in range(6000):
+                with contextlib.suppress(OSError):
+                    link = cluster.enter_context(socket.create_connection((node.host, 7101), 30))
+                    link.sendall(request.encode())
+                    accepted += b" 200 " in link.recv(100)
+            for number in range(1000):
+                [answer] = writer.call("kv/put", {"key": b"%d" % number, "value": b"v" * 16000})
+                assert "error" not in answer, (number, answer)
+        cluster.check()
+        assert accepted > 1000
+        print(f"128 MiB accept {accepted} idle connections, which then yield to keys", flush=True)
+
+
+def random_loads():
+    for size in options.limits:
+        ERRORS.clear()
+        within_limit(size, options.seed, options.seconds)
+        print(f"{size} MiB: other failures of writes: {ERRORS}", flush=True)
+
+
 def create_network():
     """Only a network with a given subnet allows fixed addresses. Docker chooses a free one first."""
     docker(f"network create --internal {OWN}")
@@ -371,11 +600,23 @@ def clean_up():
     subprocess.run(["sh", "-c", line], capture_output=True, check=False)
 
 
+SCENARIOS = [
+    wrong_limit_is_killed,
+    small_member_follows_its_limit,
+    lease_expires_after_the_limit_has_fallen,
+    aged_nodes,
+    data_directory_on_tmpfs,
+    mostly_full_store,
+    history_that_does_not_fit,
+    idle_connections_yield_to_keys,
+    random_loads,
+]
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("programs", help="the folder with kvd and kvctl")
 parser.add_argument("--limits", type=int, nargs="*", default=list(LEAST_SHARE), help="in MiB")
 parser.add_argument("--seconds", type=int, default=300, help="the length of each random load")
 parser.add_argument("--seed", type=int, default=random.randrange(10**6))
+parser.add_argument("--only", nargs="+", choices=[scenario.__name__ for scenario in SCENARIOS])
 options = parser.parse_args()
 PROGRAMS, ERRORS = options.programs, {}
 if subprocess.run("docker info", shell=True, capture_output=True, check=False).returncode != 0:
@@ -383,14 +624,10 @@ if subprocess.run("docker info", shell=True, capture_output=True, check=False).r
 print(f"seed {options.seed}", flush=True)
 try:
     NETWORK = create_network()
-    import_programs(OWN, {"/bin/kvd": f"{PROGRAMS}/kvd"})
-    wrong_limit_is_killed()
-    small_member_follows_its_limit()
-    lease_expires_after_the_limit_has_fallen()
-    for size in options.limits:
-        ERRORS.clear()
-        within_limit(size, options.seed, options.seconds)
-        print(f"{size} MiB: other failures of writes: {ERRORS}", flush=True)
+    import_programs(OWN, {"/bin/kvd": f"{PROGRAMS}/kvd", "/bin/kvctl": f"{PROGRAMS}/kvctl"})
+    for scenario in SCENARIOS:
+        if not options.only or scenario.__name__ in options.only:
+            scenario()
 finally:
     clean_up()
 print("the limits held")
