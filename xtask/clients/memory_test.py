@@ -570,6 +570,7 @@ def idle_connections_yield_to_keys():
                     link = cluster.enter_context(socket.create_connection((node.host, 7101), 30))
                     link.sendall(request.encode())
                     accepted += b" 200 " in link.recv(100)
+            assert node.is_ready()
             for number in range(1000):
                 [answer] = writer.call("kv/put", {"key": b"%d" % number, "value": b"v" * 16000})
                 assert "error" not in answer, (number, answer)

@@ -203,9 +203,12 @@ impl Memory {
         })
     }
 
-    /// Whether files on tmpfs take more memory than the live data.
-    pub(crate) fn is_filled_by_files(&self) -> bool {
-        self.read().is_some_and(|reading| reading.files > reading.store.live)
+    /// Names what takes memory from the keys, beyond the part that the headroom covers.
+    pub(crate) fn competitors(&self) -> Vec<&'static str> {
+        let reading = self.read().unwrap_or_default();
+        let all = [(reading.connections, "open connections"), (reading.files, "files on tmpfs")];
+        let large = all.into_iter().filter(|(bytes, _)| bytes.cast_signed() > reading.headroom() / 8);
+        large.map(|(_, name)| name).collect()
     }
 
     pub(crate) fn admits_connections(&self) -> bool {

@@ -33,8 +33,8 @@ const MOST_STEP_BYTES: u64 = 4 * MIB;
 /// A command does not fit into its container.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error(
-    "this command needs about {} MiB of memory, but its container has {} MiB left; nothing was changed: run it in a \
-     container of its own, or raise the memory limit",
+    "this command needs about {} MiB of memory, but its container has {} MiB left; nothing was changed: raise the \
+     memory limit, or use another container",
     (.needed.max(.left) + OWN_RESERVE_BYTES + MOST_OTHERS_RESERVE_BYTES) / MIB,
     (.left + .reserve) / MIB
 )]

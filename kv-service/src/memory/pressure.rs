@@ -143,10 +143,12 @@ impl Reading {
         (self.spare() - self.other_processes.cast_signed()).max(self.headroom() / 4).cast_unsigned()
     }
 
-    /// Whether the live data can grow by `growth` without a loss of connections. They always get a third of the memory below
-    /// the headroom, and beyond that only what the live data does not need.
+    /// Whether the live data can grow by `growth` without a loss of connections. Beyond a guaranteed part, they get only
+    /// what the live data does not need. That part grows with the store, from a sixteenth to a third of the memory below
+    /// the headroom. So a small store stays writable even if connections cost many times their estimate.
     pub(super) fn fits_connections(&self, growth: u64) -> bool {
-        let are_few = self.connections <= (self.limit - headroom(self.limit)) / 3;
+        let usable = self.limit - headroom(self.limit);
+        let are_few = self.connections <= (self.store.size() / 2).clamp(usable / 16, usable / 3);
         !self.is_exhausted() && (are_few || self.capacity() > self.store.live + growth)
     }
 
@@ -231,6 +233,7 @@ mod tests {
         };
         assert!(with(400, 1).fits_connections(10 * MIB));
         assert!(!with(410, 1).fits_connections(10 * MIB) && with(410, 1).fits_connections(0));
+        assert!(!Reading { connections: 41 * MIB, ..with(410, 11) }.fits_connections(0));
         assert!(!with(410, 11).fits_connections(0));
         assert!(with(100, 320).fits_connections(10 * MIB) && with(100, 320).for_writes(u64::MAX) == 0);
     }

@@ -59,8 +59,6 @@ pub(crate) struct Server {
     context: ServerContext,
     listener: Box<dyn Listener>,
     max_clients: u32,
-    /// The maximum number of further connections that get a refusal. All others are closed without an answer.
-    max_turned_away: usize,
     policy: Arc<Policy>,
     monitoring: Option<Monitoring>,
     clients: Clients,
@@ -68,28 +66,39 @@ pub(crate) struct Server {
     warned_at: Option<Instant>,
 }
 
-/// The port for metrics and probes. Above its limit, a new connection replaces the oldest one. So idle connections
-/// cannot make a probe fail.
+/// The port for metrics and probes.
 pub(crate) struct Monitoring {
     listener: Box<dyn Listener>,
+    connections: NewestConnections,
+}
+
+impl Monitoring {
+    pub(crate) fn new(listener: Box<dyn Listener>, most: usize) -> Self {
+        Self { listener, connections: NewestConnections { most, ..NewestConnections::default() } }
+    }
+
+    async fn accept(port: Option<&mut Self>) -> io::Result<Accepted> {
+        let Some(port) = port else { return pending().await };
+        port.connections.until_within_limit().await;
+        port.listener.accept().await
+    }
+}
+
+/// Above the limit, a new connection replaces the oldest one. So idle connections cannot make a probe fail.
+#[derive(Default)]
+struct NewestConnections {
     most: usize,
     tasks: JoinSet<()>,
     /// The tasks that are not aborted, from the oldest to the newest.
     order: VecDeque<AbortHandle>,
 }
 
-impl Monitoring {
-    pub(crate) fn new(listener: Box<dyn Listener>, most: usize) -> Self {
-        Self { listener, most, tasks: JoinSet::new(), order: VecDeque::new() }
-    }
-
-    async fn accept(port: Option<&mut Self>) -> io::Result<Accepted> {
-        let Some(port) = port else { return pending().await };
-        // An aborted task holds its descriptor until it has ended.
-        while port.tasks.len() > port.most {
-            port.tasks.join_next().await;
+impl NewestConnections {
+    /// An aborted task holds its descriptor until it has ended.
+    async fn until_within_limit(&mut self) {
+        while self.tasks.len() > self.most {
+            self.tasks.join_next().await;
         }
-        port.listener.accept().await
     }
 
     fn admit(&mut self, connection: impl Future<Output = ()> + Send + 'static) {
@@ -107,7 +116,8 @@ impl Monitoring {
 #[derive(Default)]
 pub(crate) struct Clients {
     connections: JoinSet<()>,
-    turned_away: JoinSet<()>,
+    /// The connections beyond the limit, which get only probes and refusals.
+    turned_away: NewestConnections,
 }
 
 impl Server {
@@ -119,8 +129,10 @@ impl Server {
         policy: Policy,
         monitoring: Option<Monitoring>,
     ) -> Self {
-        let (policy, clients) = (Arc::new(policy), Clients::default());
-        Self { context, listener, max_clients, max_turned_away, policy, monitoring, clients, warned_at: None }
+        let policy = Arc::new(policy);
+        let mut clients = Clients::default();
+        clients.turned_away.most = max_turned_away;
+        Self { context, listener, max_clients, policy, monitoring, clients, warned_at: None }
     }
 
     /// Accepts clients until the node begins to stop, and then returns their connections.
@@ -132,6 +144,7 @@ impl Server {
         let mut stopping = self.context.stopping.clone();
         let workers = self.context.service.workers().clone();
         loop {
+            self.clients.turned_away.until_within_limit().await;
             let shared = placement::shared_thread(&workers, self.clients.connections.len());
             tokio::select! {
                 _ = stopping.changed() => return self.clients,
@@ -144,7 +157,6 @@ impl Server {
                     Err(error) => pause_after(error).await,
                 },
                 Some(_) = self.clients.connections.join_next() => {}
-                Some(_) = self.clients.turned_away.join_next() => {}
             }
         }
     }
@@ -174,17 +186,16 @@ impl Server {
                 Some(thread) => tasks.spawn_on(placement::share_thread(workers.clone(), connection), thread),
                 None => tasks.spawn(connection),
             };
-        } else if self.clients.turned_away.len() < self.max_turned_away {
-            self.clients.turned_away.spawn(self.connection(accepted, Capacity::Full { most }));
         } else {
-            tracing::debug!(remote = %accepted.remote, "too many clients: connection closed");
+            let connection = self.connection(accepted, Capacity::Full { most });
+            self.clients.turned_away.admit(connection);
         }
     }
 
     fn admit_monitor(&mut self, accepted: Accepted) {
         let connection = self.connection(accepted, Capacity::Monitoring);
         if let Some(monitoring) = &mut self.monitoring {
-            monitoring.admit(connection);
+            monitoring.connections.admit(connection);
         }
     }
 

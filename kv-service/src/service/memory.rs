@@ -101,15 +101,14 @@ impl Service {
         if !memory.refuses_writes() {
             return None;
         }
-        let (cause, remedy) = if memory.is_filled_by_files() {
-            ("the keys and the files on tmpfs", "move those files to a disk, delete keys")
-        } else {
-            ("the keys", "delete keys")
-        };
-        Some(format!(
-            "{cause} fill the memory of this leader or of a majority, so the cluster refuses writes that make the store \
-             larger: {remedy}, or give the members more memory"
-        ))
+        let mut text = "the keys fill the memory of this leader or of a majority, so the cluster refuses writes that make \
+            the store larger: delete keys, or give the members more memory"
+            .to_owned();
+        let competitors = memory.competitors().join(" and ");
+        if !competitors.is_empty() {
+            text += &format!(". At this leader, {competitors} take memory from the keys: reduce those first");
+        }
+        Some(text)
     }
 
     /// Why this node serves no keys, if they do not fit into its memory.

@@ -17,8 +17,8 @@ use super::deletions::{Deletions, UNDO_STAY};
 use super::retention::{Limits, live_bytes};
 use crate::store::Stats;
 
-/// The share of a nearly full store still holds a few of the largest writes, so that a prompt watch receives them.
-const LEAST_SHARE_BYTES: u64 = 8 << 20;
+/// After a compaction, the history still exceeds the 16 MiB of writes that can be in flight, so a prompt watch gets them.
+const LEAST_SHARE_BYTES: u64 = 24 << 20;
 
 /// The time between two log lines that say that memory decides the retention.
 const REMINDER: Duration = Duration::from_secs(24 * 3600);

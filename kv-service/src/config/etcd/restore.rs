@@ -49,7 +49,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
           default_value_t = false, default_missing_value = "true")]
     mark_compacted: bool,
-    /// Leave out the history before the newest revision, so that the restore and the new cluster need less memory
+    /// Leave out the history before the newest revision, so that the new cluster, and the restore of a file, need less memory
     #[arg(long)]
     pub without_history: bool,
     /// No restored lease expires for this time after the start, unless it is renewed. Use it with kvctl
