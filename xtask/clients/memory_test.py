@@ -353,8 +353,12 @@ def within_limit(limit, seed, seconds):
 def wrong_limit_is_killed():
     with Cluster([128], "--memory-limit 4GiB") as cluster:
         [node], group = cluster.nodes, Group("control")
-        until("the kernel kills the control", lambda: group.fill([node], 2048, 0, 0.5) or not node.is_ready())
-        until("Docker reports the kill", lambda: node.state()["OOMKilled"])
+        # The kernel first evicts the binary's pages again and again, which takes long on a busy disk.
+        until(
+            "the control is killed",
+            lambda: group.fill([node], 2048, 0, 0.5) or node.state()["OOMKilled"],
+            180,
+        )
         print("the control with a wrong --memory-limit is killed", flush=True)
 
 

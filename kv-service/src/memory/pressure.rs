@@ -28,7 +28,7 @@ const MOST_COST_PERCENT: u64 = 250;
 /// The stack and the partly used pages of a worker that [caches nothing](super::allocator).
 const WORKER_BYTES: u64 = MIB / 2;
 
-/// A data directory holds up to three snapshots, and a log as long as one of them.
+/// A data directory holds two snapshots, a log as long as one of them, and at times the next snapshot.
 const COPIES_ON_DISK: u64 = 4;
 
 /// One measurement.
@@ -88,7 +88,9 @@ impl Reading {
     }
 
     pub(super) const fn spare(&self) -> i64 {
-        self.free() - self.headroom() / 4 - self.store.deletion.cast_signed()
+        // Nothing can delay a snapshot, so it needs its memory however long the log has become.
+        let next_snapshot = if self.has_data_on_tmpfs { self.store.size() } else { 0 };
+        self.free() - self.headroom() / 4 - (self.store.deletion + next_snapshot).cast_signed()
     }
 
     /// Connections and threads take up to half of the memory for requests before they take any from the store.
@@ -98,12 +100,12 @@ impl Reading {
         self.spare() - self.headroom() / 2 + in_headroom.cast_signed() - self.file_reserve().cast_signed()
     }
 
-    /// What the data directory can still add. Its log takes an eighth of the limit even if the store is empty.
+    /// What the data directory can add besides the next snapshot. Even an empty store has a log of an eighth of the limit.
     const fn file_reserve(&self) -> u64 {
         if !self.has_data_on_tmpfs {
             return 0;
         }
-        (COPIES_ON_DISK * self.store.size() + self.limit / 8).saturating_sub(self.files)
+        ((COPIES_ON_DISK - 1) * self.store.size() + self.limit / 8).saturating_sub(self.files)
     }
 
     /// The memory of the store, with the gaps between its values.
@@ -242,8 +244,8 @@ mod tests {
     fn a_data_directory_on_tmpfs_counts_before_its_snapshots_exist() {
         let with =
             |files| Reading { files: files * MIB, has_data_on_tmpfs: true, ..reading(82 + files, 0, 40, 0) };
-        assert_eq!(with(0).capacity(), with(200).capacity());
-        assert_eq!([0, 300].map(|files| with(files).capacity() / MIB), [63, 49]);
+        assert_eq!(with(0).capacity(), with(180).capacity());
+        assert_eq!([0, 300].map(|files| with(files).capacity() / MIB), [63, 41]);
     }
 
     #[test]

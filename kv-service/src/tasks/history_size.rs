@@ -18,6 +18,7 @@ use super::retention::{Limits, live_bytes};
 use crate::store::Stats;
 
 /// After a compaction, the history still exceeds the 16 MiB of writes that can be in flight, so a prompt watch gets them.
+/// The smallest nodes give it only half of their capacity.
 const LEAST_SHARE_BYTES: u64 = 24 << 20;
 
 /// The time between two log lines that say that memory decides the retention.
@@ -72,7 +73,8 @@ impl HistorySize {
     }
 
     fn share(&self, stats: &Stats) -> u64 {
-        (self.ceiling.saturating_sub(live_bytes(stats)) / 8 * 3).max(LEAST_SHARE_BYTES)
+        let least = LEAST_SHARE_BYTES.min(self.ceiling / 2);
+        (self.ceiling.saturating_sub(live_bytes(stats)) / 8 * 3).max(least)
     }
 
     fn by_memory(&self, stats: &Stats) -> u64 {
