@@ -222,8 +222,7 @@ impl<F: Fs> Daemon<F> {
             Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, (&note, &memory))
                 .await?;
         let limits = Connections::of_process(config.max_clients, &extra.listen);
-        let archive = extra.archive(&config.dir);
-        let journal = archive.as_ref().map(|_| new_journal(host, extra));
+        let journal = extra.archive(&config.dir).map(|_| new_journal(host, extra));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
         let connected = Connected {
             opened,
@@ -240,7 +239,7 @@ impl<F: Fs> Daemon<F> {
         let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(preloaded);
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(host, store, node::ExtraParts::default())?;
-        let archiver = start_archiver(host, &folder, archive.zip(journal), &node, &shared);
+        let archiver = start_archiver(host, &folder, extra.archive(&config.dir).zip(journal), &node, &shared);
 
         let (stopping, stop) = watch::channel(false);
         let service = Arc::new(Service::new(service::Parts {
