@@ -82,7 +82,6 @@ impl<F: Fs> Opening<F> {
         migration.complete(&folder)?;
         if is_recovered {
             drop(opened);
-            folder.side_files().remove(access_file::FILE);
             recovery::complete(&folder, log)?;
             opened = folder.open(log, sinks, peers)?;
         }
@@ -94,7 +93,7 @@ impl<F: Fs> Opening<F> {
         warn_of_other_scheme(members.as_ref(), local.node_id, is_encrypted);
         (transport.addresses_need_certificate, transport.connectors) = (is_encrypted, connectors);
         transport.further_addresses = roster::peer_addresses;
-        let access = access_file::load(folder.side_files(), local.cluster_id.is_some());
+        let access = access_file::load(folder.side_files(), &opened.recovered);
         let preloaded = match preload {
             Some(preload) => {
                 preload.finish(&opened, &config.name, (&mut *ports.client, metrics), (note, memory)).await

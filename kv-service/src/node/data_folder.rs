@@ -4,22 +4,7 @@
 //! DIR/  LOCK    held while the node runs
 //!       log/    the log, term and vote, node id, cluster id (raft-log)
 //!       snap/   snapshots (raft-snapshot)
-//!       format-N     an empty file that states the format of the data
-//!       ancestor-…   an empty file for each earlier cluster of the node, from kvd recover
-//!       recovered-…  an empty file from kvd recover, until the next start of the node
-//!       bump-…       an empty file beside it, with the number by which the revision advances
-//!       forced       an empty file, if the last start had --force-new-cluster
-//!       force-refused, overridden   the same for a refusal of that flag, and for --others-are-lost
-//!       superseded-… an empty file, if the node's cluster was recovered without it
-//!       adopted-…    an empty file, while the log gets the id that was reserved for the node
-//!       restored     the other restored nodes, until the node has met them
-//!       access       the newest users and roles (this and the following are `side_files`)
-//!       addresses    where members have moved, and the addresses of their copies
-//!       digest       the last digest on which the replicas of an application have agreed
-//!       diverged     the entry after which the node's data differs from that of the majority
-//!       outlived     the recoveries of learners beside which the cluster has kept its quorum
-//!       promise      the election timeout, if the node grants leases for reads
-//!       types        the shapes of an application's types, here and on the other members
+//!       …       small files, which `small_files` lists
 //! ```
 //! The program locks the folder first. The program then reads the snapshots, opens the log (which must
 //! continue from the newest valid snapshot), and opens the snapshots for writing. A folder without a log and
@@ -40,6 +25,7 @@ pub(crate) mod founding;
 mod identity;
 mod recoveries;
 mod side_files;
+mod small_files;
 #[cfg(test)]
 mod tests;
 
@@ -72,6 +58,7 @@ pub(crate) use error::is_loss;
 pub(crate) use format::{FORMAT, stated_formats};
 pub(crate) use recoveries::{Mark, superseded_file};
 pub(crate) use side_files::SideFiles;
+pub(crate) use small_files::{SmallFile, Transition};
 
 pub(crate) const LOCK: &str = "LOCK";
 pub(crate) const LOG: &str = "log";
@@ -232,6 +219,7 @@ impl<F: Fs> DataFolder<F> {
                 if newest.last != EntryId::ZERO || !looked.damaged().is_empty() {
                     return Err(self.log_missing(looked));
                 }
+                self.clear_for(Transition::NewNode)?;
                 raft_log::create(&log_path, self.fs.clone(), options, mint_node_id()?)?;
                 open(newest.last)
             }

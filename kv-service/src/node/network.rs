@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft_core::types::NodeId;
 use raft_net::PeerConnectors;
@@ -9,8 +10,13 @@ use raft_net::connector::{Connector, Listener, PeerConnector, TcpListener};
 #[cfg(feature = "tls")]
 use raft_net::tls::{Callers, Tls, TlsConnector, TlsError, TlsFiles, TlsListener};
 use raft_net::{ConnectionError, Local};
+use tokio::io::AsyncReadExt;
+use tokio::time::timeout;
 
 use super::address::Address;
+
+/// A node waits longer than this for the first bytes of a caller.
+const PROXY_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How connections are encrypted.
 #[cfg(feature = "tls")]
@@ -117,4 +123,46 @@ pub(crate) fn is_unanswered(error: &ConnectionError) -> bool {
 /// An error of the TLS handshake means that a program has answered.
 pub(crate) fn has_answered(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+}
+
+/// Whether the address accepts a connection, and closes it before either side has sent a byte. A proxy does that while
+/// its node is down. A running node waits for the caller, even if it would reject whatever the caller sends.
+pub(crate) async fn is_idle_proxy(connector: &dyn Connector, address: &str) -> bool {
+    let read = async {
+        let mut stream = match connector.connect(address).await {
+            // A node without TLS also ends a TLS handshake, so only a silent connection tells the two apart.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                PeerConnector.connect(address).await?
+            }
+            connected => connected?,
+        };
+        stream.read(&mut [0]).await
+    };
+    match timeout(PROXY_CLOSE_TIMEOUT, read).await {
+        Ok(Ok(bytes)) => bytes == 0,
+        Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionReset,
+        Err(_elapsed) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::{PeerConnector, is_idle_proxy};
+
+    async fn counts_as_proxy(serve: fn(TcpStream)) -> bool {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        std::thread::spawn(move || serve(listener.accept().unwrap().0));
+        is_idle_proxy(&PeerConnector, &address).await
+    }
+
+    #[tokio::test]
+    async fn only_a_close_without_any_byte_is_a_proxy_whose_node_is_down() {
+        assert!(counts_as_proxy(drop).await);
+        assert!(!counts_as_proxy(|mut caller| drop(caller.read_exact(&mut [0]))).await);
+        assert!(!counts_as_proxy(|mut caller| drop(caller.write_all(b"no"))).await);
+    }
 }

@@ -8,13 +8,11 @@ use std::time::Duration;
 use raft_core::Options;
 use tokio::time::sleep;
 
-use super::data_folder::SideFiles;
-
-const FILE: &str = "promise";
+use super::data_folder::{SideFiles, SmallFile};
 
 /// Waits until no promise of the last run can be longer than those of this one. Call it before the node starts.
 pub(crate) async fn outlast_earlier(files: &SideFiles, options: &Options) {
-    let earlier: Option<Duration> = files.load(FILE);
+    let earlier: Option<Duration> = files.load(SmallFile::Promise);
     let current = options.lease.map(|_| options.election_timeout);
     if let Some(earlier) = earlier.filter(|earlier| Some(*earlier) > current) {
         tracing::info!(
@@ -23,6 +21,6 @@ pub(crate) async fn outlast_earlier(files: &SideFiles, options: &Options) {
         sleep(earlier).await;
     }
     if earlier != current {
-        files.update(FILE, current).await;
+        files.update(SmallFile::Promise, current).await;
     }
 }

@@ -18,9 +18,7 @@ use super::fingerprint::Fingerprint;
 use super::lock;
 use super::protocol::Question;
 use super::records::RecordFile;
-use crate::node::data_folder::SideFiles;
-
-const FILE: &str = "digest";
+use crate::node::data_folder::{SideFiles, SmallFile};
 
 /// The content of the file. The order of the fields is fixed.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -44,7 +42,7 @@ pub(super) type Replay = oneshot::Receiver<Digester>;
 
 impl Proof {
     pub(super) fn load(files: SideFiles, node: NodeId) -> Self {
-        let file = RecordFile::new(files, FILE);
+        let file = RecordFile::new(files, SmallFile::Digest);
         let agreed = file.load::<Agreed>().filter(|agreed| agreed.node == node);
         Self { node, file, agreed: Mutex::new(agreed), is_checked: watch::Sender::new(false) }
     }

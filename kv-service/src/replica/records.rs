@@ -8,17 +8,17 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use crate::node::data_folder::SideFiles;
+use crate::node::data_folder::{SideFiles, SmallFile};
 
 pub(super) struct RecordFile {
     files: SideFiles,
-    name: &'static str,
+    name: SmallFile,
     /// Whether the replica still owns the folder. The lock is held during each write.
     is_open: Arc<Mutex<bool>>,
 }
 
 impl RecordFile {
-    pub(super) fn new(files: SideFiles, name: &'static str) -> Self {
+    pub(super) fn new(files: SideFiles, name: SmallFile) -> Self {
         Self { files, name, is_open: Arc::new(Mutex::new(true)) }
     }
 

@@ -16,8 +16,10 @@ use tokio::time::sleep;
 use super::health::Health;
 use super::{ExtraOptions, FolderError, Options, lock};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement};
-use crate::node::data_folder::{DataFolder, Opened, Peers, error_sinks, mint_cluster_id, superseded_file};
-use crate::node::network::{anonymous, is_unanswered};
+use crate::node::data_folder::{
+    DataFolder, Opened, Peers, Transition, error_sinks, mint_cluster_id, superseded_file,
+};
+use crate::node::network::{anonymous, is_idle_proxy, is_unanswered};
 
 const TWIN_CHECK: Duration = Duration::from_secs(2);
 
@@ -112,7 +114,11 @@ impl Survivor {
             folder.add_ancestor(old_cluster)?;
         }
         opened.write(write);
-        errors.try_iter().next().map_or(Ok(report), |reason| Err(RecoverError::Write(reason)))
+        if let Ok(reason) = errors.try_recv() {
+            return Err(RecoverError::Write(reason));
+        }
+        folder.clear_for(Transition::Recovery)?;
+        Ok(report)
     }
 }
 
@@ -142,15 +148,16 @@ pub(super) async fn running(
     for address in addresses.cloned() {
         let connector = network.connector();
         greetings.spawn(async move {
-            let answer = greet(&*connector, "recovery", &address).await;
-            (address, answer)
+            match greet(&*connector, "recovery", &address).await {
+                Err(error) if is_unanswered(&error) || is_idle_proxy(&*connector, &address).await => None,
+                answer => Some((address, answer)),
+            }
         });
     }
     let mut found = Vec::new();
-    for (address, greeting) in greetings.join_all().await {
+    for (address, greeting) in greetings.join_all().await.into_iter().flatten() {
         match greeting {
             Ok(other) => found.push((address, other)),
-            Err(error) if is_unanswered(&error) => {}
             Err(error) => {
                 return Err(format!(
                     "a program answers at {address} ({error}); stop it, or pass the certificates"

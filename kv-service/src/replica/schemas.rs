@@ -24,9 +24,7 @@ use super::records::RecordFile;
 use super::shape::Shapes;
 use super::{lock, versions};
 use crate::node::calls::forward::Forwarder;
-use crate::node::data_folder::SideFiles;
-
-const FILE: &str = "types";
+use crate::node::data_folder::{SideFiles, SmallFile};
 
 /// The first command after a start waits at most this long for the shapes of a nearby member.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -58,7 +56,7 @@ struct Recorded {
 
 /// Records the shapes of the data in a restored folder.
 pub(super) fn record_in(files: &SideFiles, own: ByVersion) {
-    files.store(FILE, &Recorded { own, members: BTreeMap::new() });
+    files.store(SmallFile::Types, &Recorded { own, members: BTreeMap::new() });
 }
 
 /// A member whose shapes of one version are not those of this program.
@@ -97,7 +95,7 @@ pub(super) struct Schemas {
 
 impl Schemas {
     pub(super) fn load(files: SideFiles, reflection: Option<Reflection>, newest: u32) -> Self {
-        let file = RecordFile::new(files, FILE);
+        let file = RecordFile::new(files, SmallFile::Types);
         let state = Mutex::new(State { recorded: file.load().unwrap_or_default(), ..State::default() });
         Self {
             reflection,

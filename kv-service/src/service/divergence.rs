@@ -20,9 +20,8 @@ use tokio::time::{sleep, timeout};
 use super::peers::PeerRequest;
 use super::{Parts, Service, Told};
 use crate::limits::guards::{DIVERGENCE_BACKOFF, FIRST_HASH_CHECK_DELAY, HASH_CHECK_INTERVAL};
+use crate::node::data_folder::SmallFile;
 use crate::store::{Alarm, AlarmKind};
-
-const FILE: &str = "diverged";
 
 #[derive(Debug, Default)]
 pub(super) struct Divergence {
@@ -45,7 +44,7 @@ struct Found {
 impl Divergence {
     /// Continues with the finding of the last run, so that a restart serves no wrong data.
     pub(super) fn load(parts: &Parts) -> Self {
-        let stored: Option<(ClusterId, u64)> = parts.files.load(FILE);
+        let stored: Option<(ClusterId, u64)> = parts.files.load(SmallFile::Diverged);
         let own = stored
             .filter(|(cluster_id, _)| Some(*cluster_id) == parts.local.cluster_id)
             .map(|(_, index)| index);
@@ -143,7 +142,7 @@ impl Service {
         *self.divergence.found() = found.clone();
         self.health().update(|condition| condition.has_diverged = found.own.is_some());
         if found.own != before.own {
-            self.parts.files.update(FILE, self.cluster_id().zip(found.own)).await;
+            self.parts.files.update(SmallFile::Diverged, self.cluster_id().zip(found.own)).await;
         }
         if found != before {
             self.call_members(&PeerRequest::Compare).await;

@@ -15,7 +15,7 @@ use crate::limits::guards::{
     CERTIFICATE_REMINDER, CERTIFICATE_WARNING_TIME, FOREIGN_CALLER_TIMEOUT, GUARD_CHECK_INTERVAL,
     GUARD_REMINDER, REFUSED_COPY_TIMEOUT,
 };
-use crate::node::places;
+use crate::node::data_folder::SmallFile;
 
 impl Service {
     /// The findings that make the node or its cluster unhealthy.
@@ -123,7 +123,7 @@ impl Service {
                  old process, and run {} with that \
                  address. Without a leader, stop this node, remove {}, and start it again",
                 self.parts.profile.words().update,
-                self.parts.files.path(places::FILE).display()
+                self.parts.files.path(SmallFile::Addresses).display()
             )
         };
         copies.into_iter().map(describe).collect()

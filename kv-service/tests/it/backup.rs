@@ -9,6 +9,7 @@ use kv_client::{Cause, Error};
 
 use crate::cluster::{Cluster, kvctl, kvd};
 use crate::operator::Said;
+use crate::users;
 
 fn run(mut command: Command) -> Said {
     let began = Instant::now();
@@ -141,4 +142,33 @@ async fn a_backup_does_not_replace_a_link() {
     let link = cluster.scratch().join("stdout");
     std::os::unix::fs::symlink("/proc/self/fd/1", &link).unwrap();
     cluster.kvctl(&["snapshot", "save", link.to_str().unwrap()]).await.fails(1, &["not a regular file"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_can_be_removed_after_a_second_restore_even_if_the_earlier_rules_were_left_behind() {
+    let mut cluster = Cluster::start_with(1, &["--bcrypt-cost=4"]);
+    cluster.led().await;
+    let login = users::protect(&cluster).await;
+    let root = login.each_ref().map(String::as_str);
+    let file = cluster.scratch().join("backup");
+    cluster.kvctl(&[&root[..], &["snapshot", "save", file.to_str().unwrap()]].concat()).await.succeeds();
+    for bump in [&[][..], &["--mark-compacted", "--bump-revision=1000"]] {
+        let node = &mut cluster.nodes[0];
+        node.kill();
+        let access = node.dir.join("access");
+        let earlier_rules = fs::read(&access).unwrap();
+        for name in ["log", "snap"] {
+            fs::remove_dir_all(node.dir.join(name)).unwrap();
+        }
+        let own = ["--dir", node.dir.to_str().unwrap(), "--name", &node.name, "--client", &node.client];
+        let more = ["--peer", &node.peer, "--join", &node.peer];
+        // Without a bump, the log continues at a far higher index.
+        snapshot("restore", &file, &[&own[..], &more, bump].concat()).succeeds();
+        assert!(!access.exists());
+        fs::write(&access, earlier_rules).unwrap();
+        node.start();
+        users::client(&cluster, Some("ann")).put("app/key", "value").await.unwrap();
+    }
+    cluster.kvctl(&[&root[..], &["user", "del", "ann"]].concat()).await.succeeds();
+    users::client(&cluster, Some("ann")).get("app/key").await.unwrap_err();
 }

@@ -37,7 +37,7 @@ const ALIVE_MS: u64 = 30_000;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The file in the data folder that has the time since which the target lacks writes, while it does.
-const BEHIND_SINCE: &str = "backup-behind-since";
+const BEHIND_SINCE: &str = crate::node::data_folder::SmallFile::BackupBehindSince.name();
 
 /// What the earlier checks have found.
 #[derive(Clone, Default)]

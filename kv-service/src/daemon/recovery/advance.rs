@@ -16,7 +16,7 @@ use raft_log::LogOptions;
 
 use crate::backup::warning_of_clock;
 use crate::node::StartError;
-use crate::node::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, error_sinks};
+use crate::node::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, Transition, error_sinks};
 use crate::store::Store;
 use crate::wall_clock::system_ms;
 
@@ -31,6 +31,7 @@ pub(in crate::daemon) fn complete<F: Fs>(
         // An interrupted recovery has not created this cluster, or has not removed the other members.
         let is_alone = opened.configuration().is_some_and(|configuration| configuration.members().len() == 1);
         if opened.cluster_id() == Some(cluster_id) && is_alone {
+            folder.clear_for(Transition::Recovery)?;
             let advanced = advance(folder, opened, folder.bump_of(cluster_id)?)
                 .and_then(|()| errors.try_recv().map_or(Ok(()), |error| Err(error.into())));
             advanced.map_err(|source| StartError::Recovery { dir: folder.path().to_owned(), source })?;

@@ -15,7 +15,7 @@ use raft_net::connector::Connector;
 use tokio::task::JoinSet;
 
 use crate::node::Address;
-use crate::node::network::{anonymous, has_answered, is_unanswered};
+use crate::node::network::{anonymous, has_answered, is_idle_proxy, is_unanswered};
 use crate::service::{Told, ask_status};
 
 /// The timeout for each member's response. A distant member needs up to four round trips, and must not count as lost.
@@ -180,16 +180,20 @@ async fn ask_node(
             None => Some("it has no status".to_owned()),
         },
         Ok(None) => Some("its program is too old".to_owned()),
-        Err(error) if is_unanswered(&error) => None,
+        Err(error) if is_unanswered(&error) || is_idle_proxy(&*connector, &peer).await => None,
         Err(error) => Some(error.to_string()),
     };
     let unclear = problem.map_or(Ok(None), |problem| Err(Alive::Unclear { address: peer, problem }));
     if client.is_empty() {
         return unclear;
     }
-    match ask(connector, client).await {
+    match ask(Arc::clone(&connector), client).await {
         Ok(status) => Ok(Some(Told { status, fitness: None })),
-        Err(NodeError { problem, .. }) if is_silence(&problem) => unclear,
+        Err(NodeError { address, problem })
+            if is_silence(&problem) || is_idle_proxy(&*connector, &address).await =>
+        {
+            unclear
+        }
         Err(NodeError { address, problem }) => Err(Alive::Unclear { address, problem: problem.to_string() }),
     }
 }

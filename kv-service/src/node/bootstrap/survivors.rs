@@ -17,7 +17,7 @@ use super::contacts::GREETING_TIMEOUT;
 use super::decision::survivor;
 use super::introduction::Introduction;
 use super::reason::{Survivor, outlived, superseded};
-use crate::node::data_folder::{DataFolder, SideFiles};
+use crate::node::data_folder::{DataFolder, SideFiles, SmallFile};
 use crate::node::remedies::Words;
 
 /// The interval at which a node greets the members to which it has no connection.
@@ -29,10 +29,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time after its last answer at which a recovered learner is no longer reported.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
-const OUTLIVED: &str = "outlived";
-
 pub(super) fn outlived_clusters(files: &SideFiles) -> Vec<ClusterId> {
-    files.load(OUTLIVED).unwrap_or_default()
+    files.load(SmallFile::Outlived).unwrap_or_default()
 }
 
 /// The evidence that the cluster of a running node has ended.
@@ -121,7 +119,7 @@ impl SurvivorSearch {
             // Enforces invariant `a quorum outlives a learner`.
             if seen.leader.is_some() && !outlived_clusters.contains(&by.cluster_id) {
                 outlived_clusters.push(by.cluster_id);
-                self.files.update(OUTLIVED, Some(outlived_clusters.clone())).await;
+                self.files.update(SmallFile::Outlived, Some(outlived_clusters.clone())).await;
             }
             if outlived_clusters.contains(&by.cluster_id) {
                 self.learner.found(outlived(self.words, &by));

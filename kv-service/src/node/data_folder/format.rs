@@ -11,7 +11,7 @@ use raft_core::fs::Fs;
 use raft_core::node::Observation;
 use tokio::sync::watch::Receiver;
 
-use super::{DataFolder, FolderError, failed};
+use super::{DataFolder, FolderError, SmallFile, failed};
 
 /// The format that this program writes. The program reads all formats up to this one.
 pub(crate) const FORMAT: u32 = 3;
@@ -20,7 +20,7 @@ pub(crate) const FORMAT: u32 = 3;
 /// rises, so the operator can still return to the previous program.
 pub(crate) const FORMAT_AT_START: u32 = 2;
 
-const PREFIX: &str = "format-";
+const PREFIX: &str = SmallFile::Format.name();
 
 /// Returns the formats that the folder at `path` states. Requires no lock and changes nothing.
 ///

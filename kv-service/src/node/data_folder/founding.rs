@@ -14,7 +14,9 @@ use raft_core::storage::{StoreError, Write};
 use raft_core::types::{ClusterId, EntryId, HardState, NodeId, WriteId};
 use raft_log::LogOptions;
 
-use super::{DataFolder, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
+use super::{
+    DataFolder, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, Transition, error_sinks, mint_cluster_id,
+};
 
 /// The folder that contains the new files until they are complete.
 const UNFINISHED: &str = "restore.part";
@@ -52,6 +54,7 @@ fn begin(dir: &Path) -> Result<DataFolder, FoundingError> {
         return Err(FoundingError::NotEmpty { path: dir.to_owned() });
     }
     let folder = DataFolder::lock(dir)?;
+    folder.clear_for(Transition::Restore)?;
     let unfinished = dir.join(UNFINISHED);
     if unfinished.exists() {
         fs::remove_dir_all(&unfinished).map_err(failed("remove the files of an earlier restore", dir))?;

@@ -12,10 +12,10 @@ use raft_core::types::NodeId;
 use raft_log::LogOptions;
 
 use super::side_files::WholeFiles;
-use super::{ALLOW_ACCESS, DataFolder, FolderError, LOG, failed};
+use super::{ALLOW_ACCESS, DataFolder, FolderError, LOG, SmallFile, failed};
 
-const ADOPTED: &str = "adopted-";
-const SEED: &str = "restored";
+const ADOPTED: &str = SmallFile::Adopted.name();
+const SEED: &str = SmallFile::Restored.name();
 
 impl<F: Fs> DataFolder<F> {
     /// Replaces the empty log with one that has the id `id`.

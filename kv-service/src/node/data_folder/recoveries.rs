@@ -4,10 +4,10 @@
 use raft_core::fs::Fs;
 use raft_core::types::ClusterId;
 
-use super::{DataFolder, FolderError};
+use super::{DataFolder, FolderError, SmallFile};
 
-const ANCESTOR: &str = "ancestor-";
-const RECOVERED: &str = "recovered-";
+const ANCESTOR: &str = SmallFile::Ancestor.name();
+const RECOVERED: &str = SmallFile::Recovered.name();
 
 /// What the starts with the flags of a recovery have left behind. A start without the flag removes its marks.
 #[derive(Clone, Copy, Debug)]
@@ -23,21 +23,21 @@ pub(crate) enum Mark {
 impl Mark {
     const fn file(self) -> &'static str {
         match self {
-            Self::Forced => "forced",
-            Self::Refused => "force-refused",
-            Self::Overridden => "overridden",
+            Self::Forced => SmallFile::Forced.name(),
+            Self::Refused => SmallFile::ForceRefused.name(),
+            Self::Overridden => SmallFile::Overridden.name(),
         }
     }
 }
 
 /// The name of the file that keeps a member of this cluster from starting.
 pub(crate) fn superseded_file(cluster_id: ClusterId) -> String {
-    format!("superseded-{cluster_id}")
+    format!("{}{cluster_id}", SmallFile::Superseded.name())
 }
 
 /// The start of the name of the file with the number by which a recovery advances the revision.
 fn bump_file(cluster_id: ClusterId) -> String {
-    format!("bump-{cluster_id}-")
+    format!("{}{cluster_id}-", SmallFile::Bump.name())
 }
 
 impl<F: Fs> DataFolder<F> {

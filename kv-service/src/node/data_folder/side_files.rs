@@ -15,8 +15,8 @@ use raft_core::fs::{File, Fs};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::DataFolder;
 use super::identity::unless_missing;
+use super::{DataFolder, SmallFile};
 
 const VERSION: u8 = 1;
 
@@ -65,12 +65,12 @@ impl<F: Fs> DataFolder<F> {
 }
 
 impl SideFiles {
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.join(name)
+    pub(crate) fn path(&self, file: SmallFile) -> PathBuf {
+        self.dir.join(file.name())
     }
 
-    pub(crate) fn load<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
-        let path = self.path(name);
+    pub(crate) fn load<T: DeserializeOwned>(&self, file: SmallFile) -> Option<T> {
+        let path = self.path(file);
         match self
             .fs
             .read(&path)
@@ -86,29 +86,29 @@ impl SideFiles {
     }
 
     /// Waits for the disk.
-    pub(crate) fn store(&self, name: &str, value: &impl Serialize) {
-        self.replace(name, Some(&encode(value)));
+    pub(crate) fn store(&self, file: SmallFile, value: &impl Serialize) {
+        self.replace(file, Some(&encode(value)));
     }
 
     /// Waits for the disk.
-    pub(crate) fn remove(&self, name: &str) {
-        self.replace(name, None);
+    pub(crate) fn remove(&self, file: SmallFile) {
+        self.replace(file, None);
     }
 
     /// Stores a value or removes the file, on another thread.
-    pub(crate) async fn update(&self, name: &'static str, value: Option<impl Serialize>) {
+    pub(crate) async fn update(&self, file: SmallFile, value: Option<impl Serialize>) {
         let files = self.clone();
         let bytes = value.map(|value| encode(&value));
         // The task fails only if the runtime stops.
-        _ = tokio::task::spawn_blocking(move || files.replace(name, bytes.as_deref())).await;
+        _ = tokio::task::spawn_blocking(move || files.replace(file, bytes.as_deref())).await;
     }
 
-    fn replace(&self, name: &str, bytes: Option<&[u8]>) {
-        if let Err(error) = self.fs.replace(&self.dir, name, bytes) {
+    fn replace(&self, file: SmallFile, bytes: Option<&[u8]>) {
+        if let Err(error) = self.fs.replace(&self.dir, file.name(), bytes) {
             tracing::warn!(
                 %error,
                 "cannot update {}, so a restart finds its earlier contents: check the disk",
-                self.path(name).display()
+                self.path(file).display()
             );
         }
     }
@@ -142,18 +142,18 @@ mod tests {
     fn a_file_keeps_its_form_and_is_read_wholly_or_not_at_all() {
         let dir = tempfile::tempdir().unwrap();
         let files = DataFolder::lock(dir.path()).unwrap().side_files();
-        assert_eq!(files.load::<u64>("number"), None);
-        files.store("number", &5_u64);
-        files.store("number", &300_u64);
-        assert_eq!(files.load("number"), Some(300_u64));
-        let bytes = std::fs::read(files.path("number")).unwrap();
+        assert_eq!(files.load::<u64>(SmallFile::Promise), None);
+        files.store(SmallFile::Promise, &5_u64);
+        files.store(SmallFile::Promise, &300_u64);
+        assert_eq!(files.load(SmallFile::Promise), Some(300_u64));
+        let bytes = std::fs::read(files.path(SmallFile::Promise)).unwrap();
         assert_eq!((&bytes[..3], bytes.len()), (&[1, 0xac, 2][..], 7));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
             assert_eq!((decode::<u64>(&damaged), decode::<u64>(&bytes[..at])), (None, None));
         }
-        files.remove("number");
-        assert_eq!(files.load::<u64>("number"), None);
+        files.remove(SmallFile::Promise);
+        assert_eq!(files.load::<u64>(SmallFile::Promise), None);
     }
 }

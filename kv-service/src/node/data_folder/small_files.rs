@@ -1,0 +1,163 @@
+//! Lists every file beside the log and the snapshots, and decides which ones outlive them.
+//!
+//! Operators move `log` and `snap` aside, and leave the rest. So whatever replaces the log or the cluster id
+//! [clears](DataFolder::clear_for) the files that describe the earlier one.
+
+use raft_core::fs::Fs;
+
+use super::{DataFolder, FolderError};
+
+/// What happens to a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Transition {
+    /// It gets an empty log and a new node id, and later joins or creates a cluster.
+    NewNode,
+    /// It gets the state of a backup, and new ids.
+    Restore,
+    /// Its node keeps its id and its log, and becomes the only member of a new cluster.
+    Recovery,
+}
+
+macro_rules! small_files {
+    ($($(#[$doc:meta])+ $file:ident = $name:literal,)+) => {
+        /// A kind of file. A name that ends with `-` is a prefix, and its files are empty.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum SmallFile {
+            $($(#[$doc])+ $file,)+
+        }
+
+        impl SmallFile {
+            const ALL: &[Self] = &[$(Self::$file),+];
+
+            pub(crate) const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$file => $name,)+
+                }
+            }
+        }
+    };
+}
+
+small_files! {
+    /// A format in which a release has written to the directory.
+    Format = "format-",
+    /// A cluster that the node has left by a recovery.
+    Ancestor = "ancestor-",
+    /// A recovery that the next startup must complete.
+    Recovered = "recovered-",
+    /// The number by which that recovery advances the revision.
+    Bump = "bump-",
+    /// The last startup had `--force-new-cluster`.
+    Forced = "forced",
+    /// That flag was refused.
+    ForceRefused = "force-refused",
+    /// The last startup had `--others-are-lost`.
+    Overridden = "overridden",
+    /// A cluster that was recovered without this node.
+    Superseded = "superseded-",
+    /// The id that was reserved for the node, until the log has it.
+    Adopted = "adopted-",
+    /// The other restored nodes, until the node has met them.
+    Restored = "restored",
+    /// The newest users and roles.
+    Access = "access",
+    /// Where members have moved, and the addresses of their copies.
+    Addresses = "addresses",
+    /// The address at which this node has learned those.
+    OwnAddress = "own-address",
+    /// The time since which the backup target lacks writes.
+    BackupBehindSince = "backup-behind-since",
+    /// The last digest on which the replicas of an application have agreed.
+    Digest = "digest",
+    /// The entry after which the node's data differs from that of the majority.
+    Diverged = "diverged",
+    /// The recoveries of learners beside which the cluster has kept its quorum.
+    Outlived = "outlived",
+    /// The election timeout, if the node grants leases for reads.
+    Promise = "promise",
+    /// The shapes of an application's types, here and on the other members.
+    Types = "types",
+}
+
+impl SmallFile {
+    fn survives(self, transition: Transition) -> bool {
+        match self {
+            // These describe the last process, so a forgotten flag must not act again on new data.
+            Self::Format | Self::Forced | Self::ForceRefused | Self::Overridden | Self::Promise => true,
+            // Evidence against a split brain names its cluster, and counts again if that cluster's log is put back.
+            Self::Ancestor | Self::Superseded => true,
+            // These describe the log and the state, which only a recovery keeps.
+            Self::Recovered | Self::Bump | Self::Digest | Self::Types => transition == Transition::Recovery,
+            // These are steps by which a new node gets its identity, and startup completes or removes them.
+            Self::Adopted | Self::Restored => transition == Transition::NewNode,
+            // These describe one cluster.
+            Self::Access
+            | Self::Addresses
+            | Self::OwnAddress
+            | Self::BackupBehindSince
+            | Self::Diverged
+            | Self::Outlived => false,
+        }
+    }
+
+    fn matches(self, name: &str) -> bool {
+        let is_id = |rest: &str| rest.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
+        match name.strip_prefix(self.name()) {
+            // Each id has at least 16 digits. An operator's own file, such as `recovered-2026`, stays.
+            Some(rest) if self.name().ends_with('-') => rest.len() >= 16 && is_id(rest),
+            rest => rest == Some(""),
+        }
+    }
+}
+
+impl<F: Fs> DataFolder<F> {
+    /// Durably removes the files that do not survive the transition.
+    pub(crate) fn clear_for(&self, transition: Transition) -> Result<(), FolderError> {
+        for name in self.list(&self.path)? {
+            let is_stale =
+                SmallFile::ALL.iter().any(|file| file.matches(&name) && !file.survives(transition));
+            // A directory with such a name is the operator's.
+            if is_stale && self.fs.read_dir(&self.path.join(&name)).is_err() {
+                self.remove(&self.path, &name)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn survivors(transition: Transition) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = DataFolder::lock(dir.path()).unwrap();
+        let path = |name: &str| {
+            let id = if name.ends_with('-') { "0123456789abcdef" } else { "" };
+            dir.path().join(format!("{name}{id}"))
+        };
+        let mut names: Vec<_> = SmallFile::ALL.iter().map(|file| file.name()).collect();
+        names.extend(["access.txt", "recovered-2026"]);
+        names.iter().for_each(|name| fs::write(path(name), "").unwrap());
+        folder.clear_for(transition).unwrap();
+        names.retain(|name| path(name).exists());
+        names.join(" ")
+    }
+
+    #[test]
+    fn each_transition_keeps_only_the_files_that_stay_true() {
+        let marks = "forced force-refused overridden superseded-";
+        let foreign = "access.txt recovered-2026";
+        assert_eq!(survivors(Transition::Restore), format!("format- ancestor- {marks} promise {foreign}"));
+        assert_eq!(
+            survivors(Transition::NewNode),
+            format!("format- ancestor- {marks} adopted- restored promise {foreign}")
+        );
+        assert_eq!(
+            survivors(Transition::Recovery),
+            format!("format- ancestor- recovered- bump- {marks} digest promise types {foreign}")
+        );
+    }
+}
