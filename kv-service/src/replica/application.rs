@@ -73,7 +73,7 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// that supports `version`.
     ///
     /// The default is [`digest_of`](super::digest_of) the state, in its type of that version. It ignores the order in
-    /// all collections, even in a `Vec`. With the default, the replicas also compare the order in strings of bytes.
+    /// all collections, even in a `Vec`. With the default, another order in a byte string logs a warning.
     fn state_digest(&self, version: u32) -> Option<u64> {
         state_form::<Self>(version).ok()?.digest(self)
     }

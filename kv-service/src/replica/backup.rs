@@ -59,18 +59,17 @@ impl<M: StateMachine> Replica<M> {
     /// the file is durable and has been read back, and only then replaces an earlier file. Only its owner can read it.
     ///
     /// # Errors
-    /// [`BackupError`], also if this replica has not reproduced its state after a restart. While replicas differ, no
-    /// file is replaced.
+    /// [`BackupError`]. While the state of this replica may be wrong, the call saves only to a new path.
     pub async fn save_backup(&self, path: impl AsRef<Path>) -> Result<Backup, BackupError> {
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(BackupError::Unavailable)?;
         self.comparison.proof.checked().await;
-        if let Some(problem) = self.comparison.proof.problem() {
-            return Err(BackupError::Refused(problem));
-        }
-        if let Some(problem) = self.wrong_state().filter(|_| path.as_ref().exists()) {
-            return Err(BackupError::Refused(format!(
-                "the earlier file stays; choose a new path, because {problem}"
-            )));
+        if let Some(problem) = self.wrong_state() {
+            if path.as_ref().exists() {
+                return Err(BackupError::Refused(format!(
+                    "the earlier file stays; choose a new path, because {problem}"
+                )));
+            }
+            tracing::warn!("the backup may have a wrong state, so keep the earlier backups: {problem}");
         }
         let observed = self.node().observe();
         let program = self.versions.program;

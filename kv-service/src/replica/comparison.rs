@@ -10,7 +10,7 @@
 mod round;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use raft_core::RoleName;
@@ -21,7 +21,7 @@ use raft_core::types::{EntryId, LogIndex, NodeId};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::fingerprint::Fingerprint;
+use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::proof::{Proof, Replay};
 use super::protocol::{Difference, Question, Request};
 use super::{lock, versions};
@@ -56,6 +56,7 @@ pub(super) struct Comparison<M: StateMachine> {
     state: Mutex<State>,
     /// Held while a digest runs, so that at most one copy of the state exists for digests.
     digests: Arc<tokio::sync::Mutex<()>>,
+    byte_order_warning: Once,
 }
 
 #[derive(Default)]
@@ -76,7 +77,15 @@ impl<M: StateMachine> Comparison<M> {
         interval: Option<Duration>,
         proof: Proof,
     ) -> Self {
-        Self { node, forwarder, interval, proof, state: Mutex::default(), digests: Arc::default() }
+        Self {
+            node,
+            forwarder,
+            interval,
+            proof,
+            state: Mutex::default(),
+            digests: Arc::default(),
+            byte_order_warning: Once::new(),
+        }
     }
 
     pub(super) const fn is_enabled(&self) -> bool {
@@ -124,12 +133,12 @@ impl<M: StateMachine> Comparison<M> {
     }
 
     /// Stores this replica's answer to a question, if a majority has the same one. The answer in that majority can be
-    /// from an earlier start of this replica, with another program.
-    pub(super) async fn record_agreement(&self, question: Question, agreed: Fingerprint) {
+    /// from an earlier start of this replica, with another program. `is_trusted` is [`Round::is_trusted`], if known.
+    pub(super) async fn record_agreement(&self, question: Question, agreed: Fingerprint, is_trusted: bool) {
         let own = self.known(question).filter(|own| !own.differs_from(agreed));
         // While a difference is known, the majority can be the wrong side, with the right member stopped.
         if let Some(fingerprint) = own.filter(|_| self.difference().is_none()) {
-            self.proof.record(question, fingerprint).await;
+            self.proof.record(question, fingerprint, is_trusted).await;
         }
     }
 
@@ -142,8 +151,9 @@ impl<M: StateMachine> Comparison<M> {
         let running = Arc::clone(&self.digests).lock_owned().await;
         let (Question { at, version }, status) = (question, self.node.status().await?);
         let known = self.known(question);
+        let is_trusted = self.proof.has_passed();
         if known.is_some() || !self.is_enabled() {
-            return Some(Answer { applied: at, fingerprint: known, took: Duration::ZERO });
+            return Some(Answer { applied: at, fingerprint: known, took: Duration::ZERO, is_trusted });
         }
         // A snapshot and a digest together would need two copies of the state.
         if status.is_creating_snapshot {
@@ -159,14 +169,14 @@ impl<M: StateMachine> Comparison<M> {
             Err(_elapsed) = timeout(ENTRY_TIMEOUT, self.node.wait_applied(at)) => return None,
         };
         let (applied, began, Some(digester)) = prepared else {
-            return Some(Answer { applied: prepared.0, fingerprint: None, took: Duration::ZERO });
+            return Some(Answer { applied: prepared.0, fingerprint: None, took: Duration::ZERO, is_trusted });
         };
         let (fingerprint, _running) =
             spawn_blocking(move || (Fingerprint::compute(digester), running)).await.ok()?;
         let mut state = lock(&self.state);
         state.known = fingerprint.map(|fingerprint| (question, fingerprint));
         state.took = began.elapsed();
-        Some(Answer { applied, fingerprint, took: state.took })
+        Some(Answer { applied, fingerprint, took: state.took, is_trusted })
     }
 
     async fn check_replay(&self, replay: Replay) {
@@ -179,7 +189,7 @@ impl<M: StateMachine> Comparison<M> {
         self.proof.check(replayed).await;
     }
 
-    /// Compares the states after the start, and whenever this replica leads, until the node stops.
+    /// Compares the states after the start, and whenever this replica leads or has a replay alarm, until the node stops.
     pub(super) async fn run(self: Arc<Self>, replay: Replay) -> Option<()> {
         self.check_replay(replay).await;
         let (interval, mut observed) = (self.interval?, self.node.observe());
@@ -191,7 +201,8 @@ impl<M: StateMachine> Comparison<M> {
         loop {
             if attempts.next().is_none() {
                 sleep(pause).await;
-                observed.wait_for(|seen| seen.role == RoleName::Leader).await.ok()?;
+                let has_alarm = !self.proof.has_passed();
+                observed.wait_for(|seen| seen.role == RoleName::Leader || has_alarm).await.ok()?;
             }
             let round = self.compare().await?;
             pause = self.pause_after(&round);
@@ -208,6 +219,13 @@ impl<M: StateMachine> Comparison<M> {
     /// Compares the states once, and tells the members the result. Returns `None` if the node has stopped, or has no cluster.
     pub(super) async fn compare(self: &Arc<Self>) -> Option<Round> {
         let round = self.round(None).await?;
+        if round.has_other_byte_orders() {
+            self.byte_order_warning.call_once(|| {
+                tracing::warn!(
+                    "the states of the replicas differ in the order within a byte string. {BYTE_ORDER_ADVICE}"
+                );
+            });
+        }
         let mut told = JoinSet::new();
         let mut tell = |request: &dyn Fn() -> Request| {
             for id in round.answering().filter(|id| *id != self.forwarder.id) {
@@ -220,7 +238,7 @@ impl<M: StateMachine> Comparison<M> {
         }
         if let Some(agreed) = round.agreed() {
             tell(&|| Request::Agreed(round.question, agreed));
-            self.record_agreement(round.question, agreed).await;
+            self.record_agreement(round.question, agreed, round.is_trusted()).await;
         }
         while told.join_next().await.is_some() {}
         Some(round)

@@ -39,15 +39,21 @@ pub(super) enum Unencodable {
 pub(super) const SKIPPED_VARIANT: &str = "a variant decodes as another one. With #[serde(skip)] on a variant, serde \
     numbers the later ones differently for writing and reading: move the skipped variant to the end";
 
-/// Encodes a value, and checks that the bytes decode as the same variants. Bytes that cannot be decoded would stop all
-/// replicas permanently, once they are in the log.
+/// Encodes a value, and checks that the bytes decode as the same variants or their normal form. Bytes that cannot be
+/// decoded would stop all replicas permanently, once they are in the log.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, Unencodable> {
     let bytes = postcard::to_stdvec(value)?;
     match postcard::take_from_bytes::<T>(&bytes)? {
-        (decoded, []) if variants(&decoded) == variants(value) => Ok(bytes),
+        (decoded, []) if variants(&decoded) == variants(value) || is_normal_form(&decoded) => Ok(bytes),
         (_, []) => Err(Unencodable::OtherVariant),
         _ => Err(postcard::Error::DeserializeBadEncoding.into()),
     }
+}
+
+/// A `Deserialize` that normalises a value leaves its own result alone. A skipped variant shifts the later ones each time.
+fn is_normal_form<T: Serialize + DeserializeOwned>(value: &T) -> bool {
+    let Ok(bytes) = postcard::to_stdvec(value) else { return false };
+    matches!(postcard::take_from_bytes::<T>(&bytes), Ok((again, [])) if variants(&again) == variants(value))
 }
 
 pub(super) fn seal_entry(command: &mut Vec<u8>, version: u32, tag: [u8; TAG_BYTES]) {
@@ -157,6 +163,38 @@ mod tests {
             assert!(stored.decode::<[u8; 3]>().is_err());
         }
         assert_eq!(Stored::entry(&tagged).decode(), Ok(5_u8));
+    }
+
+    #[test]
+    fn a_normalised_variant_is_encoded_and_a_shifted_one_is_not() {
+        use serde::{Deserialize, Deserializer};
+
+        #[derive(Serialize, Deserialize)]
+        enum Span {
+            Minutes(u32),
+            Seconds(u32),
+        }
+        fn in_seconds<'de, D: Deserializer<'de>>(from: D) -> Result<Span, D::Error> {
+            match Span::deserialize(from)? {
+                Span::Minutes(minutes) => Ok(Span::Seconds(60 * minutes)),
+                seconds => Ok(seconds),
+            }
+        }
+        #[derive(Serialize, Deserialize)]
+        struct Wait(#[serde(deserialize_with = "in_seconds")] Span);
+        assert_eq!(encode(&Wait(Span::Minutes(2))), Ok(vec![0, 2]));
+
+        #[derive(Serialize, Deserialize)]
+        enum Skipping {
+            #[serde(skip)]
+            #[expect(dead_code, reason = "only its position matters")]
+            Tick,
+            Open,
+            Lock,
+            Close,
+        }
+        assert_eq!(encode(&Skipping::Open), Err(Unencodable::OtherVariant));
+        assert_eq!(encode(&Skipping::Lock), Err(Unencodable::OtherVariant));
     }
 
     #[test]

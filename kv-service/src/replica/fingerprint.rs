@@ -22,6 +22,10 @@ pub(super) struct ByteOrder {
     digest: u64,
 }
 
+/// Continues a warning about states that differ only in the order of bytes.
+pub(super) const BYTE_ORDER_ADVICE: &str = "That is harmless if `Serialize` builds those bytes from a HashMap or HashSet. \
+    Otherwise, check that `apply` is deterministic and unchanged";
+
 thread_local! {
     /// `Application::state_digest` returns only a number, and an application can replace it. So its default leaves the
     /// rest of its result here.
@@ -45,9 +49,14 @@ impl Fingerprint {
     }
 
     pub(super) fn differs_from(self, other: Self) -> bool {
-        let orders = self.byte_order.zip(other.byte_order);
         self.digest != other.digest
-            || orders.is_some_and(|(one, other)| one.strings == other.strings && one.digest != other.digest)
+    }
+
+    /// Equal states can differ in this way, for example if they serialize a `HashMap` as the bytes of its JSON.
+    pub(super) fn differs_only_in_byte_order(self, other: Self) -> bool {
+        let orders = self.byte_order.zip(other.byte_order);
+        self.digest == other.digest
+            && orders.is_some_and(|(one, other)| one.strings == other.strings && one.digest != other.digest)
     }
 }
 
@@ -64,9 +73,10 @@ mod tests {
     #[test]
     fn the_order_of_bytes_is_compared_only_if_both_sides_see_it() {
         let reversed = default(b"91".to_vec());
-        assert!(reversed.differs_from(default(b"19".to_vec())));
-        assert!(!reversed.differs_from(default(BTreeSet::from(*b"19"))));
+        assert!(reversed.differs_only_in_byte_order(default(b"19".to_vec())));
+        assert!(!reversed.differs_from(default(b"19".to_vec())));
+        assert!(!reversed.differs_only_in_byte_order(default(BTreeSet::from(*b"19"))));
         let own = Fingerprint::compute(Box::new(|| digest::digest_of(&b"19".to_vec()))).unwrap();
-        assert!(!reversed.differs_from(own) && own.byte_order.is_none());
+        assert!(!reversed.differs_only_in_byte_order(own) && own.byte_order.is_none());
     }
 }

@@ -152,7 +152,8 @@ fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
 
 impl<M: StateMachine> Replica<M> {
     /// Explains why this replica or its cluster is stuck or may give wrong answers, which member causes it, and what
-    /// to do. An upgrade in progress is no problem, and a member that is down is one only if the version waits for it.
+    /// to do. An upgrade in progress is a problem only while commands are refused for their version, and a member that
+    /// is down only if the version waits for it.
     pub fn problem(&self) -> Option<String> {
         let observed = self.node().observe();
         if observed.has_changed().is_err() {
@@ -165,6 +166,7 @@ impl<M: StateMachine> Replica<M> {
             self.wrong_state(),
             lock(&self.health.own).clone(),
             self.health.of_cluster().filter(|_| seen.leader.is_some()),
+            self.versions.refusal(),
             self.health.learner.report(),
             lock(&self.health.twin).clone(),
         ];

@@ -105,6 +105,10 @@ pub struct ExtraOptions {
     /// `None` turns them off. Use the same value on all replicas, because the leader's value counts, and a difference
     /// ends only when all members take part.
     pub compare_interval: Option<Duration>,
+    /// Whether the replica looks for types that have changed without a new version. The check passes sample values and
+    /// errors to the `Deserialize` of the command and the state, and catches a panic there. The default is `true`, except
+    /// with `panic = "abort"`: turn it on there only if no `Deserialize` can panic.
+    pub check_types: bool,
 }
 
 impl Default for ExtraOptions {
@@ -118,6 +122,7 @@ impl Default for ExtraOptions {
             create_at_once: false,
             hold_version: None,
             compare_interval: Some(Duration::from_secs(2)),
+            check_types: cfg!(panic = "unwind"),
         }
     }
 }

@@ -3,8 +3,9 @@
 //! The comparison between members cannot notice a changed rule if all of them restart with it. So each replica stores
 //! the last digest on which a majority has agreed, and computes it again when it passes that entry.
 //!
-//! Invariant (a difference stays): after a difference, the stored digest changes no more. Only a start that reproduces
-//! it ends the report, because a later snapshot hides the entry and keeps the wrong state.
+//! Invariant (an alarm ends on evidence): a later snapshot hides the entry and keeps the wrong state, and replicas with
+//! the same wrong rule agree. So the alarm ends only when a start reproduces the digest, or when the state equals that
+//! of a majority without this alarm.
 
 use std::sync::Mutex;
 
@@ -14,7 +15,7 @@ use raft_core::types::{EntryId, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
-use super::fingerprint::Fingerprint;
+use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::lock;
 use super::protocol::Question;
 use super::records::RecordFile;
@@ -68,6 +69,11 @@ impl Proof {
     pub(super) async fn check(&self, replayed: Option<Fingerprint>) {
         let stored = *lock(&self.agreed);
         if let Some((stored, replayed)) = stored.zip(replayed) {
+            if stored.fingerprint.differs_only_in_byte_order(replayed) {
+                tracing::warn!(
+                    "the restart has changed the order within a byte string of the state. {BYTE_ORDER_ADVICE}"
+                );
+            }
             self.replace(Agreed { replay_differs: stored.fingerprint.differs_from(replayed), ..stored })
                 .await;
         }
@@ -81,14 +87,20 @@ impl Proof {
         drop(self.is_checked.subscribe().wait_for(|is_checked| *is_checked).await);
     }
 
+    pub(super) fn has_passed(&self) -> bool {
+        let is_checked = *self.is_checked.borrow();
+        is_checked && self.problem().is_none()
+    }
+
     /// The entry of the stored digest.
     pub(super) fn covers(&self) -> LogIndex {
         lock(&self.agreed).map_or(LogIndex::ZERO, |agreed| agreed.question.at)
     }
 
-    pub(super) async fn record(&self, question: Question, fingerprint: Fingerprint) {
+    /// `is_trusted` means that a majority without an alarm has this digest.
+    pub(super) async fn record(&self, question: Question, fingerprint: Fingerprint, is_trusted: bool) {
         self.checked().await;
-        if self.problem().is_none() && question.at >= self.covers() {
+        if (is_trusted || self.has_passed()) && question.at >= self.covers() {
             self.replace(Agreed { node: self.node, question, fingerprint, replay_differs: false }).await;
         }
     }

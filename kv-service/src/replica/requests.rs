@@ -98,7 +98,7 @@ impl<M: StateMachine> Handler for Requests<M> {
                 answer(responder, None::<()>);
             }
             Some(Request::Agreed(question, agreed)) => drop(tokio::spawn(async move {
-                this.comparison.record_agreement(question, agreed).await;
+                this.comparison.record_agreement(question, agreed, false).await;
                 answer(responder, None::<()>);
             })),
             Some(Request::Stuck) => answer(responder, self.health.of_cluster()),

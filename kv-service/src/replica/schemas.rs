@@ -39,8 +39,14 @@ const CONVERT: &str = "raise `Application::VERSION`, and convert the earlier typ
 pub(super) struct Reflection(pub(super) fn(u32) -> Option<Shapes>);
 
 impl Reflection {
-    pub(super) fn of(state_machine: &impl StateMachine) -> Option<Self> {
-        state_machine.reflection()?.downcast_ref().copied()
+    pub(super) fn of(state_machine: &impl StateMachine, check_types: bool) -> Option<Self> {
+        let reflection = *state_machine.reflection()?.downcast_ref::<Self>()?;
+        if check_types {
+            return Some(reflection);
+        }
+        tracing::info!("changed types are not detected, because `ExtraOptions::check_types` is off");
+        // The replica still makes an empty offer, so that the members forget the shapes of its previous program.
+        Some(Self(|_| None))
     }
 }
 
@@ -126,9 +132,10 @@ impl Schemas {
         snapshot: Option<&Configuration>,
         members: Option<&Configuration>,
     ) -> Result<(), String> {
-        if self.of_versions([self.newest]).values().any(Shapes::has_unknown_parts) {
+        for field in self.of_versions([self.newest]).values().flat_map(Shapes::unknown_fields) {
             tracing::warn!(
-                "parts of the command or the state do not reveal their types, so their changes are not checked"
+                "the type check cannot inspect `{field}`, so it misses a new variant or another change in or after that \
+                 field: raise `Application::VERSION` with each change"
             );
         }
         let mut has_data_of_newest = false;

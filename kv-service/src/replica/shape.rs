@@ -6,11 +6,14 @@
 //! Replicas store and exchange shapes, so the order of all fields and variants here is fixed.
 
 mod compare;
+mod panics;
 mod probe;
 mod scan;
 #[cfg(test)]
 mod tests;
 mod trace;
+
+use std::collections::{BTreeSet, VecDeque};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -70,8 +73,33 @@ impl Shape {
         self.records.get(position).map_or(&[], Vec::as_slice)
     }
 
-    fn has_unknown_parts(&self) -> bool {
-        self.records.iter().flatten().any(|field| field.kind == Kind::Unknown)
+    /// Names the first unknown field of each record, by its shortest path from `root`.
+    fn unknown_fields(&self, root: &str) -> Vec<String> {
+        let mut unknown = Vec::new();
+        let mut visited = BTreeSet::new();
+        let mut waiting = VecDeque::from([(root.to_owned(), 0)]);
+        while let Some((place, record)) = waiting.pop_front() {
+            if !visited.insert(record) {
+                continue;
+            }
+            for field in self.record(record) {
+                let place = joined(&place, &field.path);
+                match &field.kind {
+                    Kind::Unknown => {
+                        unknown.push(place);
+                        break;
+                    }
+                    Kind::Sequence(element) => waiting.push_back((format!("{place}[]"), *element)),
+                    Kind::Choice(variants) => {
+                        for variant in variants {
+                            waiting.push_back((format!("{place}::{}", variant.name), variant.record));
+                        }
+                    }
+                    Kind::Integer { .. } | Kind::Float { .. } | Kind::Text => {}
+                }
+            }
+        }
+        unknown
     }
 }
 
@@ -83,8 +111,8 @@ pub(super) struct Shapes {
 }
 
 impl Shapes {
-    pub(super) fn has_unknown_parts(&self) -> bool {
-        self.command.has_unknown_parts() || self.state.has_unknown_parts()
+    pub(super) fn unknown_fields(&self) -> Vec<String> {
+        [self.command.unknown_fields("command"), self.state.unknown_fields("state")].concat()
     }
 
     pub(super) fn command_changes(&self, reader: &Self) -> Changes {

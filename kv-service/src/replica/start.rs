@@ -35,7 +35,7 @@ pub(super) async fn start<M: StateMachine>(
     let max_entry_bytes = options.raft.max_entry_bytes;
     let newest = state_machine.application_version();
     let program = Program { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
-    let reflection = Reflection::of(&state_machine);
+    let reflection = Reflection::of(&state_machine, extra.check_types);
     let Prepared { connected, folder, port, schemas } = prepare(options, extra, program, reflection).await?;
     let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
     let in_snapshot = connected.opened.newest_snapshot().configuration.as_deref();

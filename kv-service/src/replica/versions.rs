@@ -44,6 +44,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time after which a silent member is reported as the obstacle of a rise. A restart is usually shorter.
 const SILENCE: Duration = Duration::from_secs(10);
 
+/// How long a refused command is reported. A held version that no command needs is no problem.
+const REFUSAL_REPORT: Duration = Duration::from_secs(10);
+
 /// Returns `None` if the version has risen, but the notes are lost, as after `kvd recover`. Each replica then assumes
 /// the version of its program, because an earlier one could drop fields of the state.
 pub(super) fn of(members: &Configuration) -> Option<u32> {
@@ -95,7 +98,16 @@ impl Program {
 struct Poll {
     /// The highest version that the answering members allow, or the current one if that is higher.
     allowed: u32,
+    /// The first member that allows no later version.
+    holder: Option<String>,
     silent: Vec<String>,
+}
+
+/// The last command that was refused, because a member keeps the cluster at `version`.
+struct Refusal {
+    version: u32,
+    member: String,
+    at: Instant,
 }
 
 /// Why the leader does not raise the version, although the programs allow it.
@@ -127,7 +139,8 @@ pub(super) struct Versions<M: StateMachine> {
     /// Whether the cluster has reached the version of the program.
     is_newest: AtomicBool,
     /// Set after the first call has waited for a rise that was due.
-    first_look: OnceCell<bool>,
+    first_look: OnceCell<()>,
+    refusal: Mutex<Option<Refusal>>,
     /// The obstacle for a version, and the term in which this replica has found it as the leader.
     obstacle: Mutex<Option<(Term, u32, Obstacle)>>,
 }
@@ -141,8 +154,17 @@ impl<M: StateMachine> Versions<M> {
         schemas: Arc<Schemas>,
     ) -> Self {
         let is_newest = AtomicBool::new(program.newest == 1);
-        let (first_look, obstacle) = Default::default();
-        Self { program, node, forwarder, comparison, schemas, is_newest, first_look, obstacle }
+        Self {
+            program,
+            node,
+            forwarder,
+            comparison,
+            schemas,
+            is_newest,
+            first_look: OnceCell::new(),
+            refusal: Mutex::default(),
+            obstacle: Mutex::default(),
+        }
     }
 
     /// A replica allows a rise only after it has applied the log, and while its state and its types agree with the
@@ -169,11 +191,13 @@ impl<M: StateMachine> Versions<M> {
     /// `own` is the version that this replica allows.
     async fn poll(&self, own: u32, members: &Configuration) -> Poll {
         let current = self.program.version_in(members);
-        let mut poll = Poll { allowed: own.max(current), silent: Vec::new() };
+        let mut poll = Poll { allowed: own.max(current), holder: None, silent: Vec::new() };
+        let mut last_asked = members.member(self.forwarder.id);
         for member in members.members().iter().filter(|member| member.id != self.forwarder.id) {
             if poll.allowed == current {
                 break;
             }
+            last_asked = Some(member);
             let answer =
                 Request::Version.send(Default::default(), self.forwarder.clone(), member.id, ANSWER_TIMEOUT);
             match answer.await {
@@ -183,6 +207,9 @@ impl<M: StateMachine> Versions<M> {
                 }
                 None => poll.silent.push(member.name.clone()),
             }
+        }
+        if poll.allowed == current {
+            poll.holder = last_asked.map(|member| member.name.clone());
         }
         poll
     }
@@ -210,7 +237,7 @@ impl<M: StateMachine> Versions<M> {
 
     /// Returns the pause until the next attempt.
     async fn try_to_raise(&self, members: &Configuration, term: Term) -> Duration {
-        let Poll { allowed: version, mut silent } = self.poll(self.allowed_here().await, members).await;
+        let Poll { allowed: version, mut silent, .. } = self.poll(self.allowed_here().await, members).await;
         if Some(version) <= of(members) {
             *lock(&self.obstacle) = None;
             return RAISE_INTERVAL;
@@ -283,26 +310,61 @@ impl<M: StateMachine> Versions<M> {
         // The first commands of a new cluster must not get the old rules. The digest of a large state delays the rise,
         // so the command keeps half of its time.
         let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-        self.first_look.get_or_init(|| self.rises(before, halfway)).await;
+        self.first_look.get_or_init(|| async { drop(self.wait_for_rise(before, halfway).await) }).await;
         let version = self.at_least(1, deadline).await?.min(self.program.newest);
         self.is_newest.fetch_or(version == self.program.newest, Ordering::Relaxed);
         Ok(version)
     }
 
-    /// Waits for a later version than `version`, while all members allow one. Returns whether it has come.
+    /// Waits for a later version than `version`, which a command needs. Returns whether it has come.
     pub(super) async fn rises(&self, version: u32, deadline: Instant) -> bool {
+        let Err(holder) = self.wait_for_rise(version, deadline).await else { return true };
+        let before = self.refusal();
+        *lock(&self.refusal) = holder.map(|member| Refusal { version, member, at: Instant::now() });
+        if let Some(report) = self.refusal()
+            && before.as_ref() != Some(&report)
+        {
+            tracing::warn!("{report}");
+        }
+        false
+    }
+
+    /// Names the member behind a recent `TooNew`, which has no field for a name.
+    pub(super) fn refusal(&self) -> Option<String> {
+        let current = self.program.version_in(self.forwarder.observed.borrow().configuration.as_deref()?);
+        let refusal = lock(&self.refusal);
+        let Refusal { version, member, at } = refusal.as_ref()?;
+        if *version != current || at.elapsed() >= REFUSAL_REPORT {
+            return None;
+        }
+        Some(format!(
+            "a new command was refused, because {member} keeps the cluster at version {version}: run the new program \
+             there without `hold_version`, and check its `problem()`"
+        ))
+    }
+
+    /// Waits while all members allow a later version than `version`. The error is a member that does not, if one is known.
+    async fn wait_for_rise(&self, version: u32, deadline: Instant) -> Result<(), Option<String>> {
+        if version >= self.program.newest {
+            return Err(None);
+        }
         let waiting = async {
             loop {
-                let members = self.node.observe().borrow().configuration.clone()?;
-                let poll = self.poll(self.stated().await.allowed, &members).await;
-                (poll.allowed > version && poll.silent.is_empty()).then_some(())?;
+                let Some(members) = self.node.observe().borrow().configuration.clone() else {
+                    return Err(None);
+                };
+                let mut poll = self.poll(self.stated().await.allowed, &members).await;
+                if poll.allowed <= version || !poll.silent.is_empty() {
+                    return Err(poll.holder.or(poll.silent.pop()));
+                }
                 match self.at_least(version + 1, Instant::now() + RAISE_INTERVAL).await {
+                    Ok(_) => return Ok(()),
                     Err(ReadError::NotLeader { .. }) => {}
-                    risen => return risen.ok(),
+                    Err(_) => return Err(None),
                 }
             }
         };
-        version < self.program.newest && matches!(timeout_at(deadline, waiting).await, Ok(Some(_)))
+        timeout_at(deadline, waiting).await.unwrap_or(Err(None))
     }
 
     /// Waits until the configuration is committed, and has at least this version.

@@ -17,22 +17,30 @@ pub(in crate::replica) struct Answer {
     pub(super) applied: LogIndex,
     pub(super) fingerprint: Option<Fingerprint>,
     pub(super) took: Duration,
+    /// Whether the member has finished its replay check without an alarm. Releases before 0.1.5 do not say.
+    pub(super) is_trusted: bool,
 }
 
-/// The order of the bytes is last, because earlier releases neither write nor read it.
+/// New fields are last, because earlier releases neither write nor read them.
 impl Serialize for Answer {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let digest = self.fingerprint.map(|fingerprint| fingerprint.digest);
         let byte_order = self.fingerprint.and_then(|fingerprint| fingerprint.byte_order);
-        (self.applied, digest, self.took, byte_order).serialize(to)
+        (self.applied, digest, self.took, byte_order, self.is_trusted).serialize(to)
     }
 }
 
 impl Answer {
     pub(super) fn decode(head: &[u8]) -> Option<Self> {
         let ((applied, digest, took), rest) = postcard::take_from_bytes::<(_, Option<u64>, _)>(head).ok()?;
-        let byte_order = postcard::from_bytes(rest).unwrap_or(None);
-        Some(Self { applied, fingerprint: digest.map(|digest| Fingerprint { digest, byte_order }), took })
+        let (byte_order, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let is_trusted = postcard::from_bytes(rest).unwrap_or(false);
+        Some(Self {
+            applied,
+            fingerprint: digest.map(|digest| Fingerprint { digest, byte_order }),
+            took,
+            is_trusted,
+        })
     }
 }
 
@@ -69,20 +77,13 @@ impl Round {
 
     /// The names of the members with the same state. The largest group is first.
     fn groups(&self) -> Vec<Vec<String>> {
-        let known = self.members.members().iter().filter_map(|member| {
-            self.fingerprint(member.id).map(|fingerprint| (fingerprint, member.name.clone()))
-        });
-        let mut known: Vec<_> = known.collect();
-        // A member without the order of its bytes fits several groups, so it must not be the first of one.
-        known.sort_by_key(|(fingerprint, name)| (fingerprint.byte_order.is_none(), name.clone()));
-        let mut groups = Vec::<(Fingerprint, Vec<String>)>::new();
-        for (fingerprint, name) in known {
-            match groups.iter_mut().find(|(first, _)| !first.differs_from(fingerprint)) {
-                Some((_, names)) => names.push(name),
-                None => groups.push((fingerprint, vec![name])),
+        let mut by_digest = BTreeMap::<u64, Vec<String>>::new();
+        for member in self.members.members() {
+            if let Some(fingerprint) = self.fingerprint(member.id) {
+                by_digest.entry(fingerprint.digest).or_default().push(member.name.clone());
             }
         }
-        let mut groups: Vec<_> = groups.into_iter().map(|(_, names)| names).collect();
+        let mut groups: Vec<_> = by_digest.into_values().collect();
         groups.iter_mut().for_each(|names| names.sort());
         groups.sort_by(|one, other| other.len().cmp(&one.len()).then_with(|| one.cmp(other)));
         groups
@@ -98,6 +99,16 @@ impl Round {
         let difference = self.difference();
         let is_complete = self.members.members().iter().all(|member| self.has_digest_of(member.id));
         (difference.is_some() || is_complete).then_some(difference)
+    }
+
+    pub(super) fn has_other_byte_orders(&self) -> bool {
+        let all = || self.answers.values().filter_map(|answer| answer.fingerprint);
+        all().any(|one| all().any(|other| one.differs_only_in_byte_order(other)))
+    }
+
+    /// Whether the members that have a digest and no replay alarm are a majority.
+    pub(super) fn is_trusted(&self) -> bool {
+        self.members.quorum().agrees(|id| self.has_digest_of(id) && self.answers[&id].is_trusted)
     }
 
     /// The common answer, if a majority has answered and all answers are equal.
@@ -116,11 +127,20 @@ mod tests {
     #[test]
     fn earlier_releases_read_an_answer_and_write_one_without_the_order() {
         let fingerprint = Fingerprint::compute(Box::new(|| Fingerprint::note(&b"19".to_vec()))).unwrap();
-        let answer = Answer { applied: LogIndex(7), fingerprint: Some(fingerprint), took: Duration::ZERO };
+        let answer = Answer {
+            applied: LogIndex(7),
+            fingerprint: Some(fingerprint),
+            took: Duration::ZERO,
+            is_trusted: true,
+        };
         let released = (LogIndex(7), Some(fingerprint.digest), Duration::ZERO);
         let bytes = postcard::to_stdvec(&answer).unwrap();
         assert_eq!((postcard::from_bytes(&bytes), Answer::decode(&bytes)), (Ok(released), Some(answer)));
         let earlier = Answer::decode(&postcard::to_stdvec(&released).unwrap()).unwrap();
         assert_eq!(earlier.fingerprint, Some(Fingerprint { byte_order: None, ..fingerprint }));
+        let with_order = (released, fingerprint.byte_order);
+        assert_eq!(postcard::from_bytes(&bytes), Ok(with_order));
+        let earlier = Answer::decode(&postcard::to_stdvec(&with_order).unwrap());
+        assert_eq!(earlier, Some(Answer { is_trusted: false, ..answer }));
     }
 }

@@ -42,16 +42,7 @@ fn listed(changes: &[String]) -> Option<String> {
 }
 
 pub(super) fn changes(name: &str, writer: &Shape, reader: &Shape) -> Changes {
-    let mut pair = Pair { writer, reader, waiting: VecDeque::new(), changes: Changes::default() };
-    pair.records(name, 0, 0);
-    // The search is breadth-first, so a part of a recursive type is named by its shortest path.
-    let mut compared = BTreeSet::new();
-    while let Some((place, written, read)) = pair.waiting.pop_front() {
-        if compared.insert((written, read)) {
-            pair.compare(&place, written, read);
-        }
-    }
-    pair.changes
+    Pair::new(writer, reader).run(name, 0, 0)
 }
 
 struct Pair<'a> {
@@ -60,6 +51,8 @@ struct Pair<'a> {
     /// The place, and the records of the writer and the reader.
     waiting: VecDeque<(String, usize, usize)>,
     changes: Changes,
+    /// Off while a move is examined, because a payload can contain its own enum.
+    finds_moved_variants: bool,
 }
 
 /// The name of a field without the positions at its end, which a tuple inside it adds.
@@ -81,19 +74,53 @@ fn is_same(one: &str, other: &str) -> bool {
     one.matches('.').count() == other.matches('.').count() && one.split('.').zip(other.split('.')).all(shares)
 }
 
-/// Returns the first name that both lists have at different positions.
-fn moved<'a>(written: &[&'a str], read: &[&str]) -> Option<&'a str> {
+/// Returns the old and the new position of each name that both lists have at different positions.
+fn moves(written: &[&str], read: &[&str]) -> Vec<(usize, usize)> {
     let position = |names: &[&str], name: &str| names.iter().position(|other| is_same(other, name));
-    let changed = written
-        .iter()
-        .zip(0..)
-        .filter(|(name, at)| read.get(*at).is_none_or(|now: &&str| !is_same(now, name)));
-    let has_moved =
-        |name: &&str| position(read, name).is_some_and(|now| Some(now) != position(written, name));
-    changed.map(|(name, _)| *name).filter(|name| !name.is_empty()).find(has_moved)
+    let mut moves = Vec::new();
+    for (from, name) in written.iter().enumerate() {
+        if name.is_empty() || read.get(from).is_some_and(|now| is_same(now, name)) {
+            continue;
+        }
+        if let Some(to) = position(read, name)
+            && Some(to) != position(written, name)
+        {
+            moves.push((from, to));
+        }
+    }
+    moves
 }
 
-impl Pair<'_> {
+impl<'a> Pair<'a> {
+    fn new(writer: &'a Shape, reader: &'a Shape) -> Self {
+        Self {
+            writer,
+            reader,
+            waiting: VecDeque::new(),
+            changes: Changes::default(),
+            finds_moved_variants: true,
+        }
+    }
+
+    fn run(mut self, name: &str, written: usize, read: usize) -> Changes {
+        self.records(name, written, read);
+        // The search is breadth-first, so a part of a recursive type is named by its shortest path.
+        let mut compared = BTreeSet::new();
+        while let Some((place, written, read)) = self.waiting.pop_front() {
+            if compared.insert((written, read)) {
+                self.compare(&place, written, read);
+            }
+        }
+        self.changes
+    }
+
+    fn has_same_payload(&self, written: &Variant, read: &Variant) -> bool {
+        let mut fields = self.writer.record(written.record).iter().zip(self.reader.record(read.record));
+        let payloads = Self { finds_moved_variants: false, ..Self::new(self.writer, self.reader) };
+        fields.all(|(old, new)| is_same(&old.path, &new.path))
+            && payloads.run("", written.record, read.record).misread.is_empty()
+    }
+
     fn records(&mut self, place: &str, written: usize, read: usize) {
         self.waiting.push_back((place.to_owned(), written, read));
     }
@@ -134,8 +161,8 @@ impl Pair<'_> {
                 _ => &longer[shorter.len()],
             };
             self.changes.misread.push(format!("`{}` {change}", joined(place, &field.path)));
-        } else if let Some(name) = moved(&old_names, &new_names) {
-            self.changes.misread.push(format!("`{}` has another position", joined(place, name)));
+        } else if let Some((from, _)) = moves(&old_names, &new_names).first() {
+            self.changes.misread.push(format!("`{}` has another position", joined(place, old_names[*from])));
         } else {
             for (old, new) in written.iter().zip(read) {
                 let place = joined(place, &old.path);
@@ -169,7 +196,17 @@ impl Pair<'_> {
     fn variants(&mut self, place: &str, written: &[Variant], read: &[Variant]) {
         let old_names: Vec<_> = written.iter().map(|variant| variant.name.as_str()).collect();
         let new_names: Vec<_> = read.iter().map(|variant| variant.name.as_str()).collect();
-        if let Some(name) = moved(&old_names, &new_names) {
+        // If `Put` becomes `PutV1` in its place and a new `Put` has another payload, only the name has moved.
+        let is_name_reused = |from: usize, to: usize| {
+            let kept = from.min(to);
+            self.has_same_payload(&written[kept], &read[kept])
+                && !self.has_same_payload(&written[from], &read[to])
+        };
+        if self.finds_moved_variants
+            && let Some((from, _)) =
+                moves(&old_names, &new_names).into_iter().find(|(from, to)| !is_name_reused(*from, *to))
+        {
+            let name = old_names[from];
             self.changes.misread.push(format!("the variant `{name}` of `{place}` has another position"));
             return;
         }

@@ -6,7 +6,6 @@
 use std::any::type_name;
 use std::cell::Cell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::de::value::{Error, StrDeserializer, U64Deserializer};
 use serde::de::{
@@ -14,7 +13,7 @@ use serde::de::{
     Visitor,
 };
 
-use super::Kind;
+use super::{Kind, panics};
 
 /// The text and the bytes of each attempt. Dates, URLs and UUIDs accept one of them.
 const SAMPLES: [(&str, &[u8]); 4] =
@@ -50,7 +49,7 @@ pub(super) fn look<T: DeserializeOwned>(path: &[usize], name: Option<&str>) -> F
         let attempt = Attempt { number, name, samples: Cell::new(0), found: Cell::new(None) };
         let probe = Probe { goal: Goal::Path(path), attempt: &attempt };
         // A conversion can panic at a sample, which is no error of the application.
-        drop(catch_unwind(AssertUnwindSafe(|| T::deserialize(probe).is_ok())));
+        panics::contain(|| drop(T::deserialize(probe)));
         attempt.found.into_inner()
     };
     (0..SAMPLES.len()).find_map(once).unwrap_or(Found::Leaf(Kind::Unknown))

@@ -31,6 +31,10 @@ fn misreads<Old: DeserializeOwned, New: DeserializeOwned>(text: &str) {
     assert_eq!(changes::<Old, New>().misread().as_deref(), Some(text));
 }
 
+fn unknown<T: DeserializeOwned>() -> Vec<String> {
+    Shape::of::<T>().unknown_fields("it")
+}
+
 macro_rules! types {
     ($($item:item)*) => { $(#[derive(Serialize, Deserialize)] $item)* };
 }
@@ -127,12 +131,11 @@ fn a_change_that_misreads_is_named() {
 
 #[test]
 fn hand_written_and_recursive_types_are_known() {
-    assert!(
-        !Shape::of::<(Duration, SystemTime, SocketAddr, Tree<u8>, [u8; 32], char, u8)>().has_unknown_parts()
-    );
-    assert!(Shape::of::<(Never, u8)>().has_unknown_parts());
+    assert!(unknown::<(Duration, SystemTime, SocketAddr, Tree<u8>, [u8; 32], char, u8)>().is_empty());
+    assert_eq!(unknown::<(Never, u8)>(), ["it.1"]);
+    assert_eq!(unknown::<Vec<Tree<Pay<(Never, Role, u8)>>>>(), ["it[]::Leaf.amount.1"]);
     assert!(Shape::of::<([[[u8; 32]; 32]; 32], u8)>().records[0].len() < 100);
-    assert!(Shape::of::<serde_json::Value>().has_unknown_parts());
+    assert_eq!(unknown::<serde_json::Value>(), ["it"]);
 }
 
 #[test]
@@ -152,4 +155,45 @@ fn the_encoding_of_a_shape_never_changes() {
     let bytes = postcard::to_stdvec(&Shape::of::<(i64, f32, Vec<String>, Role)>()).unwrap();
     let expected = b"\x04\x04\x010\x00\x01\x40\x011\x01\x20\x012\x03\x01\x013\x04\x02\x06Member\x02\x05Guest\x03\x01\x00\x02\x00\x00";
     assert_eq!(bytes, expected);
+}
+
+#[test]
+fn a_reused_variant_name_only_warns_if_the_payload_has_stayed_in_place() {
+    types! {
+        enum Old<T> { Clear, Put(T) }
+        enum New<T, U> { Clear, PutV1(T), Put(U) }
+        enum Nested { Batch(Vec<Self>) }
+        enum NewNested { BatchV1(Vec<Self>), Batch(Vec<Self>, bool) }
+    }
+    warns::<Old<u64>, New<u64, (u64, bool)>>();
+    warns::<New<u64, (u64, bool)>, Old<u64>>();
+    warns::<Old<Vec<u64>>, New<Vec<u64>, Vec<String>>>();
+    warns::<Nested, NewNested>();
+    let moved = "the variant `Put` of `it` has another position";
+    misreads::<Old<u64>, New<u64, u64>>(moved);
+    misreads::<Old<u32>, New<u32, u64>>(moved);
+    misreads::<Old<u64>, New<i64, (u64, bool)>>(moved);
+    misreads::<Old<Pay<u64>>, New<(String, String, u64), Longer>>(moved);
+}
+
+/// The hook belongs to the process, so the test runs in a child.
+#[test]
+fn the_panic_hook_gets_all_panics_except_those_of_a_probe() {
+    const CHILD: &str = "KV_TEST_PANIC_HOOK";
+    struct Unwraps(String);
+    impl<'de> Deserialize<'de> for Unwraps {
+        fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+            Ok(Self(String::deserialize(from).unwrap()))
+        }
+    }
+    if std::env::var_os(CHILD).is_some() {
+        std::panic::set_hook(Box::new(|info| {
+            std::process::exit(if info.payload_as_str() == Some("after the probe") { 7 } else { 8 });
+        }));
+        is_silent::<Unwraps, String>();
+        panic!("after the probe");
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    child.arg("the_panic_hook_gets_all_panics_except_those_of_a_probe").env(CHILD, "1");
+    assert_eq!(child.output().unwrap().status.code(), Some(7));
 }

@@ -54,6 +54,9 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
     /// Compares the shapes of the types, as a starting replica does. Values can hide such a change, because the wrong
     /// program writes the same bytes again.
     pub(super) fn check_shapes() -> Result<(), Finding> {
+        if cfg!(panic = "abort") {
+            return Ok(());
+        }
         let Some((old, new)) = shapes::<Old>(Old::VERSION).zip(shapes::<A>(Old::VERSION)) else {
             return Ok(());
         };

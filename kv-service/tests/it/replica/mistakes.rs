@@ -2,12 +2,13 @@
 
 use std::collections::HashSet;
 use std::io::{Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::join_all;
 use kv_service::replica::{
-    Application, ApplyError, Block, CompareError, EntryId, LogIndex, MemberError, OldVersion, Options,
-    ProposeError, Replica, Simple, SnapshotView, StartError, StateMachine, Term,
+    Application, ApplyError, Block, CompareError, EntryId, ExtraOptions, LogIndex, MemberError, OldVersion,
+    Options, ProposeError, Replica, Simple, SnapshotView, StartError, StateMachine, Term,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::Site;
 use super::failures::alone;
 use super::versions::{start, state, take_snapshot};
-use crate::cluster::eventually;
+use crate::cluster::{PATIENCE, eventually};
 
 #[derive(Clone, Serialize, Deserialize)]
 struct List<T>(Vec<T>);
@@ -168,7 +169,9 @@ async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_ret
         let found = replica.compared().await;
         assert!(matches!(&found, Err(CompareError::Different(text)) if text.contains("agreed")), "{found:?}");
     }
-    assert!(new[0].save_backup(site.dir.path().join("backup")).await.is_err());
+    let backup = site.dir.path().join("backup");
+    assert!(new[0].save_backup(&backup).await.is_ok(), "no alarm prevents a backup to a new path");
+    assert!(new[0].save_backup(&backup).await.is_err(), "the alarm protects the earlier file");
     new[0].execute(&1).await.unwrap();
     take_snapshot(&new[2]).await;
     stop_all(new).await;
@@ -177,9 +180,74 @@ async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_ret
     assert_eq!(state(&old[0]).await.0, 5001);
     assert!(old[0].compared().await.is_err() && old[2].compared().await.is_err());
     let agreed = |at: usize| old[at].save_backup(site.dir.path().join(format!("backup{at}")));
-    assert!(agreed(0).await.is_ok(), "the replay is right again");
+    assert!(agreed(0).await.is_ok());
     assert!(agreed(0).await.is_err(), "no file is replaced while the replicas differ");
-    assert!(agreed(2).await.is_err(), "its snapshot has the wrong state");
+    assert!(agreed(2).await.is_ok());
+    stop_all(old).await;
+
+    // Without the other members, only the replay alarm remains.
+    for (at, has_wrong_snapshot) in [(0, false), (2, true)] {
+        let replica = start::<Account<false>>(&site, at, None).await.unwrap();
+        assert_eq!(replica.problem().unwrap().contains("had agreed"), has_wrong_snapshot);
+        replica.stop().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replay_alarm_ends_when_the_state_equals_that_of_a_majority_without_the_alarm() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Last<const LIMIT: u8>(u8);
+    impl<const LIMIT: u8> Application for Last<LIMIT> {
+        type Command = u8;
+        type Reply = ();
+
+        fn apply(&mut self, value: u8) {
+            self.0 = value.min(LIMIT);
+        }
+    }
+    let site = Site::new(3);
+    let mut right = three::<Last<99>>(&site).await;
+    right[2].execute(&50).await.unwrap();
+    assert_eq!(right[2].compared().await, Ok(()));
+    right.pop().unwrap().stop().await.unwrap();
+    let wrong = start::<Last<9>>(&site, 2, None).await.unwrap();
+    assert!(matches!(wrong.compared().await, Err(CompareError::Different(_))));
+    wrong.execute(&60).await.unwrap();
+    take_snapshot(&wrong).await;
+    wrong.stop().await.unwrap();
+
+    let back = start::<Last<99>>(&site, 2, None).await.unwrap();
+    problem(&back, "different states").await;
+    back.execute(&70).await.unwrap();
+    eventually("no problem", async || back.problem().is_none().then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_the_type_check_a_type_decodes_only_real_data() {
+    static SAW_PROBE: AtomicBool = AtomicBool::new(false);
+    #[derive(Clone, Serialize)]
+    struct Watched(u64);
+    impl<'de> Deserialize<'de> for Watched {
+        fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+            u64::deserialize(from).map(Self).inspect_err(|_| SAW_PROBE.store(true, Ordering::Relaxed))
+        }
+    }
+    let site = Site::new(3);
+    let mut checking = three::<List<u64>>(&site).await;
+    checking[2].execute(&5).await.unwrap();
+    checking.pop().unwrap().stop().await.unwrap();
+    let options =
+        Options::new(site.dir.path().join("2"), site.addresses[2].parse().unwrap(), &site.addresses);
+    let mut extra = ExtraOptions::default();
+    extra.timeout = PATIENCE;
+    extra.log.segment_bytes = 1 << 20;
+    extra.check_types = false;
+    let replica =
+        Replica::start_with_extra(options, extra, Simple(List::<Watched>::default())).await.unwrap();
+    replica.execute(&Watched(6)).await.unwrap();
+    assert_eq!(replica.compared().await, Ok(()));
+    replica.save_backup(site.dir.path().join("backup")).await.unwrap();
+    assert!(!SAW_PROBE.load(Ordering::Relaxed));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -212,7 +280,7 @@ async fn a_single_replica_proves_its_replay_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_order_of_bytes_counts_and_that_of_a_set_does_not() {
+async fn another_order_of_bytes_is_no_problem_between_members_or_after_a_restart() {
     #[derive(Clone, Default, Serialize, Deserialize)]
     struct Letters(HashSet<u8>, Vec<u8>);
     impl Application for Letters {
@@ -229,7 +297,11 @@ async fn the_order_of_bytes_counts_and_that_of_a_set_does_not() {
     replicas[0].execute(&false).await.unwrap();
     assert_eq!(replicas[0].compared().await, Ok(()));
     replicas[0].execute(&true).await.unwrap();
-    assert!(matches!(replicas[0].compared().await, Err(CompareError::Different(_))));
+    assert_eq!(replicas[0].compared().await, Ok(()));
+    stop_all(replicas).await;
+    for replica in &three::<Letters>(&site).await {
+        assert_eq!(replica.compared().await, Ok(()));
+    }
 }
 
 /// Version 2 has a counter. With `COUNTS_ALL`, commands of version 1 change it.

@@ -113,9 +113,17 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
         old.pop().unwrap().stop().await.unwrap();
         new.insert(0, start::<New>(&site, at, (at == 0).then_some(1)).await.unwrap());
         assert_eq!(new[0].execute(&push("a")).await, Ok(true), "the old rule holds");
+        assert_eq!(new[0].problem(), None, "no command needs the new version yet");
         for command in [Command::Pause, Command::Push { job: "b".to_owned(), is_urgent: true }] {
             assert_eq!(new[0].execute(&command).await, Err(ProposeError::TooNew { version: 1 }));
         }
+    }
+    for replica in &new {
+        eventually("the name of the holder", async || {
+            assert_eq!(replica.execute(&Command::Pause).await, Err(ProposeError::TooNew { version: 1 }));
+            replica.problem().filter(|text| text.contains(&format!("{} keeps", site.addresses[0])))
+        })
+        .await;
     }
     take_snapshot(&new[2]).await;
     new.pop().unwrap().stop().await.unwrap();
@@ -127,6 +135,7 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
     new.insert(0, start(&site, 0, None).await.unwrap());
 
     eventually("version 2", async || (new[1].version().await == Ok(2)).then_some(())).await;
+    assert!(new[1].problem().is_none_or(|text| !text.contains("refused")));
     let mut events = new[0].events();
     new[0].node().read_index().await.unwrap();
     assert!(matches!(events.next().await, Some(Event::State(..))));

@@ -1,0 +1,28 @@
+//! Hides the panics that a probe causes from the program, whose panic hook may report a crash or exit.
+
+use std::cell::Cell;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::Once;
+
+thread_local! {
+    static IS_PROBING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs a probe and ignores its panic. The hook that the program had at the first probe gets all other panics.
+pub(super) fn contain(probe: impl FnOnce()) {
+    static WRAP_HOOK: Once = Once::new();
+    // A panic that aborts must keep its message, and a panicking thread cannot change the hook.
+    if cfg!(panic = "unwind") && !std::thread::panicking() {
+        WRAP_HOOK.call_once(|| {
+            let hook = panic::take_hook();
+            panic::set_hook(Box::new(move |info| {
+                if !IS_PROBING.get() {
+                    hook(info);
+                }
+            }));
+        });
+    }
+    IS_PROBING.set(true);
+    drop(panic::catch_unwind(AssertUnwindSafe(probe)));
+    IS_PROBING.set(false);
+}
