@@ -12,6 +12,7 @@ pub(crate) mod calls;
 pub(crate) mod data_folder;
 pub(crate) mod disk_space;
 mod error;
+pub(crate) mod health;
 mod host;
 pub(crate) mod network;
 pub(crate) mod places;

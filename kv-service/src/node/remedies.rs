@@ -77,8 +77,8 @@ impl Words {
         only_joins: "was started with --initial-cluster-state existing",
         add: "etcdctl member add",
         add_new: "run etcdctl member add, and start this node again with the printed variables",
-        replace: "run etcdctl member remove and etcdctl member add, and start this node with the printed \
-                  variables and an empty data folder",
+        replace: "if a majority of the members is up, move the data aside, run etcdctl member remove and etcdctl member add, \
+                  and start this node with the printed variables. If a majority is permanently lost, see kvd recover --help",
         rejoin: "run etcdctl member add at the recovered node, and start the node with the printed variables \
                  and an empty data folder",
         add_again: "run etcdctl member add, and start it with the printed variables and an empty data folder",

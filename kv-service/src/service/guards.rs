@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use humantime::format_rfc3339_seconds;
-use kv_client::protocol::WARNING_NOTE;
 use raft_net::tls::Expiry;
 use raft_net::{ForeignCaller, RefusedCopy};
 use tokio::time::{Instant, sleep};
@@ -16,24 +15,30 @@ use crate::limits::guards::{
     GUARD_REMINDER, REFUSED_COPY_TIMEOUT,
 };
 use crate::node::data_folder::SmallFile;
+use crate::node::health::{Problem, ProblemKind};
 
 impl Service {
-    /// The findings that make the node or its cluster unhealthy.
-    pub(super) fn guard_errors(&self) -> Vec<String> {
-        [self.own_divergence(), self.memory_shortage().or_else(|| self.stall()), self.foreign_callers()]
-            .into_iter()
-            .flatten()
-            .collect()
-    }
-
-    /// The findings that need the operator, while the node serves as usual.
-    pub(super) fn guard_warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.parts.shared.recovered_learner.report());
-        warnings.extend(self.divergence_of_others());
-        warnings.extend(self.full_memory());
-        warnings.extend(self.refused_copies());
-        warnings.extend(self.warnings_of_credentials());
-        warnings.into_iter().map(|text| format!("{WARNING_NOTE}{text}")).collect()
+    /// What the guards have found, the most serious problem first.
+    pub(super) fn guard_problems(&self) -> Vec<Problem> {
+        let shortage = self.memory_shortage();
+        // A node that is too small stalls too, and its disks are not the cause.
+        let stall = if shortage.is_some() { None } else { self.stall() };
+        let single = [
+            (ProblemKind::Diverged, self.own_divergence()),
+            (ProblemKind::MemoryTooSmall, shortage),
+            (ProblemKind::WritesStalled, stall),
+            (ProblemKind::SecondCluster, self.foreign_callers()),
+            (ProblemKind::Backup, self.parts.backup.as_ref().and_then(|backup| backup.report().note())),
+            (ProblemKind::RecoveredLearner, self.parts.shared.recovered_learner.report()),
+            (ProblemKind::OthersDiverged, self.divergence_of_others()),
+            (ProblemKind::MemoryFull, self.full_memory()),
+        ];
+        let mut problems: Vec<_> =
+            single.into_iter().filter_map(|(kind, text)| Some(kind.with(&text?))).collect();
+        problems.extend(self.refused_copies().iter().map(|text| ProblemKind::CopyRefused.with(text)));
+        problems
+            .extend(self.warnings_of_credentials().iter().map(|text| ProblemKind::Credentials.with(text)));
+        problems
     }
 
     /// Logs each finding when it appears, and again at intervals.
@@ -42,25 +47,21 @@ impl Service {
         loop {
             let now = Instant::now();
             reminders.retain(|_, due| *due > now);
-            let mut is_due = |text: &String, pause: Duration| {
-                let is_new = !reminders.contains_key(text);
-                reminders.entry(text.clone()).or_insert(now + pause);
-                is_new
-            };
-            let errors = self
-                .guard_errors()
-                .into_iter()
-                .chain(self.divergence_of_others())
-                .chain(self.refused_copies());
-            for text in errors {
-                if is_due(&text, GUARD_REMINDER) {
-                    tracing::error!("{text}");
-                }
-            }
-            for text in self.warnings_of_credentials() {
-                if is_due(&text, CERTIFICATE_REMINDER) {
-                    tracing::warn!("{text}");
-                }
+            for problem in self.guard_problems() {
+                let pause = match problem.kind {
+                    _ if reminders.contains_key(&problem) => continue,
+                    // The task that finds one of these logs it.
+                    ProblemKind::Backup | ProblemKind::RecoveredLearner | ProblemKind::MemoryFull => continue,
+                    ProblemKind::Credentials => {
+                        tracing::warn!("{}", problem.message);
+                        CERTIFICATE_REMINDER
+                    }
+                    _ => {
+                        tracing::error!("{}", problem.message);
+                        GUARD_REMINDER
+                    }
+                };
+                reminders.insert(problem, now + pause);
             }
             sleep(GUARD_CHECK_INTERVAL).await;
         }
@@ -96,7 +97,7 @@ impl Service {
     /// Whether another cluster expects one of its members at the address of this node. Either this node has lost its
     /// folder and has created a second cluster, or the other cluster has an outdated address. The node cannot tell
     /// which, so it keeps serving.
-    pub(super) fn foreign_callers(&self) -> Option<String> {
+    fn foreign_callers(&self) -> Option<String> {
         let ForeignCaller { caller, cluster_id, expected, at, .. } =
             self.parts.forwarder.calls.peers().foreign_caller()?;
         let own =
@@ -110,7 +111,7 @@ impl Service {
     }
 
     /// The copies of members that still run.
-    pub(super) fn refused_copies(&self) -> Vec<String> {
+    fn refused_copies(&self) -> Vec<String> {
         let mut copies = self.parts.forwarder.calls.peers().refused_copies();
         copies.retain(|copy| copy.at.elapsed() < REFUSED_COPY_TIMEOUT);
         let members = self.observed.borrow().configuration.clone();

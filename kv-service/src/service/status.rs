@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use kv_client::protocol::{
     Answer, DiskStatus, Durations, LogStatus, MemberRole, MemberStatus, NodeStatus, Reason, Refusal, Role,
-    StateHash, StoreStatus, times,
+    StateHash, StoreStatus, WARNING_NOTE, times,
 };
 use raft_core::configuration::{self, Configuration, Member};
 use raft_core::metrics::Histogram;
@@ -23,7 +23,8 @@ use super::Service;
 use super::reply::Answered;
 use crate::CLUSTER_VERSION;
 use crate::limits::STORE_STATUS_TIMEOUT;
-use crate::node::remedies::{AWAIT_SNAPSHOT, REPLACE};
+use crate::node::health::{Problem, ProblemKind, Severity};
+use crate::node::remedies::{AWAIT_SNAPSHOT, Words};
 use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
 use crate::tasks::retention::{live_bytes, used_bytes};
@@ -35,6 +36,9 @@ pub(crate) struct Told {
     pub(crate) status: NodeStatus,
     /// `None` from release 0.1.3 and older ones.
     pub(crate) fitness: Option<Fitness>,
+    /// The lines of the note, as values. No node acts on those of another one.
+    #[serde(skip_deserializing)]
+    pub(crate) problems: Vec<Problem>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -82,12 +86,14 @@ impl Service {
     /// Returns the metrics of the node, or `None` if the node has stopped.
     pub(crate) async fn metrics(&self, etcd_version: &'static str, is_open_metrics: bool) -> Option<String> {
         let (peers, links) = (self.parts.forwarder.peers.all(), self.parts.forwarder.calls.peers());
+        let Told { status, problems, .. } = self.told().await?;
+        let count = |kind| problems.iter().filter(|problem| problem.kind == kind).count() as u64;
         let page = Page {
             etcd_version,
             connected: peers.iter().map(|(id, _)| *id).filter(|id| links.is_connected(*id)).collect(),
             activity: Arc::clone(&self.parts.shared.activity),
             access_revision: self.access().etcd_revision(),
-            status: self.status().await?,
+            status,
             node: self.parts.node.clone(),
             requests: Arc::clone(&self.requests),
             used_bytes: self.used_bytes().await,
@@ -98,10 +104,10 @@ impl Service {
             traffic: Arc::clone(&self.parts.traffic),
             peers,
             certificate_ends: self.certificates().iter().map(|expiry| expiry.at).min(),
-            refused_copies: self.refused_copies().len() as u64,
-            has_recovered_learner: self.parts.shared.recovered_learner.report().is_some(),
+            refused_copies: count(ProblemKind::CopyRefused),
+            has_recovered_learner: count(ProblemKind::RecoveredLearner) > 0,
             is_stalled: self.is_stalled().await,
-            has_foreign_callers: self.foreign_callers().is_some(),
+            has_foreign_callers: count(ProblemKind::SecondCluster) > 0,
             backup: self.parts.backup.as_ref().map(|backup| backup.report()),
             has_diverged: self.has_difference(),
         };
@@ -166,23 +172,22 @@ impl Service {
         self.told().await.map(|told| told.status)
     }
 
-    pub(super) async fn told(&self) -> Option<Told> {
+    pub(crate) async fn told(&self) -> Option<Told> {
         let status = self.parts.node.status().await?;
         let look = self.parts.node.read(Consistency::Serializable, store_status);
         let (store, loading) = match timeout(STORE_STATUS_TIMEOUT, look).await {
             Ok(Ok(store)) => (store, None),
             Ok(Err(ReadError::Stopped)) => return None,
-            Ok(Err(_)) | Err(_) => (StoreStatus::default(), Some("a snapshot is being loaded".to_owned())),
+            Ok(Err(_)) | Err(_) => (
+                StoreStatus::default(),
+                Some(ProblemKind::LoadingSnapshot.with("a snapshot is being loaded")),
+            ),
         };
-        let note = self.parts.note.borrow().clone().or_else(|| ailment(&status.raft)).or(loading);
-        let mut notes = Vec::from_iter(note);
-        notes.extend(self.guard_errors());
-        notes.extend(self.parts.backup.as_ref().and_then(|backup| backup.report().note()));
-        notes.extend(self.guard_warnings());
-        // A name or a path can contain a line break.
-        let notes: Vec<_> =
-            notes.iter().map(|note| self.parts.profile.words().adapt(note).replace('\n', "\\n")).collect();
-        let note = (!notes.is_empty()).then(|| notes.join("\n"));
+        let membership = self.parts.note.borrow().as_deref().map(|text| ProblemKind::NotMember.with(text));
+        let storage = storage_problem(&status.raft, self.parts.profile.words());
+        let mut problems = Vec::from_iter(membership.or(storage).or(loading));
+        problems.extend(self.guard_problems());
+        let note = problems.iter().map(note_line).reduce(|all, line| format!("{all}\n{line}"));
         let fitness = Some(self.fitness(&status.raft));
         let observation = self.observed.borrow().clone();
         let (lacks_room, quota) = (self.cluster_lacks_room(), self.parts.shared.quota.bytes());
@@ -198,7 +203,7 @@ impl Service {
             shared_settings: self.parts.shared_settings.clone(),
             ..self.node_status(&status, &observation)
         };
-        Some(Told { status, fitness })
+        Some(Told { status, fitness, problems })
     }
 
     fn fitness(&self, raft: &raft_core::Status) -> Fitness {
@@ -267,22 +272,32 @@ impl Service {
     }
 }
 
+/// Released clients tell a warning by the start of its line. The backup has a start of its own.
+fn note_line(Problem { kind, message }: &Problem) -> String {
+    if kind.severity() == Severity::Warning && *kind != ProblemKind::Backup {
+        format!("{WARNING_NOTE}{message}")
+    } else {
+        message.clone()
+    }
+}
+
 /// Returns why this running node cannot lead or cannot vote, or `None` if it can do both.
-fn ailment(raft: &raft_core::Status) -> Option<String> {
+fn storage_problem(raft: &raft_core::Status, words: &Words) -> Option<Problem> {
+    let corrupt = |text: String| Some(ProblemKind::CorruptStorage.with(&text));
     if !raft.may_vote {
-        return Some(format!("{LOST_LOG_END}, so the node never votes again: {REPLACE}"));
+        return corrupt(format!("{LOST_LOG_END}, so the node never votes again: {}", words.replace));
     }
     if raft.has_lost_snapshot() {
-        return Some(format!("its snapshot is damaged or missing: {AWAIT_SNAPSHOT}"));
+        return corrupt(format!("its snapshot is damaged or missing: {AWAIT_SNAPSHOT}"));
     }
     if let Some(index) = raft.first_hole {
-        return Some(format!(
+        return corrupt(format!(
             "entry {index} of its log is damaged or missing: the node cannot lead until another member has sent it again"
         ));
     }
     let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk \
         works. Run df -h on its data folder, and add space or check the disk";
-    (raft.disk_is_full || raft.disk_hangs).then(|| stuck.to_owned())
+    (raft.disk_is_full || raft.disk_hangs).then(|| ProblemKind::DiskStuck.with(stuck))
 }
 
 /// Returns the status of a member without its replication progress.
@@ -379,7 +394,11 @@ mod tests {
     use raft_core::storage::Recovered;
     use raft_core::{LogIndex, NodeId, Options, Raft, Time};
 
-    use super::ailment;
+    use super::{Words, storage_problem};
+
+    fn ailment(raft: &raft_core::Status) -> Option<String> {
+        storage_problem(raft, Words::KVD).map(|problem| problem.message)
+    }
 
     #[test]
     fn the_status_contains_the_reason_why_a_node_cannot_lead() {

@@ -188,7 +188,7 @@ async fn ask_node(
         return unclear;
     }
     match ask(Arc::clone(&connector), client).await {
-        Ok(status) => Ok(Some(Told { status, fitness: None })),
+        Ok(status) => Ok(Some(Told { status, fitness: None, problems: Vec::new() })),
         Err(NodeError { address, problem })
             if is_silence(&problem) || is_idle_proxy(&*connector, &address).await =>
         {
@@ -285,6 +285,7 @@ mod tests {
         status.log.last_index = last_index;
         Told {
             status,
+            problems: Vec::new(),
             fitness: Some(Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false }),
         }
     }

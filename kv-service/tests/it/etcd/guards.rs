@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction;
 use kv_client::etcd::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, AuthUserDeleteRequest, AuthUserDeleteResponse, RangeRequest,
-    RangeResponse,
+    RangeResponse, StatusRequest, StatusResponse,
 };
 
 use super::Grpc;
@@ -334,4 +334,17 @@ async fn an_authority_that_expires_soon_is_in_the_metric_the_log_and_doctor() {
         assert_eq!(cluster.nodes[0].log().contains(&warning), days == 2);
         assert!(passes(&cluster.nodes[0], "/readyz").await);
     }
+}
+
+#[tokio::test]
+async fn a_failing_backup_is_no_error_in_the_etcd_status() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let cluster = Cluster::start_with(1, &[&format!("--backup-to={}/backups", file.path().display())]);
+    cluster.led().await;
+    let node = &cluster.nodes[0];
+    notes(node, "the backup to").await;
+    let grpc = kv_client::grpc::Grpc::connect(&kv_client::TcpConnector, &node.client).await.unwrap();
+    let status: StatusResponse =
+        grpc.call("etcdserverpb.Maintenance/Status", &StatusRequest {}).await.unwrap();
+    assert!(status.errors.is_empty(), "{status:?}");
 }
