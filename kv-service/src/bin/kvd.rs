@@ -43,6 +43,8 @@ const EXIT_NOT_CONFIRMED: u8 = 4;
 const EXIT_DAMAGED: u8 = 8;
 /// The exit code if the newest moment of a continuous backup is older than `--max-age`.
 const EXIT_TOO_OLD: u8 = 9;
+/// The exit code if the target does not show whether a continuous backup is healthy.
+const EXIT_INCONCLUSIVE: u8 = 10;
 
 fn main() -> ExitCode {
     end_on_panic();
@@ -256,6 +258,7 @@ fn list(target: &ContinuousBackup, args: &ListingArgs) -> Result<ExitCode, Box<d
     let findings = target.report(listing, args.max_age, &progress)?;
     println!("{}", findings.text);
     Ok(match (findings.is_intact, findings.is_recent) {
+        _ if findings.is_inconclusive => EXIT_INCONCLUSIVE.into(),
         (false, _) => EXIT_DAMAGED.into(),
         (true, false) => EXIT_TOO_OLD.into(),
         (true, true) => ExitCode::SUCCESS,

@@ -123,7 +123,12 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
     // Retention must not delete objects while the commands below list and read the target.
     assert!(copy.terminate().await.success());
 
-    restore(&cluster, text(&target), &[]).1.fails(1, &["several clusters"]);
+    // The old cluster had ended before the copy began, so the copy supersedes it.
+    let newest = restore(&cluster, text(&target), &[]).1.succeeds();
+    assert!(
+        newest.out.contains(&format!("revision {last} at")) && newest.out.contains("also has"),
+        "{newest:?}"
+    );
     let old_cluster = old[0].ancestors().nth(2).unwrap();
     let (mut again, said) = restore(&cluster, text(old_cluster), &[]);
     said.succeeds();
@@ -135,6 +140,18 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
     fs::write(&newest, "damaged").unwrap();
     restore(&cluster, text(old_cluster), &[]).1.fails(8, &[text(&newest), "can be restored is revision"]);
     assert_eq!(snapshot(&program, &["verify", text(&target)]).code, Some(8));
+}
+
+#[tokio::test]
+async fn a_drill_beside_an_idle_cluster_makes_the_restore_ask() {
+    let (mut cluster, target) = with_folder(1, &[]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].says("stored a full backup").await;
+    let (mut drill, said) = restore(&cluster, text(&target), &[]);
+    said.succeeds();
+    drill.start_with(&["--backup-to", text(&target)]);
+    drill.says("stored a full backup").await;
+    restore(&cluster, text(&target), &[]).1.fails(1, &["several clusters"]);
 }
 
 #[tokio::test]

@@ -61,6 +61,7 @@ impl Archiver {
             tokio::join!(
                 keeper::run(&for_others),
                 monitor::run(&for_others),
+                monitor::watch_predecessor(&for_others),
                 monitor::watch_lag(&for_others, fs)
             );
         });

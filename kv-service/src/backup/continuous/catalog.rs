@@ -1,8 +1,10 @@
-//! Arranges the objects of a target in histories. Their names are enough to plan a restore or a removal.
+//! Arranges the objects of a target in chains. Their names are enough to plan a restore or a removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+
+use raft_core::block::EntryKind;
 
 use super::entries::{self, Fingerprints};
 use super::names::{DIVERGED, Folder, Object, Parent};
@@ -21,7 +23,7 @@ pub(super) struct Catalog {
 
 /// The objects of a folder, and of the folders that it continues. They belong to one log.
 #[derive(Clone, Debug)]
-pub(super) struct History {
+pub(super) struct Chain {
     /// The path of the last folder.
     pub(super) path: String,
     pub(super) folder: Folder,
@@ -60,10 +62,10 @@ impl Catalog {
         self.folders.values().map(|(folder, _)| folder).filter(move |folder| folder.cluster == cluster)
     }
 
-    /// The history that ends with this folder.
-    pub(super) fn history(&self, path: &str) -> Option<History> {
+    /// The chain that ends with this folder.
+    pub(super) fn chain(&self, path: &str) -> Option<Chain> {
         let (last, objects) = self.folders.get(path)?;
-        let mut history = History {
+        let mut chain = Chain {
             path: path.to_owned(),
             folder: last.clone(),
             objects: objects.clone(),
@@ -76,17 +78,17 @@ impl Catalog {
             let is_parent =
                 |(folder, _): &&(Folder, _)| folder.id == parent.id && folder.cluster == last.cluster;
             let Some((folder, objects)) = self.folders.values().find(is_parent) else { break };
-            history.objects.extend(objects.iter().filter(|object| is_inherited(object, parent)).cloned());
-            history.is_flagged |= self.flagged.contains(objects[0].folder());
+            chain.objects.extend(objects.iter().filter(|object| is_inherited(object, parent)).cloned());
+            chain.is_flagged |= self.flagged.contains(objects[0].folder());
             child = folder;
         }
-        history.sort();
-        Some(history)
+        chain.sort();
+        Some(chain)
     }
 
-    /// The history of each folder that no other one continues wholly, in ascending order of their ends. An old leader
-    /// that has stored its last entries late leaves such a history, which [`merged`](Self::merged) removes.
-    pub(super) fn ends(&self) -> Vec<History> {
+    /// The chain of each folder that no other one continues wholly, in ascending order of their ends. An old leader
+    /// that has stored its last entries late leaves such a chain, which [`merged`](Self::merged) removes.
+    pub(super) fn ends(&self) -> Vec<Chain> {
         let mut children = BTreeMap::<_, Vec<&Parent>>::new();
         for (folder, _) in self.folders.values() {
             if let Some(parent) = &folder.parent {
@@ -97,16 +99,16 @@ impl Catalog {
         for (path, (folder, objects)) in &self.folders {
             let takes_all = |parent: &&Parent| objects.iter().all(|object| is_inherited(object, parent));
             if !children.get(&(&folder.cluster, &folder.id)).is_some_and(|all| all.iter().any(takes_all)) {
-                ends.extend(self.history(path));
+                ends.extend(self.chain(path));
             }
         }
-        ends.sort_by_key(History::end);
+        ends.sort_by_key(Chain::end);
         ends
     }
 
-    /// Like [`ends`](Self::ends), but joins each history with a longer one that has the same entries.
-    pub(super) fn merged(&self, target: &dyn Target) -> io::Result<Vec<History>> {
-        let mut merged: Vec<History> = Vec::new();
+    /// Like [`ends`](Self::ends), but joins each chain with a longer one that has the same entries.
+    pub(super) fn merged(&self, target: &dyn Target) -> io::Result<Vec<Chain>> {
+        let mut merged: Vec<Chain> = Vec::new();
         'ends: for end in self.ends().into_iter().rev() {
             for longer in &mut merged {
                 if longer.continues(&end, target)? {
@@ -128,7 +130,7 @@ fn is_inherited(object: &Object, parent: &Parent) -> bool {
     object.end.index <= parent.index && !is_later_mark
 }
 
-impl History {
+impl Chain {
     fn sort(&mut self) {
         let place = |object: &Object| {
             (object.end.index, object.has_time(), object.is_mark(), object.end.time_ms, object.kind)
@@ -193,27 +195,47 @@ impl History {
         self.objects.iter().rfind(|object| keys.contains(&object.key)).map(|object| object.end.index)
     }
 
-    /// Whether the time of the [`end`](Self::end) can be that of a mark, which states that no further entry existed then.
+    /// Whether the time of the [`end`](Self::end) is that of a mark, which states that no further entry existed then.
     /// The time of an entry states nothing about later entries.
-    fn may_end_with_mark(&self, target: &dyn Target) -> io::Result<bool> {
-        let Some(last) = self.objects.last().filter(|last| last.first().is_some()) else { return Ok(true) };
+    fn ends_with_mark(&self, target: &dyn Target) -> io::Result<bool> {
+        let Some(last) = self.objects.last() else { return Ok(false) };
+        if last.first().is_none() {
+            return Ok(last.is_mark());
+        }
         match entries::load(target, last) {
-            Err(error) if entries::is_unusable(&error) => Ok(true),
+            Err(error) if entries::is_unusable(&error) => Ok(false),
             stored => Ok(stored?.dates.mark.is_some()),
         }
     }
 
-    /// Whether `shorter` is the start of this history.
+    /// Whether an entry after the mark existed before the mark's time, which cannot happen in one cluster.
+    ///
+    /// The names are not enough: an object with only the first entry of a term repeats an earlier time in its name. So
+    /// the time recorded with the entry decides. A command without a time counts, because it can come from a copy with a
+    /// wrong clock, and a restore must then ask.
+    fn contradicts(&self, mark: Moment, target: &dyn Target) -> io::Result<bool> {
+        let is_early = |time_ms: u64| time_ms + TOLERANCE_MS < mark.time_ms;
+        let later = self.entries_between(mark.index + 1, u64::MAX);
+        for object in later.take_while(|object| is_early(object.end.time_ms)) {
+            let stored = match entries::load(target, object) {
+                Err(error) if entries::is_unusable(&error) => continue,
+                stored => stored?,
+            };
+            for (entry, date) in stored.dated().filter(|(entry, _)| entry.id.index.0 > mark.index) {
+                if date.time_ms().map_or(entry.kind == EntryKind::Normal, is_early) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether `shorter` is the start of this chain.
     pub(super) fn continues(&self, shorter: &Self, target: &dyn Target) -> io::Result<bool> {
         if self.folder.cluster != shorter.folder.cluster {
             return Ok(false);
         }
-        // A cluster that had no further entry at a time is not the one that had. Without a steady clock, a leader repeats
-        // an earlier time in its names. That time counts too, because such a leader can be a copy.
-        let end = shorter.end();
-        let next = self.entries().find(|object| object.end.index > end.index);
-        let is_concurrent = next.is_some_and(|next| next.end.time_ms + TOLERANCE_MS < end.time_ms);
-        if is_concurrent && !shorter.folder.has_format_1() && shorter.may_end_with_mark(target)? {
+        if self.contradicts(shorter.end(), target)? && shorter.ends_with_mark(target)? {
             return Ok(false);
         }
         entries::continues(target, shorter.entries().rev(), |range| {

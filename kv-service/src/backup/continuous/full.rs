@@ -10,7 +10,7 @@ use raft_core::state_machine::StateMachine;
 use tokio::runtime::Builder;
 use tokio::sync::mpsc::{Receiver, channel};
 
-use super::catalog::{Catalog, History};
+use super::catalog::{Catalog, Chain};
 use super::names::{Kind, Object};
 use super::target::Target;
 use crate::backup::format::{self, Contents, ReadError};
@@ -24,10 +24,10 @@ const MIN_ENTRIES_BYTES: u64 = 256 << 20;
 /// The first record of a snapshot is shorter than this.
 const HEAD_BYTES: u64 = 4096;
 
-/// What a history needs next.
+/// What a chain needs next.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Need {
-    /// No full backup leads to the end of the history.
+    /// No full backup leads to the end of the chain.
     First,
     /// The newest full backup is old, or a restore would apply too many entries.
     Next,
@@ -41,11 +41,10 @@ pub(super) fn entries_bytes(full: &Object) -> u64 {
 }
 
 /// A full backup from before `old_ms` is old.
-pub(super) fn need(history: &History, old_ms: Option<u64>) -> Need {
-    let newest =
-        history.fulls().next_back().filter(|_| history.restorable_index() == Some(history.end().index));
+pub(super) fn need(chain: &Chain, old_ms: Option<u64>) -> Need {
+    let newest = chain.fulls().next_back().filter(|_| chain.restorable_index() == Some(chain.end().index));
     let Some(full) = newest else { return Need::First };
-    let bytes: u64 = history.entries_between(full.end.index + 1, u64::MAX).map(|object| object.bytes).sum();
+    let bytes: u64 = chain.entries_between(full.end.index + 1, u64::MAX).map(|object| object.bytes).sum();
     let is_old = bytes > 0 && old_ms.is_some_and(|old_ms| full.end.time_ms <= old_ms);
     match entries_bytes(full).saturating_sub(bytes) {
         left if left > 0 && !is_old => Need::After(left),
@@ -60,7 +59,7 @@ pub(super) struct Checks {
     /// Whether an object was intact when the retention has read it.
     bases: BTreeMap<String, bool>,
     cluster_times: BTreeMap<String, Option<u64>>,
-    /// The last object that was the newest one of its history, and whether it was intact.
+    /// The last object that was the newest one of its chain, and whether it was intact.
     newest: Option<(String, bool)>,
 }
 

@@ -60,14 +60,14 @@ fn check(input: &[u8]) -> bool {
         progress: &|_, _| {},
         allowance: crate::memory::Allowance::new(0),
     };
-    let history = Catalog::list(&target, "").expect(IN_MEMORY).history("c").expect("it has a full backup");
+    let chain = Catalog::list(&target, "").expect(IN_MEMORY).chain("c").expect("it has a full backup");
     let number = u64::from(goal / 4);
-    let cut = Timeline { target: &target, history: &history, now_ms: 64 }.cut(number).expect(IN_MEMORY);
+    let cut = Timeline { target: &target, chain: &chain, now_ms: 64 }.cut(number).expect(IN_MEMORY);
     let goals = [end.index, number].map(Goal::Index);
     let goals =
         [goals[0], goals[1], Goal::Revision(number), cut.map_or(goals[1], |cut| Goal::Index(cut.index))];
     let goal = goals[usize::from(goal % 4)];
-    match reader.restore(&history, goal).expect(IN_MEMORY) {
+    match reader.restore(&chain, goal).expect(IN_MEMORY) {
         Ok(replayed) => {
             assert!(is_valid || replayed.moment == start, "no part of a damaged object counts");
             assert!(goal.locate(replayed.moment).is_le());

@@ -9,13 +9,14 @@ use std::time::Duration;
 use raft_core::node::Consistency;
 use tokio::time::Instant;
 
-use super::catalog::{Catalog, History};
+use super::catalog::{Catalog, Chain};
 use super::divergence;
 use super::full::{self, Checks, Need};
 use super::health::{Concern, Work};
 use super::retention;
 use super::shared::{Current, Leadership, Shared, locked};
 use super::shipping::Writer;
+use super::target::Target;
 use crate::store::Store;
 
 /// The longest time between two lists of all objects.
@@ -71,52 +72,38 @@ impl Keeper<'_> {
     /// Applies the retention, and stores a full backup if one is due. Returns the size of the entries after which the
     /// next review is due.
     async fn review(&mut self, leadership: &Leadership, current: Option<Arc<Current>>) -> io::Result<u64> {
-        let interval = self.shared.settings.retention / BACKUPS_PER_RETENTION;
-        // The clock can be wrong, so the elapsed time limits the full backups that it causes.
-        let may_age = self.stored_at.is_none_or(|time| time.elapsed() >= interval);
-        let old_ms = self.shared.clock.unchecked_ms().saturating_sub(interval.as_millis() as u64);
-        let old_ms = may_age.then_some(old_ms);
+        let old_ms = self.old_ms();
         let cutoff = retention::cutoff(self.shared, leadership);
         let folder = current.as_ref().map(|current| locked(&current.shipped).folder.clone());
         let cluster = leadership.cluster.clone();
         let list = move |_: &Shared, Writer { target, .. }: Writer<'_>| {
+            // The retention reports a target that refuses deletes.
+            _ = target.remove_unfinished(&cluster);
             let catalog = Catalog::list(target, &cluster)?;
-            let own = folder.and_then(|folder| catalog.history(&folder));
+            let own = folder.and_then(|folder| catalog.chain(&folder));
             let diverged = own.as_ref().map(|own| divergence::find(target, &catalog, own)).transpose()?;
             Ok((catalog, own, diverged))
         };
         let (catalog, own, found) = self.shared.with_target(list).await?;
         let diverged = match own.as_ref().zip(found) {
-            Some((own, found)) => self.report(leadership, own.end().index, found).await?,
+            Some((own, found)) => self.report(leadership, own, found).await?,
             None => None,
         };
         let listed = current.clone();
         let checks = Arc::clone(&self.checks);
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
             let checks = &mut *locked(&checks);
-            if let Some(diverged) =
-                diverged.filter(|_| own.as_ref().is_some_and(|own| !own.folder.has_format_1()))
+            if let Some(diverged) = diverged
+                && own.as_ref().is_some_and(|own| !own.folder.has_format_1())
             {
                 divergence::update_flags(target, &catalog, &diverged);
             }
             // A target that forbids the removal still gets its full backups.
             let refusal = retention::apply(target, checks, &catalog, own.as_ref(), cutoff).err();
-            shared.health.set_concern(Concern::Removal, refusal.map(|error| {
-                format!(
-                    "keeps old objects: {error}. Allow the node to delete, or choose a longer --backup-retention than \
-                     the rule that removes them"
-                )
-            }));
-            let Some(own) = own else { return Ok(Need::First) };
-            let need = full::need(&own, old_ms);
-            // The lag does not wait for the download below.
-            listed.iter().for_each(|current| current.has_full.store(need != Need::First, Ordering::Relaxed));
-            match (need, own.fulls().next_back()) {
-                // The leader that has stored it may have ended before its own check.
-                (Need::After(_), Some(newest)) if !checks.is_newest_intact(target, newest)? => {
-                    Ok(Need::First)
-                }
-                (need, _) => Ok(need),
+            shared.health.set_concern(Concern::Removal, refusal.as_ref().map(describe_refusal));
+            match own.zip(listed) {
+                Some((own, current)) => checked_need(target, checks, &own, &current, old_ms),
+                None => Ok(Need::First),
             }
         };
         let need = self.shared.with_target(job).await?;
@@ -128,25 +115,36 @@ impl Keeper<'_> {
         }
     }
 
-    /// Returns the histories that have diverged, or `None` if this node no longer leads, so that one of them can be that
+    /// A full backup from before this time is due for replacement. The clock can be wrong, so the elapsed time limits
+    /// the full backups that it causes.
+    fn old_ms(&self) -> Option<u64> {
+        let interval = self.shared.settings.retention / BACKUPS_PER_RETENTION;
+        if self.stored_at.is_some_and(|time| time.elapsed() < interval) {
+            return None;
+        }
+        Some(self.shared.clock.unchecked_ms().saturating_sub(interval.as_millis() as u64))
+    }
+
+    /// Returns the chains that have diverged, or `None` if this node no longer leads, so that one of them can be that
     /// of its successor.
     async fn report(
         &self,
         leadership: &Leadership,
-        own_end: u64,
-        mut found: Vec<History>,
-    ) -> io::Result<Option<Vec<History>>> {
+        own: &Chain,
+        mut found: Vec<Chain>,
+    ) -> io::Result<Option<Vec<Chain>>> {
         if !found.is_empty() {
             let is_leading = || self.shared.leadership().is_some_and(|now| now.term == leadership.term);
             if self.shared.read(Consistency::Linearizable, |_| ()).await.is_none() || !is_leading() {
                 return Ok(None);
             }
+            let own_end = own.end().index;
             let check = move |_: &Shared, writer: Writer<'_>| {
                 divergence::without_predecessors(writer, own_end, found)
             };
             found = self.shared.with_target(check).await?;
         }
-        self.shared.health.set_concern(Concern::Divergence, divergence::describe(&found));
+        self.shared.health.set_concern(Concern::Divergence, divergence::describe(&found, own));
         Ok(Some(found))
     }
 
@@ -154,7 +152,7 @@ impl Keeper<'_> {
         let store = self.shared.read(Consistency::Serializable, Store::clone).await;
         let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
         let now_ms = self.shared.clock.steady_ms();
-        // Only the entries prove to which history a full backup belongs, so they come first.
+        // Only the entries prove to which chain a full backup belongs, so they come first.
         let index = store.stats().applied_index.0;
         let is_shipped = || locked(&current.shipped).index >= index;
         let is_replaced = || self.shared.current().is_none_or(|now| !Arc::ptr_eq(&now, current));
@@ -174,5 +172,29 @@ impl Keeper<'_> {
         self.stored_at = Some(Instant::now());
         current.has_full.store(true, Ordering::Relaxed);
         Ok(full::entries_bytes(&object))
+    }
+}
+
+fn describe_refusal(error: &io::Error) -> String {
+    format!(
+        "keeps old objects: {error}. Allow the node to delete, or choose a longer --backup-retention than the rule that \
+         removes them"
+    )
+}
+
+/// Like [`full::need`], but reads the newest full backup, whose leader may have ended before its own check.
+fn checked_need(
+    target: &dyn Target,
+    checks: &mut Checks,
+    own: &Chain,
+    current: &Current,
+    old_ms: Option<u64>,
+) -> io::Result<Need> {
+    let need = full::need(own, old_ms);
+    // The lag does not wait for the download below.
+    current.has_full.store(need != Need::First, Ordering::Relaxed);
+    match (need, own.fulls().next_back()) {
+        (Need::After(_), Some(newest)) if !checks.is_newest_intact(target, newest)? => Ok(Need::First),
+        (need, _) => Ok(need),
     }
 }

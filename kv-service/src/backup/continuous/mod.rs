@@ -1,15 +1,15 @@
 //! The continuous backup: the leader stores full backups and all committed entries in a *target*, which is a folder or
 //! a bucket. A restore loads a full backup, and applies the entries after it up to a moment.
 //!
-//! * The formats: [`names`] of objects, objects with [`entries`], and the [`catalog`] that arranges them in histories.
+//! * The formats: [`names`] of objects, objects with [`entries`], and the [`catalog`] that arranges them in chains.
 //! * A node: [`archiver`] starts three loops. [`shipper`] stores the entries at the position in [`shipping`]. [`keeper`]
 //!   stores [`full`] backups and applies the [`retention`], which spares each [`divergence`]. [`monitor`] compares the
-//!   target with the node, for [`health`].
-//! * A restore: [`source`] lists a target, [`selection`] chooses the history, [`timeline`] turns a time into an entry,
+//!   [`tail`] of the target with the node, for [`health`].
+//! * A restore: [`source`] lists a target, [`selection`] chooses the chain, [`timeline`] turns a time into an entry,
 //!   and [`replay`] rebuilds the store. [`undo`] compares two moments, and [`report`] lists what can be restored.
 //!
-//! Invariant (history): the entries of a history were written without a gap. So a gap means that an object is missing.
-//! A leader continues a history only if its own journal has the last entries of that history. Otherwise it starts a new one.
+//! Invariant (chain): the entries of a chain were written without a gap. So a gap means that an object is missing.
+//! A leader continues a chain only if its own journal has the last entries of that chain. Otherwise it starts a new one.
 //!
 //! Invariant (own folder): from cluster version 5 on, only one process writes to a folder. So two clusters with the same
 //! id, such as a cluster and a copy of its disks, never mix their entries.
@@ -37,6 +37,7 @@ mod shared;
 mod shipper;
 mod shipping;
 mod source;
+mod tail;
 pub(crate) mod target;
 #[cfg(test)]
 mod tests;

@@ -8,13 +8,14 @@ use std::time::Duration;
 use raft_core::fs::{File, Fs};
 use raft_core::node::Consistency;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::catalog::{Catalog, History};
+use super::catalog::Catalog;
 use super::health::{Concern, MAX_LAG_TIME, Work};
-use super::names::Object;
+use super::names::{Folder, Object, is_cluster_id};
 use super::shared::{Shared, was_skewed};
 use super::shipping::Writer;
+use super::tail;
 use super::target::Target;
 use crate::store::journal::Moment;
 use crate::store::{LEAST_SKIPPED, Stats, Store};
@@ -22,17 +23,13 @@ use crate::store::{LEAST_SKIPPED, Stats, Store};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The time between two lists of all objects. In between, a follower lists only the new ones.
-const LIST_INTERVAL: Duration = Duration::from_secs(600);
+/// The time between two looks at the backup of an earlier cluster, while the leader warns of it.
+const PREDECESSOR_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The same while something is wrong.
-const SHORT_LIST_INTERVAL: Duration = Duration::from_secs(20);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time between two comparisons of clocks that agree.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
-
-/// A history without an object in this time before the newest one has ended.
-const ALIVE_MS: u64 = 30_000;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -42,12 +39,11 @@ const BEHIND_SINCE: &str = crate::node::data_folder::SmallFile::BackupBehindSinc
 /// What the earlier checks have found.
 #[derive(Clone, Default)]
 struct Known {
-    /// The last entry that the target can restore, and the key after which the newer objects come.
-    index: u64,
-    after: String,
+    /// The newest object of the cluster.
+    newest: Option<Object>,
+    /// The last applied entry at the previous check. A working leader has stored it since.
+    applied: u64,
     was_skewed: bool,
-    has_concern: bool,
-    listed_at: Option<Instant>,
     compared_at: Option<Instant>,
 }
 
@@ -58,10 +54,11 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         && shared.wait(Duration::MAX, || shared.cluster().is_some()).await
     {
         let began = Instant::now();
-        let result = check(shared, &mut known).await;
+        let was_leading = shared.leadership().is_some();
+        let result = check(shared, &mut known, was_leading).await;
         let is_leading = shared.leadership().is_some();
-        if !is_leading && result.is_ok() {
-            shared.health.stored(known.index, began);
+        if !was_leading && !is_leading && result.is_ok() {
+            shared.health.stored(known.newest.as_ref().map_or(0, |object| object.end.index), began);
         }
         let is_usual = result.is_ok() && (shared.clock.is_confirmed() || shared.clock.is_skewed());
         pause = if is_usual { CHECK_INTERVAL } else { FAILURE_BACKOFF };
@@ -73,37 +70,34 @@ pub(super) async fn run(shared: &Arc<Shared>) {
     }
 }
 
-async fn check(shared: &Arc<Shared>, known: &mut Known) -> io::Result<()> {
+async fn check(shared: &Arc<Shared>, known: &mut Known, is_leading: bool) -> io::Result<()> {
     let Some(cluster) = shared.cluster() else { return Ok(()) };
-    let is_leading = shared.leadership().is_some();
-    let is_behind = !is_leading && shared.health.report().lag > MAX_LAG_TIME / 3 * 2;
-    let interval = if is_behind || known.has_concern { SHORT_LIST_INTERVAL } else { LIST_INTERVAL };
-    let is_due = |time: Option<Instant>, interval| time.is_none_or(|time| time.elapsed() >= interval);
-    let lists_all = is_due(known.listed_at, interval) || (!is_leading && known.index == 0);
-    let compares = is_due(known.compared_at, CLOCK_INTERVAL) || !shared.clock.is_confirmed();
-    let stats = match lists_all {
-        true => shared.read(Consistency::Serializable, Store::stats).await,
-        false => None,
-    };
-    // A node that joins has an empty store until it gets the data, so it looks again.
-    let is_joining = stats.is_some_and(|stats| stats.applied_index.0 == 0);
-    let stats = stats.filter(|_| !is_joining);
+    let is_first = known.compared_at.is_none();
+    let compares =
+        known.compared_at.is_none_or(|time| time.elapsed() >= CLOCK_INTERVAL) || !shared.clock.is_confirmed();
+    let applied = shared.journal.last();
+    // At startup, the log can be days ahead of the applied entries.
+    let status = timeout(STATUS_TIMEOUT, shared.node.status()).await.ok().flatten();
+    let log_end = status.map_or(applied, |status| status.raft.last.index.0);
     let mut next = known.clone();
     let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
-        if lists_all {
-            next.list_all(shared, target, &cluster, stats)?;
-        } else if !is_leading {
-            next.list_new(target, &cluster)?;
+        if is_first || !is_leading {
+            next.find_newest(target, &cluster, log_end)?;
+        } else {
+            next.newest = None;
+        }
+        if is_first
+            && let Some(newest) = &next.newest
+            && !Folder::parse(newest.folder()).has_format_1()
+        {
+            inherit_lag(shared, newest.end);
         }
         if compares {
             shared.compare_clocks(target, next.was_skewed)?;
         }
-        Ok(next)
+        Ok(Known { applied, ..next })
     };
     *known = shared.with_target(job).await?;
-    if lists_all && !is_joining {
-        known.listed_at = Some(Instant::now());
-    }
     if compares {
         known.compared_at = Some(Instant::now());
     }
@@ -111,52 +105,20 @@ async fn check(shared: &Arc<Shared>, known: &mut Known) -> io::Result<()> {
 }
 
 impl Known {
-    fn list_all(
-        &mut self,
-        shared: &Shared,
-        target: &dyn Target,
-        cluster: &str,
-        stats: Option<Stats>,
-    ) -> io::Result<()> {
-        let is_first = self.listed_at.is_none();
-        let catalog = Catalog::list(target, if is_first || self.has_concern { "" } else { cluster })?;
-        let (own, others): (Vec<_>, Vec<_>) =
-            catalog.ends().into_iter().partition(|end| end.folder.cluster == cluster);
-        let newest_ms = own.iter().map(|history| history.end().time_ms).max().unwrap_or(0);
-        // The history of the last leader counts even if an earlier one had a clock that was ahead.
-        let last_path = own.iter().map(|history| &history.path).max();
-        let is_alive = |history: &&History| {
-            history.end().time_ms + ALIVE_MS >= newest_ms || Some(&history.path) == last_path
-        };
-        let best = own.iter().filter(is_alive).max_by_key(|history| history.restorable_index());
-        self.index = best.and_then(History::restorable_index).unwrap_or(0);
-        let last = best.and_then(|history| history.entries().rfind(|object| object.end.index == self.index));
-        self.after = last.map(|object| object.key.clone()).unwrap_or_default();
-        self.was_skewed = was_skewed(&catalog, cluster);
-
-        let concern = stats.and_then(|stats| predecessor(&others, &catalog, cluster, &stats));
-        self.has_concern = concern.is_some();
-        shared.health.set_concern(Concern::OtherCluster, concern);
-        let restorable = own
-            .iter()
-            .filter(|history| history.restorable_index().is_some() && !history.folder.has_format_1());
-        if let Some(stored) = restorable.map(History::end).max().filter(|_| is_first) {
-            inherit_lag(shared, stored);
-        }
-        Ok(())
-    }
-
-    fn list_new(&mut self, target: &dyn Target, cluster: &str) -> io::Result<()> {
-        let mut listed = target.list(cluster, &self.after)?;
-        listed.sort();
-        for object in listed.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes)) {
-            let follows = object.first().is_some_and(|first| first <= self.index + 1);
-            if object.end.index > self.index && (follows || object.is_full()) {
-                self.index = object.end.index;
-                if follows {
-                    self.after = object.key;
-                }
+    fn find_newest(&mut self, target: &dyn Target, cluster: &str, log_end: u64) -> io::Result<()> {
+        if let Some(known) = self.newest.take() {
+            self.newest = tail::follow(target, cluster, &known)?;
+            // A leader that is slow but makes progress needs no search.
+            let is_followed = |newest: &Object| newest.end.index >= self.applied.min(known.end.index + 1);
+            if self.newest.as_ref().is_some_and(is_followed) {
+                return Ok(());
             }
+        }
+        let folders = tail::folders(target, cluster)?;
+        self.was_skewed = was_skewed(folders.last());
+        // A node that joins has nothing to compare until it gets the data.
+        if log_end > 0 {
+            self.newest = tail::search(target, &folders, log_end, self.applied)?;
         }
         Ok(())
     }
@@ -169,24 +131,50 @@ fn inherit_lag(shared: &Shared, stored: Moment) {
     }
 }
 
+/// Lets each new leader look for a [`predecessor`], and look again until there is none.
+pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
+    while shared.wait(Duration::MAX, || shared.leadership().is_some()).await {
+        let Some(leadership) = shared.leadership() else { continue };
+        let mut pause = PREDECESSOR_INTERVAL;
+        if let Some(stats) = shared.read(Consistency::Serializable, Store::stats).await {
+            let cluster = leadership.cluster.clone();
+            let job = move |_: &Shared, writer: Writer<'_>| predecessor(writer.target, &cluster, &stats);
+            // The shipper reports a target that fails.
+            if let Ok(concern) = shared.with_target(job).await {
+                if concern.is_none() {
+                    pause = Duration::MAX;
+                }
+                shared.health.set_concern(Concern::OtherCluster, concern);
+            }
+        }
+        shared.wait(pause, || shared.leadership().as_ref() != Some(&leadership)).await;
+        if shared.leadership().is_none() {
+            shared.health.set_concern(Concern::OtherCluster, None);
+        }
+    }
+}
+
 /// Describes an older cluster with more data, if this one has started empty. That happens if all data folders were lost.
-fn predecessor(others: &[History], catalog: &Catalog, cluster: &str, stats: &Stats) -> Option<String> {
+fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<Option<String>> {
     // A restore and a recovery advance the index.
     if stats.applied_index.0 >= LEAST_SKIPPED {
-        return None;
+        return Ok(None);
     }
     let since_ms =
-        catalog.folders(cluster).map(super::names::Folder::cluster_since_ms).min().unwrap_or(u64::MAX);
-    let has_more = |other: &&History| {
-        other.folder.cluster_since_ms() < since_ms && other.end().revision > stats.revision
-    };
-    let other = others.iter().filter(has_more).max_by_key(|other| other.end().time_ms)?;
-    Some(format!(
+        tail::folders(target, cluster)?.iter().map(Folder::cluster_since_ms).min().unwrap_or(u64::MAX);
+    let mut others = Vec::new();
+    for name in target.folders("")?.iter().filter(|name| *name != cluster && is_cluster_id(name)) {
+        others.extend(Catalog::list(target, name)?.ends());
+    }
+    others
+        .retain(|other| other.folder.cluster_since_ms() < since_ms && other.end().revision > stats.revision);
+    let Some(other) = others.iter().max_by_key(|other| other.end().time_ms) else { return Ok(None) };
+    Ok(Some(format!(
         "also has the earlier cluster {} with {}, but this cluster has started empty. If it has lost its data, restore that \
          backup with kvd snapshot restore. Otherwise move that folder away, or give this cluster its own target",
         other.folder.cluster,
         crate::backup::time::shown(other.end())
-    ))
+    )))
 }
 
 /// Measures the lag, and keeps it in the data folder, so that a restart does not hide an outage.

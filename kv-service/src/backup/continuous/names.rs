@@ -41,6 +41,10 @@ pub(super) struct Object {
     pub(super) bytes: u64,
 }
 
+pub(super) fn is_cluster_id(name: &str) -> bool {
+    u128::from_str_radix(name, 16).is_ok()
+}
+
 /// Indexes and revisions stay far below this bound, and sums of two do not overflow.
 fn number(text: &str) -> Option<u64> {
     text.parse::<i64>().ok().and_then(|number| u64::try_from(number).ok())

@@ -8,7 +8,7 @@ use raft_core::block::Block;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogIndex;
 
-use super::catalog::History;
+use super::catalog::Chain;
 use super::entries::{self, Entries, is_unusable};
 use super::names::Object;
 use super::target::{Location, Target};
@@ -42,7 +42,7 @@ impl Goal {
 /// Why a replay has not reached its goal.
 #[derive(Debug, Default)]
 pub(super) struct Stopped {
-    /// The objects that are missing or damaged. Empty if the history does not have the goal.
+    /// The objects that are missing or damaged. Empty if the chain does not have the goal.
     pub(super) problems: Vec<String>,
     /// The newest moment before the goal that can be restored.
     pub(super) newest: Option<Moment>,
@@ -85,10 +85,10 @@ impl Observer for () {}
 
 impl Reader<'_> {
     /// Starts from the newest intact full backup before the goal.
-    pub(super) fn restore(&self, history: &History, goal: Goal) -> io::Result<Result<Replayed, Stopped>> {
-        let mut problems = Vec::from_iter(self.missing_full(history));
-        for full in history.fulls().rev().filter(|full| goal.locate(full.end).is_le()) {
-            let mut replayed = match self.load(history, full)? {
+    pub(super) fn restore(&self, chain: &Chain, goal: Goal) -> io::Result<Result<Replayed, Stopped>> {
+        let mut problems = Vec::from_iter(self.missing_full(chain));
+        for full in chain.fulls().rev().filter(|full| goal.locate(full.end).is_le()) {
+            let mut replayed = match self.load(chain, full)? {
                 Ok(store) => Replayed { store, moment: full.end, problems },
                 Err(problem) => {
                     problems.push(problem);
@@ -96,7 +96,7 @@ impl Reader<'_> {
                 }
             };
             // The older full backups need the same entries.
-            return Ok(match self.replay(history, &mut replayed, goal, &mut ())? {
+            return Ok(match self.replay(chain, &mut replayed, goal, &mut ())? {
                 true => Ok(replayed),
                 false => Err(Stopped { problems: replayed.problems, newest: Some(replayed.moment) }),
             });
@@ -104,13 +104,9 @@ impl Reader<'_> {
         Ok(Err(Stopped { problems, newest: None }))
     }
 
-    pub(super) fn missing_full(&self, history: &History) -> Option<String> {
+    pub(super) fn missing_full(&self, chain: &Chain) -> Option<String> {
         let problem = "is missing: the full backup of these entries was removed, or is not finished";
-        history
-            .fulls()
-            .next()
-            .is_none()
-            .then(|| format!("{}/{}/*.kvd {problem}", self.location, history.path))
+        chain.fulls().next().is_none().then(|| format!("{}/{}/*.kvd {problem}", self.location, chain.path))
     }
 
     pub(super) fn missing_entries(&self, object: &Object, first: u64) -> String {
@@ -131,9 +127,9 @@ impl Reader<'_> {
     }
 
     /// Returns the store in a full backup, or its problem.
-    pub(super) fn load(&self, history: &History, full: &Object) -> io::Result<Result<Store, String>> {
-        let next = history.fulls().map(|other| other.end.index).find(|index| *index > full.end.index);
-        let entries = history.entries_between(full.end.index + 1, next.unwrap_or(u64::MAX));
+    pub(super) fn load(&self, chain: &Chain, full: &Object) -> io::Result<Result<Store, String>> {
+        let next = chain.fulls().map(|other| other.end.index).find(|index| *index > full.end.index);
+        let entries = chain.entries_between(full.end.index + 1, next.unwrap_or(u64::MAX));
         self.allowance.restart(full.bytes + entries.map(|object| object.bytes).sum::<u64>());
         let damaged = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
         let read = || {
@@ -161,14 +157,14 @@ impl Reader<'_> {
     /// Advances `replayed` to the last state that is proven, and returns whether that is the goal.
     pub(super) fn replay(
         &self,
-        history: &History,
+        chain: &Chain,
         replayed: &mut Replayed,
         goal: Goal,
         observer: &mut dyn Observer,
     ) -> io::Result<bool> {
         let known_problems = replayed.problems.len();
         loop {
-            let mut plan = plan(history, replayed.moment.index, goal, &|object| {
+            let mut plan = plan(chain, replayed.moment.index, goal, &|object| {
                 replayed.problems.iter().any(|problem| problem.contains(&object.key))
             });
             if plan.is_empty() {
@@ -197,12 +193,12 @@ impl Reader<'_> {
             }
         }
         let at = replayed.moment;
-        let later = history.objects.iter().find(|object| object.end.index > at.index);
+        let later = chain.objects.iter().find(|object| object.end.index > at.index);
         let is_before_gap = goal != Goal::Index(at.index) && replayed.problems.len() == known_problems;
         if let Some(later) = later.filter(|_| is_before_gap) {
             replayed.problems.push(self.missing_entries(later, at.index + 1));
         }
-        if let Some(last) = history.objects.iter().rfind(|object| object.end.index == at.index) {
+        if let Some(last) = chain.objects.iter().rfind(|object| object.end.index == at.index) {
             replayed.moment.time_ms = last.end.time_ms;
         }
         Ok(goal.locate(at).is_ge())
@@ -222,15 +218,15 @@ impl Reader<'_> {
 /// Returns the next objects after the entry `applied`. Of several with the same entry, the shortest comes first, because a
 /// leader of release 0.1.3 stores old entries again without their times.
 fn plan<'a>(
-    history: &'a History,
+    chain: &'a Chain,
     applied: u64,
     goal: Goal,
     has_failed: &dyn Fn(&Object) -> bool,
 ) -> Vec<&'a Object> {
     let mut planned = Vec::new();
     let mut last = applied;
-    let start = history.objects.partition_point(|object| object.end.index <= applied);
-    for object in &history.objects[start..] {
+    let start = chain.objects.partition_point(|object| object.end.index <= applied);
+    for object in &chain.objects[start..] {
         if planned.len() == PARALLEL_READS || matches!(goal, Goal::Index(index) if index <= last) {
             break;
         }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use kv_client::escape::printable;
 use raft_core::block::EntryKind;
 
-use super::catalog::History;
+use super::catalog::Chain;
 use super::entries::Entries;
 use super::names::Object;
 use super::replay::{Goal, Observer, Reader, Replayed};
-use super::selection::{self, Wanted};
+use super::selection::{self, SILENCE_MS, Wanted};
 use crate::backup::time::{Time, shown};
 use crate::store::journal::Moment;
 
@@ -36,9 +36,12 @@ pub struct Findings {
     pub is_intact: bool,
     /// Whether the newest moment is within the limit for its age, if there is one.
     pub is_recent: bool,
+    /// Whether a check has failed, but only in ways that a healthy backup can cause: its first full backup may be in
+    /// progress, or its format does not record that the cluster is idle.
+    pub is_inconclusive: bool,
 }
 
-/// What can be restored from the histories of a cluster.
+/// What can be restored from the chains of a cluster.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     /// The first and the last moment of each range, in ascending order.
@@ -62,34 +65,40 @@ impl Observer for Survey {
 }
 
 impl Survey {
-    /// `all` has each history in the target.
+    /// `all` has each chain in the target.
     pub(super) fn of(
         reader: &Reader<'_>,
-        history: &History,
-        all: &[History],
+        chain: &Chain,
+        all: &[Chain],
         listing: Listing,
     ) -> io::Result<Self> {
-        let others = all.iter().filter(|other| other.path != history.path);
-        let forks: Vec<_> = others.filter_map(|other| history.last_shared(other)).collect();
-        let mut survey = Self { problems: Vec::from_iter(reader.missing_full(history)), ..Self::default() };
-        let mut until = history.end().index;
+        let others = all.iter().filter(|other| other.path != chain.path);
+        let forks: Vec<_> = others.filter_map(|other| chain.last_shared(other)).collect();
+        let mut survey = Self::default();
+        let mut until = chain.end().index;
         let mut has_later = false;
-        for full in history.fulls().rev() {
-            // The retention keeps the objects that another history shares, and removes the own ones after them.
-            let reach = history.reach(full.end.index);
+        for full in chain.fulls().rev() {
+            // The retention keeps the objects that another chain shares, and removes the own ones after them.
+            let reach = chain.reach(full.end.index);
             let is_base = |object: &Object| object.end.index >= until;
             if has_later
                 && reach < until
                 && forks.contains(&reach)
-                && history.entries_between(reach + 1, until).all(is_base)
+                && chain.entries_between(reach + 1, until).all(is_base)
             {
                 until = reach;
                 has_later = false;
             }
+            let known_problems = survey.problems.len();
             let reached = match listing {
-                Listing::Names => Some(survey.follow_names(reader, history, full, until)),
-                Listing::Contents => survey.replay(reader, history, full, until)?,
+                Listing::Names => Some(survey.follow_names(reader, chain, full, until)),
+                Listing::Contents => survey.replay(reader, chain, full, until)?,
             };
+            // The retention removes a full backup before its entries. So these moments have expired since the list.
+            if has_later && survey.problems.len() > known_problems && !reader.target.exists(&full.key)? {
+                survey.problems.truncate(known_problems);
+                continue;
+            }
             let Some(reached) = reached else { continue };
             match survey.ranges.last_mut().filter(|_| has_later && reached.index == until) {
                 Some((first, _)) => *first = full.end,
@@ -106,10 +115,10 @@ impl Survey {
         Ok(survey)
     }
 
-    fn follow_names(&mut self, reader: &Reader<'_>, history: &History, full: &Object, until: u64) -> Moment {
-        let index = history.reach(full.end.index).min(until);
+    fn follow_names(&mut self, reader: &Reader<'_>, chain: &Chain, full: &Object, until: u64) -> Moment {
+        let index = chain.reach(full.end.index).min(until);
         let (reached, later) =
-            history.objects.split_at(history.objects.partition_point(|object| object.end.index <= index));
+            chain.objects.split_at(chain.objects.partition_point(|object| object.end.index <= index));
         self.problems.extend(
             later.first().filter(|_| index < until).map(|later| reader.missing_entries(later, index + 1)),
         );
@@ -119,11 +128,11 @@ impl Survey {
     fn replay(
         &mut self,
         reader: &Reader<'_>,
-        history: &History,
+        chain: &Chain,
         full: &Object,
         until: u64,
     ) -> io::Result<Option<Moment>> {
-        let store = match reader.load(history, full)? {
+        let store = match reader.load(chain, full)? {
             Ok(store) => store,
             Err(problem) => {
                 self.problems.push(problem);
@@ -131,28 +140,36 @@ impl Survey {
             }
         };
         let mut replayed = Replayed { store, moment: full.end, problems: Vec::new() };
-        reader.replay(history, &mut replayed, Goal::Index(until), self)?;
+        reader.replay(chain, &mut replayed, Goal::Index(until), self)?;
         self.problems.append(&mut replayed.problems);
         Ok(Some(replayed.moment))
     }
 }
 
-/// Describes all histories.
+/// Describes all chains.
 pub(super) fn report(
     reader: &Reader<'_>,
-    histories: &[History],
+    chains: &[Chain],
     listing: Listing,
     max_age: Option<Duration>,
     now_ms: u64,
 ) -> io::Result<Findings> {
-    let mut clusters = BTreeMap::<&str, Vec<(&History, Survey)>>::new();
-    for history in histories {
-        clusters
-            .entry(&history.folder.cluster)
-            .or_default()
-            .push((history, Survey::of(reader, history, histories, listing)?));
+    let mut clusters = BTreeMap::<&str, Vec<(&Chain, Survey)>>::new();
+    let mut has_proof = false;
+    for chain in chains {
+        let mut survey = Survey::of(reader, chain, chains, listing)?;
+        has_proof |= !survey.problems.is_empty();
+        if let Some(problem) = reader.missing_full(chain)
+            && !is_left_over(chain, chains, now_ms)
+        {
+            survey.problems.push(problem);
+            // While the chain grows, its leader is working on the full backup.
+            has_proof |= chain.end().time_ms.abs_diff(now_ms) > SILENCE_MS;
+        }
+        clusters.entry(&chain.folder.cluster).or_default().push((chain, survey));
     }
-    let mut findings = Findings { text: String::new(), is_intact: true, is_recent: true };
+    let mut findings =
+        Findings { text: String::new(), is_intact: true, is_recent: true, is_inconclusive: false };
     for (cluster, surveys) in &clusters {
         let is_intact = surveys.iter().all(|(_, survey)| survey.problems.is_empty());
         let verdict = match listing {
@@ -169,39 +186,54 @@ pub(super) fn report(
         describe(&mut findings.text, reader, surveys);
         findings.text.push('\n');
     }
-    let all = || clusters.values().flatten();
     if let Some(max_age) = max_age {
-        // The fresh backup of a copy must not hide that the backup of the original has stopped.
-        let newest = histories.iter().max_by_key(|history| history.end().time_ms.min(now_ms));
-        let counts = |history: &History| {
-            let wanted = Wanted::Time(now_ms);
-            newest.is_some_and(|newest| {
-                history.path == newest.path || selection::competes(history, newest, histories, wanted, now_ms)
-            })
-        };
-        for (history, _) in all().filter(|(history, _)| counts(history)) {
-            let line = all().filter(|(other, _)| selection::is_in_line(history, other));
-            let last = line.filter_map(|(_, survey)| Some(survey.ranges.last()?.1)).max();
-            if let Some(complaint) = complain_of_age(last, max_age, now_ms) {
+        for chain in chains.iter().filter(|chain| must_be_recent(chain, chains, now_ms)) {
+            let line =
+                || clusters.values().flatten().filter(|(other, _)| selection::is_in_line(chain, other));
+            let last = line().filter_map(|(_, survey)| Some(survey.ranges.last()?.1)).max();
+            let may_be_idle = line().all(|(other, _)| other.folder.has_format_1());
+            if let Some(complaint) = complain_of_age(last, may_be_idle, max_age, now_ms) {
                 findings.is_recent = false;
-                _ = writeln!(
-                    findings.text,
-                    "{}: {complaint}",
-                    printable(&reader.location.below(&history.folder.cluster))
-                );
+                has_proof |= last.is_some() && !may_be_idle;
+                let path = reader.location.below(&chain.folder.cluster);
+                _ = writeln!(findings.text, "{}: {complaint}", printable(&path));
             }
         }
     }
+    let has_passed = findings.is_intact && findings.is_recent;
+    findings.is_inconclusive = !has_passed && !has_proof;
     findings.text.truncate(findings.text.trim_end().len());
     Ok(findings)
 }
 
-fn describe(text: &mut String, reader: &Reader<'_>, surveys: &[(&History, Survey)]) {
-    let is_one_line = selection::is_one_line(surveys.iter().map(|(history, _)| *history));
+/// Whether a later chain has replaced this one, which has no full backup. A leader that stops before its first full
+/// backup leaves such entries, and so does the retention while it removes a chain.
+fn is_left_over(chain: &Chain, all: &[Chain], now_ms: u64) -> bool {
+    let replaces = |later: &Chain| {
+        if later.folder.cluster == chain.folder.cluster {
+            return later.end() > chain.end();
+        }
+        later.end().time_ms > chain.end().time_ms
+            && !selection::competes(chain, later, all, Wanted::Time(now_ms), now_ms)
+    };
+    !chain.is_flagged && all.iter().filter(|later| later.fulls().next().is_some()).any(replaces)
+}
+
+/// The fresh backup of a copy must not hide that the backup of the original has stopped.
+fn must_be_recent(chain: &Chain, all: &[Chain], now_ms: u64) -> bool {
+    let Some(newest) = all.iter().max_by_key(|chain| chain.end().time_ms.min(now_ms)) else { return false };
+    chain.path == newest.path || selection::competes(chain, newest, all, Wanted::Time(now_ms), now_ms)
+}
+
+fn describe(text: &mut String, reader: &Reader<'_>, surveys: &[(&Chain, Survey)]) {
+    let is_one_line = selection::is_one_line(surveys.iter().map(|(chain, _)| *chain));
     let mut previous: Option<Moment> = None;
-    for (history, Survey { ranges, undated, problems }) in surveys {
+    for (chain, Survey { ranges, undated, problems }) in surveys {
         if !is_one_line {
-            _ = writeln!(text, "  history {}", printable(&reader.location.below(&history.path)));
+            _ = writeln!(text, "  history {}", printable(&reader.location.below(&chain.path)));
+        }
+        if ranges.is_empty() && problems.is_empty() {
+            _ = writeln!(text, "  entries without a full backup, up to {}", shown(chain.end()));
         }
         for (first, last) in undated {
             _ = writeln!(text, "  some times are unknown between {} and {}", shown(*first), shown(*last));
@@ -216,7 +248,12 @@ fn describe(text: &mut String, reader: &Reader<'_>, surveys: &[(&History, Survey
     }
 }
 
-fn complain_of_age(last: Option<Moment>, max_age: Duration, now_ms: u64) -> Option<String> {
+fn complain_of_age(
+    last: Option<Moment>,
+    may_be_idle: bool,
+    max_age: Duration,
+    now_ms: u64,
+) -> Option<String> {
     let limit = humantime::format_duration(max_age);
     let Some(last) = last else { return Some("no moment can be restored".to_owned()) };
     let age = Duration::from_millis(now_ms.abs_diff(last.time_ms));
@@ -225,6 +262,10 @@ fn complain_of_age(last: Option<Moment>, max_age: Duration, now_ms: u64) -> Opti
         _ if age <= max_age => None,
         true => Some(format!(
             "the newest moment is {seconds} in the future, so its age is unknown: check the clocks"
+        )),
+        false if may_be_idle => Some(format!(
+            "the age of the backup is unknown: its last write is {seconds} old, and an idle cluster stores nothing before \
+             cluster version 5. kvctl doctor shows whether the backup works"
         )),
         false => Some(format!(
             "the newest moment is {seconds} old (expected at most {limit}): run kvctl doctor, and check that this is the \

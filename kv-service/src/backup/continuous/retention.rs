@@ -1,6 +1,6 @@
 //! Removes the objects that no moment in the time of the retention needs.
 //!
-//! The *base* of a history is its newest full backup from before that time. Only objects from before a base are removed,
+//! The *base* of a chain is its newest full backup from before that time. Only objects from before a base are removed,
 //! and only after the base was read back. So the newest intact full backup, and all entries after it, stay until a newer
 //! one replaces them.
 //!
@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use super::catalog::{Catalog, History};
+use super::catalog::{Catalog, Chain};
 use super::divergence;
 use super::entries;
 use super::full::Checks;
@@ -25,12 +25,12 @@ pub(super) fn cutoff(shared: &Shared, leadership: &Leadership) -> Option<u64> {
     shared.cluster_clock.micros(leadership.term).checked_sub(retention)
 }
 
-/// `catalog` has the objects of one cluster, and `own` is the history that grows.
+/// `catalog` has the objects of one cluster, and `own` is the chain that grows.
 pub(super) fn apply(
     target: &dyn Target,
     checks: &mut Checks,
     catalog: &Catalog,
-    own: Option<&History>,
+    own: Option<&Chain>,
     cutoff: Option<u64>,
 ) -> io::Result<()> {
     let ends = catalog.ends();
@@ -72,12 +72,12 @@ pub(super) fn apply(
 fn base<'a>(
     target: &dyn Target,
     checks: &mut Checks,
-    history: &'a History,
+    chain: &'a Chain,
     cutoff: Option<u64>,
 ) -> io::Result<Option<&'a Object>> {
     let Some(cutoff) = cutoff else { return Ok(None) };
     let mut old = Vec::new();
-    for full in history.fulls() {
+    for full in chain.fulls() {
         match checks.cluster_time(target, full)? {
             Some(time) if time > cutoff => break,
             Some(_) => old.push(full),
@@ -93,41 +93,41 @@ fn base<'a>(
 }
 
 /// The last full backup that `other` shares with `own`. The moments before it are those of `own`.
-fn shared_base<'a>(other: &'a History, own: &History) -> Option<&'a Object> {
+fn shared_base<'a>(other: &'a Chain, own: &Chain) -> Option<&'a Object> {
     other.fulls().rev().find(|full| own.fulls().any(|same| same.key == full.key))
 }
 
 /// The entry at the base stays, because the next leader may compare it with its own.
-fn keep<'a>(needed: &mut BTreeSet<&'a str>, history: &'a History, base: Option<&Object>) {
+fn keep<'a>(needed: &mut BTreeSet<&'a str>, chain: &'a Chain, base: Option<&Object>) {
     let kept =
-        history.objects.iter().filter(|object| base.is_none_or(|base| object.end.index >= base.end.index));
+        chain.objects.iter().filter(|object| base.is_none_or(|base| object.end.index >= base.end.index));
     needed.extend(kept.map(|object| object.key.as_str()));
 }
 
 /// The first and the last mark of an entry state all that the marks between them do.
-fn superseded_marks(history: &History) -> Vec<&str> {
+fn superseded_marks(chain: &Chain) -> Vec<&str> {
     let is_inner = |three: &&[std::sync::Arc<Object>]| {
         let is_alike =
             |other: &Object| other.end.index == three[1].end.index && other.folder() == three[1].folder();
         three.iter().all(|object| object.is_mark() && is_alike(object))
     };
-    history.objects.windows(3).filter(is_inner).map(|three| three[1].key.as_str()).collect()
+    chain.objects.windows(3).filter(is_inner).map(|three| three[1].key.as_str()).collect()
 }
 
 /// Makes space for a full backup of `bytes` in a target that is full, but accepts short objects. Removes the newest entries
-/// of the history, if all of them are past the retention, and only if that frees enough. Returns whether it has.
+/// of the chain, if all of them are past the retention, and only if that frees enough. Returns whether it has.
 pub(super) fn make_space(
     target: &dyn Target,
-    history: &History,
+    chain: &Chain,
     bytes: u64,
     cutoff: Option<u64>,
 ) -> io::Result<bool> {
-    let Some((full, last)) = history.fulls().next_back().zip(history.entries().next_back()) else {
+    let Some((full, last)) = chain.fulls().next_back().zip(chain.entries().next_back()) else {
         return Ok(false);
     };
     let mut removed = Vec::new();
     let mut freed = 0;
-    for object in history.objects.iter().rev() {
+    for object in chain.objects.iter().rev() {
         if freed >= bytes || object.first().unwrap_or(object.end.index) <= full.end.index {
             break;
         }

@@ -1,11 +1,20 @@
-//! Decides which histories a restore must consider.
+//! Decides which chains a restore must consider.
 //!
 //! A target can have several: one for each cluster, one after each gap, and one for each copy of a cluster's disks that has
-//! run. Invariant (no silent choice): a history is left out only if the names prove that it is not meant.
+//! run. Invariant (no silent choice): a chain is left out only if the names prove that it is not meant.
+//!
+//! ```text
+//!           09:00       10:00       11:00
+//! disaster  A ━━━━━━━━━━┫                      A has recorded nothing since B began. B supersedes A,
+//!                       └─ B ━━━━━━━━━━━┫      and the newest moment is that of B.
+//!
+//! drill     A ━━━━━━━━━━┯━━━━━━┫               A has run beside B. Either can be production,
+//!                       └─ B ━━━━━━━━━━━┫      so the restore asks, even for 11:00.
+//! ```
 
 use std::collections::BTreeSet;
 
-use super::catalog::History;
+use super::catalog::Chain;
 use super::names::{Folder, INTERVAL, Object};
 use crate::store::LEAST_SKIPPED;
 use crate::wall_clock::TOLERANCE_MS;
@@ -13,7 +22,7 @@ use crate::wall_clock::TOLERANCE_MS;
 /// A running leader stores an object within this time.
 pub(super) const SILENCE_MS: u64 = INTERVAL.as_millis() as u64 + TOLERANCE_MS;
 
-/// A history that has ended this long before a time no longer competes for it.
+/// A chain that has ended this long before a time no longer competes for it.
 const FORGOTTEN_MS: u64 = 3 * 24 * 3_600_000;
 
 /// The first full backup of a cluster has at most this distance from the start of its backup.
@@ -28,47 +37,41 @@ pub(super) enum Wanted {
     Time(u64),
 }
 
-/// Whether the names of a history include the moment.
-pub(super) fn covers(history: &History, wanted: Wanted) -> bool {
-    let times = || history.objects.iter().map(|object| object.end.time_ms);
+/// Whether the names of a chain include the moment.
+pub(super) fn covers(chain: &Chain, wanted: Wanted) -> bool {
+    let times = || chain.objects.iter().map(|object| object.end.time_ms);
     match wanted {
         Wanted::Newest => true,
-        Wanted::Revision(revision) => (history.start().revision..=history.end().revision).contains(&revision),
+        Wanted::Revision(revision) => (chain.start().revision..=chain.end().revision).contains(&revision),
         Wanted::Time(time_ms) => times().min() <= Some(time_ms) && Some(time_ms) <= times().max(),
     }
 }
 
-/// The history with the next name after a time. A name has only the last time of its object, so it can still have that time.
-pub(super) fn begins_next(all: &[History], wanted: Wanted) -> Option<&History> {
+/// The chain with the next name after a time. A name has only the last time of its object, so it can still have that time.
+pub(super) fn begins_next(all: &[Chain], wanted: Wanted) -> Option<&Chain> {
     let Wanted::Time(time_ms) = wanted else { return None };
-    let first_ms = |history: &&History| history.objects[0].end.time_ms;
-    all.iter().filter(|history| first_ms(history) > time_ms).min_by_key(first_ms)
+    let first_ms = |chain: &&Chain| chain.objects[0].end.time_ms;
+    all.iter().filter(|chain| first_ms(chain) > time_ms).min_by_key(first_ms)
 }
 
-/// Whether `other` follows `history` after a gap, or comes before it.
-pub(super) fn is_same_line(history: &History, other: &History) -> bool {
-    let is_in_order = (history.end() < other.end()) == (history.end().time_ms <= other.end().time_ms);
-    history.folder.cluster == other.folder.cluster && !history.overlaps(other) && is_in_order
+/// Whether `other` follows `chain` after a gap, or comes before it.
+pub(super) fn is_same_line(chain: &Chain, other: &Chain) -> bool {
+    let is_in_order = (chain.end() < other.end()) == (chain.end().time_ms <= other.end().time_ms);
+    chain.folder.cluster == other.folder.cluster && !chain.overlaps(other) && is_in_order
 }
 
-/// Like [`is_same_line`], but also holds for the history itself.
-pub(super) fn is_in_line(history: &History, other: &History) -> bool {
-    history.path == other.path || is_same_line(history, other)
+/// Like [`is_same_line`], but also holds for the chain itself.
+pub(super) fn is_in_line(chain: &Chain, other: &Chain) -> bool {
+    chain.path == other.path || is_same_line(chain, other)
 }
 
-/// Whether only gaps separate these histories, which come in ascending order.
-pub(super) fn is_one_line<'a>(histories: impl Iterator<Item = &'a History> + Clone) -> bool {
-    histories.clone().zip(histories.skip(1)).all(|(history, next)| is_same_line(history, next))
+/// Whether only gaps separate these chains, which come in ascending order.
+pub(super) fn is_one_line<'a>(chains: impl Iterator<Item = &'a Chain> + Clone) -> bool {
+    chains.clone().zip(chains.skip(1)).all(|(chain, next)| is_same_line(chain, next))
 }
 
 /// Whether the operator may mean `other`, although only `chosen` can restore the moment. `all` has both.
-pub(super) fn competes(
-    other: &History,
-    chosen: &History,
-    all: &[History],
-    wanted: Wanted,
-    now_ms: u64,
-) -> bool {
+pub(super) fn competes(other: &Chain, chosen: &Chain, all: &[Chain], wanted: Wanted, now_ms: u64) -> bool {
     let is_same_cluster = other.folder.cluster == chosen.folder.cluster;
     match wanted {
         Wanted::Newest if is_same_cluster => {
@@ -76,7 +79,9 @@ pub(super) fn competes(
             other.end().time_ms > chosen.end().time_ms
                 || lives.is_some_and(|(other, chosen)| other.has_outlived(chosen))
         }
-        Wanted::Newest => true,
+        // Without marks, a parent that is quiet during a drill looks like one that was lost.
+        Wanted::Newest => !(has_marks(all, other) && supersedes(chosen, other, all, now_ms)),
+        Wanted::Time(_) if supersedes(chosen, other, all, now_ms) => false,
         // The other copy has passed this revision in a gap.
         Wanted::Revision(revision) if is_same_cluster => {
             (other.is_flagged || chosen.is_flagged)
@@ -86,7 +91,7 @@ pub(super) fn competes(
         }
         // The other cluster had this revision before its retention, or in a gap. A restore skips more revisions.
         Wanted::Revision(revision) => {
-            let first = of_cluster(all, other).map(History::start).min().unwrap_or_default();
+            let first = of_cluster(all, other).map(Chain::start).min().unwrap_or_default();
             let has_lost_start = first.time_ms > other.folder.cluster_since_ms() + FIRST_FULL_MS;
             let is_expired = has_lost_start && first.revision.saturating_sub(revision) < LEAST_SKIPPED;
             revision <= other.end().revision && (revision >= first.revision || is_expired)
@@ -98,8 +103,30 @@ pub(super) fn competes(
     }
 }
 
-fn of_cluster<'a>(all: &'a [History], one: &'a History) -> impl Iterator<Item = &'a History> {
-    all.iter().filter(|history| history.folder.cluster == one.folder.cluster)
+/// Whether the cluster of `child` has replaced that of `parent`, through a restore or a recovery.
+///
+/// No object names the parent cluster, but the numbers record the descent: a child skips at least [`LEAST_SKIPPED`] log
+/// indexes, and starts after all revisions of its parent. A cluster that has started empty does neither. The times only
+/// show whether the parent has lived on, so a clock that is known to be wrong rules the replacement out.
+fn supersedes(child: &Chain, parent: &Chain, all: &[Chain], now_ms: u64) -> bool {
+    let first = |chain| of_cluster(all, chain).map(Chain::start).min().unwrap_or_default();
+    let start = first(child);
+    let began_ms = of_cluster(all, child).map(|chain| chain.folder.cluster_since_ms()).min().unwrap_or(0);
+    let has_true_times =
+        began_ms <= now_ms + TOLERANCE_MS && !child.folder.is_skewed && !parent.folder.is_skewed;
+    let mut recorded = of_cluster(all, parent).flat_map(|chain| &chain.objects);
+    has_true_times
+        && child.fulls().next().is_some()
+        && start.index >= first(parent).index + LEAST_SKIPPED
+        && recorded.all(|object| object.end.revision < start.revision && object.end.time_ms <= began_ms)
+}
+
+fn has_marks(all: &[Chain], one: &Chain) -> bool {
+    of_cluster(all, one).any(|chain| !chain.folder.has_format_1())
+}
+
+fn of_cluster<'a>(all: &'a [Chain], one: &'a Chain) -> impl Iterator<Item = &'a Chain> {
+    all.iter().filter(|chain| chain.folder.cluster == one.folder.cluster)
 }
 
 /// The time in which a cluster, or one copy of it, has written to the target.
@@ -111,47 +138,47 @@ struct Life {
     is_end_certain: bool,
     /// Of two copies of one cluster, neither is known to be the original.
     is_age_certain: bool,
-    /// A history that begins after a gap has also run before its first object.
+    /// A chain that begins after a gap has also run before its first object.
     may_follow_gap: bool,
     /// The leader of another copy has found it.
     is_flagged: bool,
 }
 
 impl Life {
-    /// Only the objects that `history` does not share with `rival` count, and no times from the future.
-    fn of(history: &History, rival: &History, all: &[History], now_ms: u64) -> Option<Self> {
+    /// Only the objects that `chain` does not share with `rival` count, and no times from the future.
+    fn of(chain: &Chain, rival: &Chain, all: &[Chain], now_ms: u64) -> Option<Self> {
         let time_of =
             |object: &Object| Some(object.end.time_ms).filter(|time| *time <= now_ms + TOLERANCE_MS);
-        if history.folder.cluster != rival.folder.cluster {
-            let objects = of_cluster(all, history).flat_map(|history| &history.objects);
+        if chain.folder.cluster != rival.folder.cluster {
+            let objects = of_cluster(all, chain).flat_map(|chain| &chain.objects);
             return Some(Self {
-                first_ms: of_cluster(all, history).map(|history| history.folder.cluster_since_ms()).min()?,
+                first_ms: of_cluster(all, chain).map(|chain| chain.folder.cluster_since_ms()).min()?,
                 last_ms: objects.filter_map(|object| time_of(object)).max()?,
-                is_end_certain: of_cluster(all, history).any(|history| !history.folder.has_format_1()),
+                is_end_certain: has_marks(all, chain),
                 is_age_certain: true,
                 may_follow_gap: false,
                 is_flagged: false,
             });
         }
         let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
-        let own = || history.objects.iter().filter(|object| !shared.contains(&object.key));
+        let own = || chain.objects.iter().filter(|object| !shared.contains(&object.key));
         // The retention removes the first objects of a folder, but its name still shows when it has begun.
         let folder = own().next()?.folder();
         let is_own_folder = rival.objects.iter().all(|object| object.folder() != folder);
         let created_ms = is_own_folder.then(|| Folder::parse(folder).created_ms);
         // After a gap, the names do not show which of two copies has continued.
-        let may_continue = |later: &&History| {
-            later.end() > history.end() && is_same_line(history, later) && !is_same_line(history, rival)
+        let may_continue = |later: &&Chain| {
+            later.end() > chain.end() && is_same_line(chain, later) && !is_same_line(chain, rival)
         };
         let sequels = all.iter().filter(may_continue).filter_map(|later| later.objects.last());
         Some(Self {
             first_ms: own().filter_map(|object| time_of(object)).chain(created_ms).min()?,
             last_ms: own().chain(sequels).filter_map(|object| time_of(object)).max()?,
-            // A later history of the same cluster is far more often a gap than a copy.
+            // A later chain of the same cluster is far more often a gap than a copy.
             is_end_certain: true,
             is_age_certain: false,
-            may_follow_gap: own().count() == history.objects.len(),
-            is_flagged: history.is_flagged,
+            may_follow_gap: own().count() == chain.objects.len(),
+            is_flagged: chain.is_flagged,
         })
     }
 

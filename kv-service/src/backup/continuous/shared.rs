@@ -16,10 +16,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::catalog::Catalog;
 use super::entries::Mark;
 use super::health::{Concern, Health};
 use super::host::{OpenTarget, Settings};
+use super::names::Folder;
 use super::shipping::Writer;
 use super::target::Target;
 use crate::store::Store;
@@ -50,11 +50,11 @@ pub(super) struct Shared {
     pub(super) last_mark: Mutex<Option<Mark>>,
 }
 
-/// The history that this leader extends. The shipper replaces this value when it takes another position.
+/// The chain that this leader extends. The shipper replaces this value when it takes another position.
 #[derive(Default)]
 pub(super) struct Current {
     pub(super) shipped: Mutex<Shipped>,
-    /// Whether a full backup leads to the end of the history.
+    /// Whether a full backup leads to the end of the chain.
     pub(super) has_full: AtomicBool,
     /// Whether the keeper waits for the entries up to a new full backup.
     pub(super) is_awaited: AtomicBool,
@@ -167,6 +167,6 @@ impl Shared {
 }
 
 /// Whether the clock of the target did not confirm that of the cluster's last leader.
-pub(super) fn was_skewed(catalog: &Catalog, cluster: &str) -> bool {
-    catalog.folders(cluster).next_back().is_none_or(|folder| folder.is_skewed || folder.has_format_1())
+pub(super) fn was_skewed(newest: Option<&Folder>) -> bool {
+    newest.is_none_or(|folder| folder.is_skewed || folder.has_format_1())
 }

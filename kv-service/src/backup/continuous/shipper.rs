@@ -144,7 +144,7 @@ impl Shipper<'_> {
         self.ship_all(mark.ok().flatten()).await
     }
 
-    /// The node cannot confirm its journal any more, so it starts no new history.
+    /// The node cannot confirm its journal any more, so it starts no new chain.
     async fn last_round(&mut self) -> io::Result<()> {
         if self.position.is_none() {
             let catalog = self.list().await?;
@@ -158,7 +158,7 @@ impl Shipper<'_> {
         let cluster = self.leadership.cluster.clone();
         let job = move |shared: &Shared, writer: Writer<'_>| {
             let catalog = Catalog::list(writer.target, &cluster)?;
-            shared.compare_clocks(writer.target, was_skewed(&catalog, &cluster))?;
+            shared.compare_clocks(writer.target, was_skewed(catalog.folders(&cluster).next_back()))?;
             Ok(catalog)
         };
         self.shared.with_target(job).await
@@ -171,7 +171,6 @@ impl Shipper<'_> {
             if !may_start {
                 return Ok(found);
             }
-            writer.target.remove_unfinished(&cluster)?;
             let stored = catalog.objects().map(|object| object.end).max();
             if let Some(stored) = stored.filter(|_| found.is_none()) {
                 report_gap(stored.revision);
@@ -212,7 +211,7 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Starts a new history with a full backup, for a target that has no space for the entries. The newest state matters
+    /// Starts a new chain with a full backup, for a target that has no space for the entries. The newest state matters
     /// more than the moments before it, and the retention frees space only after a newer full backup.
     async fn rescue(&mut self) -> io::Result<()> {
         let catalog = self.list().await?;
@@ -226,19 +225,16 @@ impl Shipper<'_> {
         let cutoff = retention::cutoff(self.shared, &self.leadership);
         new.next = store.stats().applied_index.0;
         let job = move |shared: &Shared, writer: Writer<'_>| {
-            let make_space = |bytes| match catalog.history(&old.path) {
-                Some(history) => retention::make_space(writer.target, &history, bytes, cutoff),
+            let make_space = |bytes| match catalog.chain(&old.path) {
+                Some(chain) => retention::make_space(writer.target, &chain, bytes, cutoff),
                 None => Ok(false),
             };
             let stored = store_start(shared, writer, &mut new, store, make_space);
-            // If the target has recovered meanwhile, the old history continues without a gap.
+            // If the target has recovered meanwhile, the old chain continues without a gap.
             if stored.is_ok() && old.ship(writer, old.next, None).is_err() {
                 return Ok(new);
             }
-            if !new.path.is_empty() {
-                let listed = writer.target.list(&new.path, "")?;
-                writer.target.remove(&listed.iter().map(|(key, _)| key.as_str()).collect::<Vec<_>>())?;
-            }
+            discard_start(writer, &new)?;
             stored.map(|()| old)
         };
         let position = self.shared.with_target(job).await?;
@@ -254,7 +250,7 @@ impl Shipper<'_> {
     }
 }
 
-/// Stores the first objects of a new history.
+/// Stores the first objects of a new chain.
 fn store_start(
     shared: &Shared,
     writer: Writer<'_>,
@@ -280,6 +276,15 @@ fn store_start(
         Err(error) if raft_core::fs::is_full(&error) && make_space(full::length(&store)?)? => attempt(),
         result => result,
     }
+}
+
+/// Removes what [`store_start`] has stored, when the old chain continues instead.
+fn discard_start(writer: Writer<'_>, position: &Position) -> io::Result<()> {
+    if position.path.is_empty() {
+        return Ok(());
+    }
+    let listed = writer.target.list(&position.path, "")?;
+    writer.target.remove(&listed.iter().map(|(key, _)| key.as_str()).collect::<Vec<_>>())
 }
 
 fn report_gap(revision: u64) {

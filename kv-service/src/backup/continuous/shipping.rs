@@ -1,8 +1,8 @@
-//! The place at which a leader extends a history with the entries of its journal.
+//! The place at which a leader extends a chain with the entries of its journal.
 
 use std::io;
 
-use super::catalog::{Catalog, History};
+use super::catalog::{Catalog, Chain};
 use super::entries::{self, Dates, Fingerprints, Mark};
 use super::names::{Folder, Kind, Object, Parent};
 use super::target::Target;
@@ -20,7 +20,7 @@ pub(super) struct Writer<'a> {
     pub(super) random: &'a (dyn Fn() -> u32 + Sync),
 }
 
-/// The end of the history that this leader extends.
+/// The end of the chain that this leader extends.
 #[derive(Clone, Debug)]
 pub(super) struct Position {
     folder: Folder,
@@ -28,7 +28,7 @@ pub(super) struct Position {
     pub(super) path: String,
     /// Whether this position has created the folder.
     is_own: bool,
-    /// The last object with entries, or `None` at the start of a history.
+    /// The last object with entries, or `None` at the start of a chain.
     last: Option<Object>,
     /// The index of the first entry that the target lacks.
     pub(super) next: u64,
@@ -65,35 +65,35 @@ fn own_entries(journal: &Journal, first: u64, last: u64) -> io::Result<Fingerpri
     Ok(found)
 }
 
-/// Whether the entries of a history are the start of those that this node has applied.
+/// Whether the entries of a chain are the start of those that this node has applied.
 pub(super) fn journal_continues(
     Writer { target, journal, .. }: Writer<'_>,
-    history: &History,
+    chain: &Chain,
 ) -> io::Result<bool> {
-    let Some(last) = history.entries().next_back() else { return Ok(false) };
+    let Some(last) = chain.entries().next_back() else { return Ok(false) };
     match journal.hash_before(last.end.index + 1) {
         // The journal starts after a snapshot of that entry.
         Some(hash) => match entries::load(target, last) {
             Err(error) if entries::is_unusable(&error) => Ok(false),
             stored => Ok(stored?.hash == hash),
         },
-        None => entries::continues(target, history.entries().rev(), |range| {
+        None => entries::continues(target, chain.entries().rev(), |range| {
             own_entries(journal, *range.start(), *range.end())
         }),
     }
 }
 
 impl Position {
-    /// Returns the end of a history of the cluster that the journal continues. The journal must have every entry that was
+    /// Returns the end of a chain of the cluster that the journal continues. The journal must have every entry that was
     /// committed when the catalog was listed.
     pub(super) fn find(writer: Writer<'_>, cluster: &str, catalog: &Catalog) -> io::Result<Option<Self>> {
-        for history in catalog.ends().into_iter().rev() {
-            let Some(last) = history.entries().next_back() else { continue };
-            if journal_continues(writer, &history)? {
-                let at_last = history.objects.iter().filter(|object| object.end.index <= last.end.index);
+        for chain in catalog.ends().into_iter().rev() {
+            let Some(last) = chain.entries().next_back() else { continue };
+            if journal_continues(writer, &chain)? {
+                let at_last = chain.objects.iter().filter(|object| object.end.index <= last.end.index);
                 return Ok(Some(Self {
-                    path: history.path.clone(),
-                    folder: history.folder.clone(),
+                    path: chain.path.clone(),
+                    folder: chain.folder.clone(),
                     is_own: false,
                     last: Some(last.clone()),
                     next: last.end.index + 1,
@@ -105,7 +105,7 @@ impl Position {
         Ok(None)
     }
 
-    /// Returns the start of a new history, at the last entry of the journal.
+    /// Returns the start of a new chain, at the last entry of the journal.
     pub(super) fn start(writer: Writer<'_>, cluster: &str, catalog: &Catalog) -> Self {
         let stored = catalog.objects().map(|object| object.end.time_ms).max();
         let time_ms = writer.clock.steady_ms().or(stored).unwrap_or_else(|| writer.clock.unchecked_ms());
@@ -171,7 +171,7 @@ impl Position {
         earliest.max(1)..=latest
     }
 
-    /// Returns the position for the next object. Enforces invariant `own folder`. In format 1, all leaders of a history
+    /// Returns the position for the next object. Enforces invariant `own folder`. In format 1, all leaders of a chain
     /// share its folder, because the programs of that format know no other way.
     fn in_own_folder(&self, writer: Writer<'_>, has_format_2: bool) -> Self {
         let is_skewed = has_format_2 && writer.clock.is_skewed();

@@ -1,13 +1,14 @@
 //! Reads the target of a continuous backup: lists what it can restore, and rebuilds the store at a moment.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::catalog::{Catalog, History};
-use super::names::{Folder, Object};
+use super::catalog::{Catalog, Chain};
+use super::names::{Folder, Object, is_cluster_id};
 use super::replay::{Goal, Reader, Replayed, Stopped};
 use super::report::{self, Findings, Listing};
 use super::selection::{self, SILENCE_MS, Wanted};
@@ -24,20 +25,23 @@ use crate::wall_clock::{SystemClock, system_ms};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often a report starts again because the target has changed under it.
+const MOST_REPEATS: usize = 3;
+
 /// The objects in the target of a continuous backup, or in the folder of one of its clusters.
 pub struct ContinuousBackup {
     path: PathBuf,
     location: Location,
     target: Arc<dyn Target>,
     clock: SystemClock,
-    /// The folder that the operator has named, to choose one history of a cluster.
+    /// The folder that the operator has named, to choose one chain of a cluster.
     chosen: Option<String>,
-    pub(super) histories: Vec<History>,
+    pub(super) chains: Vec<Chain>,
 }
 
-/// A moment, with the history that it belongs to.
+/// A moment, with the chain that it belongs to.
 pub(super) struct Found<'a> {
-    pub(super) history: &'a History,
+    pub(super) chain: &'a Chain,
     pub(super) replayed: Replayed,
 }
 
@@ -50,10 +54,6 @@ impl Wanted {
 
 fn refused<T>(reason: String) -> Result<T, BackupError> {
     Err(BackupError::Options { reason })
-}
-
-fn is_cluster_id(name: &str) -> bool {
-    u128::from_str_radix(name, 16).is_ok()
 }
 
 /// Returns the folder above a path, and its last name.
@@ -78,11 +78,11 @@ impl ContinuousBackup {
         if !path.is_dir() && (path.exists() || !path.to_string_lossy().contains("://")) {
             return Ok(None);
         }
-        let is_history = |(above, name): &(PathBuf, String)| {
+        let is_chain = |(above, name): &(PathBuf, String)| {
             Folder::parse(name).created_ms > 0
                 && split(above).is_some_and(|(_, cluster)| is_cluster_id(&cluster))
         };
-        let (root, chosen) = match split(path).filter(is_history) {
+        let (root, chosen) = match split(path).filter(is_chain) {
             Some((cluster, folder)) => (cluster, Some(folder)),
             None => (path.to_owned(), None),
         };
@@ -91,7 +91,7 @@ impl ContinuousBackup {
         let target =
             location.open(None).map_err(|source| BackupError::Read { path: path.to_owned(), source })?;
         let opened = Self::of(path, location, target.into(), Arc::new(system_ms), chosen)?;
-        match opened.histories.is_empty() {
+        match opened.chains.is_empty() {
             false => Ok(Some(opened)),
             true if path.is_dir() => Ok(None),
             true => refused(format!(
@@ -116,15 +116,14 @@ impl ContinuousBackup {
         clock: SystemClock,
         chosen: Option<String>,
     ) -> Result<Self, BackupError> {
-        let mut opened =
-            Self { path: path.to_owned(), location, target, clock, chosen, histories: Vec::new() };
+        let mut opened = Self { path: path.to_owned(), location, target, clock, chosen, chains: Vec::new() };
         let listed = Catalog::list(&*opened.target, "").and_then(|catalog| catalog.merged(&*opened.target));
-        opened.histories = listed.map_err(|error| opened.unavailable(&error))?;
+        opened.chains = listed.map_err(|error| opened.unavailable(&error))?;
         if let Some(chosen) = &opened.chosen {
-            let ends_there = opened.histories.iter().any(|history| history.path == *chosen);
-            opened.histories.retain(|history| match ends_there {
-                true => history.path == *chosen,
-                false => history.objects.iter().any(|object| object.folder() == chosen),
+            let ends_there = opened.chains.iter().any(|chain| chain.path == *chosen);
+            opened.chains.retain(|chain| match ends_there {
+                true => chain.path == *chosen,
+                false => chain.objects.iter().any(|object| object.folder() == chosen),
             });
         }
         Ok(opened)
@@ -140,6 +139,27 @@ impl ContinuousBackup {
         self.target.pause(pause);
         let target = Arc::clone(&self.target);
         Self::of(&self.path, self.location.clone(), target, Arc::clone(&self.clock), self.chosen.clone())
+    }
+
+    /// Lists the target again, and returns the new list if it differs in more than growth. A list is not atomic, and the
+    /// retention runs at any time, so one list proves no loss.
+    fn if_changed(&self) -> Result<Option<Self>, BackupError> {
+        let end = self.chains.last().map_or(0, |chain| chain.end().index);
+        let keys = |source: &Self| -> BTreeSet<String> {
+            let objects = source.chains.iter().flat_map(|chain| &chain.objects);
+            let settled = objects.filter(|object| !object.is_mark() && object.end.index <= end);
+            settled.map(|object| object.key.clone()).collect()
+        };
+        let again = self.after(Duration::ZERO)?;
+        // The retention never removes the newest entry of a cluster.
+        let is_reached = |old: &Chain| {
+            again
+                .chains
+                .iter()
+                .any(|new| new.folder.cluster == old.folder.cluster && new.end().index >= old.end().index)
+        };
+        let has_changed = self.chains.iter().all(is_reached) && keys(&again) != keys(self);
+        Ok(has_changed.then_some(again))
     }
 
     pub(super) fn unavailable(&self, error: &io::Error) -> BackupError {
@@ -194,16 +214,30 @@ impl ContinuousBackup {
         max_age: Option<Duration>,
         progress: &dyn Fn(&str),
     ) -> Result<Findings, BackupError> {
-        let now_ms = (self.clock)();
-        let report = |reader: &Reader<'_>| report::report(reader, &self.histories, listing, max_age, now_ms);
-        self.reading(progress, report).map_err(|error| self.unavailable(&error))
+        let survey = |source: &Self| {
+            let now_ms = (source.clock)();
+            let report =
+                |reader: &Reader<'_>| report::report(reader, &source.chains, listing, max_age, now_ms);
+            source.reading(progress, report).map_err(|error| source.unavailable(&error))
+        };
+        let mut findings = survey(self)?;
+        let mut relisted = None;
+        for _ in 0..MOST_REPEATS {
+            if findings.is_intact {
+                break;
+            }
+            let Some(again) = relisted.as_ref().unwrap_or(self).if_changed()? else { break };
+            findings = survey(&again)?;
+            relisted = Some(again);
+        }
+        Ok(findings)
     }
 
     /// Rebuilds the store as it was at a moment. A restore of the result always advances the revision.
     ///
     /// # Errors
     /// [`BackupError::Incomplete`] if an object is missing or damaged, and [`BackupError::Options`] if the backup never
-    /// had the moment, or several histories may have it.
+    /// had the moment, or several chains may have it.
     pub fn read(&self, moment: &MomentArgs, progress: &dyn Fn(&str)) -> Result<Backup, BackupError> {
         self.read_for(moment, &RestoreOptions::default(), progress)
     }
@@ -219,31 +253,45 @@ impl ContinuousBackup {
         progress: &dyn Fn(&str),
     ) -> Result<Backup, BackupError> {
         let wanted = Wanted::of(moment);
+        let result = self.read_listed(wanted, options, progress);
+        if matches!(result, Err(BackupError::Incomplete { .. }))
+            && let Some(again) = self.if_changed()?
+        {
+            return again.read_listed(wanted, options, progress);
+        }
+        result
+    }
+
+    fn read_listed(
+        &self,
+        wanted: Wanted,
+        options: &RestoreOptions,
+        progress: &dyn Fn(&str),
+    ) -> Result<Backup, BackupError> {
         let is_shared = options.initial_cluster.len() > 1;
         let relisted = self.await_objects(wanted, is_shared, progress)?;
         let source = relisted.as_ref().unwrap_or(self);
-        let Found { history, replayed } = self.reading(progress, |reader| source.find(reader, wanted))?;
+        let Found { chain, replayed } = self.reading(progress, |reader| source.find(reader, wanted))?;
         let Replayed { store, moment, problems: mut warnings } = replayed;
         if is_shared {
-            source.check_stable(self, history, moment, wanted, options)?;
+            source.check_stable(self, chain, moment, wanted, options)?;
         }
-        let cluster = source.cluster_of(history);
+        let cluster = source.cluster_of(chain);
         progress(&format!("reached {} of the cluster {cluster}", shown(moment)));
-        let is_other = |other: &&History| !selection::is_in_line(history, other);
-        let others: Vec<_> = source.histories.iter().filter(is_other).collect();
+        let is_other = |other: &&Chain| !selection::is_in_line(chain, other);
+        let others: Vec<_> = source.chains.iter().filter(is_other).collect();
         if !others.is_empty() {
             warnings.push(format!("the target also has {}", source.choices(&others, " and ")));
         }
         let mut backup = Backup::new(&self.path, store, warnings);
         let neighbours = source.neighbours();
-        let objects =
-            source.histories.iter().flat_map(|history| &history.objects).chain(neighbours.objects());
+        let objects = source.chains.iter().flat_map(|chain| &chain.objects).chain(neighbours.objects());
         let unused = Unused::of(objects.map(|object| object.end), (self.clock)());
         backup.origin = Some(Origin { cluster, moment, unused });
         Ok(backup)
     }
 
-    /// If it matters whether a history still grows, waits until its leader must have stored another object.
+    /// If it matters whether a chain still grows, waits until its leader must have stored another object.
     fn await_objects(
         &self,
         wanted: Wanted,
@@ -251,13 +299,16 @@ impl ContinuousBackup {
         progress: &dyn Fn(&str),
     ) -> Result<Option<Self>, BackupError> {
         let now_ms = (self.clock)();
-        let matters = |history: &&History| match wanted {
+        let matters = |chain: &&Chain| match wanted {
             _ if is_shared => true,
-            Wanted::Time(time_ms) => (history.end().time_ms + 1..=now_ms).contains(&time_ms),
-            Wanted::Newest | Wanted::Revision(_) => false,
+            Wanted::Time(time_ms) => (chain.end().time_ms + 1..=now_ms).contains(&time_ms),
+            // The next mark of a parent can show that the newest cluster is only a drill.
+            Wanted::Newest => {
+                self.chains.last().is_some_and(|last| last.folder.cluster != chain.folder.cluster)
+            }
+            Wanted::Revision(_) => false,
         };
-        let due =
-            self.histories.iter().filter(matters).map(|history| history.end().time_ms + SILENCE_MS).max();
+        let due = self.chains.iter().filter(matters).map(|chain| chain.end().time_ms + SILENCE_MS).max();
         let Some(pause_ms) =
             due.and_then(|due| due.checked_sub(now_ms)).filter(|pause| *pause <= 2 * SILENCE_MS)
         else {
@@ -274,20 +325,20 @@ impl ContinuousBackup {
     fn check_stable(
         &self,
         earlier: &Self,
-        history: &History,
+        chain: &Chain,
         moment: Moment,
         wanted: Wanted,
         options: &RestoreOptions,
     ) -> Result<(), BackupError> {
-        let grows = |history: &History| !earlier.histories.iter().any(|old| old.end() == history.end());
-        if options.bump_revision > 0 && self.histories.iter().any(grows) {
+        let grows = |chain: &Chain| !earlier.chains.iter().any(|old| old.end() == chain.end());
+        if options.bump_revision > 0 && self.chains.iter().any(grows) {
             return refused(format!(
                 "a cluster still writes to {}, so --bump-revision would give each member another revision: remove that flag \
                  and --mark-compacted, or stop the cluster",
                 self.location
             ));
         }
-        if !matches!(wanted, Wanted::Time(_)) && moment.index == history.end().index && grows(history) {
+        if !matches!(wanted, Wanted::Time(_)) && moment.index == chain.end().index && grows(chain) {
             return refused(format!(
                 "the cluster still writes to {}, so each member could restore another moment: use --to-time {} on all \
                  members, or stop the cluster",
@@ -298,64 +349,57 @@ impl ContinuousBackup {
         Ok(())
     }
 
-    /// Restores the moment from the only history that can be meant.
+    /// Restores the moment from the only chain that can be meant.
     pub(super) fn find(&self, reader: &Reader<'_>, wanted: Wanted) -> Result<Found<'_>, BackupError> {
         let mut candidates: Vec<_> =
-            self.histories.iter().filter(|history| selection::covers(history, wanted)).collect();
+            self.chains.iter().filter(|chain| selection::covers(chain, wanted)).collect();
         let is_covered = !candidates.is_empty();
         if !is_covered {
-            candidates.extend(selection::begins_next(&self.histories, wanted));
+            candidates.extend(selection::begins_next(&self.chains, wanted));
         }
         let Some(&last) = candidates.last() else { return Err(self.outside(wanted)) };
         if wanted == Wanted::Newest {
             candidates = vec![last];
         }
-        let is_candidate =
-            |history: &History| candidates.iter().any(|candidate| candidate.path == history.path);
-        let is_meant = |history: &&History| {
-            is_candidate(history)
-                || selection::competes(history, last, &self.histories, wanted, (self.clock)())
+        let is_candidate = |chain: &Chain| candidates.iter().any(|candidate| candidate.path == chain.path);
+        let is_meant = |chain: &&Chain| {
+            is_candidate(chain) || selection::competes(chain, last, &self.chains, wanted, (self.clock)())
         };
-        let meant: Vec<_> = self.histories.iter().filter(is_meant).collect();
+        let meant: Vec<_> = self.chains.iter().filter(is_meant).collect();
         if meant.len() > candidates.len()
-            || meant.iter().any(|history| history.folder.cluster != last.folder.cluster)
+            || meant.iter().any(|chain| chain.folder.cluster != last.folder.cluster)
         {
             return Err(self.ambiguous(&meant));
         }
         // Two copies of a cluster share their first moments, and the two sides of a gap can share a revision.
         let mut found: Option<Found<'_>> = None;
         let mut failure = None;
-        for &history in candidates.iter().rev() {
-            let is_in_line = history.path == last.path
-                || (selection::is_same_line(history, last)
-                    && !selection::competes(history, last, &self.histories, wanted, (self.clock)()));
-            match (self.restore(reader, history, wanted), &found) {
+        for &chain in candidates.iter().rev() {
+            let is_in_line = chain.path == last.path
+                || (selection::is_same_line(chain, last)
+                    && !selection::competes(chain, last, &self.chains, wanted, (self.clock)()));
+            match (self.restore(reader, chain, wanted), &found) {
                 (Err(error @ BackupError::Read { .. }), _) => return Err(error),
                 (Err(error), _) if is_in_line => failure = failure.or(Some(error)),
                 (Ok(replayed), None) if is_in_line => {
-                    found = Some(Found { history, replayed });
+                    found = Some(Found { chain, replayed });
                 }
-                (Ok(replayed), Some(first)) if is_same_state(first, history, &replayed) => {}
+                (Ok(replayed), Some(first)) if is_same_state(first, chain, &replayed) => {}
                 _ => return Err(self.ambiguous(&meant)),
             }
         }
         found.ok_or_else(|| failure.filter(|_| is_covered).unwrap_or_else(|| self.outside(wanted)))
     }
 
-    fn restore(
-        &self,
-        reader: &Reader<'_>,
-        history: &History,
-        wanted: Wanted,
-    ) -> Result<Replayed, BackupError> {
+    fn restore(&self, reader: &Reader<'_>, chain: &Chain, wanted: Wanted) -> Result<Replayed, BackupError> {
         let mut cut = None;
         let goal = match wanted {
-            Wanted::Newest => Goal::Index(history.end().index),
+            Wanted::Newest => Goal::Index(chain.end().index),
             Wanted::Revision(revision) => Goal::Revision(revision),
-            Wanted::Time(time_ms) => Goal::Index(cut.insert(self.cut(reader, history, time_ms)?).index),
+            Wanted::Time(time_ms) => Goal::Index(cut.insert(self.cut(reader, chain, time_ms)?).index),
         };
-        let restored = reader.restore(history, goal).map_err(|error| self.unavailable(&error))?;
-        let mut replayed = restored.map_err(|stopped| self.explain(history, stopped, wanted))?;
+        let restored = reader.restore(chain, goal).map_err(|error| self.unavailable(&error))?;
+        let mut replayed = restored.map_err(|stopped| self.explain(chain, stopped, wanted))?;
         replayed.problems.iter_mut().for_each(|problem| problem.push_str("; this moment does not need it"));
         if let Wanted::Time(time_ms) = wanted {
             replayed.moment.time_ms = time_ms;
@@ -367,20 +411,15 @@ impl ContinuousBackup {
         Ok(replayed)
     }
 
-    pub(super) fn cut(
-        &self,
-        reader: &Reader<'_>,
-        history: &History,
-        time_ms: u64,
-    ) -> Result<Cut, BackupError> {
-        let timeline = Timeline { target: &*self.target, history, now_ms: (self.clock)() };
+    pub(super) fn cut(&self, reader: &Reader<'_>, chain: &Chain, time_ms: u64) -> Result<Cut, BackupError> {
+        let timeline = Timeline { target: &*self.target, chain, now_ms: (self.clock)() };
         match timeline.cut(time_ms).map_err(|error| self.unavailable(&error))? {
             Ok(cut) => Ok(cut),
             Err(Miss::Outside) => Err(self.outside(Wanted::Time(time_ms))),
             Err(Miss::Unreadable(before)) => {
-                let restored = reader.restore(history, Goal::Index(before + 1));
+                let restored = reader.restore(chain, Goal::Index(before + 1));
                 let stopped = restored.map_err(|error| self.unavailable(&error))?.err().unwrap_or_default();
-                Err(self.explain(history, stopped, Wanted::Time(time_ms)))
+                Err(self.explain(chain, stopped, Wanted::Time(time_ms)))
             }
             Err(Miss::Undated(first, last)) => refused(format!(
                 "{} has no certain times between {} and {}, because a clock was wrong, or a restart has lost them: choose a \
@@ -403,16 +442,16 @@ impl ContinuousBackup {
     }
 
     /// The id of the cluster, or the path if the operator has renamed its folder.
-    pub(super) fn cluster_of(&self, history: &History) -> String {
+    pub(super) fn cluster_of(&self, chain: &Chain) -> String {
         let root = self.location.to_string();
         let own_name = || split(Path::new(&root)).map(|(_, name)| name).filter(|name| is_cluster_id(name));
-        Some(history.folder.cluster.clone()).filter(|name| !name.is_empty()).or_else(own_name).unwrap_or(root)
+        Some(chain.folder.cluster.clone()).filter(|name| !name.is_empty()).or_else(own_name).unwrap_or(root)
     }
 
     /// If the path is the folder of one cluster, returns the objects of the whole target, as far as they can be listed.
     fn neighbours(&self) -> Catalog {
         let list = || {
-            self.histories.iter().find(|history| history.folder.cluster.is_empty())?;
+            self.chains.iter().find(|chain| chain.folder.cluster.is_empty())?;
             let (above, _) =
                 split(Path::new(&self.location.to_string())).filter(|(_, name)| is_cluster_id(name))?;
             Catalog::list(&*Location::parse(&above).ok()?.open(None).ok()?, "").ok()
@@ -420,20 +459,19 @@ impl ContinuousBackup {
         list().unwrap_or_default()
     }
 
-    /// Lists histories with the shortest paths that select them.
-    fn choices(&self, histories: &[&History], separator: &str) -> String {
+    /// Lists chains with the shortest paths that select them.
+    fn choices(&self, chains: &[&Chain], separator: &str) -> String {
         let mut choices = Vec::new();
-        for history in histories {
-            let cluster =
-                || self.histories.iter().filter(|other| other.folder.cluster == history.folder.cluster);
-            let is_one_line = cluster().all(|other| selection::is_in_line(history, other));
-            let choice = match is_one_line && self.histories.len() > cluster().count() {
+        for chain in chains {
+            let cluster = || self.chains.iter().filter(|other| other.folder.cluster == chain.folder.cluster);
+            let is_one_line = cluster().all(|other| selection::is_in_line(chain, other));
+            let choice = match is_one_line && self.chains.len() > cluster().count() {
                 true => (
-                    &history.folder.cluster,
-                    cluster().map(History::start).min(),
-                    cluster().map(History::end).max(),
+                    &chain.folder.cluster,
+                    cluster().map(Chain::start).min(),
+                    cluster().map(Chain::end).max(),
                 ),
-                false => (&history.path, Some(history.start()), Some(history.end())),
+                false => (&chain.path, Some(chain.start()), Some(chain.end())),
             };
             let (path, first, last) = choice;
             let (first, last) = (shown(first.unwrap_or_default()), shown(last.unwrap_or_default()));
@@ -443,45 +481,42 @@ impl ContinuousBackup {
         choices.join(separator)
     }
 
-    pub(super) fn ambiguous(&self, histories: &[&History]) -> BackupError {
-        let kind = match histories.iter().all(|history| history.folder.cluster == histories[0].folder.cluster)
-        {
+    pub(super) fn ambiguous(&self, chains: &[&Chain]) -> BackupError {
+        let kind = match chains.iter().all(|chain| chain.folder.cluster == chains[0].folder.cluster) {
             true => {
                 "several histories of its cluster, because a copy of the disks has run, or a clock was wrong"
             }
             false => "several clusters",
         };
-        let choices = self.choices(histories, " or ");
+        let choices = self.choices(chains, " or ");
         BackupError::Options {
             reason: format!("{} may have this moment of {kind}: name one of {choices}", self.location),
         }
     }
 
-    /// Explains that no history has the moment.
+    /// Explains that no chain has the moment.
     fn outside(&self, wanted: Wanted) -> BackupError {
-        let restorable: Vec<_> =
-            self.histories.iter().filter(|history| history.fulls().next().is_some()).collect();
+        let restorable: Vec<_> = self.chains.iter().filter(|chain| chain.fulls().next().is_some()).collect();
         let is_one_line = selection::is_one_line(restorable.iter().copied());
         let is_before = |moment: &Moment| match wanted {
             Wanted::Newest => true,
             Wanted::Revision(revision) => moment.revision <= revision,
             Wanted::Time(time_ms) => moment.time_ms <= time_ms,
         };
-        let advice =
-            match (restorable.iter().map(|history| history.end()).rfind(is_before), restorable.first()) {
-                _ if !is_one_line => format!("it has {}", self.choices(&restorable, " and ")),
-                (Some(newest), _) => newest_before(newest),
-                (None, Some(oldest)) => {
-                    format!("the oldest moment that can be restored is {}", shown(oldest.start()))
-                }
-                (None, None) => "it has no full backup yet".to_owned(),
-            };
+        let advice = match (restorable.iter().map(|chain| chain.end()).rfind(is_before), restorable.first()) {
+            _ if !is_one_line => format!("it has {}", self.choices(&restorable, " and ")),
+            (Some(newest), _) => newest_before(newest),
+            (None, Some(oldest)) => {
+                format!("the oldest moment that can be restored is {}", shown(oldest.start()))
+            }
+            (None, None) => "it has no full backup yet".to_owned(),
+        };
         BackupError::Options { reason: format!("{} does not have this moment; {advice}", self.location) }
     }
 
     pub(super) fn explain(
         &self,
-        history: &History,
+        chain: &Chain,
         Stopped { problems, newest }: Stopped,
         wanted: Wanted,
     ) -> BackupError {
@@ -489,13 +524,13 @@ impl ContinuousBackup {
             return self.outside(wanted);
         }
         let is_earlier =
-            |other: &&History| other.end() < history.end() && other.folder.cluster == history.folder.cluster;
+            |other: &&Chain| other.end() < chain.end() && other.folder.cluster == chain.folder.cluster;
         let earlier = self
-            .histories
+            .chains
             .iter()
             .filter(is_earlier)
             .rfind(|other| other.restorable_index() == Some(other.end().index));
-        let advice = match newest.or(earlier.map(History::end)) {
+        let advice = match newest.or(earlier.map(Chain::end)) {
             Some(newest) => newest_before(newest),
             None => "no earlier moment can be restored: kvd snapshot verify lists the later ones".to_owned(),
         };
@@ -511,10 +546,10 @@ fn newest_before(newest: Moment) -> String {
     )
 }
 
-fn is_same_state(first: &Found<'_>, history: &History, other: &Replayed) -> bool {
+fn is_same_state(first: &Found<'_>, chain: &Chain, other: &Replayed) -> bool {
     let store = &first.replayed.store;
     let has_same_keys =
         first.replayed.moment.revision == other.moment.revision && store.hash_at(0) == other.store.hash_at(0);
-    // Between two histories of one line, only the index has advanced, or a user or a lease has changed.
-    has_same_keys && (!history.overlaps(first.history) || store.has_same_users_and_leases(&other.store))
+    // Between two chains of one line, only the index has advanced, or a user or a lease has changed.
+    has_same_keys && (!chain.overlaps(first.chain) || store.has_same_users_and_leases(&other.store))
 }

@@ -6,6 +6,7 @@ mod folder;
 #[cfg(feature = "s3")]
 mod s3;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -22,6 +23,11 @@ pub(crate) trait Target: Send + Sync {
     /// Returns the keys and the lengths of the objects below a folder, which need not exist. Leaves out the keys up to
     /// `after`. Fails if the target is absent.
     fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>>;
+
+    /// Returns the paths of the directories directly below a directory. Real targets do so without listing their objects.
+    fn folders(&self, folder: &str) -> io::Result<BTreeSet<String>> {
+        Ok(self.list(folder, "")?.iter().filter_map(|(key, _)| child_folder(folder, key)).collect())
+    }
 
     fn exists(&self, key: &str) -> io::Result<bool>;
 
@@ -45,6 +51,12 @@ pub(crate) trait Target: Send + Sync {
     fn remove_unfinished(&self, _folder: &str) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// The directory directly below `folder` that contains this key.
+fn child_folder(folder: &str, key: &str) -> Option<String> {
+    let below = key.strip_prefix(folder)?.trim_start_matches('/');
+    Some(key[..key.len() - below.len() + below.find('/')?].to_owned())
 }
 
 /// The address of a target.

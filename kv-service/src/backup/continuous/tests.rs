@@ -1,5 +1,6 @@
 //! Tests the formats and the restore without a node. The simulation of whole nodes runs the loops.
 
+mod false_alarms;
 mod histories;
 mod times;
 
@@ -17,7 +18,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::Term;
 use tempfile::TempDir;
 
-use super::catalog::{Catalog, History};
+use super::catalog::{Catalog, Chain};
 use super::full::{self, Checks, Need};
 use super::names::{Kind, Object};
 use super::replay::Reader;
@@ -50,12 +51,12 @@ impl Place {
         Catalog::list(&*self.target, CLUSTER).expect("the folder exists")
     }
 
-    fn histories(&self) -> Vec<History> {
+    fn chains(&self) -> Vec<Chain> {
         self.catalog().merged(&*self.target).expect("the folder exists")
     }
 
     fn entries(&self) -> Vec<Object> {
-        self.histories()[0].entries().cloned().collect()
+        self.chains()[0].entries().cloned().collect()
     }
 
     /// Restores from a folder below the target, an hour from now.
@@ -87,10 +88,11 @@ impl Place {
             allowance: crate::memory::Allowance::new(0),
         };
         let mut found = (Vec::new(), Vec::new());
-        for history in self.histories() {
+        for chain in self.chains() {
             let Survey { ranges, problems, .. } =
-                Survey::of(&reader, &history, &self.histories(), listing).expect("the folder exists");
+                Survey::of(&reader, &chain, &self.chains(), listing).expect("the folder exists");
             found.0.extend(ranges.iter().map(|(first, last)| (first.revision, last.revision)));
+            found.1.extend(reader.missing_full(&chain));
             found.1.extend(problems);
         }
         found
@@ -365,7 +367,7 @@ fn an_older_full_backup_replaces_a_damaged_one() {
 fn the_retention_keeps_an_intact_full_backup_from_before_its_time() {
     let place = Place::new();
     let mut node = Node::leading(&place, 5);
-    let mut fulls: Vec<_> = place.histories()[0].fulls().cloned().collect();
+    let mut fulls: Vec<_> = place.chains()[0].fulls().cloned().collect();
     for _ in 0..3 {
         node.grow(&place, 2);
         fulls.push(node.full(&place));
@@ -387,7 +389,7 @@ fn the_retention_keeps_an_intact_full_backup_from_before_its_time() {
     assert_eq!(place.ranges().0, [(42, 72)]);
     assert_eq!(place.entries().len(), 4);
 
-    // The old history stays until the new one has a full backup.
+    // The old chain stays until the new one has a full backup.
     node.put(1, b"lost");
     let mut next = Node::from(&node.store);
     next.put(9, b"value");

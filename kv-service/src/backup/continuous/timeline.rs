@@ -1,4 +1,4 @@
-//! Finds the last entry of a history at a time.
+//! Finds the last entry of a chain at a time.
 //!
 //! The entries and the marks are *points* in the order of the log. The answer is the place at which their times pass the
 //! given one. With correct clocks, there is one such *crossing*. A wrong clock can add others, and can leave commands
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raft_core::block::EntryKind;
 use raft_core::types::Term;
 
-use super::catalog::History;
+use super::catalog::Chain;
 use super::entries::{self, Date, Mark};
 use super::names::{Folder, Kind, Object};
 use super::target::Target;
@@ -32,7 +32,7 @@ pub(super) struct Cut {
     pub(super) is_skewed: bool,
 }
 
-/// Why a history has no entry for a time.
+/// Why a chain has no entry for a time.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Miss {
     /// The time is before the first point, or after the last one.
@@ -88,7 +88,7 @@ struct Crossing {
 
 pub(super) struct Timeline<'a> {
     pub(super) target: &'a dyn Target,
-    pub(super) history: &'a History,
+    pub(super) chain: &'a Chain,
     /// The time of this machine.
     pub(super) now_ms: u64,
 }
@@ -96,7 +96,7 @@ pub(super) struct Timeline<'a> {
 impl Timeline<'_> {
     pub(super) fn cut(&self, time_ms: u64) -> io::Result<Result<Cut, Miss>> {
         let named: Vec<_> =
-            self.history.objects.iter().map(Arc::as_ref).filter(|object| object.has_time()).collect();
+            self.chain.objects.iter().map(Arc::as_ref).filter(|object| object.has_time()).collect();
         let mut cuts: Vec<Cut> = Vec::new();
         let mut miss = Miss::Outside;
         for at in 0..named.len() {
@@ -136,7 +136,7 @@ impl Timeline<'_> {
         let last = window[window.len() - 1].end.index;
         let mut by_index = BTreeMap::<u64, Point>::new();
         let mut marks: Vec<_> = window.iter().filter_map(|object| named_mark(object)).collect();
-        for object in self.history.entries_between(first, last).filter(|_| first <= last) {
+        for object in self.chain.entries_between(first, last).filter(|_| first <= last) {
             let entries = match entries::load(self.target, object) {
                 Err(error) if entries::is_unusable(&error) => continue,
                 loaded => loaded?,
@@ -159,8 +159,8 @@ impl Timeline<'_> {
             }
         }
         // Format 1 has no marks, and promises the time of its last entry.
-        let end = self.history.end();
-        if self.history.folder.has_format_1() && end.time_ms == time_ms && by_index.contains_key(&end.index) {
+        let end = self.chain.end();
+        if self.chain.folder.has_format_1() && end.time_ms == time_ms && by_index.contains_key(&end.index) {
             marks.push(Point { cluster_ms: None, ..Point::of_mark(Mark { at: end, cluster_ms: 0 }) });
         }
         let mut points = Vec::new();

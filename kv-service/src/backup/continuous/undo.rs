@@ -9,7 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use kv_client::undo::{Action, Plan, Step};
 
-use super::catalog::History;
+use super::catalog::Chain;
 use super::replay::{Goal, Observer, Reader, Replayed};
 use super::selection::{self, SILENCE_MS, Wanted};
 use super::source::{ContinuousBackup, Found};
@@ -94,8 +94,8 @@ impl Observer for Changes<'_> {
     }
 }
 
-fn is_undisputed(histories: &[History]) -> bool {
-    histories.iter().all(|history| !history.is_flagged) && selection::is_one_line(histories.iter())
+fn is_undisputed(chains: &[Chain]) -> bool {
+    chains.iter().all(|chain| !chain.is_flagged) && selection::is_one_line(chains.iter())
 }
 
 /// Warns of the keys that did not exist at the moment, and were deleted. `deletions` has their number for each revision.
@@ -137,39 +137,34 @@ impl ContinuousBackup {
         write().map_err(|source| BackupError::Output { path: "standard output".into(), source })
     }
 
-    /// Waits until the target has the newest revision, and leaves only the histories that lead to it.
+    /// Waits until the target has the newest revision, and leaves only the chains that lead to it.
     fn of_running_cluster(mut self, args: &UndoArgs, as_of_ms: Option<u64>) -> Result<Self, BackupError> {
         self = self.of_cluster(&args.cluster)?;
-        let is_complete = |history: &History| {
-            history.end().revision >= args.revision
-                && as_of_ms.is_none_or(|time| history.end().time_ms >= time)
+        let is_complete = |chain: &Chain| {
+            chain.end().revision >= args.revision && as_of_ms.is_none_or(|time| chain.end().time_ms >= time)
         };
         let mut waited = Duration::ZERO;
-        while is_undisputed(&self.histories)
-            && !self.histories.iter().any(is_complete)
-            && waited <= 2 * SILENCE
-        {
+        while is_undisputed(&self.chains) && !self.chains.iter().any(is_complete) && waited <= 2 * SILENCE {
             self = self.after(PAUSE)?.of_cluster(&args.cluster)?;
             waited += PAUSE;
         }
-        if is_undisputed(&self.histories) {
+        if is_undisputed(&self.chains) {
             return Ok(self);
         }
-        // A copy of the disks has the same id and the same revisions. Only the history of a running cluster grows.
-        let ends: Vec<_> = self.histories.iter().map(History::end).collect();
+        // A copy of the disks has the same id and the same revisions. Only the chain of a running cluster grows.
+        let ends: Vec<_> = self.chains.iter().map(Chain::end).collect();
         self = self.after(SILENCE)?.of_cluster(&args.cluster)?;
-        let growing: Vec<_> =
-            self.histories.iter().filter(|history| !ends.contains(&history.end())).collect();
-        let [running] = growing[..] else { return Err(self.ambiguous(&Vec::from_iter(&self.histories))) };
+        let growing: Vec<_> = self.chains.iter().filter(|chain| !ends.contains(&chain.end())).collect();
+        let [running] = growing[..] else { return Err(self.ambiguous(&Vec::from_iter(&self.chains))) };
         let running = running.clone();
-        self.histories.retain(|other| selection::is_in_line(&running, other));
+        self.chains.retain(|other| selection::is_in_line(&running, other));
         Ok(self)
     }
 
     fn of_cluster(mut self, cluster: &str) -> Result<Self, BackupError> {
-        let all = std::mem::take(&mut self.histories);
-        self.histories = all.into_iter().filter(|history| self.cluster_of(history) == cluster).collect();
-        if self.histories.is_empty() {
+        let all = std::mem::take(&mut self.chains);
+        self.chains = all.into_iter().filter(|chain| self.cluster_of(chain) == cluster).collect();
+        if self.chains.is_empty() {
             let reason = format!(
                 "the target has no folder of the running cluster {cluster}. An undo needs the backup of this cluster, \
                  under that name. For the keys of another one, restore its backup beside this one, and use kvctl export"
@@ -179,10 +174,10 @@ impl ContinuousBackup {
         Ok(self)
     }
 
-    /// Explains that `history` lacks the end of the mistake.
-    fn ends_early(&self, history: &History, args: &UndoArgs) -> String {
-        let end = shown(history.end());
-        match (self.histories.iter().find(|later| later.end() > history.end()), args.as_of) {
+    /// Explains that `chain` lacks the end of the mistake.
+    fn ends_early(&self, chain: &Chain, args: &UndoArgs) -> String {
+        let end = shown(chain.end());
+        match (self.chains.iter().find(|later| later.end() > chain.end()), args.as_of) {
             (_, Some(as_of)) if as_of > args.revision => format!(
                 "--as-of {as_of} is after the revision {} of the cluster: for seconds since 1970, write @{as_of}",
                 args.revision
@@ -206,23 +201,22 @@ impl ContinuousBackup {
         wanted: Wanted,
         args: &UndoArgs,
     ) -> Result<(Plan, Vec<Step>), BackupError> {
-        let Found { history, replayed: earlier } = self.find(reader, wanted)?;
+        let Found { chain, replayed: earlier } = self.find(reader, wanted)?;
         let as_of = match (args.as_of, args.as_of_time) {
-            (_, Some(time)) if Time::of(time).0 > history.end().time_ms => Goal::Index(u64::MAX),
-            (_, Some(time)) => Goal::Index(self.cut(reader, history, Time::of(time).0)?.index),
+            (_, Some(time)) if Time::of(time).0 > chain.end().time_ms => Goal::Index(u64::MAX),
+            (_, Some(time)) => Goal::Index(self.cut(reader, chain, Time::of(time).0)?.index),
             (revision, None) => Goal::Revision(revision.unwrap_or(args.revision)),
         };
         let refusal = if as_of.locate(earlier.moment).is_gt() {
             Some(format!("--as-of is before {} (expected the end of the mistake)", shown(earlier.moment)))
-        } else if as_of.locate(history.end()).is_lt() {
-            Some(self.ends_early(history, args))
+        } else if as_of.locate(chain.end()).is_lt() {
+            Some(self.ends_early(chain, args))
         } else {
             None
         };
         refusal.map_or(Ok(()), |reason| Err(BackupError::Options { reason }))?;
-        let (mistaken, mistakes) = self.follow(reader, history, &earlier, as_of, args)?;
-        let (last, later) =
-            self.follow(reader, history, &mistaken, Goal::Index(history.end().index), args)?;
+        let (mistaken, mistakes) = self.follow(reader, chain, &earlier, as_of, args)?;
+        let (last, later) = self.follow(reader, chain, &mistaken, Goal::Index(chain.end().index), args)?;
         let later: BTreeSet<_> = later.into_keys().collect();
         let has_as_of = args.as_of.is_some() || args.as_of_time.is_some();
         let mut steps = Vec::new();
@@ -265,7 +259,7 @@ impl ContinuousBackup {
     fn follow(
         &self,
         reader: &Reader<'_>,
-        history: &History,
+        chain: &Chain,
         from: &Replayed,
         goal: Goal,
         args: &UndoArgs,
@@ -273,7 +267,7 @@ impl ContinuousBackup {
         let mut replayed = Replayed { problems: Vec::new(), ..from.clone() };
         let mut changes = Changes { args, keys: BTreeMap::new() };
         match reader
-            .replay(history, &mut replayed, goal, &mut changes)
+            .replay(chain, &mut replayed, goal, &mut changes)
             .map_err(|error| self.unavailable(&error))?
         {
             true => Ok((replayed, changes.keys)),

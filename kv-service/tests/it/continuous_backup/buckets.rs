@@ -147,3 +147,33 @@ async fn an_error_that_repeats_the_request_shows_no_token() {
         assert!(text.contains("SignatureDoesNotMatch") && !text.contains("of-the-session"), "{text}");
     }
 }
+
+#[tokio::test]
+async fn a_follower_lists_only_the_end_of_the_backup() {
+    let bucket = MockBucket::start();
+    let mut cluster = Cluster::plan(2, &["--backup-to", TARGET]);
+    for node in &mut cluster.nodes {
+        bucket.admit(&mut node.program);
+        node.start();
+    }
+    let revision = cluster.client().put("key", "value").await.unwrap().revision;
+    has_revision(&cluster.nodes[0].program, TARGET, revision).await;
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let (sender, heads) = std::sync::mpsc::channel();
+    bucket.set_rule(move |request| {
+        if request.head.contains("credential=follower/") {
+            _ = sender.send(request.head.clone());
+        }
+        Answer::Usual
+    });
+    // Alone, the node does not lead. Its first check ends with a probe of the bucket's clock.
+    cluster.nodes[0].program.env("AWS_ACCESS_KEY_ID", "follower");
+    cluster.nodes[0].start();
+    loop {
+        let head = eventually("a request", async || heads.try_recv().ok()).await;
+        if head.contains("probe") {
+            break;
+        }
+        assert!(head.contains("delimiter=") || head.contains("start-after="), "{head}");
+    }
+}

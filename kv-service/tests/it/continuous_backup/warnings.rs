@@ -58,6 +58,8 @@ async fn a_stop_that_cannot_store_the_last_writes_says_so_and_the_backup_gets_to
     let (mut cluster, target) = with_folder(1, &[]);
     cluster.nodes[0].start();
     cluster.nodes[0].says("stored a full backup").await;
+    // The first objects of a new cluster can have format 1, whose age is unknown.
+    eventually("a mark", async || objects(&target, ".mark").pop()).await;
     let away = target.with_file_name("away");
     fs::rename(&target, &away).unwrap();
     cluster.client().put("key", "value").await.unwrap();

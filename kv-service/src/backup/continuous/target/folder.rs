@@ -1,5 +1,6 @@
 //! A target in the file system. Only the owner can read its files.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, ErrorKind, Read, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -21,6 +22,9 @@ const UNFINISHED: &str = ".kvd-unfinished";
 
 /// The end of the names of the unfinished files of this process.
 static OWN: LazyLock<String> = LazyLock::new(|| format!(".{:08x}{UNFINISHED}", rand::random::<u32>()));
+
+/// An unfinished file that has changed within this time can belong to the previous leader, which still writes it.
+const ABANDONED_MS: u64 = 60_000;
 
 /// A file is synced after this many bytes, so that the syncs of a log on the same disk never wait for more.
 const MAX_UNSYNCED_BYTES: usize = 8 << 20;
@@ -119,6 +123,17 @@ impl Target for Folder {
         fs::read_dir(&self.root).map(|_| found)
     }
 
+    fn folders(&self, folder: &str) -> io::Result<BTreeSet<String>> {
+        let mut found = BTreeSet::new();
+        for entry in if_present(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
+            let entry = entry?;
+            if entry.path().is_dir() {
+                found.extend(Path::new(folder).join(entry.file_name()).to_str().map(str::to_owned));
+            }
+        }
+        fs::read_dir(&self.root).map(|_| found)
+    }
+
     fn exists(&self, key: &str) -> io::Result<bool> {
         self.root.join(key).try_exists()
     }
@@ -178,9 +193,15 @@ impl Target for Folder {
     fn remove_unfinished(&self, folder: &str) -> io::Result<()> {
         let listed = self.list(folder, "")?;
         let keys = listed.iter().map(|(key, _)| key.as_str());
-        self.remove(
-            &keys.filter(|key| key.ends_with(UNFINISHED) && !key.ends_with(&*OWN)).collect::<Vec<_>>(),
-        )
+        for key in keys.filter(|key| key.ends_with(UNFINISHED) && !key.ends_with(&*OWN)) {
+            let Some(metadata) = if_present(fs::metadata(self.root.join(key)))? else { continue };
+            let changed_ms = Time::of(metadata.modified()?).0;
+            // A full disk gives no time, and needs the space at once.
+            if self.now_ms()?.is_none_or(|now_ms| now_ms.abs_diff(changed_ms) > ABANDONED_MS) {
+                self.remove(&[key])?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -5,6 +5,7 @@ mod proxy;
 mod refusal;
 mod variables;
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use object_store::{
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
-use super::{Contents, Target};
+use super::{Contents, Target, child_folder};
 use crate::backup::time::Time;
 use http::Http;
 use variables::Variables;
@@ -154,6 +155,14 @@ impl Target for Bucket {
             );
         }
         Ok(found)
+    }
+
+    fn folders(&self, folder: &str) -> io::Result<BTreeSet<String>> {
+        let listed = self.wait(self.store.list_with_delimiter(Some(&self.path(folder))))?;
+        let prefixes = listed.common_prefixes.iter().map(|prefix| format!("{prefix}/"));
+        // A server that ignores the delimiter returns the objects instead.
+        let keys = prefixes.chain(listed.objects.iter().map(|object| object.location.to_string()));
+        Ok(keys.filter_map(|key| child_folder(folder, key.strip_prefix(&self.prefix)?)).collect())
     }
 
     fn exists(&self, key: &str) -> io::Result<bool> {

@@ -102,7 +102,7 @@ fn clusters_with_the_same_revision_are_choices() {
 #[test]
 fn a_cluster_competes_for_a_time_only_if_it_may_be_the_original() {
     const DAY: u64 = 86_400;
-    let history = |cluster: &str, [first, last]: [u64; 2], has_marks: bool| {
+    let chain = |cluster: &str, [first, last]: [u64; 2], has_marks: bool| {
         let since = crate::backup::time::Time(first * 1000).in_name();
         let folder = format!(
             "{cluster}/{since}_1{}",
@@ -123,17 +123,17 @@ fn a_cluster_competes_for_a_time_only_if_it_may_be_the_original() {
         ("it is a drill that may still run", [120, 198], true, 200, true),
         ("it has begun later", [300, 400], true, 200, false),
     ] {
-        let all = [history("a", [100, 5 * DAY], true), history("b", other, has_marks)];
+        let all = [chain("a", [100, 5 * DAY], true), chain("b", other, has_marks)];
         let wanted = selection::Wanted::Time(second * 1000);
         assert_eq!(selection::competes(&all[1], &all[0], &all, wanted, 5 * DAY * 1000), competes, "{case}");
     }
 }
 
 /// Lets the retention of a leader remove all that it can, as its review does.
-fn review(place: &Place, node: &Node) -> Vec<History> {
+fn review(place: &Place, node: &Node) -> Vec<Chain> {
     let target = &*place.target;
     let catalog = place.catalog();
-    let own = catalog.history(&node.position.as_ref().unwrap().path).unwrap();
+    let own = catalog.chain(&node.position.as_ref().unwrap().path).unwrap();
     let diverged = divergence::find(target, &catalog, &own).unwrap();
     divergence::update_flags(target, &catalog, &diverged);
     retention::apply(target, &mut Checks::default(), &catalog, Some(&own), Some(u64::MAX)).unwrap();
@@ -159,7 +159,8 @@ fn the_retention_keeps_the_history_of_a_copy_and_that_from_before_a_rollback() {
             copy.ship(&place);
             copy.full(&place);
             let diverged = review(&place, &copy);
-            assert!(divergence::describe(&diverged).unwrap().contains(&path));
+            let own = place.catalog().chain(&copy.position.as_ref().unwrap().path).unwrap();
+            assert!(divergence::describe(&diverged, &own).unwrap().contains(&path));
         }
         let kept = place.read_from(&path, &MomentArgs::default()).unwrap();
         assert_eq!(kept.store.get(b"5").unwrap().value, &b"value"[..]);
@@ -181,8 +182,8 @@ fn a_full_target_loses_entries_only_if_they_have_expired_and_make_space_for_a_fu
         node.put(1, &[0; 10_000]);
         node.ship(&place);
     }
-    let history = &place.histories()[0];
-    let make_space = |bytes, cutoff| retention::make_space(&*place.target, history, bytes, cutoff).unwrap();
+    let chain = &place.chains()[0];
+    let make_space = |bytes, cutoff| retention::make_space(&*place.target, chain, bytes, cutoff).unwrap();
     assert!(!make_space(40_000, Some(u64::MAX)) && !make_space(15_000, Some(4)) && !make_space(15_000, None));
     assert_eq!(place.ranges().0, [(2, 5)]);
     assert!(make_space(15_000, Some(5)));
@@ -199,7 +200,7 @@ fn an_earlier_leader_that_has_stored_more_of_the_same_log_has_not_diverged() {
     new.follow(&old.put(2, b"value"));
     let diverged = |new: &Node| {
         let (target, catalog) = (&*place.target, place.catalog());
-        let own = catalog.history(&new.position.as_ref().unwrap().path).unwrap();
+        let own = catalog.chain(&new.position.as_ref().unwrap().path).unwrap();
         let found = divergence::find(target, &catalog, &own).unwrap();
         assert_eq!(found.len(), 1);
         let writer =
@@ -241,7 +242,7 @@ fn only_a_mark_contradicts_the_entries_of_a_leader_without_a_time() {
         ship_later(&mut old, &place, 10_000, has_mark);
 
         let catalog = place.catalog();
-        let own = catalog.history(&new.position.as_ref().unwrap().path).unwrap();
+        let own = catalog.chain(&new.position.as_ref().unwrap().path).unwrap();
         let diverged = divergence::find(&*place.target, &catalog, &own).unwrap();
         assert_eq!(diverged.len(), usize::from(has_mark), "{has_late_entry}");
         // After a mark, the new leader can be a copy beside an idle cluster, so the restore must not choose it.

@@ -136,8 +136,10 @@ impl HttpService for Http {
         let usual_port = if url.scheme_str() == Some("http") { 80 } else { 443 };
         let address = format!("{}:{}", authority.host(), url.port_u16().unwrap_or(usual_port));
         let stream = self.open(&url, &address).await.map_err(|error| {
-            // Before the first connection, a wrong address or certificate is more likely than an outage.
-            let is_outage = self.0.has_connected.load(Ordering::Relaxed);
+            // Before the first connection, a wrong host name or certificate is more likely than an outage. A server
+            // that restarts refuses connections.
+            let is_outage = self.0.has_connected.load(Ordering::Relaxed)
+                || error.kind() == io::ErrorKind::ConnectionRefused;
             HttpError::new(if is_outage { HttpErrorKind::Connect } else { HttpErrorKind::Unknown }, error)
         })?;
         self.0.has_connected.store(true, Ordering::Relaxed);

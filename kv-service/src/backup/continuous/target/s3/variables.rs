@@ -16,7 +16,7 @@ const TOKEN_FILE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
 const CONTAINER_URI: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
 const CONTAINER_TOKEN_FILE: &str = "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
 
-/// These variables concern only other programs, or ask for what the node does anyway.
+/// These variables concern only other programs, or the node follows them without `object_store`.
 const HARMLESS: [&str; 6] = [
     "AWS_ALLOW_HTTP",
     "AWS_DEFAULT_OUTPUT",
@@ -78,7 +78,22 @@ impl Variables {
         self.0.get_key_value(name).or_else(|| self.0.get_key_value(&name.to_ascii_lowercase()))
     }
 
+    fn endpoint(&self) -> Option<Uri> {
+        let names = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+        names.iter().find_map(|name| self.0.get(*name))?.parse().ok()
+    }
+
+    fn is_plain(&self) -> bool {
+        self.endpoint().is_some_and(|url| url.scheme_str() == Some("http"))
+    }
+
     pub(super) fn builder(&self) -> io::Result<AmazonS3Builder> {
+        if self.is_plain()
+            && self.0.get("AWS_ALLOW_HTTP").is_some_and(|value| value.eq_ignore_ascii_case("false"))
+        {
+            let text = "AWS_ALLOW_HTTP=false forbids an endpoint with http: use https, or unset the variable";
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
         let has_identity = [
             KEY_ID,
             TOKEN_FILE,
@@ -111,7 +126,13 @@ impl Variables {
     /// Only requests with TLS use a proxy. So those for the identity of a machine never do.
     pub(super) fn proxies(&self) -> Matcher {
         let value = |name| self.in_any_case(name).map_or("", |(_, value)| value.as_str());
-        Matcher::builder().https(value("HTTPS_PROXY")).no(value("NO_PROXY")).build()
+        // The matcher knows no ports, and applies `*` only to host names.
+        let port = format!(":{}", self.endpoint().and_then(|url| url.port_u16()).unwrap_or(443));
+        let excluded = value("NO_PROXY").split(',').map(|entry| match entry.trim() {
+            "*" => "*,0.0.0.0/0,::/0",
+            host => host.strip_suffix(&port).unwrap_or(host).trim_matches(['[', ']']),
+        });
+        Matcher::builder().https(value("HTTPS_PROXY")).no(excluded.collect::<Vec<_>>().join(",")).build()
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
@@ -138,14 +159,10 @@ impl Variables {
         for (name, needed) in NEEDS.into_iter().filter(|(name, needed)| self.has(name) && !self.has(needed)) {
             ignore(name, &format!("it needs {needed} too"));
         }
-        let endpoint = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]
-            .iter()
-            .find_map(|name| self.0.get(*name));
-        let is_plain = endpoint.is_some_and(|url| url.starts_with("http:"));
         let any =
             ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"].into_iter().filter_map(|name| self.in_any_case(name));
         match self.in_any_case("HTTPS_PROXY") {
-            _ if is_plain => {
+            _ if self.is_plain() => {
                 any.for_each(|(name, _)| ignore(name, "it uses a proxy only for an endpoint with https"))
             }
             None => any.for_each(|(name, _)| ignore(name, "it uses only HTTPS_PROXY")),
@@ -216,6 +233,22 @@ mod tests {
                 "{warnings:?}"
             );
         }
+    }
+
+    #[test]
+    fn no_proxy_takes_a_wildcard_and_ports() {
+        let url = Uri::from_static("https://192.0.2.1:9000");
+        for (excluded, is_proxied) in [("*", false), ("a,192.0.2.1:9000", false), ("192.0.2.1:443", true)] {
+            let all =
+                variables(&format!("HTTPS_PROXY=proxy:3128 AWS_ENDPOINT_URL={url} NO_PROXY={excluded}"));
+            assert_eq!(all.proxies().intercept(&url).is_some(), is_proxied, "{excluded}");
+        }
+    }
+
+    #[test]
+    fn plain_http_can_be_forbidden() {
+        assert!(variables("AWS_ALLOW_HTTP=false AWS_ENDPOINT_URL=http://a").builder().is_err());
+        assert!(variables("AWS_ALLOW_HTTP=false AWS_ENDPOINT_URL=https://a").builder().is_ok());
     }
 
     #[test]

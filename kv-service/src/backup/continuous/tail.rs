@@ -1,0 +1,72 @@
+//! Finds the newest object of a cluster with a few short lists. A target gets 17,280 objects a day, so a list of all of
+//! them can take longer than the lag that a follower must notice.
+//!
+//! Directory names ascend with their creation, and object names with the log index. So a list can start near the end.
+
+use std::io;
+
+use super::names::{Folder, Object};
+use super::target::Target;
+
+/// The leader's directory is the last one, unless its predecessor or a copy of the disks has created one later.
+const MOST_FOLDERS: usize = 8;
+
+/// Each further list of a directory starts this many times as far back.
+const WIDENING: u64 = 16;
+
+/// A directory without an object in this time before the newest one has ended.
+const ALIVE_MS: u64 = 30_000;
+
+/// The directories that the leaders of a cluster have created, oldest first.
+pub(super) fn folders(target: &dyn Target, cluster: &str) -> io::Result<Vec<Folder>> {
+    let paths = target.folders(cluster)?;
+    Ok(paths.iter().map(|path| Folder::parse(path)).filter(|folder| folder.created_ms > 0).collect())
+}
+
+/// Returns the newest object from `known` on, with one list.
+pub(super) fn follow(target: &dyn Target, cluster: &str, known: &Object) -> io::Result<Option<Object>> {
+    let just_before = &known.key[..known.key.len() - 1];
+    Ok(newest(&list(target, cluster, just_before)?).cloned())
+}
+
+/// Searches backwards from the index `near`, until an object reaches the index `expected`. Returns the newest one found.
+pub(super) fn search(
+    target: &dyn Target,
+    folders: &[Folder],
+    near: u64,
+    expected: u64,
+) -> io::Result<Option<Object>> {
+    let mut found = Vec::new();
+    for folder in folders.iter().rev().take(MOST_FOLDERS) {
+        // A leader of release 0.1.3 stores old entries again, so its newest object can have an early name.
+        let enough = if folder.has_format_1() { expected } else { 0 };
+        let path = folder.to_string();
+        let mut distance = WIDENING;
+        loop {
+            let start = near.saturating_sub(distance);
+            let listed = list(target, &path, &format!("{path}/{start:020}"))?;
+            if start == 0 || listed.iter().any(|object| object.end.index >= enough && !object.is_full()) {
+                found.extend(listed);
+                break;
+            }
+            distance = distance.saturating_mul(WIDENING);
+        }
+        if newest(&found).is_some_and(|object| object.end.index >= expected) {
+            break;
+        }
+    }
+    Ok(newest(&found).cloned())
+}
+
+fn list(target: &dyn Target, folder: &str, after: &str) -> io::Result<Vec<Object>> {
+    Ok(target.list(folder, after)?.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes)).collect())
+}
+
+/// After a return to older disks, a directory that has ended has the highest indexes, and must not hide a lag.
+fn newest(objects: &[Object]) -> Option<&Object> {
+    let last = objects.iter().max_by_key(|object| &object.key)?;
+    let is_alive = |object: &&Object| {
+        object.folder() == last.folder() || object.end.time_ms + ALIVE_MS >= last.end.time_ms
+    };
+    objects.iter().filter(is_alive).max_by_key(|object| (object.end.index, &object.key))
+}
