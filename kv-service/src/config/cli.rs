@@ -132,8 +132,8 @@ pub enum SnapshotCommand {
     /// Read a backup or a snapshot of etcd, check all of it, and print what it contains
     ///
     /// For the target of a continuous backup, lists the moments that can be restored.
-    /// Needs as much memory as the node. Exit codes: 0 success, 1 the file cannot be read, 2 wrong
-    /// usage, 8 the file is damaged, 9 the newest moment is older than --max-age.
+    /// A file needs memory only for its keys, and the other sources as much as a node. Exit codes: 0 success, 1 the file cannot
+    /// be read, 2 wrong usage, 8 the file is corrupt, 9 the newest moment is older than --max-age, 10 the target cannot tell.
     #[command(args = flags_of::<VerifyArgs>(), args = flags_of::<MomentArgs>(), args = flags_of::<AgeArgs>())]
     Verify {
         /// The backup: a file, the target of a continuous backup, or the data folder of a stopped node.

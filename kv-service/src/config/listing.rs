@@ -15,7 +15,7 @@ pub(super) const PLAN_UNDO: &str = "plan-undo";
 /// List the moments that a continuous backup can restore, without reading its full backups
 ///
 /// The names of the objects show missing ones. Only kvd snapshot verify finds damage. Exit codes: 0 success, 1 the target
-/// cannot be read, 2 wrong usage, 8 an object is missing, 9 the newest moment is older than --max-age.
+/// cannot be read, 2 wrong usage, 8 an object is missing, 9 the newest moment is older than --max-age, 10 the target cannot tell.
 #[derive(Debug, Parser)]
 #[command(name = LIST, display_order = 1, args = flags_of::<AgeArgs>())]
 pub(super) struct ListCommand {
