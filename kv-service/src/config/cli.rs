@@ -175,7 +175,7 @@ pub enum InspectCommand {
     },
     /// Print the snapshots, with their last entry, size, members and number of keys
     ///
-    /// The command restores each snapshot, which needs as much memory as the node.
+    /// The command verifies each snapshot, and holds values in memory only with --keys.
     Snapshot {
         /// The data folder to inspect, and the output format.
         #[command(flatten)]

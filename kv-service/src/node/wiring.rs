@@ -79,7 +79,7 @@ impl<F: Fs> Connected<F> {
         let inbox = sinks.transport.clone();
         let (accepted, streams) = mpsc::channel(WAITING_STREAMS);
         transport.streams = Some(accepted);
-        let (places, storing) = places::keep(files, &local);
+        let (places, storing) = places::keep(files);
         transport.places = Some(places);
         tokio::spawn(storing);
         // Silent connections must leave most places to the members.

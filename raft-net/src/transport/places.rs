@@ -3,7 +3,7 @@
 //! The *place* of a member is the address at which it has last answered, or else its recorded address. A process at
 //! another address takes the place only if no other process of that member answers there. Otherwise it is a *copy*.
 //!
-//! Invariant (caught stays caught): the address of a copy stays refused until an operator names it for a member.
+//! Invariant (caught stays caught): the address of a copy stays refused until an operator records it for the member.
 //! Otherwise the copy would take the place at the next restart of the original.
 //!
 //! Invariant (fenced): a node that members have caught talks only to these members, until one of them admits it.
@@ -32,16 +32,6 @@ const MOST_COPIES: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Places(BTreeMap<NodeId, Place>);
-
-impl Places {
-    /// Lets members move to these addresses, although copies have run there. Call it only when an operator has named them.
-    /// A member that still answers at its place keeps it.
-    pub fn forget_copies_at(&mut self, addresses: &[String]) {
-        for place in self.0.values_mut() {
-            place.copies.retain(|copy| !addresses.contains(copy));
-        }
-    }
-}
 
 /// The order of the fields is part of the stored form.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,6 +16,9 @@ use super::selection::{self, SILENCE_MS, Wanted};
 use crate::backup::time::{Time, shown};
 use crate::store::journal::Moment;
 
+/// Without `--max-age`, a chain may lack its first full backup for this long.
+const LONGEST_FIRST_FULL: Duration = Duration::from_secs(3600);
+
 /// How much of a target a report reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -160,11 +163,14 @@ pub(super) fn report(
         let mut survey = Survey::of(reader, chain, chains, listing)?;
         has_proof |= !survey.problems.is_empty();
         if let Some(problem) = reader.missing_full(chain)
-            && !is_left_over(chain, chains, now_ms)
+            && !is_left_over(chain, chains)
         {
             survey.problems.push(problem);
-            // While the chain grows, its leader is working on the full backup.
-            has_proof |= chain.end().time_ms.abs_diff(now_ms) > SILENCE_MS;
+            // While a young chain grows, its leader is working on the full backup.
+            let began_ms = chain.objects.first().map_or(now_ms, |first| first.end.time_ms);
+            has_proof |= chain.end().time_ms.abs_diff(now_ms) > SILENCE_MS
+                || Duration::from_millis(now_ms.saturating_sub(began_ms))
+                    > max_age.unwrap_or(LONGEST_FIRST_FULL);
         }
         clusters.entry(&chain.folder.cluster).or_default().push((chain, survey));
     }
@@ -208,14 +214,8 @@ pub(super) fn report(
 
 /// Whether a later chain has replaced this one, which has no full backup. A leader that stops before its first full
 /// backup leaves such entries, and so does the retention while it removes a chain.
-fn is_left_over(chain: &Chain, all: &[Chain], now_ms: u64) -> bool {
-    let replaces = |later: &Chain| {
-        if later.folder.cluster == chain.folder.cluster {
-            return later.end() > chain.end();
-        }
-        later.end().time_ms > chain.end().time_ms
-            && !selection::competes(chain, later, all, Wanted::Time(now_ms), now_ms)
-    };
+fn is_left_over(chain: &Chain, all: &[Chain]) -> bool {
+    let replaces = |later: &Chain| later.folder.cluster == chain.folder.cluster && later.end() > chain.end();
     !chain.is_flagged && all.iter().filter(|later| later.fulls().next().is_some()).any(replaces)
 }
 

@@ -281,7 +281,8 @@ impl ContinuousBackup {
         let is_other = |other: &&Chain| !selection::is_in_line(chain, other);
         let others: Vec<_> = source.chains.iter().filter(is_other).collect();
         if !others.is_empty() {
-            warnings.push(format!("the target also has {}", source.choices(&others, " and ")));
+            warnings.push(format!("the target also has {}. If the chosen one was only a drill, it can lack writes of production: then name \
+                 the directory of production instead", source.choices(&others, " and ")));
         }
         let mut backup = Backup::new(&self.path, store, warnings);
         let neighbours = source.neighbours();

@@ -10,7 +10,8 @@ use super::{DataFolder, FolderError};
 /// What happens to a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transition {
-    /// It gets an empty log and a new node id, and later joins or creates a cluster.
+    /// It gets an empty log and a new node id, and later joins or creates a cluster. A supervisor can cause this while
+    /// the old log is only moved aside, so all evidence of faults stays.
     NewNode,
     /// It gets the state of a backup, and new ids.
     Restore,
@@ -63,8 +64,6 @@ small_files! {
     Access = "access",
     /// Where members have moved, and the addresses of their copies.
     Addresses = "addresses",
-    /// The address at which this node has learned those.
-    OwnAddress = "own-address",
     /// The time since which the backup target lacks writes.
     BackupBehindSince = "backup-behind-since",
     /// The last digest on which the replicas of an application have agreed.
@@ -86,17 +85,14 @@ impl SmallFile {
             Self::Format | Self::Forced | Self::ForceRefused | Self::Overridden | Self::Promise => true,
             // Evidence against a split brain names its cluster, and counts again if that cluster's log is put back.
             Self::Ancestor | Self::Superseded => true,
-            // These describe the log and the state, which only a recovery keeps.
-            Self::Recovered | Self::Bump | Self::Digest | Self::Types => transition == Transition::Recovery,
+            // These describe the log and the state, which a restore replaces.
+            Self::Recovered | Self::Bump | Self::Digest | Self::Types => transition != Transition::Restore,
             // These are steps by which a new node gets its identity, and startup completes or removes them.
             Self::Adopted | Self::Restored => transition == Transition::NewNode,
-            // These describe one cluster.
-            Self::Access
-            | Self::Addresses
-            | Self::OwnAddress
-            | Self::BackupBehindSince
-            | Self::Diverged
-            | Self::Outlived => false,
+            // These describe one cluster, which a restore and a recovery end.
+            Self::Addresses | Self::Diverged | Self::Outlived => transition == Transition::NewNode,
+            // These belong to a position in one log.
+            Self::Access | Self::BackupBehindSince => false,
         }
     }
 
@@ -153,7 +149,10 @@ mod tests {
         assert_eq!(survivors(Transition::Restore), format!("format- ancestor- {marks} promise {foreign}"));
         assert_eq!(
             survivors(Transition::NewNode),
-            format!("format- ancestor- {marks} adopted- restored promise {foreign}")
+            format!(
+                "format- ancestor- recovered- bump- {marks} adopted- restored addresses digest diverged outlived promise \
+                 types {foreign}"
+            )
         );
         assert_eq!(
             survivors(Transition::Recovery),

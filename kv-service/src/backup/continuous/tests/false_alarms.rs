@@ -117,6 +117,8 @@ fn unfinished_and_foreign_objects_are_not_corruption() {
     let mut first = Node::from(&empty_store(5));
     first.grow(&place, 1);
     assert_eq!([0, HOUR_MS].map(verdict), [(false, true), (false, false)]);
+    let overdue = open(&place, 2000).report(Listing::Names, Some(Duration::from_secs(1)), &|_| {}).unwrap();
+    assert!(!overdue.is_intact && !overdue.is_inconclusive);
     first.put(1, b"in the gap");
     let mut next = Node::from(&first.store);
     next.grow(&place, 1);
