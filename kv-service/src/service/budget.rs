@@ -88,8 +88,6 @@ impl Use {
         Self::Pages,
         Self::Answers,
     ];
-    /// The uses that end only when the client sends or reads.
-    const WAITING_FOR_CLIENT: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Expected, Self::Answers];
 }
 
 /// The memory for all clients of a node.
@@ -120,6 +118,8 @@ pub(crate) struct Account {
     transferred: AtomicUsize,
     lacks_for_calls: Lack,
     lacks_for_open: Lack,
+    /// The requests that the node has stopped reading until it has memory for them.
+    delayed_requests: AtomicUsize,
     /// Only one task of a connection polls often for memory, and the others wait here in their order.
     polling: Semaphore,
     evicted: Notify,
@@ -179,6 +179,7 @@ impl Budget {
             transferred: AtomicUsize::new(0),
             lacks_for_calls: Lack::default(),
             lacks_for_open: Lack::default(),
+            delayed_requests: AtomicUsize::new(0),
             polling: Semaphore::new(1),
             evicted: Notify::new(),
             stalled: Stalled::default(),

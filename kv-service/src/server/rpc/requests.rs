@@ -204,7 +204,7 @@ impl Requests {
             && self.expected.is_none()
             && self.account.is_under_pressure()
         {
-            self.expected = Some(self.account.take(Use::Expected, running_bytes(length)).await);
+            self.expected = Some(self.account.expect(running_bytes(length)).await);
         }
     }
 

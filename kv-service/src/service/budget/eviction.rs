@@ -2,7 +2,8 @@
 //!
 //! A connection *hoards* the bytes that wait for its client during a whole [`EVICTION_INTERVAL`]: unread
 //! answers and incomplete requests. The bytes that the client sends and reads meanwhile are subtracted. Open
-//! streams and watches count only if they fill half of the budget.
+//! streams and watches count only if they fill half of the budget. Arrived bytes do not count while the node itself
+//! delays a request.
 //!
 //! A proxy puts many clients on one connection. So a connection with streams first ends those that hoard, and closes
 //! only if that releases too little.
@@ -16,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::{Account, Budget, Use};
+use super::{Account, Budget, Share, Use};
 use crate::limits::{
     EVICTION_INTERVAL, GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES, STALLED_STREAM_TIME,
 };
@@ -55,6 +56,26 @@ pub(super) struct Stalled {
 }
 
 impl Account {
+    /// Waits until the whole length of a partly arrived request is reserved. The caller reads nothing meanwhile.
+    pub(crate) async fn expect(self: &Arc<Self>, bytes: usize) -> Share {
+        struct Delay<'a>(&'a AtomicUsize);
+        impl Drop for Delay<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Relaxed);
+            }
+        }
+        self.delayed_requests.fetch_add(1, Relaxed);
+        let _delay = Delay(&self.delayed_requests);
+        self.take(Use::Expected, bytes).await
+    }
+
+    /// The memory that is released only when the client sends or reads.
+    fn waiting_for_client(&self) -> usize {
+        let is_reading = self.delayed_requests.load(Relaxed) == 0;
+        let arriving = if is_reading { self.held(&[Use::Arriving]) } else { 0 };
+        arriving + self.held(&[Use::Anonymous, Use::Expected, Use::Answers])
+    }
+
     /// Returns when the connection must close, because it holds memory that others need.
     pub(crate) async fn evicted(&self) {
         self.evicted.notified().await;
@@ -121,7 +142,7 @@ impl Budget {
             self.shortage.notified().await;
             let sample = |account: Arc<Account>| {
                 let transferred = account.transferred.load(Relaxed);
-                (account.id, (account.held(Use::WAITING_FOR_CLIENT), transferred))
+                (account.id, (account.waiting_for_client(), transferred))
             };
             let before: foldhash::HashMap<_, _> = self.open_accounts().map(sample).collect();
             sleep(EVICTION_INTERVAL).await;
@@ -129,7 +150,7 @@ impl Budget {
             let is_mostly_open = self.used.sum(&[Use::Open]) > self.total() / 5 * 2;
             for account in self.open_accounts() {
                 let (held, transferred) = before.get(&account.id).copied().unwrap_or_default();
-                let held = held.min(account.held(Use::WAITING_FOR_CLIENT));
+                let held = held.min(account.waiting_for_client());
                 let hoarded =
                     held.saturating_sub(account.transferred.load(Relaxed).wrapping_sub(transferred));
                 let for_open = account.lacks_for_open.take();

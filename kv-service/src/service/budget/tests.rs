@@ -118,6 +118,25 @@ async fn busy_clients_and_those_that_wait_for_the_node_stay_connected() {
     assert_eq!(taking.await.unwrap().bytes(), MIB);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_request_that_the_node_delays_is_no_hoarder() {
+    use crate::memory::Clients;
+
+    let budget = Budget::new(64 * MIB);
+    budget.limit_to(4 << 20, false);
+    tokio::spawn(Arc::clone(&budget).evict_hoarders());
+    let [running, delayed, other] = [(); 3].map(|()| budget.open_account());
+    let _shares = [running.charge(Use::Running, 2 * MIB), delayed.charge(Use::Arriving, 2 * MIB)];
+    let waiting = Arc::clone(&delayed);
+    let waiting = tokio::spawn(async move { waiting.expect(2 * MIB).await });
+    tokio::spawn(async move { other.expect(MIB).await });
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(budget.evictions(), 0);
+    waiting.abort();
+    sleep(Duration::from_secs(5)).await;
+    assert!(is_evicted(&delayed), "the same bytes count while the node waits for the client");
+}
+
 #[test]
 fn the_long_requests_of_a_connection_leave_memory_for_its_short_calls_and_answers() {
     let (account, _requests) = greedy(&Budget::new(256 * MIB), Use::Running, 64 << 10);
