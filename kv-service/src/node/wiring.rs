@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::calls::Calls;
 use super::calls::forward::Forwarder;
-use super::data_folder::{Opened, SideFiles};
+use super::data_folder::{Opened, SideFiles, SmallFile};
 use super::error::StartError;
 use super::host::Host;
 use super::places;
@@ -79,9 +79,8 @@ impl<F: Fs> Connected<F> {
         let inbox = sinks.transport.clone();
         let (accepted, streams) = mpsc::channel(WAITING_STREAMS);
         transport.streams = Some(accepted);
-        let (places, storing) = places::keep(files);
-        transport.places = Some(places);
-        tokio::spawn(storing);
+        transport.places = Some(places::keep(files.clone(), SmallFile::Addresses));
+        transport.placements = Some(places::keep(files, SmallFile::Placements));
         // Silent connections must leave most places to the members.
         let max_pending_handshakes = max_incoming.div_ceil(4);
         // A snapshot may have as many bytes in flight as entries may, a limit that follows the node's memory.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::transport::dialing::Attempt;
 use crate::transport::error::ConnectionError;
-use crate::transport::handshake::exchange::{Call, Dialed, Incarnation, Purpose};
+use crate::transport::handshake::exchange::{Call, Dialed, Process, Purpose};
 use crate::transport::handshake::{Hello, Lane, Refusal, Refused};
 use crate::transport::places::{Claim, Holder, Inquiry, RefusedCopy};
 use crate::transport::shared::{Shared, State};
@@ -22,17 +22,13 @@ const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The process that has answered a connection of this node.
 pub(super) struct Responder {
     pub(super) hello: Hello,
-    incarnation: Option<Incarnation>,
+    process: Option<Process>,
     resolved: String,
 }
 
 impl Responder {
     pub(super) fn of(dialed: &Dialed) -> Self {
-        Self {
-            hello: dialed.answer.clone(),
-            incarnation: dialed.incarnation,
-            resolved: dialed.resolved.clone(),
-        }
+        Self { hello: dialed.answer.clone(), process: dialed.process, resolved: dialed.resolved.clone() }
     }
 }
 
@@ -40,13 +36,15 @@ impl Shared {
     /// Fails if a caller is a copy.
     pub(super) async fn check_caller(&self, call: &Call) -> Result<(), Refusal> {
         let Hello { opening, body } = &call.hello;
-        let Some(incarnation) = call.incarnation.filter(|_| self.is_of_own_cluster(&call.hello)) else {
+        let Some(Process { incarnation, placement }) =
+            call.process.filter(|_| self.is_of_own_cluster(&call.hello))
+        else {
             return Ok(());
         };
         // On the lanes of Raft, the address in the caller's settings comes second if it is not the recorded one.
         let second = body.join.first().filter(|_| body.lane != Lane::Greeting);
         let address = second.unwrap_or(&body.peer_address).clone();
-        self.check(Claim { member: opening.node.id, incarnation, address }).await
+        self.check(Claim { member: opening.node.id, incarnation, placement, address }).await
     }
 
     /// Records that a peer has answered at `address`. Fails if a copy has answered.
@@ -58,7 +56,7 @@ impl Shared {
             );
         }
         let mut state = self.state();
-        let serving = responder.incarnation.map(|incarnation| (incarnation, responder.resolved.clone()));
+        let serving = responder.process.map(|process| (process.incarnation, responder.resolved.clone()));
         state.directory.reach(peer.id, address);
         state.directory.register.reach(peer.id, address, serving);
         self.publish_places(&state);
@@ -87,13 +85,15 @@ impl Shared {
     }
 
     async fn check_answer(&self, address: &str, responder: &Responder) -> Result<(), Refusal> {
-        let Some(incarnation) = responder.incarnation.filter(|_| self.is_of_own_cluster(&responder.hello))
+        let Some(Process { incarnation, placement }) =
+            responder.process.filter(|_| self.is_of_own_cluster(&responder.hello))
         else {
             return Ok(());
         };
         self.check(Claim {
             member: responder.hello.opening.node.id,
             incarnation,
+            placement,
             address: address.to_owned(),
         })
         .await
@@ -109,7 +109,7 @@ impl Shared {
         let answered =
             timeout(limit, Box::pin(self.greet_member(claim.member, &inquiry))).await.ok().flatten();
         let holder = answered.map(|responder| Holder {
-            incarnation: responder.incarnation,
+            incarnation: responder.process.map(|process| process.incarnation),
             address: responder.hello.body.peer_address,
         });
         let mut state = self.state();
@@ -126,8 +126,8 @@ impl Shared {
     ) -> Option<Responder> {
         let hello = self.hello(Lane::Greeting, None);
         let connector = self.connector_for(member);
-        let attempt =
-            Attempt::new(&*connector, &hello, Purpose::Lane, self.options.timeouts()).by(self.incarnation);
+        let process = self.process(&self.state());
+        let attempt = Attempt::new(&*connector, &hello, Purpose::Lane, self.options.timeouts()).by(process);
         let dialed = match resolved {
             Some(resolved) => attempt.at_resolved(address, resolved).await.ok()?,
             None => attempt.at(address).await.ok()?,
@@ -148,8 +148,9 @@ impl Shared {
     async fn present_to(self: Arc<Self>, member: NodeId, address: String) {
         let hello = self.hello(Lane::Greeting, Some(member));
         let connector = self.connector_for(member);
+        let process = self.process(&self.state());
         let attempt = Attempt::new(&*connector, &hello, Purpose::Stream, self.options.timeouts());
-        if let Err(error) = attempt.by(self.incarnation).at(&address).await {
+        if let Err(error) = attempt.by(process).at(&address).await {
             self.note_failure(member, &address, &error);
         }
     }
@@ -171,7 +172,7 @@ impl State {
 
     /// What a fenced node tells a caller of this release about itself.
     pub(super) fn own_refusal(&self, call: &Call) -> Option<Refusal> {
-        let original = self.directory.register.own_original().filter(|_| call.incarnation.is_some())?;
+        let original = self.directory.register.own_original().filter(|_| call.process.is_some())?;
         let address = self.directory.local().peer_address.clone();
         Some(Refusal::Copy { address, original: original.clone(), is_lasting: false })
     }

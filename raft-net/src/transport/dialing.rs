@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::connector::Connector;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-use crate::transport::handshake::exchange::{Dialed, Incarnation, Purpose, Timeouts, introduce};
+use crate::transport::handshake::exchange::{Dialed, Process, Purpose, Timeouts, introduce};
 use crate::transport::handshake::{HELLO_LIMITS, Hello, Lane};
 
 /// The time limit of a lookup. The usual resolver waits 5 s for each of three name servers, twice.
@@ -32,7 +32,7 @@ pub(crate) struct Attempt<'a> {
     connector: &'a dyn Connector,
     hello: &'a Hello,
     purpose: Purpose,
-    incarnation: Option<Incarnation>,
+    process: Option<Process>,
     timeouts: Timeouts,
     /// Only one handshake of a lane runs at a time, because a peer closes its connection when it accepts a second one.
     handshake: Mutex<()>,
@@ -45,12 +45,12 @@ impl<'a> Attempt<'a> {
         purpose: Purpose,
         timeouts: Timeouts,
     ) -> Self {
-        Self { connector, hello, purpose, incarnation: None, timeouts, handshake: Mutex::new(()) }
+        Self { connector, hello, purpose, process: None, timeouts, handshake: Mutex::new(()) }
     }
 
     /// Makes the hello state the process that calls.
-    pub(crate) fn by(self, incarnation: Incarnation) -> Self {
-        Self { incarnation: Some(incarnation), ..self }
+    pub(crate) fn by(self, process: Process) -> Self {
+        Self { process: Some(process), ..self }
     }
 
     /// Returns the first connection whose handshake succeeds, with its address. `failed` gets each error before that.
@@ -89,7 +89,7 @@ impl<'a> Attempt<'a> {
             FramedStream::new(stream, HELLO_LIMITS, stall),
             self.hello,
             self.purpose,
-            self.incarnation,
+            self.process,
             resolved,
         );
         timeout(limit, introduced).await.unwrap_or(Err(ConnectionError::HandshakeTimeout(limit)))

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::transport::handshake::rules::Receiver;
 use crate::transport::handshake::{Hello, Lane, Local};
 use crate::transport::peers::ForeignCaller;
-use crate::transport::places::{Places, Register};
+use crate::transport::places::Register;
 
 /// What this node knows about itself and its peers. Does no I/O.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ struct Caller {
 }
 
 impl Directory {
-    pub(crate) fn new(local: Local, places: Places) -> Self {
+    pub(crate) fn new(local: Local, register: Register) -> Self {
         Self {
             local,
             greeted: None,
@@ -55,7 +55,7 @@ impl Directory {
             callers: BTreeMap::new(),
             further: BTreeMap::new(),
             reached: BTreeMap::new(),
-            register: Register::new(places),
+            register,
             foreign_caller: None,
         }
     }

@@ -46,7 +46,7 @@ pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Inf
             let judge = |Call { hello: caller, purpose, .. }| {
                 let hello = local.hello(Lane::Greeting, Some(caller.opening.node.id)).body;
                 let is_greeting = (caller.body.lane, purpose) == (Lane::Greeting, Purpose::Lane);
-                let welcome = Welcome { admitted: (), hello, incarnation: None, objection: None };
+                let welcome = Welcome { admitted: (), hello, process: None, objection: None };
                 ready(is_greeting.then_some(welcome).ok_or(Refusal::NoCluster))
             };
             let error = match answer(accepted.stream, local.opening(), timeouts, judge).await {

@@ -3,8 +3,9 @@
 //! The *place* of a member is the address at which it has last answered, or else its recorded address. A process at
 //! another address takes the place only if no other process of that member answers there. Otherwise it is a *copy*.
 //!
-//! Invariant (caught stays caught): the address of a copy stays refused until an operator records it for the member.
-//! Otherwise the copy would take the place at the next restart of the original.
+//! Invariant (caught stays caught): the address of a copy stays refused until an operator records it for the member, or
+//! another data directory runs there (see `placements`). Otherwise the copy would take the place at the next restart of
+//! the original.
 //!
 //! Invariant (fenced): a node that members have caught talks only to these members, until one of them admits it.
 //! Otherwise it would form a second majority with members that were away when it was caught.
@@ -19,6 +20,7 @@ use tokio::time::Instant;
 
 use crate::transport::handshake::Refusal;
 use crate::transport::handshake::exchange::Incarnation;
+use crate::transport::placements::{Placement, Placements};
 
 /// A process counts as caught when it is refused again after this time. Its first hello can be the late one of a
 /// process that has just ended.
@@ -73,6 +75,7 @@ pub struct RefusedCopy {
 pub(super) struct Claim {
     pub(super) member: NodeId,
     pub(super) incarnation: Incarnation,
+    pub(super) placement: Placement,
     /// The address that a caller announces, or the one that this node has dialled.
     pub(super) address: String,
 }
@@ -110,23 +113,35 @@ struct Member {
 
 /// The places of all members.
 #[derive(Debug)]
-pub(crate) struct Register(BTreeMap<NodeId, Member>);
+pub(crate) struct Register {
+    members: BTreeMap<NodeId, Member>,
+    placements: Placements,
+}
 
 impl Register {
-    pub(super) fn new(Places(places): Places) -> Self {
-        Self(places.into_iter().map(|(id, place)| (id, Member { place, ..Member::default() })).collect())
+    pub(super) fn new(Places(places): Places, placements: Placements) -> Self {
+        let members = places.into_iter().map(|(id, place)| (id, Member { place, ..Member::default() }));
+        Self { members: members.collect(), placements }
+    }
+
+    pub(super) fn placements(&self) -> Placements {
+        self.placements.clone()
+    }
+
+    pub(super) const fn own_placement(&self) -> Placement {
+        self.placements.own()
     }
 
     /// Leaves out what the configuration tells, so the result is empty in most clusters.
     pub(super) fn places(&self) -> Places {
-        let all = self.0.iter().map(|(id, member)| (*id, member.place.clone()));
+        let all = self.members.iter().map(|(id, member)| (*id, member.place.clone()));
         Places(all.filter(|(_, place)| !place.is_plain()).collect())
     }
 
     pub(super) fn follow(&mut self, configuration: &Configuration) {
-        self.0.retain(|id, _| configuration.member(*id).is_some());
+        self.members.retain(|id, _| configuration.member(*id).is_some());
         for listed in configuration.members() {
-            let place = &mut self.0.entry(listed.id).or_default().place;
+            let place = &mut self.members.entry(listed.id).or_default().place;
             if place.current.is_empty() {
                 place.current.clone_from(&listed.peer_address);
                 place.recorded.clone_from(&listed.peer_address);
@@ -139,7 +154,7 @@ impl Register {
 
     /// Takes note that an operator has named the recorded address of a member.
     pub(super) fn admit_recorded(&mut self, id: NodeId) {
-        let Some(Member { place, suspects, .. }) = self.0.get_mut(&id) else { return };
+        let Some(Member { place, suspects, .. }) = self.members.get_mut(&id) else { return };
         place.expects_move = true;
         place.copies.retain(|address| *address != place.recorded);
         suspects.retain(|suspect| suspect.claim.address != place.recorded);
@@ -147,20 +162,20 @@ impl Register {
 
     /// The place of a member, unless it is the recorded address.
     pub(super) fn unrecorded(&self, id: NodeId) -> Option<&String> {
-        let place = &self.0.get(&id)?.place;
+        let place = &self.members.get(&id)?.place;
         (place.current != place.recorded).then_some(&place.current)
     }
 
     /// The recorded addresses from which members have moved away. Their old machines can start again.
     pub(super) fn left_addresses(&self) -> Vec<(NodeId, String)> {
-        let places = self.0.iter().map(|(id, member)| (*id, &member.place));
+        let places = self.members.iter().map(|(id, member)| (*id, &member.place));
         let left = places.filter(|(_, place)| place.current != place.recorded && !place.expects_move);
         left.map(|(id, place)| (id, place.recorded.clone())).collect()
     }
 
     /// Records that a process has answered at `address`, and has passed the check.
     pub(super) fn reach(&mut self, id: NodeId, address: &str, serving: Option<(Incarnation, String)>) {
-        let Some(member) = self.0.get_mut(&id) else { return };
+        let Some(member) = self.members.get_mut(&id) else { return };
         if member.place.current != address {
             address.clone_into(&mut member.place.current);
             member.place.expects_move = false;
@@ -173,7 +188,7 @@ impl Register {
     /// Records that the process at `address` has caught this node. Returns whether that is news. Only the process at
     /// the place of a member counts, because copies take the originals for copies.
     pub(super) fn fence(&mut self, by: NodeId, address: &str, original: &str) -> bool {
-        match self.0.get_mut(&by) {
+        match self.members.get_mut(&by) {
             Some(Member { place, .. }) if place.current == address => {
                 place.own_original.replace(original.to_owned()).is_none()
             }
@@ -185,16 +200,18 @@ impl Register {
     pub(super) fn unfence(&mut self, by: NodeId) -> bool {
         let ends = self.has_caught_this_node(by);
         if ends {
-            for member in self.0.values_mut() {
+            for member in self.members.values_mut() {
                 member.place.own_original = None;
             }
+            // Members that were away during the admission learn of it from the next handshake.
+            self.placements.renew();
         }
         ends
     }
 
     /// The address of the original, if members have caught this node as a copy.
     pub(super) fn own_original(&self) -> Option<&String> {
-        self.0.values().find_map(|member| member.place.own_original.as_ref())
+        self.members.values().find_map(|member| member.place.own_original.as_ref())
     }
 
     /// Enforces invariant `fenced`.
@@ -204,17 +221,17 @@ impl Register {
 
     /// The members from which this node is fenced, with their places.
     pub(super) fn unaware_members(&self) -> Vec<(NodeId, String)> {
-        let unaware = self.0.iter().filter(|(id, _)| !self.talks_to(**id));
+        let unaware = self.members.iter().filter(|(id, _)| !self.talks_to(**id));
         unaware.map(|(id, member)| (*id, member.place.current.clone())).collect()
     }
 
     fn has_caught_this_node(&self, peer: NodeId) -> bool {
-        self.0.get(&peer).is_some_and(|member| member.place.own_original.is_some())
+        self.members.get(&peer).is_some_and(|member| member.place.own_original.is_some())
     }
 
     /// Returns `None` if the claim needs no check. `connected` is the process from which this node has connections.
     pub(super) fn inquiry(&self, claim: &Claim, connected: Option<Incarnation>) -> Option<Inquiry> {
-        let Member { place, serving, .. } = self.0.get(&claim.member)?;
+        let Member { place, serving, .. } = self.members.get(&claim.member)?;
         let is_serving = serving.as_ref().is_some_and(|(incarnation, _)| *incarnation == claim.incarnation);
         if is_serving || connected == Some(claim.incarnation) {
             return None;
@@ -234,31 +251,48 @@ impl Register {
         holder: Option<Holder>,
         now: Instant,
     ) -> Result<(), Refusal> {
-        let Some(member) = self.0.get_mut(&claim.member) else { return Ok(()) };
+        let Some(member) = self.members.get_mut(&claim.member) else { return Ok(()) };
         let is_copy = match &holder {
             Some(holder) => holder.incarnation != Some(claim.incarnation),
             // Enforces invariant `caught stays caught`.
-            None => member.place.copies.contains(&claim.address),
+            None => {
+                member.place.copies.contains(&claim.address)
+                    && !self.placements.is_replaced(claim.member, &claim.address, claim.placement)
+            }
         };
         if !is_copy {
             return Ok(());
         }
         let address = claim.address.clone();
-        let is_caught = member.suspect(claim, now) >= CAUGHT_AFTER;
+        let has_holder = holder.is_some();
+        let is_caught = member.suspect(claim.clone(), now) >= CAUGHT_AFTER;
         let place = &mut member.place;
         let is_expected = place.expects_move && address == place.recorded;
         // A clone can announce the address of its original, which must stay usable.
         let is_shared = address == place.current || holder.is_some_and(|holder| holder.address == address);
-        if is_caught && !is_expected && !is_shared && !place.copies.contains(&address) {
+        let is_proven = is_caught && !is_expected && !is_shared;
+        if is_proven && !place.copies.contains(&address) {
             push_bounded(&mut place.copies, address.clone());
         }
-        let is_lasting = place.copies.contains(&address);
-        Err(Refusal::Copy { address, original: place.current.clone(), is_lasting })
+        let is_listed = place.copies.contains(&address);
+        let original = place.current.clone();
+        if is_proven && has_holder {
+            self.record_directory(&claim);
+        }
+        let is_lasting = is_listed && !self.placements.is_replaced(claim.member, &address, claim.placement);
+        Err(Refusal::Copy { address, original, is_lasting })
+    }
+
+    fn record_directory(&mut self, copy: &Claim) {
+        self.placements.record_copy(copy.member, &copy.address, copy.placement);
+        self.placements.retain_copies(|id, address| {
+            self.members.get(&id).is_some_and(|member| member.place.copies.iter().any(|copy| copy == address))
+        });
     }
 
     pub(super) fn refused_copies(&self) -> Vec<RefusedCopy> {
         let mut found = Vec::new();
-        for Member { place, suspects, .. } in self.0.values() {
+        for Member { place, suspects, .. } in self.members.values() {
             for Suspect { claim, since, at } in suspects {
                 if *at - *since >= CAUGHT_AFTER || place.copies.contains(&claim.address) {
                     let address = claim.address.clone();
@@ -316,14 +350,23 @@ mod tests {
     }
 
     fn member_at(address: &str) -> Register {
-        let mut register = Register::new(Places::default());
+        let mut register = Register::new(Places::default(), Placements::default());
         record(&mut register, address);
         register
     }
 
     /// Lets a process call twice from `address`, while another one announces `holder` at the place.
     fn admits(register: &mut Register, address: &str, holder: Option<&str>) -> bool {
-        let claim = Claim { member: ID, incarnation: Incarnation(2), address: address.to_owned() };
+        admits_directory(register, Placement::default(), address, holder)
+    }
+
+    fn admits_directory(
+        register: &mut Register,
+        placement: Placement,
+        address: &str,
+        holder: Option<&str>,
+    ) -> bool {
+        let claim = Claim { member: ID, incarnation: Incarnation(2), placement, address: address.to_owned() };
         let holder =
             holder.map(|address| Holder { incarnation: Some(Incarnation(1)), address: address.to_owned() });
         let now = Instant::now();
@@ -341,7 +384,7 @@ mod tests {
         let stored = postcard::to_stdvec(&register.places()).unwrap();
         assert_eq!(stored, b"\x01\x01\x03a:1\x03a:1\x00\x01\x03b:1\x00", "the stored form must not change");
 
-        let mut register = Register::new(postcard::from_bytes(&stored).unwrap());
+        let mut register = Register::new(postcard::from_bytes(&stored).unwrap(), register.placements());
         record(&mut register, "a:1");
         assert!(!admits(&mut register, "b:1", None));
         assert!(admits(&mut register, "c:1", None));
@@ -362,6 +405,25 @@ mod tests {
     }
 
     #[test]
+    fn only_another_directory_ends_the_refusal_of_an_address() {
+        let [caught, later] = [(); 2].map(|()| {
+            let mut placements = Placements::default();
+            placements.renew();
+            placements.own()
+        });
+        let mut register = member_at("a:1");
+        assert!(!admits_directory(&mut register, caught, "b:1", Some("a:1")));
+        assert!(!admits_directory(&mut register, caught, "b:1", None));
+        assert!(!admits(&mut register, "b:1", None), "the copy can run an older release");
+        assert!(admits_directory(&mut register, later, "b:1", None));
+
+        let mut of_older_release = Register::new(register.places(), Placements::default());
+        assert!(!admits_directory(&mut of_older_release, later, "b:1", None));
+        assert!(!admits_directory(&mut register, later, "b:1", Some("a:1")), "the original still runs");
+        assert!(!admits_directory(&mut register, later, "b:1", None));
+    }
+
+    #[test]
     fn a_caught_node_talks_only_to_the_members_that_have_caught_it() {
         let other = NodeId::new(2).unwrap();
         let mut register = member_at("a:1");
@@ -369,11 +431,13 @@ mod tests {
         assert!(register.talks_to(other));
         assert!(register.fence(ID, "a:1", "c:1"));
 
-        let mut register = Register::new(register.places());
+        let mut register = Register::new(register.places(), register.placements());
         assert!(register.talks_to(ID));
         assert!(!register.unfence(other));
         assert!(!register.talks_to(other));
+        assert_eq!(register.own_placement(), Placement::default());
         assert!(register.unfence(ID));
+        assert_ne!(register.own_placement(), Placement::default());
         assert!(register.talks_to(other));
         assert_eq!(register.places(), Places::default());
     }
@@ -381,7 +445,12 @@ mod tests {
     #[test]
     fn neither_one_late_hello_nor_a_clone_makes_an_address_unusable() {
         let mut register = member_at("a:1");
-        let claim = Claim { member: ID, incarnation: Incarnation(3), address: "b:1".to_owned() };
+        let claim = Claim {
+            member: ID,
+            incarnation: Incarnation(3),
+            placement: Placement::default(),
+            address: "b:1".to_owned(),
+        };
         let holder = Holder { incarnation: None, address: "a:1".to_owned() };
         assert!(register.judge(claim, Some(holder), Instant::now()).is_err());
         assert_eq!(register.refused_copies(), []);

@@ -13,7 +13,7 @@ use raft_core::rng::Rng;
 use raft_core::transport::{SendError, TransportEvent};
 use raft_core::types::{ClusterId, NodeId};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::connector::Connector;
@@ -22,12 +22,14 @@ use crate::transport::copies::Responder;
 use crate::transport::dialing::Attempt;
 use crate::transport::directory::Directory;
 use crate::transport::error::ConnectionError;
-use crate::transport::handshake::exchange::{Call, Dialed, Incarnation, Purpose, Welcome};
+use crate::transport::handshake::exchange::{Call, Dialed, Incarnation, Process, Purpose, Welcome};
 use crate::transport::handshake::{Hello, Lane, Local, Opening, Refusal};
 use crate::transport::lane_queue::Rejected;
 use crate::transport::link::Link;
 use crate::transport::log_once::LogOnce;
 use crate::transport::options::{ExtraOptions, Options};
+use crate::transport::placements::Placements;
+use crate::transport::places::Register;
 use crate::transport::snapshot_transfer::Transfers;
 use crate::transport::statistics::{Statistics, StatisticsByPeer};
 
@@ -45,7 +47,7 @@ pub(crate) struct Shared {
     /// Signals that some peer has a new address.
     new_address: Notify,
     pub runtime: Handle,
-    pub(super) incarnation: Incarnation,
+    incarnation: Incarnation,
     events: mpsc::Sender<TransportEvent>,
     state: Mutex<State>,
 }
@@ -91,6 +93,12 @@ pub(crate) struct IncomingConnection {
     pub cancel: CancelToken,
 }
 
+fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
+    if *channel.borrow() != value {
+        channel.send_replace(value);
+    }
+}
+
 impl Drop for IncomingConnection {
     fn drop(&mut self) {
         self.shared.leave(self.key, self.number);
@@ -107,8 +115,14 @@ impl Shared {
     ) -> Arc<Self> {
         let rng = Rng::new(options.jitter_seed ^ local.node_id.get());
         let places = extra.places.as_ref().map(|places| places.borrow().clone());
+        let mut placements = Placements::default();
+        if let Some(channel) = &extra.placements {
+            placements = channel.borrow().clone();
+            placements.start_at(&local.peer_address);
+            publish(channel, placements.clone());
+        }
         let state = State {
-            directory: Directory::new(local, places.unwrap_or_default()),
+            directory: Directory::new(local, Register::new(places.unwrap_or_default(), placements)),
             transfers: Transfers::default(),
             links: BTreeMap::new(),
             incoming: BTreeMap::new(),
@@ -157,8 +171,8 @@ impl Shared {
             let addresses: Vec<_> =
                 known.iter().filter(|address| !copies.contains(*address)).cloned().collect();
             let connector = self.connector_for(peer);
-            let attempt =
-                Attempt::new(&*connector, &hello, purpose, self.options.timeouts()).by(self.incarnation);
+            let process = self.process(&self.state());
+            let attempt = Attempt::new(&*connector, &hello, purpose, self.options.timeouts()).by(process);
             let (address, dialed) = tokio::select! {
                 biased;
                 dialed = attempt.any_of(&addresses, &failed) => dialed?,
@@ -184,11 +198,17 @@ impl Shared {
     }
 
     pub(super) fn publish_places(&self, state: &State) {
-        let Some(channel) = &self.extra.places else { return };
-        let places = state.directory.register.places();
-        if *channel.borrow() != places {
-            channel.send_replace(places);
+        let register = &state.directory.register;
+        if let Some(channel) = &self.extra.placements {
+            publish(channel, register.placements());
         }
+        if let Some(channel) = &self.extra.places {
+            publish(channel, register.places());
+        }
+    }
+
+    pub(super) const fn process(&self, state: &State) -> Process {
+        Process { incarnation: self.incarnation, placement: state.directory.register.own_placement() }
     }
 
     async fn await_new_address(&self, peer: NodeId, known: &[String]) {
@@ -274,16 +294,16 @@ impl Shared {
         let caller = &call.hello;
         let (id, lane) = (caller.opening.node.id, caller.body.lane);
         let hello = state.directory.local().hello(lane, Some(id)).body;
-        let incarnation = Some(self.incarnation);
+        let process = Some(self.process(state));
         if call.purpose == Purpose::Stream {
-            return Welcome { admitted: None, hello, incarnation, objection: None };
+            return Welcome { admitted: None, hello, process, objection: None };
         }
         let fence = state.own_refusal(call).filter(|_| lane == Lane::Greeting);
         let objection = state.directory.receiver().objection(caller).or(fence);
         match lane {
             Lane::Greeting => state.make_room_for_greeting(),
             Lane::Control | Lane::Append | Lane::Snapshot => {
-                state.close_other_processes(id, call.incarnation);
+                state.close_other_processes(id, call.incarnation());
                 state.log_once.forget(&id.to_string());
                 state.log_once.forget(&greetings_of(id));
             }
@@ -296,7 +316,7 @@ impl Shared {
         let entry = IncomingEntry {
             number,
             cluster_id: caller.body.cluster_id,
-            incarnation: call.incarnation,
+            incarnation: call.incarnation(),
             _cancel_on_drop: owner,
         };
         state.incoming.insert(key, entry);
@@ -306,7 +326,7 @@ impl Shared {
             links.append.retry_soon();
         }
         let admitted = IncomingConnection { shared: Arc::clone(self), key, number, greeted, cancel };
-        Welcome { admitted: Some(admitted), hello, incarnation, objection }
+        Welcome { admitted: Some(admitted), hello, process, objection }
     }
 
     fn leave(self: &Arc<Self>, key: (NodeId, Lane), number: u64) {

@@ -72,6 +72,8 @@ small_files! {
     Diverged = "diverged",
     /// The recoveries of learners beside which the cluster has kept its quorum.
     Outlived = "outlived",
+    /// Where this directory has last run, and which directories the node has caught as copies.
+    Placements = "placements",
     /// The election timeout, if the node grants leases for reads.
     Promise = "promise",
     /// The shapes of an application's types, here and on the other members.
@@ -90,7 +92,9 @@ impl SmallFile {
             // These are steps by which a new node gets its identity, and startup completes or removes them.
             Self::Adopted | Self::Restored => transition == Transition::NewNode,
             // These describe one cluster, which a restore and a recovery end.
-            Self::Addresses | Self::Diverged | Self::Outlived => transition == Transition::NewNode,
+            Self::Addresses | Self::Placements | Self::Diverged | Self::Outlived => {
+                transition == Transition::NewNode
+            }
             // These belong to a position in one log.
             Self::Access | Self::BackupBehindSince => false,
         }
@@ -150,8 +154,8 @@ mod tests {
         assert_eq!(
             survivors(Transition::NewNode),
             format!(
-                "format- ancestor- recovered- bump- {marks} adopted- restored addresses digest diverged outlived promise \
-                 types {foreign}"
+                "format- ancestor- recovered- bump- {marks} adopted- restored addresses digest diverged outlived \
+                 placements promise types {foreign}"
             )
         );
         assert_eq!(

@@ -166,6 +166,46 @@ async fn a_copy_of_a_member_stays_refused_until_its_address_is_recorded() {
     copy.has_applied("key", b"new").await;
 }
 
+/// Moves stopped nodes to the peer addresses of `machines`, with their data directories.
+fn move_to(machines: &mut [Node], stopped: &[Node]) {
+    for (machine, node) in machines.iter_mut().zip(stopped) {
+        copy_folder(&node.dir, &machine.dir);
+        machine.start();
+    }
+}
+
+#[tokio::test]
+async fn all_members_move_back_to_old_machines_that_were_caught_as_copies() {
+    let (mut home, _) = three(&["--etcd-membership"]).await;
+    home.nodes.iter_mut().for_each(Node::kill);
+    let mut spare = Cluster::plan(3, &["--etcd-membership"]);
+    move_to(&mut spare.nodes, &home.nodes);
+    spare.client().put("key", "moved").await.unwrap();
+    spare.settle().await;
+    home.nodes.iter_mut().for_each(Node::start);
+    for (at, node) in spare.nodes.iter().enumerate() {
+        let others = [&home.nodes[(at + 1) % 3].peer, &home.nodes[(at + 2) % 3].peer];
+        for address in others {
+            notes(node, &format!("the node at {address} is refused")).await;
+        }
+    }
+    home.nodes.iter_mut().for_each(Node::kill);
+    spare.client().put("key", "newest").await.unwrap();
+    spare.settle().await;
+    spare.nodes.iter_mut().for_each(Node::kill);
+
+    // The first member moves back beside two old directories, which lack acknowledged writes.
+    move_to(&mut home.nodes[..1], &spare.nodes[..1]);
+    home.nodes[1].start();
+    home.nodes[0].stays_leaderless(Duration::from_secs(3)).await;
+    home.nodes[1].kill();
+    move_to(&mut home.nodes[1..], &spare.nodes[1..]);
+    for node in &home.nodes {
+        node.has_applied("key", b"newest").await;
+    }
+    home.client().put("key", "back").await.unwrap();
+}
+
 #[tokio::test]
 async fn no_node_is_ready_while_the_disks_of_a_majority_hang() {
     let (cluster, _) = three(&[]).await;

@@ -4,6 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use raft_core::types::NodeId;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -14,6 +15,7 @@ use crate::connector::BoxStream;
 use crate::preamble::Preamble;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
+use crate::transport::placements::Placement;
 
 /// A random number that tells the transports of one node id apart. Only a transport of this release states one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,13 +27,29 @@ impl Incarnation {
     }
 }
 
+/// What a transport states about itself after its hello. Release 0.1.4 states and reads only the incarnation.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Process {
+    pub incarnation: Incarnation,
+    pub placement: Placement,
+}
+
+impl Process {
+    /// Decodes the process that follows a `T` in the body of a frame.
+    fn after<T: DeserializeOwned>(body: &[u8]) -> Option<Self> {
+        let (_, incarnation) = decode_body::<(T, Incarnation)>(body).ok()?;
+        let stated = decode_body::<(T, Incarnation, Placement)>(body);
+        Some(Self { incarnation, placement: stated.map(|(.., placement)| placement).unwrap_or_default() })
+    }
+}
+
 /// A connection that this node opened and the peer accepted.
 pub(crate) struct Dialed {
     /// The connection.
     pub stream: FramedStream,
     /// The peer's hello.
     pub answer: Hello,
-    pub incarnation: Option<Incarnation>,
+    pub process: Option<Process>,
     /// The result of the lookup at which the peer has answered.
     pub resolved: String,
     /// Only on `Lane::Greeting`: why the peer would refuse Raft messages from this node.
@@ -63,7 +81,13 @@ const STREAM: u8 = 1;
 pub(crate) struct Call {
     pub hello: Hello,
     pub purpose: Purpose,
-    pub incarnation: Option<Incarnation>,
+    pub process: Option<Process>,
+}
+
+impl Call {
+    pub(crate) fn incarnation(&self) -> Option<Incarnation> {
+        self.process.map(|process| process.incarnation)
+    }
 }
 
 /// Sends `hello` on a new connection, and checks the answer.
@@ -71,11 +95,11 @@ pub(crate) async fn introduce(
     mut stream: FramedStream,
     hello: &Hello,
     purpose: Purpose,
-    incarnation: Option<Incarnation>,
+    process: Option<Process>,
     resolved: &str,
 ) -> Result<Dialed, ConnectionError> {
     stream.push_preamble(Preamble::Peer);
-    stream.push(|_, out| match (purpose, incarnation) {
+    stream.push(|_, out| match (purpose, process) {
         (Purpose::Lane, None) => hello.encode(out),
         (Purpose::Stream, None) => encode(&hello.opening, &(&hello.body, STREAM), out),
         (Purpose::Lane, Some(own)) => encode(&hello.opening, &(&hello.body, 0_u8, own), out),
@@ -85,7 +109,7 @@ pub(crate) async fn introduce(
     stream.read_preamble(Preamble::Peer).await?;
     let frame = stream.next_frame().await?;
     let (opening, body) = Opening::decode(&frame.head)?;
-    let incarnation = decode_body::<(AnswerBody, Incarnation)>(body).ok().map(|(_, stated)| stated);
+    let process = Process::after::<AnswerBody>(body);
     let judged = match check_protocol(&hello.opening, &opening) {
         Err(refusal) => Err(refusal),
         Ok(()) => match decode_body(body)? {
@@ -101,7 +125,7 @@ pub(crate) async fn introduce(
         Ok((body, objection)) => Ok(Dialed {
             stream,
             answer: Hello { opening, body },
-            incarnation,
+            process,
             resolved: resolved.to_owned(),
             objection: objection.map(refused),
         }),
@@ -115,7 +139,7 @@ pub(crate) struct Welcome<T> {
     pub admitted: T,
     /// The receiver's own hello.
     pub hello: HelloBody,
-    pub incarnation: Option<Incarnation>,
+    pub process: Option<Process>,
     /// Only on `Lane::Greeting`: why the receiver would refuse Raft messages from the caller.
     pub objection: Option<Refusal>,
 }
@@ -169,9 +193,8 @@ async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
             let caller = Hello { body: decode_body(body)?, opening };
             let is_stream = matches!(decode_body::<(HelloBody, u8)>(body), Ok((_, STREAM)));
             let purpose = if is_stream { Purpose::Stream } else { Purpose::Lane };
-            let incarnation =
-                decode_body::<(HelloBody, u8, Incarnation)>(body).ok().map(|(.., stated)| stated);
-            judge(Call { hello: caller.clone(), purpose, incarnation }).await.map(|welcome| (caller, welcome))
+            let process = Process::after::<(HelloBody, u8)>(body);
+            judge(Call { hello: caller.clone(), purpose, process }).await.map(|welcome| (caller, welcome))
         }
     };
     let body = match &judged {
@@ -182,7 +205,7 @@ async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     };
     stream.push_preamble(Preamble::Peer);
     stream.push(|_, out| match &judged {
-        Ok((_, Welcome { incarnation: Some(incarnation), .. })) => encode(&own, &(body, incarnation), out),
+        Ok((_, Welcome { process: Some(process), .. })) => encode(&own, &(body, process), out),
         _ => Answer { opening: own, body }.encode(out),
     })?;
     stream.flush().await?;
