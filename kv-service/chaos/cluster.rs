@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal};
 use tokio::runtime::Handle;
 
 use crate::clients::{self, Shared};
-use crate::launch::{Commands, etcd_command};
+use crate::launch::{Commands, etcd_command, restore_command};
 use crate::nodes::{NODES, name, names};
 use crate::output::Output;
 use crate::sandbox;
@@ -67,8 +67,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the initial members, and waits for a leader. `flags` are flags of `kvd run`, each with a value.
-    pub(crate) fn start_all(
+    /// Prepares the nodes. `flags` are flags of `kvd run`, each with a value.
+    pub(crate) fn prepare(
         dir: PathBuf,
         network: &str,
         flags: &[&str],
@@ -105,9 +105,19 @@ impl Cluster {
         if !etcd_nodes.is_empty() {
             cluster.say(format!("{} run as kvd etcd", names(&etcd_nodes)));
         }
-        (0..FIRST_MEMBERS).try_for_each(|node| cluster.start(node))?;
-        cluster.leader()?;
         Ok(cluster)
+    }
+
+    /// Starts the initial members, and waits for a leader.
+    pub(crate) fn started(mut self) -> Result<Self> {
+        (0..FIRST_MEMBERS).try_for_each(|node| self.start(node))?;
+        self.leader()?;
+        Ok(self)
+    }
+
+    /// The command lines and environments of all nodes, before the subcommand.
+    pub(crate) fn programs_mut(&mut self) -> impl Iterator<Item = &mut Command> {
+        self.processes.nodes.iter_mut().map(|node| &mut node.program)
     }
 
     pub(crate) fn say(&mut self, text: impl Into<String>) {
@@ -197,11 +207,11 @@ impl Cluster {
         true
     }
 
-    /// Gives stopped members other peer ports. From its next start on, each node lists the members' new addresses.
-    pub(crate) fn move_peers(&mut self, movers: &[usize]) {
+    /// Adds `step` to the peer ports of stopped members. From its next start on, each node lists the members' new addresses.
+    pub(crate) fn move_peers(&mut self, movers: &[usize], step: i16) {
         for &node in movers {
             let (host, port) = self.processes.nodes[node].peer.rsplit_once(':').expect("HOST:PORT");
-            let port = port.parse::<u16>().expect("a port") + 1;
+            let port = port.parse::<u16>().expect("a port").saturating_add_signed(step);
             self.processes.nodes[node].peer = format!("{host}:{port}");
         }
         for node in 0..NODES {
@@ -230,9 +240,14 @@ impl Cluster {
 
     /// Stops a node with SIGTERM.
     pub(crate) fn stop(&mut self, node: usize) -> Result<()> {
-        let began = Instant::now();
         self.reap(node);
         self.signal(node, Signal::TERM);
+        self.await_end(node)
+    }
+
+    /// Waits for the end of a node that has got SIGTERM.
+    pub(crate) fn await_end(&mut self, node: usize) -> Result<()> {
+        let began = Instant::now();
         while self.processes.nodes[node].is_running() {
             if let Some(status) = self.processes.nodes[node].reap() {
                 // A process that has just started does not handle the signal yet.
@@ -257,6 +272,29 @@ impl Cluster {
         } else {
             Ok(())
         }
+    }
+
+    /// Removes the log and the snapshots of a stopped member, and restores `source` with the flags of `etcdutl`. The
+    /// small files stay, as they do when an operator follows the manual. Returns the result of the command.
+    pub(crate) fn restore(&mut self, node: usize, source: &str) -> Result<std::process::Output> {
+        self.is_new[node] = false;
+        // This makes each node list the current members.
+        self.move_peers(&[], 0);
+        let nodes = &self.processes.nodes;
+        let own = &nodes[node];
+        let nested = own.dir.join("member/kvd");
+        let data = if nested.is_dir() { nested } else { own.dir.clone() };
+        for name in ["log", "snap"] {
+            fs::remove_dir_all(data.join(name)).with_context(|| data.display().to_string())?;
+        }
+        let listed: Vec<_> = self.members_and(node).map(|other| &nodes[other]).collect();
+        restore_command(own, &listed, source).output().context("cannot start kvd")
+    }
+
+    /// Runs `kvd` with the environment of the nodes.
+    pub(crate) fn run_kvd(&self, arguments: &[&str]) -> Result<std::process::Output> {
+        let mut command = wrap(Command::new("env"), &self.processes.nodes[0].program);
+        command.args(arguments).output().context("cannot start kvd")
     }
 
     /// Waits until `time` has passed. During the wait, restarts each node that exits by itself, as

@@ -52,7 +52,8 @@ impl Plan {
             let flags = ["--request-memory", &budget];
             let folder = dir.join(format!("noise-{}", number + 1));
             let cluster =
-                Cluster::start_all(folder, network, &flags, Commands::Run, self.seed, runtime.clone())?;
+                Cluster::prepare(folder, network, &flags, Commands::Run, self.seed, runtime.clone())?
+                    .started()?;
             // Four rounds send the noise to a leader and to a follower, each with and without client threads.
             let target = (self.seed % 2 + number / 2) as usize % 2;
             let leader = if number.is_multiple_of(2) { target } else { 2 };

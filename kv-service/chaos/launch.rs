@@ -60,12 +60,26 @@ pub(crate) fn url(address: &str) -> String {
 pub(crate) fn etcd_command(node: &Node, listed: &[&Node], is_new: bool) -> Command {
     let client = url(&node.client);
     let peer = url(&node.peer);
-    let listed: Vec<_> = listed.iter().map(|other| format!("{}={}", other.name, url(&other.peer))).collect();
     let mut command = wrap(Command::new("env"), &node.program);
     command.args(["etcd", "--name", &node.name, "--data-dir"]).arg(&node.dir);
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-    command.args(["--initial-cluster", &listed.join(",")]);
+    command.args(["--initial-cluster", &initial_cluster(listed)]);
     command.args(["--initial-cluster-state", if is_new { "existing" } else { "new" }]).args(&node.flags);
     command
+}
+
+/// Returns the command with which each of the `listed` nodes restores the same backup.
+pub(crate) fn restore_command(node: &Node, listed: &[&Node], source: &str) -> Command {
+    let mut command = wrap(Command::new("env"), &node.program);
+    command.args(["snapshot", "restore", source, "--name", &node.name, "--data-dir"]).arg(&node.dir);
+    command.args(["--initial-advertise-peer-urls", &url(&node.peer)]);
+    command.args(["--initial-cluster", &initial_cluster(listed)]);
+    command.args(["--bump-revision", "1000000000", "--mark-compacted"]);
+    command
+}
+
+fn initial_cluster(listed: &[&Node]) -> String {
+    let members: Vec<_> = listed.iter().map(|node| format!("{}={}", node.name, url(&node.peer))).collect();
+    members.join(",")
 }

@@ -7,6 +7,8 @@
 //!
 //! Before the faults, `isolation` runs the test kit's careless client against a cluster of its own. It records
 //! a `phase` for each kind of noise.
+//!
+//! With `--silent`, there are no faults. `nemesis::routine` operates the cluster correctly, and `silence` expects no alarm.
 
 mod clients;
 mod cluster;
@@ -23,6 +25,7 @@ mod record;
 mod report;
 mod restores;
 mod sandbox;
+mod silence;
 #[path = "../testkit/mod.rs"]
 mod testkit;
 
@@ -43,7 +46,7 @@ use history::Historian;
 use isolation::{Kind, Plan};
 use judge::{GrpcCounts, ProbeCounts};
 use launch::Commands;
-use nemesis::{Fault, Nemesis};
+use nemesis::{Fault, Nemesis, routine};
 use nodes::{NODES, name};
 use report::Report;
 use restores::Restorer;
@@ -67,6 +70,11 @@ struct Args {
     /// Time during which faults are injected, in seconds. With 0, only the noise runs
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// Inject no faults, and only do what the manual says: clean shutdowns, moves, member replacement, trial
+    /// upgrades, restores, a slow bucket and idle time. After each step, there must be no problem and no alert,
+    /// and kvctl doctor and kvd snapshot verify must pass. Needs no root
+    #[arg(long, conflicts_with_all = ["kinds", "noise", "noise_rounds", "noise_size"])]
+    silent: bool,
     /// Whether the nodes run as kvd run or as kvd etcd during the faults. In a mixed cluster, the seed chooses the
     /// nodes of each kind
     #[arg(long, value_name = "KIND", default_value = "mixed")]
@@ -114,7 +122,7 @@ fn main() -> ExitCode {
 /// Runs the program. Returns `true` if there was no violation.
 fn run(mut args: Args) -> Result<bool> {
     let plan = args.plan();
-    args.kinds = if args.seconds == 0 { Vec::new() } else { fault::choose(&args.kinds)? };
+    args.kinds = if args.seconds == 0 || args.silent { Vec::new() } else { fault::choose(&args.kinds)? };
     let has_network = args.kinds.iter().any(|fault| fault.needs("ip"));
     if !args.isolated && args.kinds.iter().any(|fault| fault.needs_root()) {
         return Err(sandbox::enter(has_network)).context("cannot start unshare");
@@ -137,6 +145,12 @@ fn run(mut args: Args) -> Result<bool> {
         testkit::addresses::own_network()
     };
     let runtime = Runtime::new()?;
+    if args.silent {
+        let flags = silence::FLAGS;
+        let cluster =
+            Cluster::prepare(nodes, &network, flags, args.nodes, args.seed, runtime.handle().clone())?;
+        return routine::run(cluster, args.seed, Duration::from_secs(args.seconds));
+    }
     let (noise, violations) = plan.run(&nodes, &network, runtime.handle())?;
     let mut report = Report { command: args.command(&plan), noise, violations, ..Report::default() };
     if args.seconds > 0 {
@@ -144,7 +158,8 @@ fn run(mut args: Args) -> Result<bool> {
         let mut flags: Vec<_> = cluster::SMALL_FILES.split(' ').collect();
         flags.extend(["--backup-to", target.to_str().context("--dir is not UTF-8")?]);
         let cluster =
-            Cluster::start_all(nodes, &network, &flags, args.nodes, args.seed, runtime.handle().clone())?;
+            Cluster::prepare(nodes, &network, &flags, args.nodes, args.seed, runtime.handle().clone())?
+                .started()?;
         let began = SystemTime::now() - cluster.shared.now();
         let restorer = Restorer { kvd: cluster.kvd(), target, began };
         report = torment(&args, &runtime, cluster, &restorer, report)?;

@@ -7,6 +7,7 @@ mod members;
 mod networks;
 mod outputs;
 mod processes;
+pub(crate) mod routine;
 
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;

@@ -5,34 +5,37 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::thread;
+use std::time::Duration;
+use std::{env, thread};
 
-pub(super) struct Request {
-    pub(super) method: String,
-    pub(super) key: String,
+pub(crate) struct Request {
+    pub(crate) method: String,
+    pub(crate) key: String,
     /// The whole head, in lower case.
-    pub(super) head: String,
+    pub(crate) head: String,
 }
 
-pub(super) enum Answer {
+pub(crate) enum Answer {
     Usual,
     /// A status and a body.
     Refusal(u16, String),
     /// The connection ends after the first byte of the body.
     Break,
+    /// The usual response, after this time.
+    Late(Duration),
 }
 
 type Rule = Box<dyn FnMut(&Request) -> Answer + Send>;
 
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) objects: BTreeMap<String, Vec<u8>>,
+pub(crate) struct State {
+    pub(crate) objects: BTreeMap<String, Vec<u8>>,
     /// The method and the key of each request.
-    pub(super) requests: Vec<(String, String)>,
+    pub(crate) requests: Vec<(String, String)>,
     rule: Option<Rule>,
 }
 
-pub(super) struct MockBucket {
+pub(crate) struct MockBucket {
     address: String,
     state: Arc<Mutex<State>>,
 }
@@ -57,7 +60,7 @@ fn read_head(reader: &mut impl BufRead) -> io::Result<String> {
 }
 
 /// Starts a proxy. Returns its address, and the heads of its requests.
-pub(super) fn proxy() -> (String, Arc<Mutex<Vec<String>>>) {
+pub(crate) fn proxy() -> (String, Arc<Mutex<Vec<String>>>) {
     let heads = Arc::<Mutex<Vec<String>>>::default();
     let seen = Arc::clone(&heads);
     let address = listen(move |mut client| {
@@ -72,23 +75,35 @@ pub(super) fn proxy() -> (String, Arc<Mutex<Vec<String>>>) {
     (address, heads)
 }
 
+/// Sets the endpoint and the keys. Without them, the program would ask the metadata address of a cloud.
+pub(crate) fn set_account(program: &mut Command, endpoint: &str) {
+    for (name, _) in
+        env::vars().filter(|(name, _)| name.starts_with("AWS_") || name.to_uppercase().ends_with("_PROXY"))
+    {
+        program.env_remove(name);
+    }
+    program.env("AWS_ENDPOINT_URL", endpoint);
+    // A key from a file often ends with a line break.
+    program.env("AWS_ACCESS_KEY_ID", "key\n").env("AWS_SECRET_ACCESS_KEY", "secret\n");
+}
+
 impl MockBucket {
-    pub(super) fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
         Self { address: listen(move |stream| serve(&shared, &stream)), state }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no panic")
     }
 
-    pub(super) fn set_rule(&self, rule: impl FnMut(&Request) -> Answer + Send + 'static) {
+    pub(crate) fn set_rule(&self, rule: impl FnMut(&Request) -> Answer + Send + 'static) {
         self.state().rule = Some(Box::new(rule));
     }
 
-    pub(super) fn admit(&self, program: &mut Command) {
-        super::s3_server::set_account(program, &format!("http://{}", self.address));
+    pub(crate) fn admit(&self, program: &mut Command) {
+        set_account(program, &format!("http://{}", self.address));
     }
 }
 
@@ -128,6 +143,9 @@ fn serve(state: &Mutex<State>, mut stream: &TcpStream) -> io::Result<()> {
         },
     };
     drop(state);
+    if let Answer::Late(time) = answer {
+        thread::sleep(time);
+    }
     write!(stream, "HTTP/1.1 {status} X\r\n{headers}content-length: {}\r\n\r\n", body.len())?;
     match answer {
         _ if method == "HEAD" => Ok(()),

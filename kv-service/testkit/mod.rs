@@ -10,6 +10,7 @@ pub(crate) mod cluster;
 pub(crate) mod etcd_client;
 pub(crate) mod frames;
 pub(crate) mod http2;
+pub(crate) mod mock_bucket;
 pub(crate) mod node;
 pub(crate) mod noise;
 pub(crate) mod programs;

@@ -79,7 +79,7 @@ impl Nemesis {
             if all { (self.cluster.members.clone(), "all members".to_owned()) } else { (vec![node], name) };
         self.cluster.say(format!("move {name} to other peer addresses"));
         self.cluster.kill(&movers);
-        self.cluster.move_peers(&movers);
+        self.cluster.move_peers(&movers, 1);
         self.wait_between(0, 1500)?;
         movers.iter().try_for_each(|node| self.cluster.start(*node))?;
         for node in movers {

@@ -173,6 +173,13 @@ fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
     store
 }
 
+/// Returns the state that [`restore_with`] writes.
+#[cfg(all(test, tokio_unstable))]
+pub(crate) fn restored_state(backup: Backup, options: &RestoreOptions) -> Store {
+    let options = after_used_revisions(&backup, options);
+    prepare(backup, &options)
+}
+
 /// Returns the state with a revision that no other cluster has used.
 fn start_new(Backup { mut store, origin, .. }: Backup) -> Store {
     let bump = origin.map(|origin| origin.unused.unique - store.stats().revision);

@@ -31,13 +31,16 @@ use std::panic;
 use std::sync::{Mutex, Once};
 
 use ledger::{Summary, Violation};
-use scenario::{SCENARIOS, SLOW_LINK_SCENARIOS, Scenario};
+use scenario::{IDLE_SCENARIOS, SCENARIOS, SILENT_SCENARIOS, SLOW_LINK_SCENARIOS, Scenario};
 use world::World;
 
 use super::store::{on_all_cores, seeds};
 
 /// The number of seeds in an ordinary test run.
 const SLICE: u64 = 10 * SCENARIOS.len() as u64;
+
+/// The same for the scenarios without faults.
+const SILENT_SLICE: u64 = 8 * SILENT_SCENARIOS.len() as u64;
 
 thread_local! {
     /// The first panic of the current run. tokio catches the panics of tasks, so only a hook sees them all.
@@ -64,7 +67,7 @@ fn run_all(
     seeds: Range<u64>,
     text: &str,
 ) -> BTreeMap<u64, Result<Summary, Violation>> {
-    let mut known = SCENARIOS.iter().chain(SLOW_LINK_SCENARIOS);
+    let mut known = [SCENARIOS, SLOW_LINK_SCENARIOS, SILENT_SCENARIOS, IDLE_SCENARIOS].into_iter().flatten();
     assert!(known.any(|scenario| scenario.name.contains(text)), "no scenario has `{text}`");
     let results = Mutex::new(BTreeMap::new());
     on_all_cores(seeds, |seed| {
@@ -108,6 +111,33 @@ fn check(scenarios: &'static [Scenario], seeds: Range<u64>) -> BTreeMap<&'static
 #[test]
 fn whole_nodes_keep_writing_on_slow_links() {
     check(SLOW_LINK_SCENARIOS, seeds(6 * SLOW_LINK_SCENARIOS.len() as u64));
+}
+
+#[test]
+fn whole_nodes_keep_silent_in_correct_operation() {
+    let seeds = seeds(SILENT_SLICE);
+    let counts = check(SILENT_SCENARIOS, seeds.clone());
+    if std::env::var("KV_SCENARIO").is_err() && seeds.end - seeds.start >= SILENT_SLICE {
+        let expected = [
+            "clean shutdowns of all",
+            "days without a node",
+            "moves",
+            "moves back",
+            "replacements",
+            "finished trials",
+            "restores",
+            "repeated restores",
+            "slow buckets",
+            "idle periods",
+        ];
+        let missing: Vec<_> = expected.iter().filter(|name| !counts.contains_key(*name)).collect();
+        assert!(missing.is_empty(), "the simulation had no {missing:?}");
+    }
+}
+
+#[test]
+fn a_whole_node_stays_silent_for_idle_days() {
+    check(IDLE_SCENARIOS, seeds(1));
 }
 
 #[test]

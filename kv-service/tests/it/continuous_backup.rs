@@ -1,7 +1,6 @@
 //! Backs up clusters continuously while their targets fail, and restores moments.
 
 mod buckets;
-mod mock_bucket;
 mod s3_server;
 mod warnings;
 

@@ -104,7 +104,11 @@ impl Step {
             Self::Comparison => vec![xtask(&format!(
                 "test --clients=comparison,comparison-grpc,administration,way-back --seed {seed} --seconds {seconds}"
             ))],
-            Self::Chaos => vec![xtask(&format!("chaos --tested --seed {seed} --seconds {seconds}"))],
+            Self::Chaos => ["", " --silent"]
+                .map(|mode| {
+                    xtask(&format!("chaos --tested{mode} --seed {seed} --seconds {}", seconds.div_ceil(2)))
+                })
+                .into(),
             Self::Fuzz => {
                 let each = seconds.div_ceil(fuzz::TARGETS.len() as u64);
                 vec![xtask(&format!("fuzz --seed {seed} --seconds {each}"))]

@@ -25,6 +25,8 @@ pub(super) struct Machine {
     now: Duration,
     /// Whether the blocking jobs make no progress, as if they took long.
     pub(super) holds_jobs: bool,
+    /// Whether a job that another one has caused waits for the next step.
+    pub(super) has_slow_jobs: bool,
 }
 
 impl Machine {
@@ -39,7 +41,7 @@ impl Machine {
             .on_thread_park(move || parks.notify_waiters())
             .build_local(LocalOptions::default())
             .unwrap();
-        let mut machine = Self { gate: None, runtime, idle, now, holds_jobs: false };
+        let mut machine = Self { gate: None, runtime, idle, now, holds_jobs: false, has_slow_jobs: false };
         machine.run_blocking_jobs();
         machine
     }
@@ -50,16 +52,18 @@ impl Machine {
 
     /// Advances the clock to `now`, and runs the tasks until all of them wait.
     pub(super) fn run(&mut self, now: Duration) {
+        let mut may_run_jobs = !self.holds_jobs;
         loop {
             let elapsed = now - mem::replace(&mut self.now, now);
             self.runtime.block_on(async {
                 advance(elapsed).await;
                 self.idle.notified().await;
             });
-            if self.holds_jobs || self.runtime.metrics().blocking_queue_depth() == 0 {
+            if !may_run_jobs || self.runtime.metrics().blocking_queue_depth() == 0 {
                 return;
             }
             self.run_blocking_jobs();
+            may_run_jobs = !self.has_slow_jobs;
         }
     }
 

@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::ledger::{Ledger, require};
-use super::machine::Machine;
+use super::machine::{Machine, TICK};
 use super::network::Network;
 use super::target::{SimClock, SimTarget};
 use crate::backup::continuous::{BackupHost, OpenTarget, Settings};
@@ -57,6 +57,8 @@ pub(super) struct Node {
     pub(super) is_paused: bool,
     pub(super) disk_hangs: bool,
     pub(super) holds_jobs: bool,
+    /// The mean time that a blocking job, such as a request to the bucket, takes.
+    pub(super) job_time: Duration,
     pub(super) clock: SimClock,
     pub(super) target: SimTarget,
     started_at: Duration,
@@ -121,6 +123,7 @@ impl Node {
             is_paused,
             disk_hangs,
             holds_jobs,
+            job_time: Duration::ZERO,
             clock: SimClock::default(),
             target: SimTarget::default(),
             started_at: Duration::ZERO,
@@ -279,7 +282,9 @@ impl Node {
         if !self.disk_hangs && dice.chance(800) {
             stores.disk().work(dice.chance(100));
         }
-        machine.holds_jobs = self.holds_jobs;
+        let job_ticks = (self.job_time.as_millis() / TICK.as_millis()) as u64;
+        machine.has_slow_jobs = job_ticks > 0;
+        machine.holds_jobs = self.holds_jobs || (machine.has_slow_jobs && dice.below(job_ticks) > 0);
         machine.run(now);
         let mut disk = stores.disk();
         while let Some(Ok(())) = handle

@@ -1,5 +1,5 @@
 //! A random operator, who changes a cluster between the other faults. [`steps`] has the changes, and
-//! [`mistakes`] has what must change nothing.
+//! [`mistakes`] has what must change nothing. A correct operator follows the [`routine`] instead, and expects [`silence`].
 //!
 //! Recoveries and restores create new clusters, so the ledger does not follow the log here. The checks are:
 //!
@@ -15,6 +15,8 @@
 
 mod calls;
 mod mistakes;
+mod routine;
+mod silence;
 mod steps;
 
 use std::collections::BTreeSet;
@@ -44,6 +46,17 @@ pub(super) struct Site {
     pub(super) like_etcd: bool,
     /// Whether members know each other by host names, instead of IP addresses.
     pub(super) has_names: bool,
+    pub(super) conduct: Conduct,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Conduct {
+    /// The operator makes mistakes, and works during faults.
+    Careless,
+    /// The operator follows the manual, and nothing fails.
+    Correct,
+    /// The operator starts a single node, and nobody uses it for days.
+    Absent,
 }
 
 struct Operator<'a> {
@@ -73,6 +86,9 @@ pub(super) fn run(world: &mut World, site: Site) -> Done {
         operator.place(machine, place);
     }
     operator.publish_names();
+    if site.conduct != Conduct::Careless {
+        return routine::run(operator);
+    }
     operator.members = (0..3).collect();
     (0..3).for_each(|machine| operator.start_listing(machine, &[0, 1, 2]));
     operator.await_new_cluster()?;
@@ -132,7 +148,7 @@ impl Operator<'_> {
     }
 
     fn begin_faults(&mut self) {
-        if self.world.dice.chance(700) {
+        if self.site.conduct == Conduct::Careless && self.world.dice.chance(700) {
             (self.fault_at, self.calm_at) = (self.world.now, self.world.now + FAULTS_FOR);
         }
     }

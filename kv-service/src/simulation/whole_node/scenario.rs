@@ -8,7 +8,7 @@ use super::backup::Surroundings;
 use super::clients::Role::{self, *};
 use super::faults::Fault::{self, *};
 use super::network::NODES;
-use super::operator::Site;
+use super::operator::{Conduct, Site};
 use super::slow_links::Load;
 
 pub(super) struct Scenario {
@@ -52,7 +52,7 @@ const fn operated(name: &'static str, like_etcd: bool, has_names: bool) -> Scena
         nodes: &[NODES],
         faults,
         clients: &[],
-        site: Some(Site { like_etcd, has_names }),
+        site: Some(Site { like_etcd, has_names, conduct: Conduct::Careless }),
         backup: None,
         slow_links: None,
     }
@@ -171,6 +171,26 @@ pub(super) const SLOW_LINK_SCENARIOS: &[Scenario] = &[
     on_slow_links("slow links: a client uploads", Load::SlowUpload),
     on_slow_links("slow links: a distant client", Load::DistantClient),
 ];
+
+const fn silent(name: &'static str, like_etcd: bool, has_names: bool, conduct: Conduct) -> Scenario {
+    Scenario {
+        nodes: &[NODES],
+        site: Some(Site { like_etcd, has_names, conduct }),
+        backup: Some(Surroundings::CorrectClocks),
+        ..of_three(name, &[], &[])
+    }
+}
+
+/// These scenarios have no faults and no mistakes, so no guard may report anything.
+pub(super) const SILENT_SCENARIOS: &[Scenario] = &[
+    silent("silence: kvd run, with IP addresses", false, false, Conduct::Correct),
+    silent("silence: kvd run, with host names", false, true, Conduct::Correct),
+    silent("silence: kvd etcd, with IP addresses", true, false, Conduct::Correct),
+    silent("silence: kvd etcd, with host names", true, true, Conduct::Correct),
+];
+
+/// One seed takes as long as dozens of the others.
+pub(super) const IDLE_SCENARIOS: &[Scenario] = &[silent("silence: idle days", false, false, Conduct::Absent)];
 
 impl Scenario {
     pub(super) const fn of(seed: u64, scenarios: &'static [Self]) -> &'static Self {

@@ -162,7 +162,12 @@ impl World {
     }
 
     pub(super) fn step(&mut self) -> Result<(), Violation> {
-        self.now += TICK;
+        self.step_by(TICK)
+    }
+
+    /// A step longer than [`TICK`] suits only machines that send each other nothing.
+    pub(super) fn step_by(&mut self, time: Duration) -> Result<(), Violation> {
+        self.now += time;
         let now = self.now;
         self.nodes[0].clock.set_true_time(now);
         if !self.active.is_empty() {

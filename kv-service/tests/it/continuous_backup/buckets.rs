@@ -5,11 +5,11 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::mock_bucket::{Answer, MockBucket, proxy};
 use super::s3_server::S3Server;
 use super::{fails, has_revision, restore, snapshot};
 use crate::cluster::{Cluster, eventually};
 use crate::metrics::scrape;
+use crate::testkit::mock_bucket::{Answer, MockBucket, proxy};
 
 const TARGET: &str = "s3://bucket/some/prefix";
 

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use super::snapshot;
 use crate::cluster::{PATIENCE, eventually, free_addresses, kvctl, kvd};
 use crate::http::{exchange, request};
+use crate::testkit::mock_bucket::set_account;
 
 const IDENTITIES: &str = r#"{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
     "credentials": [{"accessKey": "key", "secretKey": "secret"}]}]}"#;
@@ -29,18 +30,6 @@ pub(super) struct S3Server {
 
 fn split(address: &str) -> (&str, &str) {
     address.rsplit_once(':').expect("a host and a port")
-}
-
-/// Sets the endpoint and the keys. Without them, the program would ask the metadata address of a cloud.
-pub(super) fn set_account(program: &mut Command, endpoint: &str) {
-    for (name, _) in
-        env::vars().filter(|(name, _)| name.starts_with("AWS_") || name.to_uppercase().ends_with("_PROXY"))
-    {
-        program.env_remove(name);
-    }
-    program.env("AWS_ENDPOINT_URL", endpoint);
-    // A key from a file often ends with a line break.
-    program.env("AWS_ACCESS_KEY_ID", "key\n").env("AWS_SECRET_ACCESS_KEY", "secret\n");
 }
 
 impl S3Server {

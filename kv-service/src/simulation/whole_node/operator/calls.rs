@@ -5,6 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use kv_client::etcd::etcdserverpb::*;
+use kv_client::protocol::NodeReport;
+use kv_client::{Client, Options};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
@@ -68,6 +70,15 @@ impl Operator<'_> {
     pub(super) fn has(&mut self, machine: usize, key: &str) -> Done<Option<bool>> {
         let request = RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() };
         Ok(self.call(machine, "etcdserverpb.KV/Range", request)?.map(|found: RangeResponse| found.count == 1))
+    }
+
+    pub(super) fn report(&mut self, machine: usize) -> Done<Option<NodeReport>> {
+        let address = client_address(machine);
+        let connector = self.world.network.connector(NODES);
+        self.complete(async move {
+            let client = Client::with_connector([&address], Options::default(), connector).unwrap();
+            client.with_deadline(PATIENCE).report(&address).await.ok()
+        })
     }
 
     pub(super) fn is_ready(&mut self, machine: usize) -> Done<bool> {

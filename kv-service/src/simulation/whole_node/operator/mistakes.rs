@@ -8,7 +8,7 @@ use raft_core::types::NodeId;
 
 use super::steps::EVIDENCE_TIME;
 use super::{Done, Operator, name};
-use crate::limits::guards::STALL_TIME;
+use crate::node::health::STALL_TIME;
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::network::NODES;
 

@@ -61,7 +61,7 @@ impl Operator<'_> {
         self.world.dice.pick(&spares)
     }
 
-    fn url_of(&self, machine: usize) -> Vec<String> {
+    pub(super) fn url_of(&self, machine: usize) -> Vec<String> {
         vec![format!("http://{}", self.world.nodes[machine].config.peer_address)]
     }
 
@@ -144,7 +144,7 @@ impl Operator<'_> {
     }
 
     /// Tries once to change the peer URL of a member.
-    fn update(&mut self, machine: usize, peer_ur_ls: Vec<String>) -> Done {
+    pub(super) fn update(&mut self, machine: usize, peer_ur_ls: Vec<String>) -> Done {
         let request = MemberUpdateRequest { id: self.world.nodes[machine].identity().0.get(), peer_ur_ls };
         self.ask::<MemberUpdateResponse>("etcdserverpb.Cluster/MemberUpdate", request).map(drop)
     }
@@ -358,10 +358,16 @@ impl Operator<'_> {
             let forgotten = self.any_member();
             self.members = self.members_but(forgotten);
         }
-        let address = |machine: &usize| self.world.nodes[*machine].config.peer_address.to_string();
-        let (members, join): (_, Vec<_>) = (self.members.clone(), self.members.iter().map(address).collect());
         let mut store = Store::new();
         store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, 0);
+        self.restore_members(&store)
+    }
+
+    /// Starts all members as a new cluster with this state.
+    pub(super) fn restore_members(&mut self, store: &Store) -> Done {
+        let members = self.members.clone();
+        let address = |machine: &usize| self.world.nodes[*machine].config.peer_address.to_string();
+        let join: Vec<_> = members.iter().map(address).collect();
         members.iter().for_each(|machine| self.wipe(*machine));
         for &machine in &members {
             let node = &self.world.nodes[machine];

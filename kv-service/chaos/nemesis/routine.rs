@@ -1,0 +1,218 @@
+//! The steps of an operator who follows the manual. After each one, the cluster must be silent.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use rustix::process::Signal;
+
+use super::{Nemesis, Target};
+use crate::cluster::Cluster;
+use crate::nodes::{name, names};
+use crate::silence::{self, TARGET};
+use crate::testkit::mock_bucket::{Answer, MockBucket};
+
+/// The longest time between two stops or starts, in milliseconds: from one signal to all, to a person at a terminal.
+const SPACINGS: [u64; 4] = [1, 100, 600, 3000];
+
+/// More than the retention, and than the lag that raises an alarm.
+const IDLE_TIME: Duration = Duration::from_secs(40);
+
+const TRIAL: &str = "KV_UPGRADE_TRIAL";
+
+type Step = fn(&mut Routine) -> Result<()>;
+
+const STEPS: [Step; 8] = [
+    Routine::restart_all,
+    Routine::restart_all,
+    Routine::restart_one,
+    Routine::relocate,
+    Routine::replace,
+    Routine::restore,
+    Routine::upgrade_on_trial,
+    Routine::idle,
+];
+
+struct Routine {
+    nemesis: Nemesis,
+    bucket: MockBucket,
+    /// The keys `key0` and so on have been acknowledged.
+    keys: usize,
+    /// Whether the members have left their first addresses.
+    have_moved: bool,
+    is_on_trial: bool,
+}
+
+/// Takes each step once, in random order, and repeats this until `time` has passed. Returns `true` if there was no
+/// violation.
+pub(crate) fn run(mut cluster: Cluster, seed: u64, time: Duration) -> Result<bool> {
+    let bucket = MockBucket::start();
+    cluster.programs_mut().for_each(|program| bucket.admit(program));
+    let nemesis = Nemesis::new(cluster.started()?, seed);
+    let mut routine = Routine { nemesis, bucket, keys: 0, have_moved: false, is_on_trial: false };
+    let end = Instant::now() + time;
+    let mut next = Vec::new();
+    let mut steps = 0;
+    routine.settle()?;
+    while Instant::now() < end && routine.nemesis.cluster.violations.is_empty() {
+        if next.is_empty() {
+            next = STEPS.to_vec();
+        }
+        let step = next.swap_remove(routine.nemesis.below(next.len()));
+        routine.choose_bucket();
+        step(&mut routine)?;
+        routine.settle()?;
+        steps += 1;
+    }
+    let mut cluster = routine.nemesis.cluster;
+    cluster.finish()?;
+    match cluster.violations.len() {
+        0 => println!("No violation: the cluster was silent after each of {steps} steps"),
+        _ => println!("{}", cluster.violations.join("\n\n")),
+    }
+    Ok(cluster.violations.is_empty())
+}
+
+impl Routine {
+    const fn cluster(&mut self) -> &mut Cluster {
+        &mut self.nemesis.cluster
+    }
+
+    fn members(&self) -> Vec<usize> {
+        self.nemesis.cluster.members.clone()
+    }
+
+    fn require(&mut self, arguments: &[&str]) -> Result<String> {
+        let output = self.cluster().begin_kvctl(arguments)?.wait_with_output()?;
+        if let Some(text) = silence::failure(&format!("kvctl {}", arguments.join(" ")), &output) {
+            self.cluster().violation(&text)?;
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Writes a key, checks the earlier ones, and waits for silence.
+    fn settle(&mut self) -> Result<()> {
+        self.cluster().leader()?;
+        self.require(&["put", &format!("key{}", self.keys), "value"])?;
+        self.keys += 1;
+        let found = self.require(&["export", "--prefix", "key"])?.lines().count();
+        if found != self.keys {
+            let what = format!("the cluster has {found} of {} acknowledged keys", self.keys);
+            self.cluster().violation(&what)?;
+        }
+        let checks_age = !self.is_on_trial;
+        silence::settle(self.cluster(), checks_age)?;
+        // The time is long enough for the last write to reach the bucket, and often for a mark.
+        let time = self.nemesis.between(6000, 11_000);
+        silence::stay_silent(self.cluster(), time, checks_age)
+    }
+
+    fn choose_bucket(&mut self) {
+        let latency = Duration::from_millis(self.nemesis.pick(&[0, 50, 100]));
+        self.cluster().say(format!("the bucket responds after {latency:?}"));
+        self.bucket.set_rule(move |_| Answer::Late(latency));
+    }
+
+    fn shuffled(&mut self, nodes: &[usize]) -> Vec<usize> {
+        let mut left = nodes.to_vec();
+        (0..nodes.len()).map(|_| left.swap_remove(self.nemesis.below(left.len()))).collect()
+    }
+
+    fn shut_down(&mut self, nodes: &[usize]) -> Result<()> {
+        let mut order = self.shuffled(nodes);
+        if self.nemesis.is_heads() {
+            let leader = self.cluster().leader()?;
+            order.sort_by_key(|node| *node != leader);
+        }
+        let spacing = self.nemesis.pick(&SPACINGS);
+        self.cluster().say(format!("shut down {}, up to {spacing} ms apart", names(&order)));
+        for &node in &order {
+            self.cluster().signal(node, Signal::TERM);
+            sleep(self.nemesis.between(0, spacing));
+        }
+        order.into_iter().try_for_each(|node| self.cluster().await_end(node))
+    }
+
+    fn start(&mut self, nodes: &[usize]) -> Result<()> {
+        let spacing = self.nemesis.pick(&SPACINGS);
+        for node in self.shuffled(nodes) {
+            self.cluster().start(node)?;
+            self.nemesis.wait_between(0, spacing)?;
+        }
+        Ok(())
+    }
+
+    fn restart_all(&mut self) -> Result<()> {
+        self.shut_down(&self.members())?;
+        silence::require_intact_backup(self.cluster(), false)?;
+        self.start(&self.members())
+    }
+
+    fn restart_one(&mut self) -> Result<()> {
+        let (node, _) = self.nemesis.choose(Target::Any)?;
+        self.shut_down(&[node])?;
+        self.start(&[node])
+    }
+
+    /// Moves all members to other addresses, or back.
+    fn relocate(&mut self) -> Result<()> {
+        let members = self.members();
+        self.shut_down(&members)?;
+        let step = if self.have_moved { -1 } else { 1 };
+        self.have_moved = !self.have_moved;
+        self.cluster().say(format!("move the peer ports by {step}"));
+        self.cluster().move_peers(&members, step);
+        self.start(&members)?;
+        for node in members {
+            if self.cluster().is_etcd[node] {
+                self.nemesis.update_peer_url(node)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn replace(&mut self) -> Result<()> {
+        let (node, _) = self.nemesis.choose(Target::Any)?;
+        self.shut_down(&[node])?;
+        self.cluster().say(format!("replace {}", name(node)));
+        self.nemesis.replace(node)
+    }
+
+    /// Restores the newest moment on all members. The new cluster keeps the target.
+    fn restore(&mut self) -> Result<()> {
+        let members = self.members();
+        self.shut_down(&members)?;
+        self.cluster().say("restore all members");
+        for &node in &members {
+            if let Some(text) = silence::failure("restore", &self.cluster().restore(node, TARGET)?) {
+                self.cluster().violation(&text)?;
+            }
+        }
+        self.start(&members)
+    }
+
+    /// A restored cluster has the cluster version of an earlier release, which the trial holds.
+    fn upgrade_on_trial(&mut self) -> Result<()> {
+        self.cluster().say("begin a trial");
+        self.cluster().programs_mut().for_each(|program| _ = program.env(TRIAL, "true"));
+        self.is_on_trial = true;
+        self.restore()?;
+        self.settle()?;
+        self.restart_one()?;
+        self.settle()?;
+        self.cluster().say("finish the trial");
+        self.cluster().programs_mut().for_each(|program| _ = program.env_remove(TRIAL));
+        for node in self.members() {
+            self.shut_down(&[node])?;
+            self.start(&[node])?;
+            self.cluster().settle()?;
+        }
+        self.is_on_trial = false;
+        Ok(())
+    }
+
+    fn idle(&mut self) -> Result<()> {
+        self.cluster().say("leave the cluster idle");
+        silence::stay_silent(self.cluster(), IDLE_TIME, true)
+    }
+}

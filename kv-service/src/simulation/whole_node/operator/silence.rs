@@ -1,0 +1,124 @@
+//! Checks that a correctly operated cluster raises no alarm.
+//!
+//! | rule | promise |
+//! |---|---|
+//! | `Settles` | Soon after a step, no member has a problem, `verify` passes, and a restore has every acknowledged key. |
+//! | `Silence` | From then on, each member is ready, and has no problem. |
+//! | `NoFalseAlarm` | No leader ever flags a diverged chain. |
+//! | `StoppedBackup` | After a clean shutdown, `verify` passes, and a restore needs no choice. |
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Done, Operator};
+use crate::backup::Backup;
+use crate::backup::continuous::{ContinuousBackup, Listing, Location};
+use crate::backup::moment::MomentArgs;
+use crate::simulation::whole_node::ledger::require;
+use crate::simulation::whole_node::target::{SimTarget, true_ms};
+
+/// Notices about a step may last this long after the cluster serves again. It is less than the 30 s of the lag alarm.
+const SETTLE_TIME: Duration = Duration::from_secs(25);
+const POLL: Duration = Duration::from_secs(1);
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// What the operator knows about the cluster.
+#[derive(Default)]
+pub(super) struct Expected {
+    keys: Vec<String>,
+    /// The backup of a trial does not record idle time, so `--max-age` cannot be used.
+    pub(super) is_on_trial: bool,
+    /// A cluster that has ended on trial could still be running, so the operator must name the cluster to restore.
+    pub(super) has_parent_without_marks: bool,
+}
+
+impl Operator<'_> {
+    /// Writes a key, and waits until nothing is left to report.
+    pub(super) fn settle(&mut self, expected: &mut Expected) -> Done {
+        self.verify(&self.members.clone())?;
+        let key = format!("kept {}", self.number());
+        let member = self.any_member();
+        self.until("a put completes", |all| all.put(member, &key))?;
+        expected.keys.push(key);
+        let deadline = self.world.now + SETTLE_TIME;
+        loop {
+            let max_age = (!expected.is_on_trial).then_some(MAX_AGE);
+            let complaint = self.complaint_of_members()?.or_else(|| self.restorable(expected, max_age).err());
+            let Some(complaint) = complaint else { return Ok(()) };
+            require!(self.world.ledger.borrow(), self.world.now < deadline, "Settles", "{complaint}");
+            self.wait(POLL / 2)?;
+        }
+    }
+
+    pub(super) fn stay_silent(&mut self, time: Duration) -> Done {
+        let end = self.world.now + time;
+        loop {
+            if let Some(complaint) = self.complaint_of_members()? {
+                self.world.ledger.borrow().violate("Silence", complaint);
+            }
+            if self.world.now >= end {
+                return self.world.ledger.borrow().result();
+            }
+            self.wait(POLL)?;
+        }
+    }
+
+    /// Returns the newest moment, unless that is a violation.
+    pub(super) fn check_stopped_backup(&mut self, expected: &Expected) -> Done<Option<Backup>> {
+        let restored = self.restorable(expected, None);
+        let ledger = self.world.ledger.borrow();
+        let backup = restored.map_err(|complaint| ledger.violate("StoppedBackup", complaint)).ok();
+        ledger.result().map(|()| backup)
+    }
+
+    /// What `doctor` and the alerts would report.
+    fn complaint_of_members(&mut self) -> Done<Option<String>> {
+        let target = self.world.nodes[0].target.clone();
+        let has_flag = target.bucket().objects.keys().any(|key| key.ends_with("/diverged"));
+        require!(self.world.ledger.borrow(), !has_flag, "NoFalseAlarm", "{}", target.names());
+        for machine in self.members.clone() {
+            let complaint = match self.report(machine)? {
+                None => "does not respond".to_owned(),
+                Some(report) if !report.problems.is_empty() => format!("reports {:?}", report.problems),
+                Some(report) if report.status.store.lacks_room => "refuses writes".to_owned(),
+                Some(report) if report.status.members.iter().any(|member| member.lost_acknowledged) => {
+                    "reports lost entries".to_owned()
+                }
+                Some(_) if !self.is_ready(machine)? => "is not ready".to_owned(),
+                Some(_) => continue,
+            };
+            return Ok(Some(format!("node {machine} {complaint}")));
+        }
+        Ok(None)
+    }
+
+    /// Does what `kvd snapshot verify` and `restore` do.
+    fn restorable(&self, expected: &Expected, max_age: Option<Duration>) -> Result<Backup, String> {
+        let target = self.world.nodes[0].target.frozen();
+        let findings = self.open(&target).report(Listing::Contents, max_age, &|_| {}).unwrap();
+        if !findings.is_intact || !findings.is_recent {
+            return Err(format!("{}\n{}", findings.text, target.names()));
+        }
+        if expected.has_parent_without_marks {
+            let cluster = self.cluster.unwrap().to_string();
+            target.bucket().objects.retain(|key, _| key.starts_with(&cluster));
+        }
+        if target.bucket().objects.is_empty() {
+            return Err("the target has no object of the cluster".to_owned());
+        }
+        let backup = self.open(&target).read(&MomentArgs::default(), &|_| {});
+        let backup = backup.map_err(|error| format!("{error}\n{}", target.names()))?;
+        match expected.keys.iter().find(|key| backup.store().get(key.as_bytes()).is_none()) {
+            Some(key) => Err(format!("the restore lacks {key}\n{}", target.names())),
+            None => Ok(backup),
+        }
+    }
+
+    fn open(&self, target: &SimTarget) -> ContinuousBackup {
+        let now_ms = true_ms(self.world.now);
+        let location = Location::Folder("target".into());
+        let clock = Arc::new(move || now_ms);
+        ContinuousBackup::of(Path::new("target"), location, Arc::new(target.clone()), clock, None).unwrap()
+    }
+}
