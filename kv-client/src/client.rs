@@ -28,7 +28,7 @@ use self::watch::poll::ConnectionPools;
 use crate::connection::deadline::Deadline;
 use crate::error::{Error, NoEndpoints, NodeError};
 use crate::options::Options;
-use crate::protocol::{Body, Member, NodeStatus};
+use crate::protocol::{Body, Member, NodeReport, NodeStatus};
 use crate::response::ReadOptions;
 use crate::routing::attempts::Attempts;
 use crate::routing::cluster::Cluster;
@@ -135,6 +135,14 @@ impl Client {
     /// # Errors
     /// The reason why the node did not answer.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, NodeError> {
+        self.report(address).await.map(|report| report.status)
+    }
+
+    /// Like [`status`](Self::status), but also returns the node's problems as values.
+    ///
+    /// # Errors
+    /// The reason why the node did not answer.
+    pub async fn report(&self, address: &str) -> Result<NodeReport, NodeError> {
         let node = self.cluster.at(address);
         let answered = self.send(&node, &Body::Status, Deadline::of(self.deadline)).await;
         let status = answered.map_err(|failed| failed.problem).and_then(|response| {

@@ -6,6 +6,7 @@ mod hello;
 mod lease;
 mod membership;
 mod reply;
+mod report;
 mod request;
 mod status;
 #[cfg(test)]
@@ -24,6 +25,7 @@ pub use hello::{ClientHello, Credentials, HelloRefusal, ProtocolRange, ServerHel
 pub use lease::LeaseStatus;
 pub use membership::{ChangeRefusal, MemberChange, MoveRefusal, WishedMember, WishedRole};
 pub use reply::{Answer, BadRequest, Leader, Member, Reason, Refusal, Reply};
+pub use report::{NodeProblem, NodeReport, Severity};
 pub use request::{Body, Consistency, Request};
 pub use status::{
     BACKUP_NOTE, DiskStatus, LogStatus, MemberRole, MemberStatus, NodeStatus, Role, StateHash, StoreStatus,

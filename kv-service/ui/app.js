@@ -140,7 +140,10 @@ function stateOf(node, cluster) {
   if (size && 1 - free / size > FULL) {
     return state('warn', 'Disk almost full', `The disk of ${name} is almost full.`, 'Add disk space.');
   }
-  if (status.note) return state('warn', 'Reports a problem', `${name} reports:`, status.note);
+  if (status.problems.length) {
+    const action = status.problems.map(({ message, runbook }) => `${message} (see ${runbook})`).join('\n');
+    return state('warn', 'Reports a problem', `${name} reports:`, action);
+  }
   if (!cluster.leader) return state('idle', 'Waits for a leader');
   return stateOfSlow(node, cluster) ?? state('ok', 'Up to date');
 }

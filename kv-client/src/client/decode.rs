@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::command::records::{Page, Record};
 use crate::command::{AccessList, KeyValues, Outcome};
 use crate::error::Problem;
-use crate::protocol::{Answer, Member, NodeStatus, decode_head};
+use crate::protocol::{Answer, Member, NodeReport, decode_head};
 use crate::response::Versioned;
 
 /// A frame's tail (its raw payload) is copied if it has fewer bytes than this. Without the copy, a
@@ -45,9 +45,9 @@ pub(super) fn page(answer: Answer, tail: Bytes) -> Result<Page, Problem> {
 }
 
 /// Converts the answer to a status request.
-pub(super) fn status(answer: Answer, tail: Bytes) -> Result<NodeStatus, Problem> {
+pub(super) fn status(answer: Answer, tail: Bytes) -> Result<NodeReport, Problem> {
     match answer {
-        Answer::Status => NodeStatus::decode(&tail).map_err(|error| Problem::Status(Arc::new(error))),
+        Answer::Status => serde_json::from_slice(&tail).map_err(|error| Problem::Status(Arc::new(error))),
         _ => Err(Problem::Unexpected { expected: "status" }),
     }
 }

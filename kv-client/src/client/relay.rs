@@ -67,6 +67,6 @@ impl Client {
         self.send(node, &Body::Access, Deadline::of(time)).await.ok()?;
         let response = self.send(node, &Body::Status, Deadline::of(time)).await.ok()?;
         let (answer, tail) = response.value;
-        decode::status(answer, tail).ok()
+        decode::status(answer, tail).ok().map(|report| report.status)
     }
 }

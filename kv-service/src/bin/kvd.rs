@@ -75,7 +75,7 @@ fn main() -> ExitCode {
         }
     };
     done.unwrap_or_else(|error| {
-        report(&invocation.explain(&error));
+        report(&daemon::explain(&*error, &invocation.extra));
         ExitCode::FAILURE
     })
 }
@@ -96,7 +96,7 @@ fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
     match daemon::run_with(config, &invocation.extra) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let error = invocation.explain(&error);
+            let error = daemon::explain(&error, &invocation.extra);
             match tracing::enabled!(Level::ERROR) {
                 true => tracing::error!(name: logging::FATAL, "{error}"),
                 false => report(&error),

@@ -26,7 +26,6 @@ use super::{
 };
 use crate::backup::time::{self, Time};
 use crate::memory::Limit;
-use crate::node::remedies::Words;
 
 /// The column at which [`Invocation::effective`] prints where each value comes from.
 const ORIGIN_COLUMN: usize = 40;
@@ -194,12 +193,12 @@ impl Invocation {
         })
     }
 
-    /// Returns the text of an error, with the remedies that work under this command line.
+    /// Returns the text of an error.
     #[doc(hidden)]
     #[must_use]
+    #[deprecated(note = "use daemon::explain, which chooses the remedy from the type of the error")]
     pub fn explain(&self, error: &impl ToString) -> String {
-        let words = if self.extra.etcd_membership { Words::ETCD } else { Words::KVD };
-        words.adapt(&error.to_string())
+        error.to_string()
     }
 
     fn combine(&self, settings: Settings) -> Result<Config, String> {

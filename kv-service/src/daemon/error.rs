@@ -1,10 +1,16 @@
 //! The errors that stop a node.
 
+use std::error::Error;
+
 use raft_core::error::Halt;
 use tokio::task::JoinError;
 
+use super::recovery::RecoverError;
+use crate::backup::BackupError;
+use crate::config::ExtraSettings;
 use crate::config::ListenError;
 use crate::node::StartError;
+use crate::node::remedies::Words;
 
 /// The reason why a node failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +38,25 @@ pub enum RunError {
     /// The node stopped without a reason, which is a bug.
     #[error("stopped without a reason, because of a bug")]
     Ended,
+}
+
+/// Returns the message of an error, with the remedy that works under these settings.
+#[doc(hidden)]
+#[must_use]
+pub fn explain(error: &(dyn Error + 'static), extra: &ExtraSettings) -> String {
+    let words = if extra.etcd_membership { Words::ETCD } else { Words::KVD };
+    if let Some(RunError::Start(start)) = error.downcast_ref()
+        && let StartError::Folder(folder) = &**start
+    {
+        return format!("cannot start: {}", folder.explain(words));
+    }
+    if let Some(RecoverError::Folder(folder)) = error.downcast_ref() {
+        return folder.explain(words);
+    }
+    if let Some(BackupError::Folder(folder)) = error.downcast_ref() {
+        return folder.explain(words);
+    }
+    error.to_string()
 }
 
 impl From<StartError> for RunError {

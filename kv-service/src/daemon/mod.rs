@@ -39,7 +39,7 @@ pub use crate::node::StartError;
 pub use crate::node::data_folder::FolderError;
 #[doc(hidden)]
 pub use certificates::CertificateFindings;
-pub use error::RunError;
+pub use error::{RunError, explain};
 
 use crate::backup::continuous::{self, Archiver, BackupHost};
 use crate::config::{Config, ExtraSettings, port_zero};

@@ -2,10 +2,6 @@
 
 use std::time::Duration;
 
-/// A node is not ready if it applies none of its pending entries for this time, or for five election timeouts if they
-/// are longer. A client with the default time limit has then given up.
-pub(crate) const STALL_TIME: Duration = Duration::from_secs(5);
-
 /// The time between two comparisons of the members' state hashes.
 pub(crate) const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 

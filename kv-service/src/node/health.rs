@@ -1,18 +1,22 @@
-//! The problems of a running node, as values. Readers decide by the kind, and never by the words of a message.
+//! The problems of a running node or replica, as values. Readers decide by the kind, and never by the words of a message.
 
-use serde::ser::SerializeStruct;
-use serde::{Serialize, Serializer};
+use std::time::Duration;
+
+use raft_core::types::LogIndex;
+
+/// Entries are stalled after this time without progress, or after five election timeouts if they are longer. A client
+/// with the default timeout has then given up.
+pub(crate) const STALL_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Problem {
     pub(crate) kind: ProblemKind,
-    /// What is wrong, followed by the remedy, in one line.
+    /// What is wrong, followed by the remedy.
     pub(crate) message: String,
 }
 
-/// The most serious kind comes first. The names are the codes in the status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(not(feature = "server"), expect(dead_code, reason = "some kinds occur only in kvd"))]
 pub(crate) enum ProblemKind {
     /// The node has no cluster yet, or was removed from it.
     NotMember,
@@ -29,67 +33,89 @@ pub(crate) enum ProblemKind {
     MemoryFull,
     CopyRefused,
     Credentials,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Severity {
-    /// The node is unhealthy. etcd operators may replace a member that reports such a problem.
-    Error,
-    /// The problem needs the operator, but replacing the node would not help.
-    Warning,
+    // The remaining kinds occur only in a `Replica`.
+    Stopped,
+    NoLeader,
+    SnapshotFails,
+    /// The leader reports that its entries do not commit, or that a member holds the version back.
+    ClusterStuck,
+    CommandTooNew,
 }
 
 impl ProblemKind {
-    pub(crate) fn with(self, message: &str) -> Problem {
-        // A name or a path can contain a line break.
-        Problem { kind: self, message: message.replace('\n', "\\n") }
+    pub(crate) fn with(self, message: impl Into<String>) -> Problem {
+        Problem { kind: self, message: message.into() }
     }
 
-    pub(crate) const fn severity(self) -> Severity {
+    /// The name in the status and in the metrics, on which programs and alerts rely.
+    pub(crate) const fn code(self) -> &'static str {
         match self {
-            Self::NotMember
-            | Self::CorruptStorage
-            | Self::DiskStuck
-            | Self::LoadingSnapshot
-            | Self::Diverged
-            | Self::MemoryTooSmall
-            | Self::WritesStalled
-            | Self::SecondCluster => Severity::Error,
-            Self::Backup
-            | Self::RecoveredLearner
-            | Self::OthersDiverged
-            | Self::MemoryFull
-            | Self::CopyRefused
-            | Self::Credentials => Severity::Warning,
-        }
-    }
-
-    /// The anchor in docs/troubleshooting.md.
-    const fn runbook(self) -> &'static str {
-        match self {
-            Self::NotMember | Self::LoadingSnapshot => "find-the-cause-of-a-problem",
-            Self::CorruptStorage => "a-data-folder-is-damaged",
-            Self::DiskStuck | Self::WritesStalled => "a-disk-hangs-or-fails",
-            Self::Diverged | Self::OthersDiverged => "members-have-different-data",
-            Self::MemoryTooSmall => "a-node-has-too-little-memory",
-            Self::SecondCluster | Self::RecoveredLearner | Self::CopyRefused => {
-                "a-copy-or-a-second-cluster-runs"
-            }
-            Self::Backup => "the-backup-fails",
-            Self::MemoryFull => "the-store-is-full",
-            Self::Credentials => "a-certificate-or-an-authority-has-expired",
+            Self::NotMember => "not_member",
+            Self::CorruptStorage => "corrupt_storage",
+            Self::DiskStuck => "disk_stuck",
+            Self::LoadingSnapshot => "loading_snapshot",
+            Self::Diverged => "diverged",
+            Self::MemoryTooSmall => "memory_too_small",
+            Self::WritesStalled => "writes_stalled",
+            Self::SecondCluster => "second_cluster",
+            Self::Backup => "backup",
+            Self::RecoveredLearner => "recovered_learner",
+            Self::OthersDiverged => "others_diverged",
+            Self::MemoryFull => "memory_full",
+            Self::CopyRefused => "copy_refused",
+            Self::Credentials => "credentials",
+            Self::Stopped => "stopped",
+            Self::NoLeader => "no_leader",
+            Self::SnapshotFails => "snapshot_fails",
+            Self::ClusterStuck => "cluster_stuck",
+            Self::CommandTooNew => "command_too_new",
         }
     }
 }
 
-impl Serialize for Problem {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut fields = serializer.serialize_struct("Problem", 4)?;
-        fields.serialize_field("code", &self.kind)?;
-        fields.serialize_field("severity", &self.kind.severity())?;
-        fields.serialize_field("message", &self.message)?;
-        fields.serialize_field("runbook", self.kind.runbook())?;
-        fields.end()
+pub(crate) fn stall_timeout(election_timeout: Duration) -> Duration {
+    STALL_TIME.max(5 * election_timeout)
+}
+
+/// Notices that a position in the log stands still while entries wait behind it.
+///
+/// It counts checks instead of reading a clock, so a suspended process does not take its own absence for a stall.
+pub(crate) struct StallDetector {
+    interval: Duration,
+    timeout: Duration,
+    waiting_at: Option<LogIndex>,
+    waited: Duration,
+}
+
+impl StallDetector {
+    /// The caller sleeps for `interval` between two checks.
+    pub(crate) fn new(interval: Duration, election_timeout: Duration) -> Self {
+        Self { interval, timeout: stall_timeout(election_timeout), waiting_at: None, waited: Duration::ZERO }
+    }
+
+    /// Returns whether `position` has stood before `goal` for too long.
+    pub(crate) fn check(&mut self, position: LogIndex, goal: LogIndex) -> bool {
+        let waiting_at = (position < goal).then_some(position);
+        if waiting_at.is_some() && waiting_at == self.waiting_at {
+            self.waited += self.interval;
+        } else {
+            self.waited = Duration::ZERO;
+        }
+        self.waiting_at = waiting_at;
+        self.waited >= self.timeout
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_position_that_stands_still_before_its_goal_is_stalled() {
+        let mut detector = StallDetector::new(STALL_TIME / 2, Duration::ZERO);
+        let mut check = |position, goal| detector.check(LogIndex(position), LogIndex(goal));
+        assert_eq!([check(1, 1), check(1, 1), check(1, 1), check(1, 1)], [false; 4]);
+        assert_eq!([check(1, 9), check(2, 9), check(3, 9), check(4, 9)], [false; 4]);
+        assert_eq!([check(4, 9), check(4, 10), check(4, 10), check(5, 10)], [false, true, true, false]);
     }
 }

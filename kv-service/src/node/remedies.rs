@@ -8,7 +8,7 @@ pub(crate) const PUT_BACK: &str = "\
     Otherwise,";
 
 /// The remedy for a data folder that cannot be restored.
-pub(crate) const REPLACE: &str = "\
+const REPLACE: &str = "\
     if a majority of the members is up, move the data aside, start this node with the same options and --join-existing, \
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
 
@@ -45,12 +45,6 @@ pub(crate) struct Words {
 }
 
 impl Words {
-    /// Replaces the remedies of `kvd run` in a text. The released errors have no field for their words.
-    #[cfg(feature = "server")]
-    pub(crate) fn adapt(&self, text: &str) -> String {
-        text.replace(REPLACE, self.replace)
-    }
-
     /// `kvd run` and `kvctl`.
     pub(crate) const KVD: &Self = &Self {
         list: "--join",

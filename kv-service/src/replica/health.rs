@@ -7,7 +7,6 @@ use raft_core::RoleName;
 use raft_core::configuration::Configuration;
 use raft_core::node::{Consistency, NodeHandle, NodeStatus, Observation};
 use raft_core::state_machine::StateMachine;
-use raft_core::types::LogIndex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::protocol::Request;
@@ -15,11 +14,9 @@ use super::versions::Versions;
 use super::{Difference, ReadError, Replica, lock};
 use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
+use crate::node::health::{Problem, ProblemKind, StallDetector, stall_timeout};
 
 const CHECK: Duration = Duration::from_millis(500);
-
-/// Entries are stuck after this time without progress, or after five election timeouts if they are longer.
-const STALL: Duration = Duration::from_secs(5);
 
 /// Why [`Replica::compared`] does not confirm the state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,26 +36,12 @@ pub enum CompareError {
 /// The results of the last check.
 #[derive(Default)]
 pub(super) struct Health {
-    own: Mutex<Option<String>>,
+    own: Mutex<Option<Problem>>,
     /// The report of the leader.
     cluster: Mutex<Option<String>>,
     /// The report about a second survivor of the same recovery.
     pub(super) twin: Mutex<Option<String>>,
     pub(super) learner: RecoveredLearner,
-}
-
-/// Measures how long a position has stood still while entries wait.
-#[derive(Default)]
-struct Stall(Option<(LogIndex, Instant)>);
-
-impl Stall {
-    fn lasts(&mut self, position: LogIndex, goal: LogIndex) -> Duration {
-        self.0.take_if(|(earlier, _)| *earlier != position || position >= goal);
-        if position >= goal {
-            return Duration::ZERO;
-        }
-        self.0.get_or_insert_with(|| (position, Instant::now())).1.elapsed()
-    }
 }
 
 impl Health {
@@ -72,20 +55,21 @@ impl Health {
         forwarder: Forwarder,
         versions: Arc<Versions<M>>,
     ) {
-        let limit = STALL.max(5 * forwarder.election_timeout);
-        let (mut commits, mut applies) = (Stall::default(), Stall::default());
+        let limit = stall_timeout(forwarder.election_timeout);
+        let mut commits = StallDetector::new(CHECK, forwarder.election_timeout);
+        let mut applies = StallDetector::new(CHECK, forwarder.election_timeout);
         loop {
             let Ok(status) = timeout(limit, node.status()).await else {
                 let problem =
                     "this replica has done nothing for seconds: `apply` or the closure of a read hangs";
-                *lock(&self.own) = Some(problem.to_owned());
+                *lock(&self.own) = Some(ProblemKind::WritesStalled.with(problem));
                 continue;
             };
             let Some(status) = status else { return };
             let raft = &status.raft;
-            let is_applying_stuck = applies.lasts(status.applied.index, raft.commit_index) >= limit;
+            let is_applying_stuck = applies.check(status.applied.index, raft.commit_index);
             *lock(&self.own) = of_replica(&status, is_applying_stuck);
-            let is_commit_stuck = commits.lasts(raft.commit_index, raft.last.index) >= limit;
+            let is_commit_stuck = commits.check(raft.commit_index, raft.last.index);
             let members = forwarder.observed.borrow().configuration.clone();
             let of_cluster = match (raft.leader, members) {
                 (_, Some(members)) if raft.role == RoleName::Leader => {
@@ -103,34 +87,41 @@ impl Health {
     }
 }
 
-fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<String> {
+fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
     let raft = &status.raft;
     let problem = if raft.has_lost_snapshot() {
-        "has lost its snapshot, and serves nothing until the leader has sent one: check its disk".to_owned()
+        ProblemKind::CorruptStorage.with(
+            "this replica has lost its snapshot, and serves nothing until the leader has sent one: check its disk",
+        )
     } else if !raft.may_vote {
-        "has lost entries, and never votes again: start it with an empty folder, and call replace_member"
-            .to_owned()
+        ProblemKind::CorruptStorage.with(
+            "this replica has lost entries, and never votes again: start it with an empty folder, and call replace_member",
+        )
     } else if let Some(index) = raft.first_hole {
-        format!(
-            "waits for an intact copy of its damaged entry {index}: check its disk, and start the other members"
-        )
+        ProblemKind::CorruptStorage.with(format!(
+            "this replica waits for an intact copy of its damaged entry {index}: check its disk, and start the other members"
+        ))
     } else if raft.disk_hangs {
-        "has a disk that completes no write: free some space, repair the disk, or replace the member"
-            .to_owned()
-    } else if let Some(reason) = &status.snapshot_failure {
-        format!("cannot take a snapshot, so its log grows until the disk is full: {reason}")
-    } else if raft.disk_is_full {
-        "has too little disk space for its log and its next snapshot: free some, or enlarge the disk"
-            .to_owned()
-    } else if is_applying_stuck {
-        format!(
-            "has not got past entry {} for seconds: `apply`, `restore` or a background read is slow, or hangs",
-            status.applied.index
+        ProblemKind::DiskStuck.with(
+            "this replica has a disk that completes no write: free some space, repair the disk, or replace the member",
         )
+    } else if let Some(reason) = &status.snapshot_failure {
+        ProblemKind::SnapshotFails.with(format!(
+            "this replica cannot take a snapshot, so its log grows until the disk is full: {reason}"
+        ))
+    } else if raft.disk_is_full {
+        ProblemKind::DiskStuck.with(
+            "this replica has too little disk space for its log and its next snapshot: free some, or enlarge the disk",
+        )
+    } else if is_applying_stuck {
+        ProblemKind::WritesStalled.with(format!(
+            "this replica has not got past entry {} for seconds: `apply`, `restore` or a background read is slow, or hangs",
+            status.applied.index
+        ))
     } else {
         return None;
     };
-    Some(format!("this replica {problem}"))
+    Some(problem)
 }
 
 /// Describes a leader whose entries do not commit.
@@ -155,45 +146,54 @@ impl<M: StateMachine> Replica<M> {
     /// to do. An upgrade in progress is a problem only while commands are refused for their version, and a member that
     /// is down only if the version waits for it.
     pub fn problem(&self) -> Option<String> {
+        let messages = self.problems().into_iter().map(|problem| problem.message);
+        messages.reduce(|all, next| format!("{all}\n{next}"))
+    }
+
+    pub(super) fn problems(&self) -> Vec<Problem> {
         let observed = self.node().observe();
         if observed.has_changed().is_err() {
             let stopping = || "the replica is stopping: `stopped` returns the reason".to_owned();
-            return Some(self.ending.reason().map_or_else(stopping, |stopped| stopped.to_string()));
+            let reason = self.ending.reason().map_or_else(stopping, |stopped| stopped.to_string());
+            return vec![ProblemKind::Stopped.with(reason)];
         }
         let seen = observed.borrow().clone();
+        let of_cluster = if seen.leader.is_some() { self.health.of_cluster() } else { None };
         let problems = [
             self.without_leader(&seen),
-            self.wrong_state(),
+            self.wrong_state().map(|text| ProblemKind::Diverged.with(text)),
             lock(&self.health.own).clone(),
-            self.health.of_cluster().filter(|_| seen.leader.is_some()),
-            self.versions.refusal(),
-            self.health.learner.report(),
-            lock(&self.health.twin).clone(),
+            of_cluster.map(|text| ProblemKind::ClusterStuck.with(text)),
+            self.versions.refusal().map(|text| ProblemKind::CommandTooNew.with(text)),
+            self.health.learner.report().map(|text| ProblemKind::RecoveredLearner.with(text)),
+            lock(&self.health.twin).as_ref().map(|text| ProblemKind::SecondCluster.with(text)),
         ];
-        problems.into_iter().flatten().reduce(|all, next| format!("{all}\n{next}"))
+        problems.into_iter().flatten().collect()
     }
 
     pub(super) fn wrong_state(&self) -> Option<String> {
         self.schemas.problem().or_else(|| self.comparison.problem())
     }
 
-    fn without_leader(&self, seen: &Observation) -> Option<String> {
+    fn without_leader(&self, seen: &Observation) -> Option<Problem> {
         let Some(members) = &seen.configuration else {
             let reason = self.waiting.borrow().clone().unwrap_or_else(|| "it waits for a leader".to_owned());
-            return Some(format!("the replica has no cluster yet: {reason}"));
+            return Some(ProblemKind::NotMember.with(format!("the replica has no cluster yet: {reason}")));
         };
         let Some(own) = members.member(self.local.node_id) else {
-            return Some("the replica is not a member: call add_member on a member".to_owned());
+            return Some(
+                ProblemKind::NotMember.with("the replica is not a member: call add_member on a member"),
+            );
         };
         if seen.leader.is_some() {
             return None;
         }
         if own.peer_address != self.local.peer_address {
-            return Some(format!(
+            return Some(ProblemKind::NoLeader.with(format!(
                 "no leader, and the folder belongs to the member at {}: use that address, or list the current \
                  addresses of the other replicas",
                 own.peer_address
-            ));
+            )));
         }
         let addresses: Vec<_> = members.members().iter().map(|member| &*member.peer_address).collect();
         let mut text = format!(
@@ -207,7 +207,7 @@ impl<M: StateMachine> Replica<M> {
         if !absent.is_empty() {
             text += &format!(". It has no connection to {}", absent.join(", "));
         }
-        Some(text)
+        Some(ProblemKind::NoLeader.with(text))
     }
 
     /// Returns the members whose states differ, according to their [digests](super::Application::state_digest). The

@@ -95,7 +95,12 @@ impl<M: StateMachine> Replica<M> {
     /// Returns a page `/metrics` in the text format 0.0.4 of Prometheus. Alert on `kv_replica_has_problem`.
     pub async fn prometheus_text(&self) -> String {
         let mut page = Page::default();
-        page.gauge("kv_replica_has_problem", "1 if problem() reports one", self.problem().is_some());
+        let problems = self.problems();
+        page.gauge("kv_replica_has_problem", "1 if problem() reports one", !problems.is_empty());
+        page.describe("kv_replica_problem", "gauge", "1 for each kind of problem that problem() reports");
+        for problem in &problems {
+            page.sample("kv_replica_problem", &[("code", problem.kind.code())], 1);
+        }
         page.gauge("kv_state_diverged", "1 if the state or the types differ", self.wrong_state().is_some());
         let members = self.node().observe().borrow().configuration.clone();
         let status = timeout(STATUS_TIMEOUT, self.node().status()).await.unwrap_or(None);

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
-use crate::limits::guards::STALL_TIME;
 use crate::limits::{APPLY_CHECK_INTERVAL, NO_LEADER_TIMEOUT};
+use crate::node::health::{StallDetector, stall_timeout};
 use crate::store::Store;
 use crate::tasks::notifier::Notifier;
 
@@ -59,24 +59,17 @@ impl Health {
         let timeout = NO_LEADER_TIMEOUT.max(3 * election_timeout);
         let leader = self.follow_leader(&node, 2 * election_timeout, timeout);
         let progress = self.follow_progress(&node, &watches, timeout.max(6 * election_timeout));
-        tokio::join!(leader, progress, self.follow_pending_entries(&node, stall_timeout(election_timeout)));
+        tokio::join!(leader, progress, self.follow_pending_entries(&node, election_timeout));
     }
 
     /// Reads need no disk, so they succeed while the disks of a majority hang. Only the pending entries show that.
-    async fn follow_pending_entries(&self, node: &NodeHandle<Store>, timeout: Duration) {
-        let mut waiting_at = None;
-        // The sum of the pauses between the checks. So a suspended process does not count its own absence.
-        let mut waited = Duration::ZERO;
+    async fn follow_pending_entries(&self, node: &NodeHandle<Store>, election_timeout: Duration) {
+        let mut detector = StallDetector::new(APPLY_CHECK_INTERVAL, election_timeout);
         while let Some(status) = node.status().await {
             let applied = status.applied.index;
-            let pending_at = (status.raft.last.index > applied).then_some(applied);
-            if pending_at != waiting_at {
-                waited = Duration::ZERO;
-            }
-            waiting_at = pending_at;
-            self.update(|condition| condition.stalled_at = waiting_at.filter(|_| waited >= timeout));
+            let is_stalled = detector.check(applied, status.raft.last.index);
+            self.update(|condition| condition.stalled_at = is_stalled.then_some(applied));
             sleep(APPLY_CHECK_INTERVAL).await;
-            waited += APPLY_CHECK_INTERVAL;
         }
     }
 
@@ -119,10 +112,6 @@ impl Health {
             sleep(APPLY_CHECK_INTERVAL).await;
         }
     }
-}
-
-fn stall_timeout(election_timeout: Duration) -> Duration {
-    STALL_TIME.max(5 * election_timeout)
 }
 
 impl Service {

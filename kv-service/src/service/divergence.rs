@@ -120,8 +120,8 @@ impl Service {
     async fn compare(&self) -> Option<()> {
         let members = self.observed.borrow().configuration.clone()?;
         let (own, others) = tokio::join!(self.told(), self.ask_members());
-        let own = own?.status;
-        let hashes = Hashes::of(others.iter().map(|told| &told.status).chain([&own]));
+        let own = own?.report.status;
+        let hashes = Hashes::of(others.iter().map(|told| &told.report.status).chain([&own]));
         let before = self.divergence.found().clone();
         let refusing = others.iter().filter(|told| told.fitness.as_ref().is_some_and(|it| it.has_diverged));
         let mut refusing: Vec<_> = refusing.filter_map(Told::id).collect();

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::time::SystemTime;
 
 use humantime::format_rfc3339_seconds;
+use kv_client::escape::printable;
 use raft_net::tls::Expiry;
 use raft_net::{ForeignCaller, RefusedCopy};
 use tokio::time::{Instant, sleep};
@@ -34,7 +35,7 @@ impl Service {
             (ProblemKind::MemoryFull, self.full_memory()),
         ];
         let mut problems: Vec<_> =
-            single.into_iter().filter_map(|(kind, text)| Some(kind.with(&text?))).collect();
+            single.into_iter().filter_map(|(kind, text)| Some(kind.with(text?))).collect();
         problems.extend(self.refused_copies().iter().map(|text| ProblemKind::CopyRefused.with(text)));
         problems
             .extend(self.warnings_of_credentials().iter().map(|text| ProblemKind::Credentials.with(text)));
@@ -53,11 +54,11 @@ impl Service {
                     // The task that finds one of these logs it.
                     ProblemKind::Backup | ProblemKind::RecoveredLearner | ProblemKind::MemoryFull => continue,
                     ProblemKind::Credentials => {
-                        tracing::warn!("{}", problem.message);
+                        tracing::warn!(problem = problem.kind.code(), "{}", printable(&problem.message));
                         CERTIFICATE_REMINDER
                     }
                     _ => {
-                        tracing::error!("{}", problem.message);
+                        tracing::error!(problem = problem.kind.code(), "{}", printable(&problem.message));
                         GUARD_REMINDER
                     }
                 };

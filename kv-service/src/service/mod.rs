@@ -28,6 +28,7 @@ pub(crate) mod members;
 mod memory;
 mod metrics;
 mod peers;
+mod problems;
 mod reads;
 pub(crate) mod removal;
 mod renewals;

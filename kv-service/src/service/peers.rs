@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::command::UserId;
 use kv_client::protocol::{
-    self, Answer, BadRequest, Body, ChangeRefusal, NodeStatus, Reason, Refusal, decode_head, encode_head,
+    self, Answer, BadRequest, Body, ChangeRefusal, NodeReport, NodeStatus, Reason, Refusal, decode_head,
+    encode_head,
 };
 use kv_client::{Client, Options};
 use raft_core::node::Submitted;
@@ -264,20 +265,22 @@ impl Service {
         self.call_members(&PeerRequest::Status).await.into_iter().filter_map(decode_status).collect()
     }
 
-    /// Makes the running members admit one of them at its recorded address, even if a copy was caught there.
+    /// Makes the running members admit one of them at its recorded address, even if a copy was caught there. An absent
+    /// member needs no message: the admitted node states a new placement, and so is judged anew.
     pub(crate) async fn admit_recorded_address(&self, member: NodeId) {
         self.parts.forwarder.calls.peers().admit_recorded_address(member);
         self.call_members(&PeerRequest::AdmitRecorded(member)).await;
     }
 
     /// Requests the status of a member. Returns `None` if the member does not answer in time.
-    pub(crate) async fn status_of(&self, id: NodeId, client_address: &str) -> Option<NodeStatus> {
+    pub(crate) async fn report_of(&self, id: NodeId, client_address: &str) -> Option<NodeReport> {
         let request = PeerRequest::Status.encode(Bytes::new());
         match self.parts.forwarder.calls.call(id, None, request, sleep(self.status_timeout())).await {
-            Err(CallError::OldPeer) => {
-                self.ask_old_peer(client_address, own_credentials(&self.parts.shared.access)).await
-            }
-            answer => decode_status(answer.ok()?.message).map(|told| told.status),
+            Err(CallError::OldPeer) => self
+                .ask_old_peer(client_address, own_credentials(&self.parts.shared.access))
+                .await
+                .map(NodeReport::from),
+            answer => decode_status(answer.ok()?.message).map(|told| told.report),
         }
     }
 
@@ -285,7 +288,7 @@ impl Service {
     pub(crate) async fn ask_newcomer(&self, peer_address: &str) -> Option<NodeStatus> {
         let (connector, local) = (&*self.parts.connector, self.local());
         if let Some(stream) = open_stream(connector, peer_address, local, GREETING_TIMEOUT).await.ok()? {
-            return ask_status(stream).await.map(|told| told.status);
+            return ask_status(stream).await.map(|told| told.report.status);
         }
         let greeting = raft_net::greet(connector, peer_address, local, GREETING_TIMEOUT).await.ok()?;
         // The request has no credentials, because a non-member must not learn this node's token.

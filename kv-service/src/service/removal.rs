@@ -167,12 +167,12 @@ impl Detector {
             configuration.members().iter().filter(|member| member.id != self.service.local().node_id);
         let ask = |member: &Member| {
             let (service, member) = (Arc::clone(&self.service), member.clone());
-            async move { service.status_of(member.id, &member.client_address).await }
+            async move { service.report_of(member.id, &member.client_address).await }
         };
         let mut asking: JoinSet<_> = others.map(ask).collect();
         let mut verdict = None;
         while let Some(answered) = asking.join_next().await {
-            match answered.ok().flatten().and_then(|status| self.judge(&status, observation)) {
+            match answered.ok().flatten().and_then(|report| self.judge(&report.status, observation)) {
                 Some(Verdict::Removal(removal)) => return Some(Verdict::Removal(removal)),
                 told => verdict = verdict.or(told),
             }

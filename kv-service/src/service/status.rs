@@ -7,8 +7,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kv_client::protocol::{
-    Answer, DiskStatus, Durations, LogStatus, MemberRole, MemberStatus, NodeStatus, Reason, Refusal, Role,
-    StateHash, StoreStatus, WARNING_NOTE, times,
+    Answer, DiskStatus, Durations, LogStatus, MemberRole, MemberStatus, NodeReport, NodeStatus, Reason,
+    Refusal, Role, StateHash, StoreStatus, times,
 };
 use raft_core::configuration::{self, Configuration, Member};
 use raft_core::metrics::Histogram;
@@ -20,11 +20,11 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Service;
+use super::problems::LOST_LOG_END;
 use super::reply::Answered;
 use crate::CLUSTER_VERSION;
 use crate::limits::STORE_STATUS_TIMEOUT;
-use crate::node::health::{Problem, ProblemKind, Severity};
-use crate::node::remedies::{AWAIT_SNAPSHOT, Words};
+use crate::node::health::ProblemKind;
 use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
 use crate::tasks::retention::{live_bytes, used_bytes};
@@ -33,12 +33,9 @@ use crate::tasks::retention::{live_bytes, used_bytes};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Told {
     #[serde(flatten)]
-    pub(crate) status: NodeStatus,
+    pub(crate) report: NodeReport,
     /// `None` from release 0.1.3 and older ones.
     pub(crate) fitness: Option<Fitness>,
-    /// The lines of the note, as values. No node acts on those of another one.
-    #[serde(skip_deserializing)]
-    pub(crate) problems: Vec<Problem>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,19 +50,16 @@ pub(crate) struct Fitness {
 
 impl Told {
     pub(super) fn id(&self) -> Option<NodeId> {
-        parse_id(&self.status.node_id)
+        parse_id(&self.report.status.node_id)
     }
 
     pub(crate) fn can_vote(&self) -> bool {
         match &self.fitness {
             Some(fitness) => fitness.can_vote,
-            None => !self.status.notes().any(|note| note.starts_with(LOST_LOG_END)),
+            None => !self.report.status.notes().any(|note| note.starts_with(LOST_LOG_END)),
         }
     }
 }
-
-/// Released programs start the note of a node that never votes again with these words.
-const LOST_LOG_END: &str = "the end of its log is lost";
 
 pub(super) fn parse_id(text: &str) -> Option<NodeId> {
     u64::from_str_radix(text, 16).ok().and_then(NodeId::new)
@@ -86,8 +80,9 @@ impl Service {
     /// Returns the metrics of the node, or `None` if the node has stopped.
     pub(crate) async fn metrics(&self, etcd_version: &'static str, is_open_metrics: bool) -> Option<String> {
         let (peers, links) = (self.parts.forwarder.peers.all(), self.parts.forwarder.calls.peers());
-        let Told { status, problems, .. } = self.told().await?;
-        let count = |kind| problems.iter().filter(|problem| problem.kind == kind).count() as u64;
+        let NodeReport { status, problems, .. } = self.told().await?.report;
+        let count =
+            |kind: ProblemKind| problems.iter().filter(|problem| problem.code == kind.code()).count() as u64;
         let page = Page {
             etcd_version,
             connected: peers.iter().map(|(id, _)| *id).filter(|id| links.is_connected(*id)).collect(),
@@ -126,18 +121,19 @@ impl Service {
 
     /// Returns the status of each member that answers in time, in the order of the members.
     /// Returns `None` if the node has stopped.
-    pub(super) async fn statuses(self: &Arc<Self>) -> Option<Vec<Option<NodeStatus>>> {
-        let own = self.status().await?;
+    async fn reports(self: &Arc<Self>) -> Option<Vec<Option<NodeReport>>> {
+        let report = self.told().await?.report;
+        let own = &report.status;
         let mut asking = JoinSet::new();
         let mut statuses = vec![None; own.members.len()];
         for (at, member) in own.members.iter().enumerate() {
             if member.node_id == own.node_id {
-                statuses[at] = Some(own.clone());
+                statuses[at] = Some(report.clone());
             } else {
                 let (service, member) = (Arc::clone(self), member.clone());
                 asking.spawn(async move {
                     let id = parse_id(&member.node_id)?;
-                    Some((at, service.status_of(id, &member.client_address).await))
+                    Some((at, service.report_of(id, &member.client_address).await))
                 });
             }
         }
@@ -148,18 +144,18 @@ impl Service {
         }
         // If this node is not a member, its status comes last in the list.
         if !own.members.iter().any(|member| member.node_id == own.node_id) {
-            statuses.push(Some(own));
+            statuses.push(Some(report));
         }
         Some(statuses)
     }
 
     /// Returns the status of all members as JSON for the page `/ui`.
     pub(crate) async fn cluster(self: &Arc<Self>) -> Option<Value> {
-        let statuses = self.statuses().await?;
+        let statuses = self.reports().await?;
         let id = self.parts.local.node_id.to_string();
-        let own = statuses.iter().flatten().find(|status| status.node_id == id)?.clone();
+        let own = statuses.iter().flatten().find(|report| report.status.node_id == id)?.status.clone();
         let place = |at: usize| own.members.get(at).map(|member| (&member.name, &member.client_address));
-        let member = |(at, status): (usize, Option<NodeStatus>)| {
+        let member = |(at, status): (usize, Option<NodeReport>)| {
             let (name, address) = place(at).unwrap_or((&own.name, &own.client_address));
             json!({ "name": name, "client_address": address, "status": status })
         };
@@ -168,33 +164,22 @@ impl Service {
     }
 
     /// Returns the status of the node, or `None` if the node has stopped.
-    async fn status(&self) -> Option<NodeStatus> {
-        self.told().await.map(|told| told.status)
-    }
-
     pub(crate) async fn told(&self) -> Option<Told> {
         let status = self.parts.node.status().await?;
         let look = self.parts.node.read(Consistency::Serializable, store_status);
-        let (store, loading) = match timeout(STORE_STATUS_TIMEOUT, look).await {
-            Ok(Ok(store)) => (store, None),
+        let store = match timeout(STORE_STATUS_TIMEOUT, look).await {
+            Ok(Ok(store)) => Some(store),
             Ok(Err(ReadError::Stopped)) => return None,
-            Ok(Err(_)) | Err(_) => (
-                StoreStatus::default(),
-                Some(ProblemKind::LoadingSnapshot.with("a snapshot is being loaded")),
-            ),
+            Ok(Err(_)) | Err(_) => None,
         };
-        let membership = self.parts.note.borrow().as_deref().map(|text| ProblemKind::NotMember.with(text));
-        let storage = storage_problem(&status.raft, self.parts.profile.words());
-        let mut problems = Vec::from_iter(membership.or(storage).or(loading));
-        problems.extend(self.guard_problems());
-        let note = problems.iter().map(note_line).reduce(|all, line| format!("{all}\n{line}"));
+        let problems = self.problems(&status.raft, store.is_none());
+        let store = store.unwrap_or_default();
         let fitness = Some(self.fitness(&status.raft));
         let observation = self.observed.borrow().clone();
         let (lacks_room, quota) = (self.cluster_lacks_room(), self.parts.shared.quota.bytes());
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let status = NodeStatus {
-            note,
             store,
             disk: disk(&self.parts.dir),
             memory_bytes: Usage::resident_bytes(),
@@ -203,7 +188,7 @@ impl Service {
             shared_settings: self.parts.shared_settings.clone(),
             ..self.node_status(&status, &observation)
         };
-        Some(Told { status, fitness, problems })
+        Some(Told { report: NodeReport::new(status, problems), fitness })
     }
 
     fn fitness(&self, raft: &raft_core::Status) -> Fitness {
@@ -270,34 +255,6 @@ impl Service {
             ..NodeStatus::default()
         }
     }
-}
-
-/// Released clients tell a warning by the start of its line. The backup has a start of its own.
-fn note_line(Problem { kind, message }: &Problem) -> String {
-    if kind.severity() == Severity::Warning && *kind != ProblemKind::Backup {
-        format!("{WARNING_NOTE}{message}")
-    } else {
-        message.clone()
-    }
-}
-
-/// Returns why this running node cannot lead or cannot vote, or `None` if it can do both.
-fn storage_problem(raft: &raft_core::Status, words: &Words) -> Option<Problem> {
-    let corrupt = |text: String| Some(ProblemKind::CorruptStorage.with(&text));
-    if !raft.may_vote {
-        return corrupt(format!("{LOST_LOG_END}, so the node never votes again: {}", words.replace));
-    }
-    if raft.has_lost_snapshot() {
-        return corrupt(format!("its snapshot is damaged or missing: {AWAIT_SNAPSHOT}"));
-    }
-    if let Some(index) = raft.first_hole {
-        return corrupt(format!(
-            "entry {index} of its log is damaged or missing: the node cannot lead until another member has sent it again"
-        ));
-    }
-    let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk \
-        works. Run df -h on its data folder, and add space or check the disk";
-    (raft.disk_is_full || raft.disk_hangs).then(|| ProblemKind::DiskStuck.with(stuck))
 }
 
 /// Returns the status of a member without its replication progress.
@@ -386,31 +343,4 @@ fn store_status(store: &Store) -> StoreStatus {
 
 fn hash(checkpoint: Checkpoint) -> StateHash {
     StateHash { index: checkpoint.index.0, hash: format!("{:032x}", checkpoint.hash) }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft_core::snapshot::SnapshotMeta;
-    use raft_core::storage::Recovered;
-    use raft_core::{LogIndex, NodeId, Options, Raft, Time};
-
-    use super::{Words, storage_problem};
-
-    fn ailment(raft: &raft_core::Status) -> Option<String> {
-        storage_problem(raft, Words::KVD).map(|problem| problem.message)
-    }
-
-    #[test]
-    fn the_status_contains_the_reason_why_a_node_cannot_lead() {
-        let id = NodeId::new(1).expect("1 is not 0");
-        let raft = Raft::new(id, Options::default(), 1, Time::ZERO, Recovered::default(), SnapshotMeta::NONE);
-        let mut status = raft.expect("nothing is amiss").status();
-        assert_eq!(ailment(&status), None);
-        status.disk_hangs = true;
-        assert!(ailment(&status).unwrap().contains("disk is full"));
-        status.first_hole = Some(LogIndex(7));
-        assert!(ailment(&status).unwrap().starts_with("entry 7 of its log"));
-        status.may_vote = false;
-        assert!(ailment(&status).unwrap().contains("kvctl member replace"));
-    }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
 use kv_client::escape::printable;
-use kv_client::protocol::{BACKUP_NOTE, HelloRefusal, NodeStatus, Refusal, Role, WARNING_NOTE};
+use kv_client::protocol::{HelloRefusal, NodeProblem, NodeReport, NodeStatus, Refusal, Role, Severity};
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 
 use crate::options::Global;
@@ -18,7 +18,17 @@ pub(crate) struct Asked {
     /// The address to which `kvctl` has sent the request.
     pub(crate) address: String,
     pub(crate) status: Result<NodeStatus, NodeError>,
+    pub(crate) problems: Vec<NodeProblem>,
     pub(crate) reach: Reach,
+}
+
+impl Asked {
+    fn new(address: String, report: Result<NodeReport, NodeError>, reach: Reach) -> Self {
+        match report {
+            Ok(report) => Self { address, status: Ok(report.status), problems: report.problems, reach },
+            Err(error) => Self { address, status: Err(error), problems: Vec::new(), reach },
+        }
+    }
 }
 
 /// Whether a result comes from the address that was asked, or why a member's status has come another way.
@@ -134,20 +144,19 @@ pub(crate) fn remedy(asked: &[Asked]) -> String {
             down.into_iter().map(printable).collect::<Vec<_>>().join(", "),
         );
     }
-    // If there is a leader, the remedy reports only the leader's problem (its `note`). Without a leader, the
+    // If there is a leader, the remedy reports only the leader's problem. Without a leader, the
     // remedy reports the problem of any voter, because that problem may prevent an election.
     let matters = |status: &&NodeStatus| match leader {
         Some(leader) => status.node_id == leader.node_id,
         None => voters.iter().any(|voter| voter.node_id == status.node_id),
     };
-    let note = answers().filter(matters).find_map(|status| {
-        Some((
-            &status.name,
-            status.notes().find(|note| !note.starts_with(BACKUP_NOTE) && !note.starts_with(WARNING_NOTE))?,
-        ))
+    let problem = asked.iter().find_map(|node| {
+        let status = node.status.as_ref().ok().filter(matters)?;
+        let error = node.problems.iter().find(|problem| problem.severity == Severity::Error)?;
+        Some((&status.name, &error.message))
     });
-    match (note, leader) {
-        (Some((name, note)), _) => format!("{}: {}", printable(name), printable(note)),
+    match (problem, leader) {
+        (Some((name, message)), _) => format!("{}: {}", printable(name), printable(message)),
         (None, Some(leader)) => format!("{} leads: try again, or use a longer --timeout", printable(&leader.name)),
         (None, None) => "enough voters answer, but none leads: try again; if that does not help, check that they can reach each \
                          other's peer addresses"

@@ -145,13 +145,16 @@ pub(crate) fn report(error: &anyhow::Error, remedy: Option<&str>) -> u8 {
         // A broken pipe is not an error: the reader of the output, such as `head`, has exited.
         return 0;
     }
-    let mut text = format!("{error:#}");
-    if let Some(Error::NotApplied(Cause::Refused(refused))) = find(error)
-        && let Problem::Refused(_) = refused.problem
-    {
+    let describe = |cause: &(dyn std::error::Error + 'static)| match cause.downcast_ref() {
         // All nodes would give the same answer, so the message omits the node's address.
-        text = text.replace(&format!("not applied: {}: ", refused.address), "");
-    }
+        Some(Error::NotApplied(Cause::Refused(refused)))
+            if matches!(refused.problem, Problem::Refused(_)) =>
+        {
+            refused.problem.to_string()
+        }
+        _ => cause.to_string(),
+    };
+    let text = error.chain().map(describe).collect::<Vec<_>>().join(": ");
     eprintln!("error: {}", printable(&text));
     for hint in remedy.into_iter().chain(hint(error)) {
         eprintln!("hint: {}", printable(hint));

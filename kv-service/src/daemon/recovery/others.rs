@@ -124,8 +124,8 @@ pub(super) async fn ask_others(
     let mut answering = Vec::new();
     while let Some(Ok(answered)) = asking.join_next().await {
         let Some(told) = answered? else { continue };
-        judge(&told.status, report).map_or(Ok(()), Err)?;
-        if told.status.cluster_id == old_cluster {
+        judge(&told.report.status, report).map_or(Ok(()), Err)?;
+        if told.report.status.cluster_id == old_cluster {
             answering.push(told);
         }
     }
@@ -137,7 +137,7 @@ pub(super) async fn ask_others(
 fn majority(members: &Configuration, report: &Report, answering: &[Told]) -> Option<Alive> {
     let votes = |id: NodeId| {
         id == report.survivor.id
-            || answering.iter().any(|told| told.status.node_id == id.to_string() && told.can_vote())
+            || answering.iter().any(|told| told.report.status.node_id == id.to_string() && told.can_vote())
     };
     let voters =
         members.members().iter().filter(|member| members.quorum().contains(member.id) && votes(member.id));
@@ -149,7 +149,7 @@ fn majority(members: &Configuration, report: &Report, answering: &[Told]) -> Opt
 
 /// Whether another voter has a usable log that is more up to date. `[Raft §5.4.1]`
 fn newer_log(told: &Told, report: &Report) -> Option<Alive> {
-    let NodeStatus { log, members, node_id, .. } = &told.status;
+    let NodeStatus { log, members, node_id, .. } = &told.report.status;
     let is_voter = members.iter().any(|member| member.node_id == *node_id && member.voter);
     let is_newer = match &told.fitness {
         Some(fitness) => {
@@ -159,7 +159,8 @@ fn newer_log(told: &Told, report: &Report) -> Option<Alive> {
         // An older program does not tell the term of its last entry.
         None => told.can_vote() && log.commit_index > report.last.index.0,
     };
-    (is_voter && is_newer).then(|| Alive::NewerLog { by: label(&told.status), last_index: log.last_index })
+    (is_voter && is_newer)
+        .then(|| Alive::NewerLog { by: label(&told.report.status), last_index: log.last_index })
 }
 
 fn label(status: &NodeStatus) -> String {
@@ -188,7 +189,7 @@ async fn ask_node(
         return unclear;
     }
     match ask(Arc::clone(&connector), client).await {
-        Ok(status) => Ok(Some(Told { status, fitness: None, problems: Vec::new() })),
+        Ok(status) => Ok(Some(Told { report: status.into(), fitness: None })),
         Err(NodeError { address, problem })
             if is_silence(&problem) || is_idle_proxy(&*connector, &address).await =>
         {
@@ -284,8 +285,7 @@ mod tests {
         let mut status = NodeStatus { node_id, members, ..NodeStatus::default() };
         status.log.last_index = last_index;
         Told {
-            status,
-            problems: Vec::new(),
+            report: status.into(),
             fitness: Some(Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false }),
         }
     }
@@ -312,7 +312,7 @@ mod tests {
             assert_eq!(newer_log(&voter(2, last, false), &report()), None);
         }
         let mut learner = voter(2, (3, 9), true);
-        learner.status.members[0].voter = false;
+        learner.report.status.members[0].voter = false;
         assert_eq!(newer_log(&learner, &report()), None);
     }
 

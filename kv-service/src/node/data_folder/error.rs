@@ -2,12 +2,12 @@
 
 use std::fmt;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use raft_core::types::EntryId;
 use raft_snapshot::FileError;
 
-use crate::node::remedies::{PUT_BACK, REPLACE};
+use crate::node::remedies::{PUT_BACK, Words};
 
 /// The reason why a data folder cannot be used. The program may have created the folder and its
 /// lock file, but has changed nothing else.
@@ -51,7 +51,7 @@ pub enum FolderError {
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::OpenError),
     /// The log cannot be opened.
-    #[error("log: {source}{}{}", Besides(.damaged), Remedy(is_loss(.source)))]
+    #[error("{}", unusable_log(.source, .damaged, Words::KVD))]
     Log {
         /// The reason why the log cannot be opened.
         source: Box<raft_log::OpenError>,
@@ -79,11 +79,7 @@ pub enum FolderError {
         damaged: Vec<FileError>,
     },
     /// There are snapshots, but no log.
-    #[error(
-        "data folder {}: there is {} but no log: this node's term and vote are lost{}. Nothing was changed: {PUT_BACK} \
-         {REPLACE}",
-        path.display(), Snapshots(.whole.as_ref()), Besides(.damaged)
-    )]
+    #[error("{}", missing_log(.path, .whole.as_ref(), .damaged, Words::KVD))]
     LogMissing {
         /// The path of the data folder.
         path: PathBuf,
@@ -95,6 +91,38 @@ pub enum FolderError {
     /// The operating system cannot provide random numbers.
     #[error("cannot create a node id: {0}")]
     Randomness(#[from] rand::rngs::SysError),
+}
+
+impl FolderError {
+    /// The message with the remedy in these words. `Display` uses those of `kvd run`.
+    #[cfg(feature = "server")]
+    pub(crate) fn explain(&self, words: &Words) -> String {
+        match self {
+            Self::Log { source, damaged } => unusable_log(source, damaged, words),
+            Self::LogMissing { path, whole, damaged } => missing_log(path, whole.as_ref(), damaged, words),
+            other => other.to_string(),
+        }
+    }
+}
+
+fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError], words: &Words) -> String {
+    let problem = format!("log: {source}{}", Besides(damaged));
+    if !is_loss(source) {
+        return problem;
+    }
+    format!("{problem}. Nothing was changed. To replace the node: {}", words.replace)
+}
+
+fn missing_log(path: &Path, whole: Option<&EntryId>, damaged: &[FileError], words: &Words) -> String {
+    let snapshot =
+        whole.map_or_else(|| "a snapshot".to_owned(), |last| format!("a snapshot of entry {last}"));
+    format!(
+        "data folder {}: there is {snapshot} but no log: this node's term and vote are lost{}. Nothing was changed: \
+         {PUT_BACK} {}",
+        path.display(),
+        Besides(damaged),
+        words.replace
+    )
 }
 
 impl From<raft_log::OpenError> for FolderError {
@@ -128,29 +156,5 @@ struct Besides<'a>(&'a [FileError]);
 impl fmt::Display for Besides<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|damaged| write!(f, "; ignored a damaged snapshot: {damaged}"))
-    }
-}
-
-/// The part of an error message that describes the existing snapshot.
-struct Snapshots<'a>(Option<&'a EntryId>);
-
-impl fmt::Display for Snapshots<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            Some(last) => write!(f, "a snapshot of entry {last}"),
-            None => f.write_str("a snapshot"),
-        }
-    }
-}
-
-/// The advice that follows an error message about the log. The advice is empty unless data is lost.
-struct Remedy(bool);
-
-impl fmt::Display for Remedy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if !self.0 {
-            return Ok(());
-        }
-        write!(f, ". Nothing was changed. To replace the node: {REPLACE}")
     }
 }

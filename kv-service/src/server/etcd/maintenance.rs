@@ -9,11 +9,10 @@ use kv_client::etcd::etcdserverpb::{
     DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
-use kv_client::protocol::{Answer, Body, MoveRefusal, NodeStatus, Refusal};
+use kv_client::protocol::{Answer, Body, MoveRefusal, NodeStatus, Refusal, Severity};
 
 use super::ETCD_VERSION;
 use super::cluster::id;
-use crate::node::health::Severity;
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::status::{Code, Status};
@@ -37,9 +36,8 @@ pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusRes
         (member, kind) => format!("memberID:{member} alarm:{kind} "),
     };
     let alarms = call.api.service.own_alarms().into_iter().map(describe);
-    let problems = call.api.service.told().await.into_iter().flat_map(|told| told.problems);
-    let notes =
-        problems.filter(|problem| problem.kind.severity() == Severity::Error).map(|problem| problem.message);
+    let problems = call.api.service.told().await.into_iter().flat_map(|told| told.report.problems);
+    let notes = problems.filter(|problem| problem.severity == Severity::Error).map(|problem| problem.message);
     let no_leader = leader_id.is_none().then(|| errors::no_leader().text.into_owned());
     Ok(StatusResponse {
         header: Some(served.header),

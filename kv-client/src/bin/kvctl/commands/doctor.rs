@@ -67,7 +67,13 @@ struct Finding {
     /// The name of the node, or `None` if the problem concerns the whole cluster.
     node: Option<String>,
     problem: String,
-    remedy: &'static str,
+    remedy: String,
+}
+
+impl Finding {
+    fn new(node: Option<&str>, problem: String, remedy: &str) -> Self {
+        Self { node: node.map(str::to_owned), problem, remedy: remedy.to_owned() }
+    }
 }
 
 /// The status of a node at the start and at the end of the measurement.
@@ -100,12 +106,13 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
         // A machine that reaches further members should reach all of them.
         if after.iter().any(|node| is_direct(node) && !global.endpoints.contains(&node.address)) {
             let remedy = "Check the advertised client addresses, and the firewall.";
-            findings.push(Finding { node: None, problem, remedy });
+            findings.push(Finding::new(None, problem, remedy));
         } else {
             println!("Note: {problem}\n");
         }
     }
     let answering = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
+    let reported = reported_problems(&after);
     let nodes = pairs(before, after, &own_clock_ms);
     if !has_leader {
         let problem = if answering.is_some() { "The cluster has no leader" } else { "No node answers" };
@@ -115,6 +122,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     if let Some(notice) = upgrade::notice(nodes.iter().map(|node| &node.after)) {
         println!("{}\n", printable(&notice));
     }
+    findings.extend(reported);
     findings.extend(examine(&nodes));
     findings.extend(passwords(global, answering).await);
     for finding in &findings {
@@ -135,8 +143,26 @@ async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding>
     Some(Finding {
         node: None,
         problem: format!("the passwords of these users would not work in etcd: {}", users.join(", ")),
-        remedy: "Set them again with kvctl user passwd, with at most 72 bytes. etcd checks only bcrypt hashes.",
+        remedy:
+            "Set them again with kvctl user passwd, with at most 72 bytes. etcd checks only bcrypt hashes."
+                .to_owned(),
     })
+}
+
+/// The problems that the nodes report themselves.
+fn reported_problems(asked: &[Asked]) -> Vec<Finding> {
+    let mut seen = BTreeSet::new();
+    let mut findings = Vec::new();
+    for node in asked {
+        let Some(status) = node.status.as_ref().ok().filter(|status| seen.insert(&status.node_id)) else {
+            continue;
+        };
+        for problem in &node.problems {
+            let remedy = format!("The steps are in {}", printable(&problem.runbook));
+            findings.push(Finding::new(Some(&status.name), problem.to_string(), &remedy));
+        }
+    }
+    findings
 }
 
 fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
@@ -156,7 +182,7 @@ fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
                 "Start the node. The end of its log shows why it has stopped.",
             ),
         };
-        Finding { node: Some(address.clone()), problem, remedy }
+        Finding::new(Some(address), problem, remedy)
     };
     failed.map(finding).collect()
 }
@@ -191,7 +217,7 @@ impl Measured {
     }
 
     fn finding(&self, problem: String, remedy: &'static str) -> Finding {
-        Finding { node: Some(self.after.name.clone()), problem, remedy }
+        Finding::new(Some(&self.after.name), problem, remedy)
     }
 }
 
@@ -221,7 +247,7 @@ fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Opti
             leader.after.name
         ),
         remedy: "Check that the node runs, that its disk works, and that it and the leader reach each other's peer \
-                 addresses. If it receives a large snapshot, wait.",
+                 addresses. If it receives a large snapshot, wait.".to_owned(),
     })
 }
 
@@ -239,7 +265,7 @@ fn slow_stage(leader: &Measured) -> Option<Finding> {
     let limit = |stage: &str| if stage == times::QUORUM { SLOW_STAGE + distance } else { SLOW_STAGE };
     let (time, stage, remedy) = measured.into_iter().filter(|(time, stage, _)| *time > limit(stage)).max()?;
     let problem = format!("writes are slow: half of them spend {time:.0?} or more in the stage {stage:?}");
-    Some(Finding { node: None, problem, remedy })
+    Some(Finding::new(None, problem, remedy))
 }
 
 /// The round-trip time to the farthest voter that the leader needs for a quorum.
@@ -267,9 +293,6 @@ fn of_one(node: &Measured) -> Vec<Finding> {
             findings.push(node.finding(problem, remedy));
         }
     };
-    for note in node.after.notes() {
-        find(true, note.to_owned(), LOOK_UP);
-    }
     let sync = node.quantile(times::SYNC, 0.5);
     let problem = format!("the disk is slow: half of the syncs take {sync:.0?} or more");
     find(
@@ -325,17 +348,17 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
                 }
                 _ => "Restart the nodes one after the other with the same value.",
             };
-            findings.push(Finding { node: None, problem, remedy });
+            findings.push(Finding::new(None, problem, remedy));
         }
     }
     if let Some(ids) = different(nodes, |status| status.cluster_id.clone()) {
         let problem = format!("the nodes belong to different clusters: {ids}");
-        findings.push(Finding { node: None, problem, remedy: TWO_CLUSTERS });
+        findings.push(Finding::new(None, problem, TWO_CLUSTERS));
     }
     if let Some(versions) = different(nodes, |status| Some(status.program_version.clone())) {
         let problem = format!("the nodes run different versions: {versions}");
         let remedy = "Complete the upgrade, or the return to the old version.";
-        findings.push(Finding { node: None, problem, remedy });
+        findings.push(Finding::new(None, problem, remedy));
     }
     findings
 }
@@ -355,7 +378,7 @@ fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> O
     if member.lost_acknowledged {
         let problem = "the node lacks acknowledged entries: its disk lost data, or its folder is an old copy";
         let remedy = "The leader sends the entries again. Check the disk, and replace it if this repeats.";
-        return Some(Finding { node: Some(member.name.clone()), problem: problem.to_owned(), remedy });
+        return Some(Finding::new(Some(&member.name), problem.to_owned(), remedy));
     }
     let other = nodes.iter().find(|node| node.after.node_id == member.node_id);
     if leader.is_starved() || other.is_some_and(Measured::is_starved) {
@@ -368,7 +391,8 @@ fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> O
             "the network between {} and {} is slow: an answer takes {round_trip:.0?}",
             leader.after.name, member.name
         ),
-        remedy: "Check the network. If the distance is long, use a longer --election-timeout on all nodes.",
+        remedy: "Check the network. If the distance is long, use a longer --election-timeout on all nodes."
+            .to_owned(),
     })
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_client::protocol::{MemberStatus, NodeStatus};
+use kv_client::protocol::{MemberStatus, NodeReport};
 use kv_client::{Client, NodeError, Problem};
 use serde::Deserialize;
 use tokio::task::JoinSet;
@@ -44,7 +44,7 @@ struct Survey<'a> {
     pending: BTreeSet<String>,
     nodes: Vec<Asked>,
     /// The statuses that a node has collected over the peer ports.
-    relayed: Vec<NodeStatus>,
+    relayed: Vec<NodeReport>,
 }
 
 impl<'a> Survey<'a> {
@@ -70,7 +70,8 @@ impl<'a> Survey<'a> {
         if is_new && self.pending.insert(address.clone()) {
             let client = self.client.clone();
             self.requests.spawn(async move {
-                Asked { status: client.status(&address).await, address, reach: Reach::Direct }
+                let report = client.report(&address).await;
+                Asked::new(address, report, Reach::Direct)
             });
         }
     }
@@ -95,7 +96,7 @@ impl<'a> Survey<'a> {
     async fn gather(&mut self, grace: Duration) {
         while newest(&self.nodes).is_none() && self.receive().await {}
         _ = timeout(self.began.elapsed() + grace, self.receive_all()).await;
-        if self.missed().iter().all(|member| self.status_of(member).is_some()) {
+        if self.missed().iter().all(|member| self.report_of(member).is_some()) {
             return;
         }
         match relayed_statuses(self.global, &self.nodes).await {
@@ -117,14 +118,18 @@ impl<'a> Survey<'a> {
         missed
     }
 
-    fn status_of(&self, member: &MemberStatus) -> Option<&NodeStatus> {
-        answers(&self.nodes).chain(&self.relayed).find(|status| status.node_id == member.node_id)
+    fn report_of(&self, member: &MemberStatus) -> Option<NodeReport> {
+        let direct = self.nodes.iter().find_map(|node| {
+            let status = node.status.as_ref().ok().filter(|status| status.node_id == member.node_id)?;
+            Some(NodeReport::new(status.clone(), node.problems.clone()))
+        });
+        direct.or_else(|| self.relayed.iter().find(|report| report.status.node_id == member.node_id).cloned())
     }
 
     fn awaits_running_member(&self) -> bool {
         self.missed()
             .iter()
-            .any(|member| self.pending.contains(&member.client_address) && self.status_of(member).is_some())
+            .any(|member| self.pending.contains(&member.client_address) && self.report_of(member).is_some())
     }
 
     /// Replaces the failures at the client addresses of members whose status is available in another way.
@@ -132,21 +137,21 @@ impl<'a> Survey<'a> {
         let waited = Duration::from_secs(self.began.elapsed().as_secs());
         for address in std::mem::take(&mut self.pending) {
             let error = NodeError { address: address.clone(), problem: Problem::NoReply(waited) };
-            self.nodes.push(Asked { address, status: Err(error), reach: Reach::Direct });
+            self.nodes.push(Asked::new(address, Err(error), Reach::Direct));
         }
         let missed = self.missed();
         // A timeout suggests a port-forward only if some member answers at an address that is not its own.
         let is_forwarded =
             answers(&self.nodes).any(|status| missed.iter().any(|member| member.node_id == status.node_id));
         for member in missed {
-            let Some(status) = self.status_of(&member).cloned() else { continue };
+            let Some(report) = self.report_of(&member) else { continue };
             let address = member.client_address;
             let is_late = self.nodes.iter().any(|node| node.address == address && has_timed_out(node));
             let reach = if is_late && !is_forwarded { Reach::Late } else { Reach::Unreachable };
             if !self.global.endpoints.contains(&address) {
                 self.nodes.retain(|node| node.address != address || node.status.is_ok());
             }
-            self.nodes.push(Asked { address, status: Ok(status), reach });
+            self.nodes.push(Asked::new(address, Ok(report), reach));
         }
         self.nodes
     }
@@ -159,14 +164,14 @@ fn has_timed_out(node: &Asked) -> bool {
 }
 
 /// Returns the statuses that the member with the newest log gets over the peer ports.
-async fn relayed_statuses(global: &Global, nodes: &[Asked]) -> Option<Vec<NodeStatus>> {
+async fn relayed_statuses(global: &Global, nodes: &[Asked]) -> Option<Vec<NodeReport>> {
     #[derive(Deserialize)]
     struct Page {
         members: Vec<Member>,
     }
     #[derive(Deserialize)]
     struct Member {
-        status: Option<NodeStatus>,
+        status: Option<NodeReport>,
     }
 
     let relay = newest(nodes)?;

@@ -1,0 +1,150 @@
+//! The status of a node together with its problems as values.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{BACKUP_NOTE, NodeStatus, WARNING_NOTE};
+
+/// The code of a problem with the continuous backup.
+const BACKUP_CODE: &str = "backup";
+
+/// The part of the manual for a problem that has no section of its own.
+const GENERAL_RUNBOOK: &str = "troubleshooting.md";
+
+/// The status of a node, and its problems.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Received")]
+#[non_exhaustive]
+pub struct NodeReport {
+    /// The status. Its `note` repeats the problems as text.
+    #[serde(flatten)]
+    pub status: NodeStatus,
+    /// The most serious problem comes first.
+    pub problems: Vec<NodeProblem>,
+}
+
+/// Something that is wrong with a node. Its `Display` output is a line of [`NodeStatus::note`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeProblem {
+    /// A stable name for the kind of problem, such as `disk_stuck`. A node of release 0.1.4 or older may give `unknown`.
+    pub code: String,
+    /// Whether the node is still healthy.
+    pub severity: Severity,
+    /// What is wrong, followed by the remedy, in one line.
+    pub message: String,
+    /// The section of the manual with the steps, such as `troubleshooting.md#a-disk-is-full`.
+    pub runbook: String,
+}
+
+/// How serious a [`NodeProblem`] is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Severity {
+    /// The node is unhealthy.
+    Error,
+    /// The problem needs an operator, but replacing the node would not help.
+    #[serde(other)]
+    Warning,
+}
+
+#[derive(Deserialize)]
+struct Received {
+    #[serde(flatten)]
+    status: NodeStatus,
+    /// `None` from release 0.1.4 and older ones.
+    problems: Option<Vec<NodeProblem>>,
+}
+
+impl From<Received> for NodeReport {
+    fn from(Received { status, problems }: Received) -> Self {
+        match problems {
+            Some(problems) => Self { status, problems },
+            None => status.into(),
+        }
+    }
+}
+
+/// Reads the status of an older release, whose problems are only in the note.
+impl From<NodeStatus> for NodeReport {
+    fn from(status: NodeStatus) -> Self {
+        let problems = status.notes().map(NodeProblem::from_note).collect();
+        Self { status, problems }
+    }
+}
+
+impl NodeReport {
+    /// Sets the note of the status from the problems.
+    #[must_use]
+    pub fn new(status: NodeStatus, problems: Vec<NodeProblem>) -> Self {
+        let lines: Vec<_> = problems.iter().map(NodeProblem::to_string).collect();
+        let note = (!lines.is_empty()).then(|| lines.join("\n"));
+        Self { status: NodeStatus { note, ..status }, problems }
+    }
+}
+
+impl NodeProblem {
+    /// Creates a problem. Line breaks in the message, as in a name or a path, are escaped.
+    #[must_use]
+    pub fn new(code: &str, severity: Severity, message: &str, runbook: &str) -> Self {
+        Self {
+            code: code.to_owned(),
+            severity,
+            message: message.replace('\n', "\\n"),
+            runbook: runbook.to_owned(),
+        }
+    }
+
+    fn from_note(line: &str) -> Self {
+        if line.starts_with(BACKUP_NOTE) {
+            return Self::new(BACKUP_CODE, Severity::Warning, line, GENERAL_RUNBOOK);
+        }
+        match line.strip_prefix(WARNING_NOTE) {
+            Some(message) => Self::new("unknown", Severity::Warning, message, GENERAL_RUNBOOK),
+            None => Self::new("unknown", Severity::Error, line, GENERAL_RUNBOOK),
+        }
+    }
+}
+
+impl fmt::Display for NodeProblem {
+    /// Released clients recognize a warning by the start of its line. The backup has a start of its own.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.severity == Severity::Warning && self.code != BACKUP_CODE {
+            f.write_str(WARNING_NOTE)?;
+        }
+        f.write_str(&self.message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report() -> NodeReport {
+        let problems = vec![
+            NodeProblem::new("disk_stuck", Severity::Error, "a\nb", "disk"),
+            NodeProblem::new("backup", Severity::Warning, "the backup to b fails", "backup"),
+            NodeProblem::new("credentials", Severity::Warning, "c expires", "tls"),
+        ];
+        NodeReport::new(NodeStatus::default(), problems)
+    }
+
+    #[test]
+    fn a_released_client_gets_the_note_and_a_new_one_the_values() {
+        let json = serde_json::to_vec(&report()).unwrap();
+        let note = NodeStatus::decode(&json).unwrap().note.unwrap();
+        assert_eq!(note, "a\\nb\nthe backup to b fails\nwarning: c expires");
+        assert_eq!(serde_json::from_slice::<NodeReport>(&json).unwrap(), report());
+    }
+
+    #[test]
+    fn the_note_of_a_released_node_gives_the_same_severities_and_messages() {
+        let old: NodeReport = serde_json::from_slice(&report().status.encode()).unwrap();
+        let essence = |report: NodeReport| -> Vec<_> {
+            report.problems.into_iter().map(|problem| (problem.severity, problem.message)).collect()
+        };
+        assert_eq!(essence(old), essence(report()));
+    }
+}

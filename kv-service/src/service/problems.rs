@@ -1,0 +1,99 @@
+//! Collects the problems of the node, and gives each its severity and its runbook.
+
+use kv_client::protocol::{NodeProblem, Severity};
+
+use super::Service;
+use crate::node::health::{Problem, ProblemKind};
+use crate::node::remedies::{AWAIT_SNAPSHOT, Words};
+
+/// Released programs start the note of a node that never votes again with these words.
+pub(super) const LOST_LOG_END: &str = "the end of its log is lost";
+
+impl Service {
+    /// All problems, the most serious first.
+    pub(super) fn problems(&self, raft: &raft_core::Status, is_loading: bool) -> Vec<NodeProblem> {
+        let membership = self.parts.note.borrow().as_deref().map(|text| ProblemKind::NotMember.with(text));
+        let storage = storage_problem(raft, self.parts.profile.words());
+        let loading = is_loading.then(|| ProblemKind::LoadingSnapshot.with("a snapshot is being loaded"));
+        let first = membership.or(storage).or(loading);
+        first.into_iter().chain(self.guard_problems()).map(publish).collect()
+    }
+}
+
+fn publish(Problem { kind, message }: Problem) -> NodeProblem {
+    let (severity, anchor) = classify(kind);
+    NodeProblem::new(kind.code(), severity, &message, &format!("troubleshooting.md#{anchor}"))
+}
+
+/// Returns the severity, and the anchor in docs/troubleshooting.md. etcd operators may replace a member that reports
+/// an error, so a problem that a replacement cannot cure is a warning.
+const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
+    use Severity::{Error, Warning};
+    match kind {
+        ProblemKind::NotMember
+        | ProblemKind::LoadingSnapshot
+        | ProblemKind::Stopped
+        | ProblemKind::NoLeader
+        | ProblemKind::SnapshotFails
+        | ProblemKind::ClusterStuck
+        | ProblemKind::CommandTooNew => (Error, "find-the-cause-of-a-problem"),
+        ProblemKind::CorruptStorage => (Error, "a-data-folder-is-damaged"),
+        ProblemKind::DiskStuck | ProblemKind::WritesStalled => (Error, "a-disk-hangs-or-fails"),
+        ProblemKind::Diverged => (Error, "members-have-different-data"),
+        ProblemKind::MemoryTooSmall => (Error, "a-node-has-too-little-memory"),
+        ProblemKind::SecondCluster => (Error, "a-copy-or-a-second-cluster-runs"),
+        ProblemKind::Backup => (Warning, "the-backup-fails"),
+        ProblemKind::RecoveredLearner | ProblemKind::CopyRefused => {
+            (Warning, "a-copy-or-a-second-cluster-runs")
+        }
+        ProblemKind::OthersDiverged => (Warning, "members-have-different-data"),
+        ProblemKind::MemoryFull => (Warning, "the-store-is-full"),
+        ProblemKind::Credentials => (Warning, "a-certificate-or-an-authority-has-expired"),
+    }
+}
+
+/// Returns why this running node cannot lead or cannot vote, or `None` if it can do both.
+fn storage_problem(raft: &raft_core::Status, words: &Words) -> Option<Problem> {
+    let corrupt = |text: String| Some(ProblemKind::CorruptStorage.with(text));
+    if !raft.may_vote {
+        return corrupt(format!("{LOST_LOG_END}, so the node never votes again: {}", words.replace));
+    }
+    if raft.has_lost_snapshot() {
+        return corrupt(format!("its snapshot is damaged or missing: {AWAIT_SNAPSHOT}"));
+    }
+    if let Some(index) = raft.first_hole {
+        return corrupt(format!(
+            "entry {index} of its log is damaged or missing: the node cannot lead until another member has sent it again"
+        ));
+    }
+    let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk \
+        works. Run df -h on its data folder, and add space or check the disk";
+    (raft.disk_is_full || raft.disk_hangs).then(|| ProblemKind::DiskStuck.with(stuck))
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::snapshot::SnapshotMeta;
+    use raft_core::storage::Recovered;
+    use raft_core::{LogIndex, NodeId, Options, Raft, Time};
+
+    use super::{Words, storage_problem};
+
+    fn ailment(raft: &raft_core::Status) -> Option<String> {
+        storage_problem(raft, Words::KVD).map(|problem| problem.message)
+    }
+
+    #[test]
+    fn the_status_contains_the_reason_why_a_node_cannot_lead() {
+        let id = NodeId::new(1).expect("1 is not 0");
+        let raft = Raft::new(id, Options::default(), 1, Time::ZERO, Recovered::default(), SnapshotMeta::NONE);
+        let mut status = raft.expect("nothing is amiss").status();
+        assert_eq!(ailment(&status), None);
+        status.disk_hangs = true;
+        assert!(ailment(&status).unwrap().contains("disk is full"));
+        status.first_hole = Some(LogIndex(7));
+        assert!(ailment(&status).unwrap().starts_with("entry 7 of its log"));
+        status.may_vote = false;
+        assert!(ailment(&status).unwrap().contains("kvctl member replace"));
+    }
+}
