@@ -17,9 +17,9 @@ mod transport;
 
 #[cfg(feature = "transport")]
 pub use transport::{
-    BackoffBounds, ConnectionError, Dialer, ExtraOptions, ForeignCaller, Greeting, LaneBounds, Local,
-    NetTransport, Options, PeerConnectors, PeerStatistics, PeerStream, Peers, Placements, Places,
-    RefusedCopy, Statistics, StatisticsByPeer, answer_greetings, codec, greet, handshake, open_stream,
+    BackoffBounds, ConnectionError, Dialer, ExtraOptions, ForeignCaller, Greeting, LaneBounds, Lineage,
+    Local, NetTransport, Options, PeerConnectors, PeerStatistics, PeerStream, Peers, Places, RefusedCopy,
+    Statistics, StatisticsByPeer, answer_greetings, codec, greet, handshake, open_stream,
 };
 
 #[cfg(feature = "transport")]

@@ -49,7 +49,7 @@ use crate::memory::{Limit, Memory};
 use crate::node::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
 use crate::node::data_folder::DataFolder;
 use crate::node::wiring::{Connected, Wired, transfer_leadership};
-use crate::node::{Os, calls};
+use crate::node::{Os, calls, places};
 use crate::server::{Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
@@ -321,6 +321,7 @@ impl<F: Fs> Daemon<F> {
         }
         match ended {
             Ok(Ok(())) => {
+                places::record_clean_stop(&self.folder.side_files()).await;
                 tracing::info!("stopped");
                 Ok(())
             }

@@ -1,10 +1,18 @@
 //! Keeps what the transport has learned about moved members and their copies across restarts.
 
+use std::time::Duration;
+
+use raft_net::Lineage;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use super::data_folder::{SideFiles, SmallFile};
+
+/// A hanging disk must not delay a shutdown for longer.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a channel with the contents of the file, and stores its changes until the transport ends.
 pub(super) fn keep<T>(files: SideFiles, file: SmallFile) -> watch::Sender<T>
@@ -19,4 +27,15 @@ where
         }
     });
     sender
+}
+
+/// Records that the node has stopped writing, so that its directory can move to the address of a caught copy.
+pub(crate) async fn record_clean_stop(files: &SideFiles) {
+    let files = files.clone();
+    let record = spawn_blocking(move || {
+        let mut lineage: Lineage = files.load(SmallFile::Lineage).unwrap_or_default();
+        lineage.record_stop();
+        files.store(SmallFile::Lineage, &lineage);
+    });
+    _ = timeout(RECORD_TIMEOUT, record).await;
 }

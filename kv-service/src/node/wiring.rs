@@ -80,7 +80,7 @@ impl<F: Fs> Connected<F> {
         let (accepted, streams) = mpsc::channel(WAITING_STREAMS);
         transport.streams = Some(accepted);
         transport.places = Some(places::keep(files.clone(), SmallFile::Addresses));
-        transport.placements = Some(places::keep(files, SmallFile::Placements));
+        transport.lineage = Some(places::keep(files, SmallFile::Lineage));
         // Silent connections must leave most places to the members.
         let max_pending_handshakes = max_incoming.div_ceil(4);
         // A snapshot may have as many bytes in flight as entries may, a limit that follows the node's memory.

@@ -98,7 +98,7 @@ pub use recovery::{RecoverError, Survivor};
 pub use streams::{Event, Events, Leaders, Leadership};
 
 use crate::node::data_folder::DataFolder;
-use crate::node::{calls, wiring};
+use crate::node::{calls, places, wiring};
 use changes::Changer;
 use comparison::Comparison;
 use ending::Ending;
@@ -330,7 +330,9 @@ impl<M: StateMachine> Replica<M> {
         self.tasks.shutdown().await;
         self.comparison.finish().await;
         self.schemas.close().await;
-        self.ending.finish(self.folder.path()).await
+        self.ending.finish(self.folder.path()).await?;
+        places::record_clean_stop(&self.folder.side_files()).await;
+        Ok(())
     }
 }
 

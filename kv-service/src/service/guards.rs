@@ -121,9 +121,9 @@ impl Service {
             let name = known.map_or_else(|| member.to_string(), |known| known.name.clone());
             format!(
                 "the node at {address} is refused, because it has called with a copy of the data folder of member {name} at \
-                 {original}: stop the copy, and this report ends a minute later. If the member has moved there, stop its \
-                 old process, and run {} with that \
-                 address. Without a leader, stop this node, remove {}, and start it again",
+                 {original}: stop the copy, and this report ends a minute later. To move the member there, shut down \
+                 both cleanly, and replace the copy with the member's data directory. If the copy is up to date, stop the old \
+                 process instead, and run {} with that address. Without a leader, stop this node, remove {}, and start it again",
                 self.parts.profile.words().update,
                 self.parts.files.path(SmallFile::Addresses).display()
             )

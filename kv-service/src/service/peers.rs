@@ -266,7 +266,7 @@ impl Service {
     }
 
     /// Makes the running members admit one of them at its recorded address, even if a copy was caught there. An absent
-    /// member needs no message: the admitted node states a new placement, and so is judged anew.
+    /// member needs no message, because the admitted node then states its succession in each handshake.
     pub(crate) async fn admit_recorded_address(&self, member: NodeId) {
         self.parts.forwarder.calls.peers().admit_recorded_address(member);
         self.call_members(&PeerRequest::AdmitRecorded(member)).await;

@@ -36,7 +36,7 @@ impl Shared {
     /// Fails if a caller is a copy.
     pub(super) async fn check_caller(&self, call: &Call) -> Result<(), Refusal> {
         let Hello { opening, body } = &call.hello;
-        let Some(Process { incarnation, placement }) =
+        let Some(Process { incarnation, descent }) =
             call.process.filter(|_| self.is_of_own_cluster(&call.hello))
         else {
             return Ok(());
@@ -44,7 +44,7 @@ impl Shared {
         // On the lanes of Raft, the address in the caller's settings comes second if it is not the recorded one.
         let second = body.join.first().filter(|_| body.lane != Lane::Greeting);
         let address = second.unwrap_or(&body.peer_address).clone();
-        self.check(Claim { member: opening.node.id, incarnation, placement, address }).await
+        self.check(Claim { member: opening.node.id, incarnation, descent, address }).await
     }
 
     /// Records that a peer has answered at `address`. Fails if a copy has answered.
@@ -59,6 +59,7 @@ impl Shared {
         let serving = responder.process.map(|process| (process.incarnation, responder.resolved.clone()));
         state.directory.reach(peer.id, address);
         state.directory.register.reach(peer.id, address, serving);
+        state.directory.register.record_run(peer.id, responder.process.and_then(|process| process.descent));
         self.publish_places(&state);
         Ok(())
     }
@@ -85,7 +86,7 @@ impl Shared {
     }
 
     async fn check_answer(&self, address: &str, responder: &Responder) -> Result<(), Refusal> {
-        let Some(Process { incarnation, placement }) =
+        let Some(Process { incarnation, descent }) =
             responder.process.filter(|_| self.is_of_own_cluster(&responder.hello))
         else {
             return Ok(());
@@ -93,7 +94,7 @@ impl Shared {
         self.check(Claim {
             member: responder.hello.opening.node.id,
             incarnation,
-            placement,
+            descent,
             address: address.to_owned(),
         })
         .await
@@ -110,6 +111,7 @@ impl Shared {
             timeout(limit, Box::pin(self.greet_member(claim.member, &inquiry))).await.ok().flatten();
         let holder = answered.map(|responder| Holder {
             incarnation: responder.process.map(|process| process.incarnation),
+            descent: responder.process.and_then(|process| process.descent),
             address: responder.hello.body.peer_address,
         });
         let mut state = self.state();

@@ -14,8 +14,8 @@ use crate::transport::backoff::BackoffBounds;
 use crate::transport::handshake::PROTOCOL;
 use crate::transport::handshake::exchange::Timeouts;
 use crate::transport::lane_queue::LaneBounds;
+use crate::transport::lineage::Lineage;
 use crate::transport::peer_stream::PeerStream;
-use crate::transport::placements::Placements;
 use crate::transport::places::Places;
 
 /// Limits and timeouts of a [`NetTransport`](crate::NetTransport).
@@ -91,9 +91,9 @@ pub struct ExtraOptions {
     /// The transport starts with the value of this channel, and publishes each change there. Store the value, so that
     /// the copies of members stay refused after a restart.
     pub places: Option<watch::Sender<Places>>,
-    /// Works like [`places`](Self::places). Store the value in the data directory, so that a member can move to an
-    /// address at which a copy was caught.
-    pub placements: Option<watch::Sender<Placements>>,
+    /// Works like [`places`](Self::places). Store the value in the data directory, and
+    /// [record each clean shutdown](Lineage::record_stop), so that a member can move to the address of a caught copy.
+    pub lineage: Option<watch::Sender<Lineage>>,
     /// Returns further addresses of a member, for example from its note. The transport tries them after the recorded one.
     pub further_addresses: fn(&Configuration, NodeId) -> Vec<String>,
 }
@@ -115,7 +115,7 @@ impl Default for ExtraOptions {
             addresses_need_certificate: false,
             connectors: None,
             places: None,
-            placements: None,
+            lineage: None,
             further_addresses: |_, _| Vec::new(),
         }
     }

@@ -4,7 +4,7 @@
 //! another address takes the place only if no other process of that member answers there. Otherwise it is a *copy*.
 //!
 //! Invariant (caught stays caught): the address of a copy stays refused until an operator records it for the member, or
-//! another data directory runs there (see `placements`). Otherwise the copy would take the place at the next restart of
+//! the member's current data directory runs there (see `lineage`). Otherwise the copy would take the place at the next restart of
 //! the original.
 //!
 //! Invariant (fenced): a node that members have caught talks only to these members, until one of them admits it.
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::transport::handshake::Refusal;
 use crate::transport::handshake::exchange::Incarnation;
-use crate::transport::placements::{Placement, Placements};
+use crate::transport::lineage::{Descent, Lineage};
 
 /// A process counts as caught when it is refused again after this time. Its first hello can be the late one of a
 /// process that has just ended.
@@ -75,7 +75,7 @@ pub struct RefusedCopy {
 pub(super) struct Claim {
     pub(super) member: NodeId,
     pub(super) incarnation: Incarnation,
-    pub(super) placement: Placement,
+    pub(super) descent: Option<Descent>,
     /// The address that a caller announces, or the one that this node has dialled.
     pub(super) address: String,
 }
@@ -84,6 +84,7 @@ pub(super) struct Claim {
 #[derive(Clone, Debug)]
 pub(super) struct Holder {
     pub(super) incarnation: Option<Incarnation>,
+    pub(super) descent: Option<Descent>,
     /// The address that it announces.
     pub(super) address: String,
 }
@@ -115,21 +116,21 @@ struct Member {
 #[derive(Debug)]
 pub(crate) struct Register {
     members: BTreeMap<NodeId, Member>,
-    placements: Placements,
+    lineage: Lineage,
 }
 
 impl Register {
-    pub(super) fn new(Places(places): Places, placements: Placements) -> Self {
+    pub(super) fn new(Places(places): Places, lineage: Lineage) -> Self {
         let members = places.into_iter().map(|(id, place)| (id, Member { place, ..Member::default() }));
-        Self { members: members.collect(), placements }
+        Self { members: members.collect(), lineage }
     }
 
-    pub(super) fn placements(&self) -> Placements {
-        self.placements.clone()
+    pub(super) fn lineage(&self) -> Lineage {
+        self.lineage.clone()
     }
 
-    pub(super) const fn own_placement(&self) -> Placement {
-        self.placements.own()
+    pub(super) const fn own_descent(&self) -> Descent {
+        self.lineage.own()
     }
 
     /// Leaves out what the configuration tells, so the result is empty in most clusters.
@@ -140,6 +141,7 @@ impl Register {
 
     pub(super) fn follow(&mut self, configuration: &Configuration) {
         self.members.retain(|id, _| configuration.member(*id).is_some());
+        self.lineage.retain_originals(|id| configuration.member(id).is_some());
         for listed in configuration.members() {
             let place = &mut self.members.entry(listed.id).or_default().place;
             if place.current.is_empty() {
@@ -185,6 +187,12 @@ impl Register {
         member.serving = serving;
     }
 
+    /// Records which run of a member answers at its place. That matters only while the member has copies.
+    pub(super) fn record_run(&mut self, id: NodeId, descent: Option<Descent>) {
+        let has_copies = self.members.get(&id).is_some_and(|member| !member.place.copies.is_empty());
+        self.lineage.record_original(id, if has_copies { descent.map(|stated| stated.run) } else { None });
+    }
+
     /// Records that the process at `address` has caught this node. Returns whether that is news. Only the process at
     /// the place of a member counts, because copies take the originals for copies.
     pub(super) fn fence(&mut self, by: NodeId, address: &str, original: &str) -> bool {
@@ -204,7 +212,7 @@ impl Register {
                 member.place.own_original = None;
             }
             // Members that were away during the admission learn of it from the next handshake.
-            self.placements.renew();
+            self.lineage.succeed_parent();
         }
         ends
     }
@@ -257,37 +265,29 @@ impl Register {
             // Enforces invariant `caught stays caught`.
             None => {
                 member.place.copies.contains(&claim.address)
-                    && !self.placements.is_replaced(claim.member, &claim.address, claim.placement)
+                    && !self.lineage.continues_original(claim.member, claim.descent)
             }
         };
         if !is_copy {
             return Ok(());
         }
         let address = claim.address.clone();
-        let has_holder = holder.is_some();
-        let is_caught = member.suspect(claim.clone(), now) >= CAUGHT_AFTER;
+        let id = claim.member;
+        let is_caught = member.suspect(claim, now) >= CAUGHT_AFTER;
         let place = &mut member.place;
         let is_expected = place.expects_move && address == place.recorded;
         // A clone can announce the address of its original, which must stay usable.
-        let is_shared = address == place.current || holder.is_some_and(|holder| holder.address == address);
-        let is_proven = is_caught && !is_expected && !is_shared;
-        if is_proven && !place.copies.contains(&address) {
+        let is_shared =
+            address == place.current || holder.as_ref().is_some_and(|holder| holder.address == address);
+        if is_caught && !is_expected && !is_shared && !place.copies.contains(&address) {
             push_bounded(&mut place.copies, address.clone());
         }
-        let is_listed = place.copies.contains(&address);
+        let is_lasting = place.copies.contains(&address);
         let original = place.current.clone();
-        if is_proven && has_holder {
-            self.record_directory(&claim);
+        if let Some(holder) = holder {
+            self.record_run(id, holder.descent);
         }
-        let is_lasting = is_listed && !self.placements.is_replaced(claim.member, &address, claim.placement);
         Err(Refusal::Copy { address, original, is_lasting })
-    }
-
-    fn record_directory(&mut self, copy: &Claim) {
-        self.placements.record_copy(copy.member, &copy.address, copy.placement);
-        self.placements.retain_copies(|id, address| {
-            self.members.get(&id).is_some_and(|member| member.place.copies.iter().any(|copy| copy == address))
-        });
     }
 
     pub(super) fn refused_copies(&self) -> Vec<RefusedCopy> {
@@ -350,25 +350,20 @@ mod tests {
     }
 
     fn member_at(address: &str) -> Register {
-        let mut register = Register::new(Places::default(), Placements::default());
+        let mut register = Register::new(Places::default(), Lineage::default());
         record(&mut register, address);
         register
     }
 
     /// Lets a process call twice from `address`, while another one announces `holder` at the place.
     fn admits(register: &mut Register, address: &str, holder: Option<&str>) -> bool {
-        admits_directory(register, Placement::default(), address, holder)
-    }
-
-    fn admits_directory(
-        register: &mut Register,
-        placement: Placement,
-        address: &str,
-        holder: Option<&str>,
-    ) -> bool {
-        let claim = Claim { member: ID, incarnation: Incarnation(2), placement, address: address.to_owned() };
-        let holder =
-            holder.map(|address| Holder { incarnation: Some(Incarnation(1)), address: address.to_owned() });
+        let claim =
+            Claim { member: ID, incarnation: Incarnation(2), descent: None, address: address.to_owned() };
+        let holder = holder.map(|address| Holder {
+            incarnation: Some(Incarnation(1)),
+            descent: None,
+            address: address.to_owned(),
+        });
         let now = Instant::now();
         let first = register.judge(claim.clone(), holder.clone(), now).is_ok();
         assert_eq!(register.judge(claim, holder, now + CAUGHT_AFTER).is_ok(), first);
@@ -384,7 +379,7 @@ mod tests {
         let stored = postcard::to_stdvec(&register.places()).unwrap();
         assert_eq!(stored, b"\x01\x01\x03a:1\x03a:1\x00\x01\x03b:1\x00", "the stored form must not change");
 
-        let mut register = Register::new(postcard::from_bytes(&stored).unwrap(), register.placements());
+        let mut register = Register::new(postcard::from_bytes(&stored).unwrap(), register.lineage());
         record(&mut register, "a:1");
         assert!(!admits(&mut register, "b:1", None));
         assert!(admits(&mut register, "c:1", None));
@@ -405,22 +400,28 @@ mod tests {
     }
 
     #[test]
-    fn only_another_directory_ends_the_refusal_of_an_address() {
-        let [caught, later] = [(); 2].map(|()| {
-            let mut placements = Placements::default();
-            placements.renew();
-            placements.own()
-        });
+    fn the_current_directory_of_a_member_may_run_at_the_address_of_its_copy() {
+        let mut original = Lineage::default();
+        original.start_at("a:1");
+        let descent_at_b = |mut directory: Lineage| {
+            directory.start_at("b:1");
+            Some(directory.own())
+        };
         let mut register = member_at("a:1");
-        assert!(!admits_directory(&mut register, caught, "b:1", Some("a:1")));
-        assert!(!admits_directory(&mut register, caught, "b:1", None));
-        assert!(!admits(&mut register, "b:1", None), "the copy can run an older release");
-        assert!(admits_directory(&mut register, later, "b:1", None));
-
-        let mut of_older_release = Register::new(register.places(), Placements::default());
-        assert!(!admits_directory(&mut of_older_release, later, "b:1", None));
-        assert!(!admits_directory(&mut register, later, "b:1", Some("a:1")), "the original still runs");
-        assert!(!admits_directory(&mut register, later, "b:1", None));
+        assert!(!admits(&mut register, "b:1", Some("a:1")));
+        register.record_run(ID, Some(original.own()));
+        let image = descent_at_b(original.clone());
+        original.record_stop();
+        let moved = descent_at_b(original);
+        let mut admits = |descent, holder| {
+            let claim = Claim { member: ID, incarnation: Incarnation(3), descent, address: "b:1".to_owned() };
+            register.judge(claim, holder, Instant::now()).is_ok()
+        };
+        assert!(!admits(image, None));
+        assert!(admits(moved, None));
+        let older_release = Holder { incarnation: None, descent: None, address: "a:1".to_owned() };
+        assert!(!admits(moved, Some(older_release)));
+        assert!(!admits(moved, None), "the original has run again");
     }
 
     #[test]
@@ -431,13 +432,13 @@ mod tests {
         assert!(register.talks_to(other));
         assert!(register.fence(ID, "a:1", "c:1"));
 
-        let mut register = Register::new(register.places(), register.placements());
+        let mut register = Register::new(register.places(), register.lineage());
         assert!(register.talks_to(ID));
         assert!(!register.unfence(other));
         assert!(!register.talks_to(other));
-        assert_eq!(register.own_placement(), Placement::default());
+        assert_eq!(register.own_descent(), Descent::default());
         assert!(register.unfence(ID));
-        assert_ne!(register.own_placement(), Placement::default());
+        assert_ne!(register.own_descent(), Descent::default());
         assert!(register.talks_to(other));
         assert_eq!(register.places(), Places::default());
     }
@@ -445,13 +446,9 @@ mod tests {
     #[test]
     fn neither_one_late_hello_nor_a_clone_makes_an_address_unusable() {
         let mut register = member_at("a:1");
-        let claim = Claim {
-            member: ID,
-            incarnation: Incarnation(3),
-            placement: Placement::default(),
-            address: "b:1".to_owned(),
-        };
-        let holder = Holder { incarnation: None, address: "a:1".to_owned() };
+        let claim =
+            Claim { member: ID, incarnation: Incarnation(3), descent: None, address: "b:1".to_owned() };
+        let holder = Holder { incarnation: None, descent: None, address: "a:1".to_owned() };
         assert!(register.judge(claim, Some(holder), Instant::now()).is_err());
         assert_eq!(register.refused_copies(), []);
         assert!(!admits(&mut register, "a:1", Some("a:1")));

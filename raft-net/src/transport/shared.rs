@@ -25,10 +25,10 @@ use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::{Call, Dialed, Incarnation, Process, Purpose, Welcome};
 use crate::transport::handshake::{Hello, Lane, Local, Opening, Refusal};
 use crate::transport::lane_queue::Rejected;
+use crate::transport::lineage::Lineage;
 use crate::transport::link::Link;
 use crate::transport::log_once::LogOnce;
 use crate::transport::options::{ExtraOptions, Options};
-use crate::transport::placements::Placements;
 use crate::transport::places::Register;
 use crate::transport::snapshot_transfer::Transfers;
 use crate::transport::statistics::{Statistics, StatisticsByPeer};
@@ -115,14 +115,14 @@ impl Shared {
     ) -> Arc<Self> {
         let rng = Rng::new(options.jitter_seed ^ local.node_id.get());
         let places = extra.places.as_ref().map(|places| places.borrow().clone());
-        let mut placements = Placements::default();
-        if let Some(channel) = &extra.placements {
-            placements = channel.borrow().clone();
-            placements.start_at(&local.peer_address);
-            publish(channel, placements.clone());
+        let mut lineage = Lineage::default();
+        if let Some(channel) = &extra.lineage {
+            lineage = channel.borrow().clone();
+            lineage.start_at(&local.peer_address);
+            publish(channel, lineage.clone());
         }
         let state = State {
-            directory: Directory::new(local, Register::new(places.unwrap_or_default(), placements)),
+            directory: Directory::new(local, Register::new(places.unwrap_or_default(), lineage)),
             transfers: Transfers::default(),
             links: BTreeMap::new(),
             incoming: BTreeMap::new(),
@@ -199,8 +199,8 @@ impl Shared {
 
     pub(super) fn publish_places(&self, state: &State) {
         let register = &state.directory.register;
-        if let Some(channel) = &self.extra.placements {
-            publish(channel, register.placements());
+        if let Some(channel) = &self.extra.lineage {
+            publish(channel, register.lineage());
         }
         if let Some(channel) = &self.extra.places {
             publish(channel, register.places());
@@ -208,7 +208,7 @@ impl Shared {
     }
 
     pub(super) const fn process(&self, state: &State) -> Process {
-        Process { incarnation: self.incarnation, placement: state.directory.register.own_placement() }
+        Process { incarnation: self.incarnation, descent: Some(state.directory.register.own_descent()) }
     }
 
     async fn await_new_address(&self, peer: NodeId, known: &[String]) {

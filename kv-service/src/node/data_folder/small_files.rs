@@ -72,8 +72,8 @@ small_files! {
     Diverged = "diverged",
     /// The recoveries of learners beside which the cluster has kept its quorum.
     Outlived = "outlived",
-    /// Where this directory has last run, and which directories the node has caught as copies.
-    Placements = "placements",
+    /// The runs of this directory, and of members whose copies the node has caught.
+    Lineage = "lineage",
     /// The election timeout, if the node grants leases for reads.
     Promise = "promise",
     /// The shapes of an application's types, here and on the other members.
@@ -92,7 +92,7 @@ impl SmallFile {
             // These are steps by which a new node gets its identity, and startup completes or removes them.
             Self::Adopted | Self::Restored => transition == Transition::NewNode,
             // These describe one cluster, which a restore and a recovery end.
-            Self::Addresses | Self::Placements | Self::Diverged | Self::Outlived => {
+            Self::Addresses | Self::Lineage | Self::Diverged | Self::Outlived => {
                 transition == Transition::NewNode
             }
             // These belong to a position in one log.
@@ -155,7 +155,7 @@ mod tests {
             survivors(Transition::NewNode),
             format!(
                 "format- ancestor- recovered- bump- {marks} adopted- restored addresses digest diverged outlived \
-                 placements promise types {foreign}"
+                 lineage promise types {foreign}"
             )
         );
         assert_eq!(

@@ -148,6 +148,34 @@ async fn a_caught_copy_forms_no_majority_with_a_member_that_was_away() {
 }
 
 #[tokio::test]
+async fn a_caught_copy_stays_refused_after_a_reset_to_its_image() {
+    for is_cold_image in [false, true] {
+        let (mut cluster, _) = three(&[]).await;
+        let image = cluster.scratch().join("image");
+        let mut copy = copy_of_third(&mut cluster).await;
+        if is_cold_image {
+            assert!(cluster.nodes[2].terminate().await.success());
+            copy_folder(&cluster.nodes[2].dir, &copy.dir);
+            cluster.nodes[2].start();
+            cluster.settle().await;
+        }
+        copy_folder(&copy.dir, &image);
+        copy.start();
+        notes(&cluster.nodes[1], "a copy of the data folder of member n3").await;
+        assert!(cluster.nodes[1].terminate().await.success());
+        copy.kill();
+        cluster.client().put("key", "new").await.unwrap();
+
+        cluster.nodes[0].kill();
+        cluster.nodes[2].kill();
+        copy_folder(&image, &copy.dir);
+        copy.start();
+        cluster.nodes[1].start();
+        cluster.nodes[1].stays_leaderless(Duration::from_secs(3)).await;
+    }
+}
+
+#[tokio::test]
 async fn a_copy_of_a_member_stays_refused_until_its_address_is_recorded() {
     let (mut cluster, _) = three(&["--etcd-membership"]).await;
     let mut copy = copy_of_third(&mut cluster).await;
@@ -192,7 +220,9 @@ async fn all_members_move_back_to_old_machines_that_were_caught_as_copies() {
     home.nodes.iter_mut().for_each(Node::kill);
     spare.client().put("key", "newest").await.unwrap();
     spare.settle().await;
-    spare.nodes.iter_mut().for_each(Node::kill);
+    for node in &mut spare.nodes {
+        assert!(node.terminate().await.success());
+    }
 
     // The first member moves back beside two old directories, which lack acknowledged writes.
     move_to(&mut home.nodes[..1], &spare.nodes[..1]);

@@ -15,7 +15,7 @@ use crate::connector::BoxStream;
 use crate::preamble::Preamble;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-use crate::transport::placements::Placement;
+use crate::transport::lineage::Descent;
 
 /// A random number that tells the transports of one node id apart. Only a transport of this release states one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,15 +31,15 @@ impl Incarnation {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Process {
     pub incarnation: Incarnation,
-    pub placement: Placement,
+    pub descent: Option<Descent>,
 }
 
 impl Process {
     /// Decodes the process that follows a `T` in the body of a frame.
     fn after<T: DeserializeOwned>(body: &[u8]) -> Option<Self> {
         let (_, incarnation) = decode_body::<(T, Incarnation)>(body).ok()?;
-        let stated = decode_body::<(T, Incarnation, Placement)>(body);
-        Some(Self { incarnation, placement: stated.map(|(.., placement)| placement).unwrap_or_default() })
+        let stated = decode_body::<(T, Incarnation, Option<Descent>)>(body);
+        Some(Self { incarnation, descent: stated.ok().and_then(|(.., descent)| descent) })
     }
 }
 
