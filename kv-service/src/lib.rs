@@ -49,6 +49,8 @@ mod simulation;
 #[cfg(feature = "server")]
 pub mod store;
 #[cfg(feature = "server")]
+mod takeover;
+#[cfg(feature = "server")]
 mod tasks;
 #[cfg(feature = "server")]
 mod tools;

@@ -188,6 +188,9 @@ pub(crate) const RESTRICTED_CONNECTION_TIMEOUT: Duration = Duration::from_secs(5
 /// The time limit for the client's hello message.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// During a takeover, the node closes an HTTP/2 connection that sends no request within this time.
+pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The node closes a native connection if a partly received frame or a pending write makes no progress for this
 /// long.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,26 +1,27 @@
-"""Runs the container commands of the manual. Arguments: the folders of kvd and of etcd, and optionally --compile.
+"""Runs the container commands of the manual. Arguments: the directories of kvd, etcd and Kubernetes, and optionally --compile.
 
 Each name that starts with kvd gets a suffix, so the test touches no image, container or volume of the user. The
 builds get the imported base images, and the containers get a private network.
 """
 
 import contextlib
+import ipaddress
 import json
 import os
 import re
+import shlex
 import shutil
 import sys
+import time
 
 from base_images import import_compiler, import_programs
 from docker_shell import OWN, ROOT, attempt, remove_containers, run, soon, workplace
 from etcd_json import until
+from going_back import go_back
+from kubernetes import ControlPlane
 
-PROGRAMS, ETCD_PROGRAMS = sys.argv[1:3]
-MEMBER = {
-    "ETCD_NAME": "single",
-    "ETCD_INITIAL_CLUSTER": "single=http://localhost:2380",
-    "ETCD_INITIAL_ADVERTISE_PEER_URLS": "http://localhost:2380",
-}
+PROGRAMS, ETCD_PROGRAMS, KUBERNETES_PROGRAMS = sys.argv[1:4]
+os.environ["PATH"] += f":{KUBERNETES_PROGRAMS}"
 
 
 def manual(page, heading):
@@ -93,46 +94,93 @@ def three_nodes(compose):
     run(f"{PROGRAMS}/kvctl -e {run(f'{compose} port n2 7101')} --timeout 60s put d 4")
 
 
-def change_of_the_image(scratch):
-    [build], way_back = manual("etcd.md", "Change the image")
+class Container:
+    """A member with a fixed IP address, whose data is in a directory of the host."""
+
+    def __init__(self, scratch, name, addresses):
+        self.scratch, self.name, self.address = scratch, f"{OWN}-{name}", addresses[name]
+        self.settings = {
+            "ETCD_NAME": name,
+            "ETCD_DATA_DIR": f"{scratch}/data/{name}",
+            "ETCD_INITIAL_CLUSTER": ",".join(f"{other}=http://{ip}:2380" for other, ip in addresses.items()),
+            "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{self.address}:2380",
+            "ETCD_LISTEN_PEER_URLS": "http://0.0.0.0:2380",
+            "ETCD_LISTEN_CLIENT_URLS": "http://0.0.0.0:2379",
+            "ETCD_ADVERTISE_CLIENT_URLS": f"http://{self.address}:2379",
+        }
+        os.makedirs(self.settings["ETCD_DATA_DIR"], mode=0o700)
+
+    def start(self, image):
+        attempt(f"docker stop {self.name}; docker rm {self.name}")
+        inside = self.settings | {"ETCD_DATA_DIR": "/data"}
+        variables = " ".join(f"-e {name}={value}" for name, value in inside.items())
+        place = f"--name {self.name} --ip {self.address} -v {self.settings['ETCD_DATA_DIR']}:/data"
+        run(f"{private('docker run -d')} {place} {variables} {image}")
+
+    def run(self, command):
+        """Runs a command of the rollback. Unless it needs the image, a container takes the place of root."""
+        if "kvd snapshot" in command or command.startswith("etcdutl"):
+            command = "\n".join([*manual("etcd.md", "Go back to etcd")[-1], command])
+        else:
+            variables = " ".join(f"-e {name}" for name in self.settings)
+            root = private(f"docker run --rm {variables} -v {self.scratch}:{self.scratch} {OWN}-tools")
+            command = f"{root} sh -c {shlex.quote(command)}"
+        return run(command, self.scratch, **self.settings)
+
+
+def fixed_addresses():
+    """Docker accepts fixed IP addresses only in a network whose subnet was given."""
+    subnet = json.loads(run(f"docker network inspect {OWN}"))[0]["IPAM"]["Config"][0]["Subnet"]
+    run(f"docker network rm {OWN}; docker network create --internal --subnet {subnet} {OWN}")
+    return {f"n{number}": str(ipaddress.ip_network(subnet)[100 + number]) for number in (1, 2, 3)}
+
+
+def change_of_the_image(scratch, stack):
+    [[build]] = manual("etcd.md", "Change the image")
     run(build)
-    data = scratch / "data"
-    data.mkdir(mode=0o700)
     etcd, stand_in = f"{OWN}-original", private("kvd-etcd:0.1.5")
+    addresses = fixed_addresses()
+    members = [Container(scratch, name, addresses) for name in addresses]
+    for member in members:
+        member.start(etcd)
+    plane = ControlPlane(scratch, [f"{ip}:2379" for ip in addresses.values()], controllers=False)
+    stack.callback(plane.processes[0].kill)
+    versions = {}
 
-    def start(image):
-        attempt(f"docker stop {OWN}; docker rm {OWN}")
-        variables = " ".join(f"-e {name}={value}" for name, value in MEMBER.items())
-        run(private(f"docker run -d --name kvd -v {data}:/data -e ETCD_DATA_DIR=/data {variables} ") + image)
+    def create():
+        """Returns whether the API server has stored one more object."""
+        name = f"test-{time.monotonic_ns()}"
+        options = ["--request-timeout=3s", "--output=jsonpath={.metadata.resourceVersion}"]
+        if version := plane.kubectl("create", "configmap", name, *options, check=False):
+            versions[name] = version
+        return version
 
-    def state():
-        answer = json.loads(soon(f"docker exec {OWN} /usr/local/bin/etcdctl get '' --from-key -w json"))
-        return answer["header"]["revision"], answer["kvs"]
+    def has_all_objects():
+        until("the API server writes", create, 120)
+        items = json.loads(plane.kubectl("get", "configmaps", "--output=json"))["items"]
+        stored = {item["metadata"]["name"]: item["metadata"]["resourceVersion"] for item in items}
+        return versions.items() <= stored.items() and plane.processes[0].poll() is None
 
-    start(etcd)
-    for key in "aba":
-        soon(f"docker exec {OWN} etcdctl put {key} old")
-    old = state()
-    start(stand_in)
-    assert state() == old
+    assert has_all_objects()
+    members[0].start(stand_in)
+    assert has_all_objects(), "the other two members still have a quorum"
+    for member in members[1:]:
+        member.start(stand_in)
+        create()
+    assert has_all_objects()
     # Only kvd answers kvctl.
-    run(f"docker exec {OWN} kvctl --etcdctl put c new")
-    new = state()
-    assert new[0] == old[0] + 1
+    run(f"docker exec {members[0].name} kvctl --etcdctl put c new")
 
-    start(etcd)
-    assert run(f"timeout 60 docker wait {OWN}") != "0"
-    start(stand_in)
-    assert state() == new
+    members[0].start(etcd)
+    assert run(f"timeout 60 docker wait {members[0].name}") != "0"
+    assert has_all_objects()
 
-    run(f"docker stop {OWN}")
-    for command in way_back:
-        if command.startswith("mv"):
-            # A container takes the place of root.
-            command = private(f"docker run --rm -e DIR -v \"$DIR:$DIR\" {OWN}-tools sh -c '{command}'")
-        run(command, DIR=str(data), OUT=str(scratch), **MEMBER)
-    start(etcd)
-    assert state() == new
+    run(f"docker stop {members[1].name} {members[2].name}")
+    go_back(members)
+    for member in members:
+        member.start(etcd)
+    assert has_all_objects()
+    assert soon(f"docker exec {members[0].name} etcdctl get c --print-value-only") == "new"
 
 
 def remove_data(scratch):
@@ -144,7 +192,9 @@ def remove_data(scratch):
 def import_images(scratch):
     label = f"LABEL {OWN}=true"
     etcd = {name: f"{ETCD_PROGRAMS}/{name}" for name in ("etcd", "etcdctl", "etcdutl")}
-    tools = {f"/usr/bin/{name}": etcd.get(name) or shutil.which(name) for name in (*etcd, "mv", "rm")}
+    tools = {
+        f"/usr/bin/{name}": etcd.get(name) or shutil.which(name) for name in (*etcd, "chown", "mv", "rm")
+    }
     import_programs(f"{OWN}-tools", tools, label)
     original = {f"/usr/local/bin/{name}": path for name, path in etcd.items()}
     import_programs(f"{OWN}-original", original, 'CMD ["/usr/local/bin/etcd"]')
@@ -160,5 +210,5 @@ with workplace() as folder, contextlib.ExitStack() as stack:
     stack.callback(remove_data, folder)
     import_images(folder)
     own_image(folder)
-    change_of_the_image(folder)
+    change_of_the_image(folder, stack)
 print("the images passed")

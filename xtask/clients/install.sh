@@ -2,7 +2,7 @@
 # Installs real clients of etcd in the current folder, from the registries that this machine uses.
 # Each client has its own folder. If a client cannot be installed, its folder is missing.
 # With the argument etcd-newest, installs only the server that `cargo xtask bench --etcd` measures.
-# With the argument etcd-3.5, installs only what `cargo xtask test --images` needs.
+# With the argument etcd-3.5 or kubernetes, installs only that, for `cargo xtask test --images`.
 # With the arguments bench NAME…, installs only these other programs of that command: kubernetes, etcd-load, grpc, strace.
 # With the argument kubernetes-source, installs only what `cargo xtask test --conformance` compiles.
 set -uo pipefail
@@ -119,6 +119,10 @@ if [ "${1-}" = etcd-newest ]; then
 fi
 if [ "${1-}" = etcd-3.5 ]; then
     provide etcd-3.5 etcd_3_5
+    exit 0
+fi
+if [ "${1-}" = kubernetes ]; then
+    provide kubernetes kubernetes
     exit 0
 fi
 if [ "${1-}" = bench ]; then

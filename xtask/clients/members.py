@@ -1,5 +1,6 @@
 """Runs members of etcd or of `kvd etcd` as the scripts of operators do: with variables, signals and etcd's tools."""
 
+import hashlib
 import json
 import os
 import pathlib
@@ -84,6 +85,11 @@ class Member:
 
     def id(self) -> str:
         return f"{json.loads(self.etcdctl('get x -w json'))['header']['member_id']:x}"
+
+
+def files(folder: pathlib.Path) -> dict[pathlib.Path, bytes]:
+    paths = (path for path in folder.rglob("*") if path.is_file())
+    return {path.relative_to(folder): hashlib.sha256(path.read_bytes()).digest() for path in paths}
 
 
 def cluster(site: Site, count: int, server: str) -> list[Member]:

@@ -2,18 +2,12 @@
 
 import os
 import shutil
+import subprocess
 
 from etcd_cluster import answers
 from etcd_json import Server, until
+from going_back import go_back
 from switching import ALL_KEYS, Site, address, manual
-
-
-def run_steps(site, client, machines, before, on_each):
-    for command in before:
-        site.run(command, client)
-    for machine in machines:
-        for command in on_each:
-            machine.run(command)
 
 
 def keys(server):
@@ -27,23 +21,46 @@ class Machine:
         programs = site.folder / member["ETCD_NAME"]
         programs.mkdir()
         (programs / "etcd").symlink_to(shutil.which("etcd"))
-        self.site, self.variables = site, member | {"PATH": f"{programs}:{os.environ['PATH']}"}
-        self.process = site.start("etcd", self.variables)
+        self.site, self.settings = site, member | {"PATH": f"{programs}:{os.environ['PATH']}"}
+        self.process = site.start("etcd", self.settings)
 
     def run(self, command):
         if command == "systemctl stop etcd":
             self.process.kill()
             self.process.wait()
         elif command == "systemctl start --no-block etcd":
-            self.process = self.site.start("etcd", self.variables)
+            self.process = self.site.start("etcd", self.settings)
+        elif command == "systemctl restart --no-block etcd":
+            self.run("systemctl stop etcd")
+            self.run("systemctl start --no-block etcd")
         else:
             assert "systemctl" not in command, command
-            self.site.run(command, self.variables)
+            variables = os.environ | self.settings
+            return subprocess.check_output(
+                ["bash", "-euc", command], cwd=self.site.folder, env=variables, text=True
+            )
+        return ""
 
 
-with Site() as site:
-    [check], before, on_each, after = manual("Replace the program")
-    assert len([check, *before, *on_each, *after]) <= 10
+def in_place(_site, _client, machines):
+    [check], [on_each] = manual("Switch from etcd", "##")[0], manual("Replace the program")
+    for machine in machines:
+        for command in check, *on_each:
+            machine.run(command)
+
+
+def from_a_snapshot(site, client, machines):
+    before, on_each, [after] = manual("Restore a snapshot")
+    for command in before:
+        site.run(command, client)
+    for machine in machines:
+        for command in on_each:
+            machine.run(command)
+    until("kvd answers", lambda: all(answers(address(machine.settings)) for machine in machines))
+    site.run(after, client)
+
+
+def switch_and_return(site, switch):
     members = site.members(3)
     machines, servers = [Machine(site, member) for member in members], list(map(address, members))
     client = {"ETCDCTL_ENDPOINTS": servers[0]}
@@ -52,11 +69,8 @@ with Site() as site:
         site.run(f"etcdctl put {key} old", client)
     saved = keys(servers[0])
 
-    machines[0].run(check)
-    run_steps(site, client, machines, before, on_each)
+    switch(site, client, machines)
     until("kvd answers", lambda: all(map(answers, servers)))
-    for command in after:
-        site.run(command, client)
     assert len(saved) == 2 and all(keys(server) == saved for server in servers)
     # Only kvd answers kvctl.
     site.run(f"kvctl -e {servers[2]} put c new", {})
@@ -65,19 +79,25 @@ with Site() as site:
     expected = {member["ETCD_NAME"]: [member["ETCD_ADVERTISE_CLIENT_URLS"]] for member in members}
     assert {member["name"]: member["clientURLs"] for member in listed} == expected
 
-    written, (before, on_each) = keys(servers[0]), manual("Go back to etcd")
-    run_steps(site, client, machines, before, on_each)
+    written = keys(servers[0])
+    for machine in machines:
+        machine.run("systemctl stop etcd")
+    go_back(machines)
+    for machine in machines:
+        machine.run('mv "$(command -v etcd).old" "$(command -v etcd)"')
+        machine.run("systemctl start --no-block etcd")
     until("etcd answers again", lambda: all(map(answers, servers)))
     assert len(written) == 3 and all(keys(server) == written for server in servers)
-    assert all(os.path.isdir(f"{member['ETCD_DATA_DIR']}/member") for member in members)
     site.run("etcdctl put d back", client)
     assert [Server(server).revision() for server in servers] == [6, 6, 6]
 
-    for machine in machines:
-        machine.run("systemctl stop etcd")
-    for machine in machines:
-        machine.run('rm -r "$ETCD_DATA_DIR"')
-        machine.run('mv "$ETCD_DATA_DIR.old" "$ETCD_DATA_DIR"')
-        machine.run("systemctl start --no-block etcd")
-    until("the old etcd answers", lambda: all(map(answers, servers)))
-    assert keys(servers[0]) == saved
+    written = keys(servers[0])
+    in_place(site, client, machines)
+    until("kvd answers again", lambda: all(map(answers, servers)))
+    assert all(keys(server) == written for server in servers)
+    site.run(f"kvctl -e {servers[2]} put e new", {})
+
+
+for method in in_place, from_a_snapshot:
+    with Site() as scratch:
+        switch_and_return(scratch, method)

@@ -25,9 +25,9 @@ BBOLT_MAGIC = 0xED0CDAED.to_bytes(4, "little")
 Variables = dict[str, str]
 
 
-def manual(heading: str) -> list[list[str]]:
+def manual(heading: str, level: str = "###") -> list[list[str]]:
     """Returns the commands of each code block in a section."""
-    section = MANUAL.read_text().split(f"\n### {heading}\n")[1].split("\n##")[0]
+    section = MANUAL.read_text().split(f"\n{level} {heading}\n")[1].split("\n##")[0]
     return [block.replace("\\\n", "").splitlines() for block in re.findall(r"(?s)```sh\n(.*?)```", section)]
 
 

@@ -1,11 +1,9 @@
-"""Starts `kvd etcd` on the folders of a real etcd, and follows the advice of each refusal."""
+"""Starts `kvd etcd` on the folders of a real etcd."""
 
-import hashlib
 import os
-import re
 import shutil
 
-from members import RESTORE_FLAGS, Member, cluster
+from members import RESTORE_FLAGS, Member, cluster, files
 from switching import Site
 
 KVD = "kvd etcd"
@@ -13,24 +11,11 @@ KVD = "kvd etcd"
 OLD_ETCD = [path for folder in os.get_exec_path() if (path := shutil.which("etcd", path=folder))][1]
 
 
-def files(folder):
-    paths = (path for path in folder.rglob("*") if path.is_file())
-    return {path.relative_to(folder): hashlib.sha256(path.read_bytes()).digest() for path in paths}
-
-
 def fill(member):
     lease = member.etcdctl("lease grant 600").split()[1]
     for step in (f"put leased value --lease {lease}", "put key old", "put key new", "del n1"):
         member.etcdctl(step)
     return member.state(), member.state("--rev 4")
-
-
-def refused(member, *parts):
-    """Returns the last command in the refusal of kvd."""
-    before, member.server = files(member.dir), KVD
-    said = member.refusal()
-    assert all(part in said for part in parts) and files(member.dir) == before, said
-    return said, said[said.find("mv ") :]
 
 
 def a_stopped_member_is_taken_over(site, etcd, flags, aside):
@@ -56,55 +41,29 @@ def a_stopped_member_is_taken_over(site, etcd, flags, aside):
     assert member.state() == later
 
 
-def a_database_that_lacks_writes_is_refused(site):
-    member = Member(site, site.members(1)[0], "etcd")
-    member.start()
-    fill(member)
+def a_learner_is_refused(site):
+    [member] = cluster(site, 1, "etcd")
+    member.etcdctl(f"member add learner --learner --peer-urls {site.members(1)[0]['ETCD_LISTEN_PEER_URLS']}")
+    expected, _ = fill(member)
     member.stop()
-    member.start("--backend-batch-interval 1h")
-    old = member.state()
-    member.etcdctl("put only-in-the-log value")
-    new = member.state()
-    member.kill()
-    copy = site.folder / "copy"
-    shutil.copytree(member.dir, copy)
-    (member.dir / "member.old-1").mkdir()
-    (member.dir / "member.old-1/earlier").touch()
-    _, command = refused(member, "lacks 1 later changes", "SIGTERM")
-    member.run(command)
-    member.start()
-    assert member.state() == old
-    member.kill()
-
-    shutil.rmtree(member.dir)
-    copy.rename(member.dir)
+    before, member.server = files(member.dir), KVD
+    said = member.refusal()
+    assert "is a learner" in said and "back just works" in said and files(member.dir) == before, said
+    assert "is a learner" in member.attempt("kvd config etcd").stderr
     member.server = "etcd"
     member.start()
-    member.state()
-    member.stop()
-    member.server = KVD
-    member.start()
-    assert member.state() == new
+    assert member.state() == expected
 
 
-def several_members_move_to_the_newest_folder(site):
-    members = cluster(site, 3, "etcd")
+def members_of_release_3_4_start_from_the_newest_state(site):
+    members = cluster(site, 3, OLD_ETCD)
     members[0].stop()
     expected, _ = fill(members[1])
-    assert members[2].state() == expected
     for member in members[1:]:
+        assert "passes the checks" in member.run("kvd config etcd 2>&1")
         member.stop()
-    advice = {member: refused(member, "a cluster of 3 members") for member in members}
-
-    def position(member):
-        printed = member.run(re.search(r"kvd snapshot verify \S+", advice[member][0])[0])
-        index, term = re.search(r"entry (\d+) of term (\d+)", printed).groups()
-        return int(term), int(index)
-
-    newest = max(members, key=position)
-    newest.run(re.search(r"kvd snapshot convert .*? --to etcd", advice[newest][0])[0])
     for member in members:
-        member.run(advice[member][1])
+        member.server = KVD
         member.start()
     assert [member.state() for member in members] == [expected] * 3
 
@@ -134,8 +93,8 @@ def a_restored_member_can_be_forced_to_run_alone(site):
 for test, *arguments in (
     (a_stopped_member_is_taken_over, "etcd", "", "member/etcd.old"),
     (a_stopped_member_is_taken_over, OLD_ETCD, "--upgrade-trial", "etcd.old"),
-    (a_database_that_lacks_writes_is_refused,),
-    (several_members_move_to_the_newest_folder,),
+    (a_learner_is_refused,),
+    (members_of_release_3_4_start_from_the_newest_state,),
     (restores_of_release_3_4_form_a_cluster,),
     (a_restored_member_can_be_forced_to_run_alone,),
 ):

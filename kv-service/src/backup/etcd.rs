@@ -19,9 +19,9 @@
 
 pub(crate) mod access;
 pub(super) mod bbolt;
-pub(super) mod folder;
+pub(crate) mod folder;
 pub(super) mod read;
-mod wal;
+pub(crate) mod wal;
 mod write;
 
 use prost::Message;

@@ -51,6 +51,10 @@ impl Backup {
         Self { path: path.to_owned(), store, summary, is_of_etcd: false, warnings, origin: None }
     }
 
+    pub(crate) fn of_etcd(path: &Path, loaded: Loaded, warnings: Vec<String>) -> Self {
+        Self { is_of_etcd: true, ..Self::new(path, loaded, warnings) }
+    }
+
     /// Reads a backup, a snapshot of etcd, or the data folder of a stopped node, and verifies all of it. Needs as
     /// much memory as a node that holds the same state.
     ///

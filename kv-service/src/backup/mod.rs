@@ -12,7 +12,6 @@ pub(crate) mod moment;
 mod options;
 mod restore;
 pub(crate) mod sending;
-pub(crate) mod takeover;
 #[cfg(test)]
 mod tests;
 pub(crate) mod time;

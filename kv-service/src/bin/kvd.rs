@@ -121,11 +121,15 @@ fn config(invocation: &Invocation, settings: Settings) -> Result<ExitCode, Box<d
     warn(invocation);
     let config = invocation.check(settings);
     io::stdout().write_all(invocation.effective(config.as_ref().ok()).as_bytes())?;
-    let findings = CertificateFindings::of(&config.unwrap_or_else(|error| usage(&error)), &invocation.extra);
+    let config = config.unwrap_or_else(|error| usage(&error));
+    let findings = CertificateFindings::of(&config, &invocation.extra);
     for warning in &findings.warnings {
         eprintln!("warning: {}", printable(warning));
     }
     findings.errors.iter().for_each(report);
+    if let Some(line) = daemon::check_takeover(&config, &invocation.extra)? {
+        progress(&line);
+    }
     Ok(if findings.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

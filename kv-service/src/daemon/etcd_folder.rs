@@ -1,33 +1,80 @@
 //! Prepares the data folder of a node with `--etcd-folder`.
 
+use std::future::pending;
 use std::path::Path;
 
-use super::StartError;
-use crate::backup::{NewNode, takeover};
+use raft_net::connector::Listener;
+use tokio::sync::watch;
+
+use super::{Ports, StartError};
 use crate::config::{Config, ExtraSettings};
 use crate::layout::{self, Contents};
+use crate::memory::Limit;
+use crate::server::waiting;
+use crate::takeover;
 
-/// Takes over the data of etcd, or gives a new folder its layout. A node on trial keeps the flat layout, which the
-/// previous release opens.
-pub(super) fn prepare(config: &Config, extra: &ExtraSettings) -> Result<(), StartError> {
-    let dir = &config.dir;
-    let nests = !extra.upgrade_trial;
-    let refused = |reason: String| StartError::EtcdFolder { reason };
-    if takeover::is_due(dir) {
-        let node = NewNode {
-            dir: dir.clone(),
-            name: config.name.clone(),
-            peer_address: config.peer_address.to_string(),
-            client_address: config.client_address.to_string(),
-        };
-        let options = takeover::Options {
-            log_dir: extra.etcd_wal_dir.as_deref(),
-            nests,
-            is_alone: extra.force_new_cluster,
-        };
-        let taken = takeover::run(&node, options);
-        return taken.map_err(|error| refused(error.to_string()));
+/// A node on trial keeps the flat layout, which the previous release opens.
+fn settings(config: &Config, extra: &ExtraSettings) -> takeover::Settings {
+    takeover::Settings {
+        dir: config.dir.clone(),
+        wal_dir: extra.etcd_wal_dir.clone().unwrap_or_else(|| takeover::usual_wal_dir(&config.dir)),
+        name: config.name.clone(),
+        client_address: config.client_address.to_string(),
+        quota: config.limits.quota,
+        memory_limit: extra.memory.map(Limit::bytes),
+        nests: !extra.upgrade_trial,
+        is_alone: extra.force_new_cluster,
     }
+}
+
+/// Checks whether a node with these settings could take over the data of etcd, which may still run. Returns a line for the
+/// operator, or `None` if there is no such data.
+///
+/// # Errors
+/// The takeover would be refused.
+#[doc(hidden)]
+pub fn check_takeover(config: &Config, extra: &ExtraSettings) -> Result<Option<String>, String> {
+    if !extra.etcd_folder || Contents::of(&config.dir) != Contents::Etcd {
+        return Ok(None);
+    }
+    let dir = config.dir.display();
+    match takeover::preview(&settings(config, extra)) {
+        Ok(checked) => checked.map(|()| Some(format!("{dir}: this member passes the checks of a takeover"))),
+        Err(reason) => Ok(Some(format!("warning: {dir}: the data of etcd cannot be checked now: {reason}"))),
+    }
+}
+
+/// Takes over the data of etcd, or gives a new directory its layout. Answers probes meanwhile.
+pub(super) async fn prepare(
+    config: &Config,
+    extra: &ExtraSettings,
+    ports: &mut Ports,
+    metrics: &mut Option<Box<dyn Listener>>,
+) -> Result<(), StartError> {
+    let settings = settings(config, extra);
+    if takeover::is_due(&config.dir) {
+        let note = watch::Sender::new(None);
+        let connector = ports.network.connector();
+        let monitors = async {
+            let Some(listener) = metrics else { return pending().await };
+            waiting::answer(&mut **listener, &config.name, note.subscribe()).await
+        };
+        let taken = tokio::select! {
+            biased;
+            taken = takeover::run(&settings, (&*connector, &mut *ports.peer), &note) => taken,
+            never = waiting::answer_without_channels(&mut *ports.client, &config.name, note.subscribe()) => match never {},
+            never = monitors => match never {},
+        };
+        taken.map_err(|reason| StartError::EtcdFolder { reason })?;
+    } else {
+        choose_layout(&config.dir, settings.nests)?;
+    }
+    takeover::seal_old_wal(&settings);
+    Ok(())
+}
+
+fn choose_layout(dir: &Path, nests: bool) -> Result<(), StartError> {
+    let refused = |reason: String| StartError::EtcdFolder { reason };
     let contents = Contents::of(dir);
     if let Some(objection) = contents.objection(dir) {
         return Err(refused(objection));

@@ -40,6 +40,7 @@ pub use crate::node::data_folder::FolderError;
 #[doc(hidden)]
 pub use certificates::CertificateFindings;
 pub use error::{RunError, explain};
+pub use etcd_folder::check_takeover;
 
 use crate::backup::continuous::{self, Archiver, BackupHost};
 use crate::config::{Config, ExtraSettings, port_zero};
@@ -86,20 +87,24 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
     threads::block_on(extra, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
         descriptors::raise_limit();
-        let (ports, metrics, sockets) = Ports::bind(extra.listen.plan(&config)?, extra.socket_mode).await?;
+        let (mut ports, mut metrics, sockets) =
+            Ports::bind(extra.listen.plan(&config)?, extra.socket_mode).await?;
         let extra = &mut extra.clone();
         port_zero::resolve(&mut config, extra, &sockets);
         if extra.etcd_membership {
             etcd_lines::listening(&sockets);
         }
-        if extra.etcd_folder {
-            etcd_folder::prepare(&config, extra)?;
-        }
         let dir = config.dir.clone();
-        config.dir = layout::data(&dir);
+        let start = async {
+            if extra.etcd_folder {
+                etcd_folder::prepare(&config, extra, &mut ports, &mut metrics).await?;
+            }
+            config.dir = layout::data(&dir);
+            Daemon::start(&Os, config, extra, ports, metrics, workers).await
+        };
         // A new node can wait for its peers without a time limit.
         let daemon = tokio::select! {
-            started = Daemon::start(&Os, config, extra, ports, metrics, workers) => started?,
+            started = start => started?,
             signal = signals.next() => {
                 tracing::info!("{signal}: stopped before the node has started");
                 return Ok(());

@@ -8,4 +8,4 @@ pub(crate) mod roster;
 pub(crate) mod schemes;
 pub(crate) mod url;
 
-pub(crate) use profile::Profile;
+pub(crate) use profile::{Profile, token_statement};

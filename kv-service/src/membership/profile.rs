@@ -61,6 +61,6 @@ impl Profile {
     }
 }
 
-pub(super) fn token_statement(token: Option<&str>) -> Option<Statement> {
+pub(crate) fn token_statement(token: Option<&str>) -> Option<Statement> {
     token.filter(|token| *token != DEFAULT_TOKEN).map(|token| Statement::Token(format!("{token:?}")))
 }

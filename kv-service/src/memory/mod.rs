@@ -44,7 +44,7 @@ pub(crate) use gate::Growth;
 pub(crate) use members::{Report, Reports};
 pub(crate) use offline::{Allowance, Shortage};
 use pressure::Reading;
-pub(crate) use pressure::{allocated, needed_limit};
+pub(crate) use pressure::{allocated, can_serve, needed_limit};
 use system::{Cgroup, Charges};
 
 use crate::store::Activity;

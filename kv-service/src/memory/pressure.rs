@@ -20,6 +20,9 @@ const FIXED_HEADROOM_BYTES: u64 = 48 * MIB;
 /// The memory of a busy node without data. Only estimates use it.
 const BASE_BYTES: u64 = 32 * MIB;
 
+/// The same for an idle node.
+const IDLE_BYTES: u64 = 16 * MIB;
+
 /// The assumed memory for 100 further bytes of the store lies between these bounds. The allocator rounds sizes up by at
 /// most a quarter. The costliest data are empty keys: 100 bytes in the quota, and 144 more reserved for their deletion.
 const LEAST_COST_PERCENT: u64 = 125;
@@ -70,6 +73,15 @@ pub(crate) const fn allocated(store_bytes: u64) -> u64 {
 /// Estimates the limit with which a node accepts writes to this store.
 pub(crate) const fn needed_limit(store: Footprint) -> u64 {
     limit_for(allocated(store.size()).saturating_add(store.deletion + BASE_BYTES))
+}
+
+/// Estimates whether a node can load this store, and accepts writes once it has compacted the history. The figure for an
+/// idle node gives the capacities that docs/sizing.md measures.
+pub(crate) const fn can_serve(limit: u64, store: Footprint) -> bool {
+    let fixed = store.deletion.saturating_add(IDLE_BYTES);
+    let for_loading = allocated(store.size()).saturating_add(fixed + headroom(limit) / 4);
+    let for_writes = allocated(store.live).saturating_add(fixed + headroom(limit));
+    for_loading <= limit && for_writes <= limit
 }
 
 /// Estimates the memory after `remaining` more bytes of snapshots and entries, if `loaded` bytes have taken `used`.

@@ -22,6 +22,8 @@ mod placement;
 mod rpc;
 pub(crate) mod waiting;
 
+pub(crate) use etcd::kv::admitted_transaction;
+
 use std::collections::VecDeque;
 use std::future::pending;
 use std::io;

@@ -3,13 +3,14 @@
 
 use std::convert::Infallible;
 use std::future::ready;
+use std::io;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use hyper::{Method, Request, Response, StatusCode};
 use kv_client::FRAME_LIMITS;
 use kv_client::protocol::{HelloRefusal, PREAMBLE, ServerHello, encode_head};
-use raft_net::connector::{Accepted, Listener};
+use raft_net::connector::{Accepted, BoxStream, Listener};
 use raft_net::frame::WriteBuffer;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,7 +26,9 @@ use super::rpc::framing::Encoding;
 use super::rpc::responses::{Outgoing, text};
 use super::rpc::status::{Code, Status};
 use super::{http, pause_after};
-use crate::limits::{MAX_CONNECTIONS_WHILE_WAITING, QUIET_START_TIME, RESTRICTED_CONNECTION_TIMEOUT};
+use crate::limits::{
+    FIRST_REQUEST_TIMEOUT, MAX_CONNECTIONS_WHILE_WAITING, QUIET_START_TIME, RESTRICTED_CONNECTION_TIMEOUT,
+};
 use crate::service::Budget;
 
 /// Serves one port of the node `name`. Dropping the future closes the connections, and leaves the listener.
@@ -33,6 +36,30 @@ pub(crate) async fn answer(
     listener: &mut dyn Listener,
     name: &str,
     note: watch::Receiver<Option<String>>,
+) -> Infallible {
+    serve_port(listener, name, note, Channels::Accepted).await
+}
+
+/// Like [`answer`], but no gRPC channel becomes ready. So a client keeps sending its requests to other members.
+pub(crate) async fn answer_without_channels(
+    listener: &mut dyn Listener,
+    name: &str,
+    note: watch::Receiver<Option<String>>,
+) -> Infallible {
+    serve_port(listener, name, note, Channels::Refused).await
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Channels {
+    Accepted,
+    Refused,
+}
+
+async fn serve_port(
+    listener: &mut dyn Listener,
+    name: &str,
+    note: watch::Receiver<Option<String>>,
+    channels: Channels,
 ) -> Infallible {
     sleep(QUIET_START_TIME).await;
     let (budget, mut tasks) = (Budget::new(0), JoinSet::new());
@@ -44,7 +71,7 @@ pub(crate) async fn answer(
         }
         match listener.accept().await {
             Ok(accepted) => {
-                let served = serve(accepted, Arc::clone(&budget), name.to_owned(), note.clone());
+                let served = serve(accepted, Arc::clone(&budget), name.to_owned(), note.clone(), channels);
                 tasks.spawn(timeout(RESTRICTED_CONNECTION_TIMEOUT, served));
             }
             Err(error) => pause_after(error).await,
@@ -57,6 +84,7 @@ async fn serve(
     budget: Arc<Budget>,
     name: String,
     note: watch::Receiver<Option<String>>,
+    channels: Channels,
 ) -> Result<(), ConnectionError> {
     let mut first = [0; PREAMBLE.len()];
     stream.read_exact(&mut first).await?;
@@ -67,7 +95,14 @@ async fn serve(
     if let Protocol::Http(version) =
         recognise(first).ok_or(ConnectionError::OtherProtocol { found: first })?
     {
-        let ((_running, stopping), first) = (watch::channel(false), BytesMut::from(&first[..]));
+        let mut first = BytesMut::from(&first[..]);
+        if version == http::Version::Http2 && channels == Channels::Refused {
+            let arrival = timeout(FIRST_REQUEST_TIMEOUT, await_request(&mut stream, &mut first)).await;
+            if !matches!(arrival, Ok(Ok(()))) {
+                return Ok(());
+            }
+        }
+        let (_running, stopping) = watch::channel(false);
         let answer = move |request| ready(respond(&request, reason()));
         let resources = http::Resources::of(budget.open_account());
         return http::serve_with(stream, first, version, resources, stopping, answer).await;
@@ -78,6 +113,30 @@ async fn serve(
     stream.write_all_buf(&mut out).await?;
     close_gracefully(stream).await;
     Ok(())
+}
+
+/// Reads an HTTP/2 connection up to the start of its first request. A probe sends that at once, whereas a gRPC channel
+/// first waits for the server's settings.
+async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<()> {
+    const PREFACE_BYTES: usize = 24;
+    const FRAME_HEAD_BYTES: usize = 9;
+    const HEADERS: u8 = 1;
+    const MOST_BYTES: usize = 4 << 10;
+    let mut frame = PREFACE_BYTES;
+    while frame < MOST_BYTES {
+        match bytes.get(frame..frame + FRAME_HEAD_BYTES) {
+            Some([_, _, _, HEADERS, ..]) => return Ok(()),
+            Some(head) => {
+                frame += FRAME_HEAD_BYTES + u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize
+            }
+            None => {
+                if stream.read_buf(bytes).await? == 0 {
+                    break;
+                }
+            }
+        }
+    }
+    Err(io::ErrorKind::InvalidData.into())
 }
 
 fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {

@@ -6,10 +6,10 @@
 mod password;
 mod queue;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use kv_client::command::{
     AccessChange, AccessError, Command, MAX_PASSWORD_BYTES, Outcome, PasswordHash, Secret, UserId,
@@ -45,6 +45,8 @@ pub(super) struct Logins {
     queue: Queue,
     /// A second queue only for existing users, see [`Logins::check`].
     early: Queue,
+    /// A lock for each login that is being checked. Equal logins wait there, and take no place in the queues.
+    running: Mutex<HashMap<Login, Weak<tokio::sync::Mutex<()>>>>,
     failures: Mutex<Failures>,
     /// Whether this node has applied all entries that were committed before its start. Until then, it
     /// may not know that the cluster has users.
@@ -328,6 +330,10 @@ impl Logins {
         hash: &Expected,
         password: &Secret,
     ) -> Result<bool, Refusal> {
+        let _only = self.lock_of(login).lock_owned().await;
+        if let Some(is_right) = self.is_right(&login) {
+            return Ok(is_right);
+        }
         if login.0 == UserId::NONE || !self.queue.delays_newcomer(client) {
             return self.check_in_turn(client, login, hash, password).await;
         }
@@ -347,6 +353,17 @@ impl Logins {
             result = self.check_in_turn(client, login, hash, password) => result,
             Ok(Some(())) = early => Ok(true),
         }
+    }
+
+    fn lock_of(&self, login: Login) -> Arc<tokio::sync::Mutex<()>> {
+        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        running.retain(|_, lock| lock.strong_count() > 0);
+        if let Some(lock) = running.get(&login).and_then(Weak::upgrade) {
+            return lock;
+        }
+        let lock = Arc::default();
+        running.insert(login, Arc::downgrade(&lock));
+        lock
     }
 
     async fn check_in_turn(
@@ -460,6 +477,25 @@ mod tests {
         );
         drop(guesses);
         assert_eq!(refused.await, Ok(false));
+    }
+
+    #[tokio::test]
+    async fn equal_logins_of_a_fleet_share_one_check() {
+        let logins = Logins::default();
+        let mut hash = PasswordHash { iterations: 1, ..NO_PASSWORD };
+        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, NonZeroU32::MIN, &hash.salt, b"right", &mut hash.hash);
+        let hash = Expected { hash, decoy: None };
+        let password = Secret("right".to_owned());
+        let turn = logins.queue.join(Client::ADMINISTRATOR);
+        let host = |number: u8| Client::new(Some([192, 0, 2, number].into()), "app");
+        let checks =
+            (0..200).map(|number| logins.check(host(number), (UserId::NONE, [1; 32]), &hash, &password));
+        let mut checks: Vec<_> = checks.map(Box::pin).collect();
+        assert!(checks.iter_mut().all(|check| check.as_mut().now_or_never().is_none()));
+        drop(turn);
+        for check in checks {
+            assert_eq!(check.await, Ok(true));
+        }
     }
 
     #[tokio::test]

@@ -22,7 +22,7 @@ const SMALL_DELETION_BYTES: u64 = 256 << 10;
 const LOAD_PAUSE: Duration = Duration::from_millis(10);
 
 /// The sizes of a store, in the bytes that the quota counts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Footprint {
     /// The keys, values and leases.
     pub(crate) live: u64,

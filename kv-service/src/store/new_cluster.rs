@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use raft_core::types::LogIndex;
+use kv_client::command::{Command, MAX_RESULT_BYTES, Outcome, UserId};
+use raft_core::types::{EntryId, LogIndex, Term};
 
 use super::alarms::Alarms;
+use super::transaction::{LongResults, MAX_WHOLE_BYTES, Rules};
 use super::{Access, LEAST_SKIPPED, Lease, Store};
 
 /// The start of 2026. This program is younger, so a clock before it is wrong.
@@ -66,6 +68,21 @@ impl Store {
         if skipped > 0 {
             self.state.skip_to(self.state.keys.revision() + skipped);
         }
+    }
+
+    /// Applies a command from the log of etcd, with the permissions of `user` if there is one.
+    pub(crate) fn replay(&mut self, user: Option<UserId>, command: &Command<'_>) -> Outcome {
+        let state = &mut self.state;
+        let rights = state.access.rights(user.unwrap_or(UserId::CLUSTER));
+        if let Err(error) = rights.and_then(|rights| rights.command(command, &state.keys.leases)) {
+            return Outcome::Access(error);
+        }
+        let mut rules = Rules::new(LongResults::Whole(MAX_WHOLE_BYTES));
+        rules.is_wide = true;
+        rules.is_version_3 = true;
+        rules.built_bytes = MAX_RESULT_BYTES;
+        state.applied = state.applied.next();
+        state.execute(EntryId::new(Term(1), state.applied), UserId::NONE, command, &rules).outcome
     }
 
     /// Lets each lease last for at least `time`, or until its next renewal.

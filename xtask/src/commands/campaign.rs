@@ -102,7 +102,7 @@ impl Step {
                 vec![format!("KV_FUZZ_SEED={seed} KV_FUZZ_SECONDS={seconds} {service} --test it fuzz::")]
             }
             Self::Comparison => vec![xtask(&format!(
-                "test --clients=comparison,comparison-grpc,administration,way-back --seed {seed} --seconds {seconds}"
+                "test --clients=comparison,comparison-grpc,administration,way-back,migration,migration-faults --seed {seed} --seconds {seconds}"
             ))],
             Self::Chaos => ["", " --silent"]
                 .map(|mode| {

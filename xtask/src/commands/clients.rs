@@ -50,7 +50,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 24] = [
+const CLIENTS: [Client; 26] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -68,6 +68,8 @@ const CLIENTS: [Client; 24] = [
     Client { name: "restore-3.4", program: "restore_test.py", needs: &["etcd-3.4-server"] },
     Client { name: "way-back", program: "way_back_test.py", needs: &["etcd-newest", "etcd-3.5"] },
     Client { name: "takeover", program: "takeover_test.py", needs: &["etcd-3.5", "etcd-3.4-server"] },
+    Client { name: "migration", program: "migration_test.py", needs: &["etcd-newest", "etcd-3.5"] },
+    Client { name: "migration-faults", program: "migration_faults_test.py", needs: &["etcd-3.5"] },
     Client { name: "runbooks", program: "runbooks_test.py", needs: &["etcd-3.5"] },
     Client { name: "runbooks-etcd", program: "runbooks_test.py", needs: &["etcd-3.5"] },
     Client { name: "switch", program: "switch_test.py", needs: &["etcd-3.5"] },
@@ -107,7 +109,7 @@ impl ClientArgs {
         let options = match client.name {
             "comparison" => vec![format!("--seconds={}", self.seconds)],
             "comparison-grpc" => vec![format!("--seconds={}", self.grpc_seconds()), "--grpc".to_owned()],
-            "administration" | "way-back" => Vec::new(),
+            "administration" | "way-back" | "migration" | "migration-faults" => Vec::new(),
             "runbooks-etcd" => return vec!["--control".to_owned()],
             _ => return Vec::new(),
         };
@@ -176,7 +178,8 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
 /// Tests the images in containers. With `compiles`, the build stage of the Dockerfile compiles the programs.
 pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
     let mut test = Command::new("python3");
-    test.arg("-B").arg(scripts().join("images_test.py")).args([bin_dir, &etcd_programs()?]);
+    test.arg("-B").arg(scripts().join("images_test.py")).arg(bin_dir);
+    test.args([installed("etcd-3.5")?, installed("kubernetes")?]);
     command::status(test.args(compiles.then_some("--compile")))
 }
 
@@ -184,15 +187,15 @@ pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
 pub(crate) fn run_installation() -> Result<ExitCode> {
     let mut test = workspace::command("python3");
     test.arg("-B").arg(scripts().join("installation_test.py"));
-    command::status(test.args([workspace::target()?, etcd_programs()?]))
+    command::status(test.args([workspace::target()?, installed("etcd-3.5")?]))
 }
 
-/// Installs etcd and its tools, and returns their folder.
-fn etcd_programs() -> Result<PathBuf> {
+/// Installs a package of `install.sh`, and returns the directory of its programs.
+fn installed(package: &str) -> Result<PathBuf> {
     let dir = workspace::target()?.join("clients");
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    command::run(Command::new(scripts().join("install.sh")).arg("etcd-3.5").current_dir(&dir))?;
-    Ok(dir.join("etcd-3.5/bin"))
+    command::run(Command::new(scripts().join("install.sh")).arg(package).current_dir(&dir))?;
+    Ok(dir.join(package).join("bin"))
 }
 
 /// Runs clusters in containers with a limited memory.

@@ -1,7 +1,7 @@
 //! Reads the data folder of a stopped etcd, or the result of `etcdutl snapshot restore`.
 //!
-//! etcd commits its database every 100 ms, so the database can lack acknowledged writes. The log serves only as the
-//! proof that it lacks none. A replay would have to repeat each refusal of etcd exactly.
+//! etcd commits its database every 100 ms, so the database can lack acknowledged writes. A takeover replays them from
+//! the log. For the offline commands, the log is only the proof that the database lacks none.
 //!
 //! Invariant (look only): no file changes. A lock on the database keeps etcd from starting meanwhile.
 
@@ -10,7 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use kv_client::escape::shell_option;
-use serde::Deserialize;
+use kv_client::etcd::etcdserverpb::AlarmMember;
+use serde::{Deserialize, Serialize};
 
 use super::read;
 use super::wal::Log;
@@ -18,48 +19,72 @@ use crate::backup::file::read_error;
 use crate::backup::{Backup, BackupError};
 use crate::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER};
 use crate::membership::url::Url;
-use crate::store::Keep;
+use crate::store::{Keep, Loaded};
 
 /// A member, as etcd describes it in JSON.
-#[derive(Clone, Debug, Deserialize)]
-pub(in crate::backup) struct Member {
-    id: u64,
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Member {
+    pub(crate) id: u64,
     #[serde(default)]
-    pub(in crate::backup) name: String,
+    pub(crate) name: String,
     #[serde(rename = "peerURLs")]
-    peer_urls: Vec<String>,
+    pub(crate) peer_urls: Vec<String>,
+    #[serde(default, rename = "isLearner")]
+    pub(crate) is_learner: bool,
 }
 
 impl Member {
     /// The address of the first URL.
-    pub(in crate::backup) fn address(&self) -> Option<String> {
+    pub(crate) fn address(&self) -> Option<String> {
         Some(self.peer_urls.first()?.parse::<Url>().ok()?.address().reachable().to_string())
     }
 }
 
-/// A locked folder of etcd.
-pub(in crate::backup) struct EtcdFolder {
+/// Why the data of etcd cannot be used. It is the source of a [`BackupError::Read`].
+#[derive(Debug, thiserror::Error)]
+#[error("contains the data of etcd, which is unchanged: {0}")]
+pub(crate) struct Unusable(pub(crate) String);
+
+/// A data directory of etcd.
+pub(crate) struct EtcdFolder {
     dir: PathBuf,
     database: File,
     length: u64,
-    log: Log,
-    pub(in crate::backup) members: Vec<Member>,
+    pub(crate) log: Log,
+    pub(crate) members: Vec<Member>,
+    pub(crate) alarms: Vec<AlarmMember>,
 }
 
 impl EtcdFolder {
-    pub(in crate::backup) fn open(dir: &Path, log_dir: Option<&Path>) -> Result<Self, BackupError> {
+    /// Locks the directory of a stopped etcd.
+    pub(crate) fn open(dir: &Path, log_dir: Option<&Path>) -> Result<Self, BackupError> {
+        Self::open_with(dir, log_dir, File::try_lock_shared)
+    }
+
+    /// Takes no lock. If etcd runs, a read can fail, or give a mix of two states.
+    pub(crate) fn peek(dir: &Path, log_dir: Option<&Path>) -> Result<Self, BackupError> {
+        Self::open_with(dir, log_dir, |_| Ok(()))
+    }
+
+    fn open_with(
+        dir: &Path,
+        log_dir: Option<&Path>,
+        lock: fn(&File) -> Result<(), TryLockError>,
+    ) -> Result<Self, BackupError> {
         let path = dir.join(MEMBER).join(ETCD_DATABASE);
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let (length, database) = opened.map_err(|error| {
             let advice = "check that this user can read it. If it is lost, move the folder member away, and restore a snapshot";
             unusable(dir, format!("cannot open {}: {error}; {advice}", path.display()))
         })?;
-        database.try_lock_shared().map_err(|error| match error {
+        lock(&database).map_err(|error| match error {
             TryLockError::WouldBlock => unusable(dir, "etcd is using it: stop etcd with SIGTERM".to_owned()),
             TryLockError::Error(source) => BackupError::Read { path: path.clone(), source },
         })?;
         let (applied, listed) =
             read::read_position(&database, length).map_err(|error| read_error(&path, length, error))?;
+        let alarms =
+            read::read_alarms(&database, length).map_err(|error| read_error(&path, length, error))?;
         let log_dir = log_dir.map_or_else(|| dir.join(MEMBER).join(ETCD_LOG), Path::to_owned);
         let log = Log::read(&log_dir, applied).map_err(|error| {
             let problem = format!("cannot read the log of etcd in {}: {error}", log_dir.display());
@@ -71,24 +96,31 @@ impl EtcdFolder {
         let members: Result<_, _> = described.iter().map(|json| serde_json::from_slice(json)).collect();
         let members =
             members.map_err(|error| BackupError::Damaged { path, reason: format!("a member: {error}") })?;
-        Ok(Self { dir: dir.to_owned(), database, length, log, members })
+        Ok(Self { dir: dir.to_owned(), database, length, log, members, alarms })
     }
 
     /// Reads the database, if it has each change of the log.
     pub(in crate::backup) fn read(&self, keep: Keep) -> Result<Backup, BackupError> {
         if let Some(doubt) = self.log.doubt() {
-            return Err(self.refusal(&self.explain(&doubt)));
+            return Err(unusable(&self.dir, self.explain(&doubt)));
         }
+        let (loaded, warnings) = self.read_database(keep)?;
+        Ok(Backup::of_etcd(&self.dir, loaded, warnings))
+    }
+
+    /// Reads the database as it is. Also returns warnings about what the store could not take over.
+    pub(crate) fn read_database(&self, keep: Keep) -> Result<(Loaded, Vec<String>), BackupError> {
         let path = self.dir.join(MEMBER).join(ETCD_DATABASE);
         let read = read::read(&self.database, self.length, false, keep);
-        let (loaded, warnings) = read.map_err(|error| read_error(&path, self.length, error))?;
-        let mut backup = Backup::new(&self.dir, loaded, warnings);
-        backup.is_of_etcd = true;
-        Ok(backup)
+        read.map_err(|error| read_error(&path, self.length, error))
+    }
+
+    pub(crate) const fn database_bytes(&self) -> u64 {
+        self.length
     }
 
     /// Adds the remedies to a doubt about the database.
-    fn explain(&self, doubt: &str) -> String {
+    pub(crate) fn explain(&self, doubt: &str) -> String {
         // Release 3.4 stores the position of its database only with a write.
         let again = "once more, without clients (with etcd 3.4, write one key), and stop it with SIGTERM";
         let flags = self.restore_flags();
@@ -105,26 +137,6 @@ impl EtcdFolder {
         )
     }
 
-    /// Fails unless each member certainly starts from the same state. Returns this member.
-    pub(in crate::backup) fn check_members(&self) -> Result<&Member, BackupError> {
-        if let Some(own) = self.own().filter(|_| self.members.len() == 1 || self.log.is_restored()) {
-            return Ok(own);
-        }
-        let dir = shell_word(&self.dir);
-        Err(self.refusal(&format!(
-            "it belongs to a cluster of {} members, whose folders can differ. Stop all of them, and run kvd snapshot verify \
-             {dir} on each. On the member with the highest term, and then the highest entry, run kvd snapshot convert \
-             {dir} saved.db --to etcd. Copy saved.db to each member, and run there, with its own name and URL: {}",
-            self.members.len(),
-            restore(&self.dir, "saved.db", &self.restore_flags())
-        )))
-    }
-
-    /// The token of the members that were restored with the same options.
-    pub(in crate::backup) fn token(&self) -> String {
-        format!("etcd {:x}", self.log.cluster_id)
-    }
-
     pub(in crate::backup) fn position_among_others(&self) -> Option<String> {
         (self.members.len() != 1).then(|| {
             format!(
@@ -135,11 +147,7 @@ impl EtcdFolder {
         })
     }
 
-    pub(in crate::backup) fn refusal(&self, reason: &str) -> BackupError {
-        unusable(&self.dir, reason.to_owned())
-    }
-
-    fn own(&self) -> Option<&Member> {
+    pub(crate) fn own(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.id == self.log.member_id)
     }
 
@@ -188,6 +196,5 @@ fn shell_word(dir: &Path) -> String {
 }
 
 fn unusable(dir: &Path, reason: String) -> BackupError {
-    let source = io::Error::other(format!("contains the data of etcd, which is unchanged: {reason}"));
-    BackupError::Read { path: dir.to_owned(), source }
+    BackupError::Read { path: dir.to_owned(), source: io::Error::other(Unusable(reason)) }
 }

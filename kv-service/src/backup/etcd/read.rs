@@ -16,6 +16,7 @@ use std::{io, thread};
 
 use bytes::Bytes;
 use kv_client::command::{KeyMeta, KeyValue, LEASE_TTL_MS};
+use kv_client::etcd::etcdserverpb::AlarmMember;
 use kv_client::etcd::mvccpb;
 use prost::Message;
 use raft_core::types::LogIndex;
@@ -106,6 +107,16 @@ pub(super) fn read_position(file: &File, length: u64) -> Result<(u64, Vec<Vec<u8
         Ok(())
     })?;
     Ok((index, members))
+}
+
+/// Returns the active alarms in the database of a data directory.
+pub(super) fn read_alarms(file: &File, length: u64) -> Result<Vec<AlarmMember>, ReadError> {
+    let mut alarms = Vec::new();
+    Database::open(file, length)?.scan("alarm", |alarm, _| {
+        alarms.push(AlarmMember::decode(alarm).map_err(damaged)?);
+        Ok(())
+    })?;
+    Ok(alarms)
 }
 
 /// Checks the hash on a second thread. A wrong hash has priority over the result of `read`.

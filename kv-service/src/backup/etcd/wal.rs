@@ -76,20 +76,35 @@ struct Snapshot {
     index: u64,
 }
 
+/// An entry that the database has not applied.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Unapplied {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    /// An `InternalRaftRequest`, or `None` for a membership change.
+    pub(crate) request: Option<Bytes>,
+}
+
+impl Unapplied {
+    /// Whether the entry can change anything that the store takes over.
+    pub(crate) fn is_change(&self) -> bool {
+        !self.request.as_deref().is_some_and(is_harmless)
+    }
+}
+
 /// What a log tells about its database.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Log {
-    pub(super) member_id: u64,
-    pub(super) cluster_id: u64,
+pub(crate) struct Log {
+    pub(crate) member_id: u64,
+    pub(crate) cluster_id: u64,
     pub(super) last_term: u64,
     pub(super) last_index: u64,
     /// The descriptions of the members in the entries of term 1, in which no member leads.
     pub(super) founders: Vec<Vec<u8>>,
     snapshot: u64,
     /// The last entry that the database has applied.
-    applied: u64,
-    /// The indexes of the later entries, and whether they change something.
-    unapplied: Vec<(u64, bool)>,
+    pub(crate) applied: u64,
+    pub(crate) unapplied: Vec<Unapplied>,
 }
 
 impl Log {
@@ -99,7 +114,8 @@ impl Log {
         for file in dir.read_dir()? {
             paths.push(file?.path());
         }
-        paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+        // A directory with such a name is the fence of a takeover.
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal") && !path.is_dir());
         paths.sort();
         let mut log = Self { applied, ..Self::default() };
         let mut checksum = None;
@@ -136,23 +152,24 @@ impl Log {
         if entry.term == 1 && entry.kind != 0 {
             self.founders.push(MemberChange::decode(&entry.data[..])?.description);
         }
-        self.unapplied.truncate(self.unapplied.partition_point(|(index, _)| *index < entry.index));
+        self.unapplied.truncate(self.unapplied.partition_point(|earlier| earlier.index < entry.index));
         if entry.index > self.applied {
-            self.unapplied.push((entry.index, entry.kind != 0 || !is_harmless(&entry.data)));
+            let request = (entry.kind == 0).then(|| entry.data.clone());
+            self.unapplied.push(Unapplied { index: entry.index, term: entry.term, request });
         }
         Ok(())
     }
 
     /// Whether `etcdutl snapshot restore` has written the log, and no leader has added to it.
-    pub(super) fn is_restored(&self) -> bool {
+    pub(crate) fn is_restored(&self) -> bool {
         let founders = self.founders.len() as u64;
         self.last_term == 1 && [self.last_index, self.snapshot, self.applied] == [founders; 3]
     }
 
-    /// Why the database can lack acknowledged changes. All entries count, because the stored commit index can lag.
-    pub(super) fn doubt(&self) -> Option<String> {
+    /// Why the log does not continue the database.
+    pub(crate) fn gap(&self) -> Option<String> {
         let applied = self.applied;
-        let has_gap = (applied + 1..).zip(&self.unapplied).any(|(expected, (index, _))| *index != expected);
+        let has_gap = (applied + 1..).zip(&self.unapplied).any(|(expected, entry)| entry.index != expected);
         if self.snapshot > applied || has_gap {
             return Some(format!(
                 "its database ends at entry {applied}, but its log continues a later state"
@@ -164,7 +181,14 @@ impl Log {
                 self.last_index
             ));
         }
-        match self.unapplied.iter().filter(|(_, changes)| *changes).count() {
+        None
+    }
+
+    /// Why the database can lack acknowledged changes. All entries count, because the stored commit index can lag.
+    pub(crate) fn doubt(&self) -> Option<String> {
+        let applied = self.applied;
+        match self.unapplied.iter().filter(|entry| entry.is_change()).count() {
+            _ if let Some(gap) = self.gap() => Some(gap),
             0 => None,
             count => Some(format!(
                 "its database ends at entry {applied}, and lacks {count} later changes of its log"

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use raft_core::fs::StdFs;
 
-use crate::backup::takeover;
 use crate::layout::{self, Contents};
 use crate::node::data_folder::{DataFolder, LOG, SNAPSHOTS};
+use crate::takeover;
 
 /// Fails for a folder in which a node would start with an empty store beside other data. A node that already keeps its
 /// files beside those of etcd continues to start.

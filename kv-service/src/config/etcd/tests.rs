@@ -159,6 +159,12 @@ fn each_flag_of_kvd_run_is_valid_and_has_priority() {
 }
 
 #[test]
+fn a_limit_above_the_supported_one_is_lowered_with_a_warning() {
+    gives("--max-request-bytes=33554432", &["max-request-bytes = 10485760", "supports at most 10485760"]);
+    gives("--max-txn-ops=10000000000", &["max-txn-ops = 65535", "supports at most 65535"]);
+}
+
+#[test]
 fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
     for (line, reason) in [
         ("ETCD_PROXY=on", "ETCD_PROXY is refused"),
@@ -169,7 +175,6 @@ fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
         ("--heartbeat-interval=201", "5 heartbeats"),
         ("--election-timeout=1s", "whole number"),
         ("--auto-compaction-retention=-1h", "whole number"),
-        ("--max-request-bytes=10485761", "10485760"),
         ("--feature-gates=Other=true", "InitialCorruptCheck"),
         ("--auth-token=jwt,pub-key=k", "priv-key"),
         ("--auth-token=", "simple"),

@@ -13,6 +13,7 @@ use super::given::{Given, is_own_switch};
 use super::syntax::{Kind, boolean, duration};
 use super::table::{self, Treatment};
 use crate::config::Url;
+use crate::service::RequestLimits;
 use crate::store::bcrypt;
 
 const DEFAULT_CLIENT: &str = "http://localhost:2379";
@@ -76,6 +77,7 @@ impl Translation {
             ));
         }
         own.follow_table(given, is_initialised)?;
+        own.cap_limits(given);
         own.clients(given)?;
         own.peers(given, is_initialised)?;
         own.times(given)?;
@@ -166,6 +168,21 @@ impl Translation {
             }
         }
         Ok(())
+    }
+
+    /// Lowers the limits that are merely larger than the store supports.
+    fn cap_limits(&mut self, given: &Given) {
+        let limits = [
+            ("max-request-bytes", RequestLimits::MAX_REQUEST_BYTES),
+            ("max-txn-ops", RequestLimits::MAX_TXN_OPS),
+        ];
+        for (flag, most) in limits {
+            if let Some(wanted) = given.number(flag).filter(|wanted| *wanted > most as i128) {
+                let origin = given.origin(flag);
+                self.notes.push(format!("{origin} is {wanted}, but kvd supports at most {most}: using that"));
+                self.set(flag, most, origin);
+            }
+        }
     }
 
     fn clients(&mut self, given: &Given) -> Result<(), String> {

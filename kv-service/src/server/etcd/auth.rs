@@ -21,7 +21,7 @@ use kv_client::etcd::etcdserverpb::{
     AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse,
     ResponseHeader,
 };
-use kv_client::protocol::{Body, Credentials, decode_head};
+use kv_client::protocol::{Body, Credentials, Refusal, decode_head};
 
 use super::kv;
 use tokio::time::{Instant, sleep};
@@ -56,10 +56,11 @@ pub(crate) async fn authenticate(
         return Err(Status::new(Code::FailedPrecondition, "etcdserver: authentication is not enabled"));
     }
     let credentials = Credentials::Password { user: request.name, password: Secret(request.password) };
-    let user = service
-        .log_in(&credentials, call.api.client.source)
-        .await
-        .map_err(|refusal| errors::refused(&refusal))?;
+    let user = match service.log_in(&credentials, call.api.client.source).await {
+        Ok(user) => user,
+        Err(Refusal::Busy) => return Err(errors::busy()),
+        Err(refusal) => return Err(errors::refused(&refusal)),
+    };
     let Secret(token) = call.api.policy.tokens.issue(&service.access(), user).ok_or_else(unexpected)?;
     Ok(AuthenticateResponse { header: Some(call.header().await?), token })
 }

@@ -73,7 +73,7 @@ pub(crate) async fn remove(
     }
     // A node that has removed itself gets no further entries, so it cannot catch up.
     if request.id != call.api.service.local().node_id.get() {
-        call.catch_up().await?;
+        await_change(&mut call).await;
     }
     let (header, mut members) = members(&mut call).await?;
     members.retain(|member| member.id != request.id);
@@ -130,9 +130,21 @@ fn peer_port(service: &Service, texts: &[String]) -> Result<Port, Status> {
 async fn edit(call: &mut Call, edit: Edit) -> Result<NodeId, Status> {
     let edited = call.api.service.edit_members(edit, call.api.user, call.deadline).await;
     let id = edited.map_err(|refusal| refused(&refusal))?.map_err(|denial| denied(&denial))?;
-    // A follower may not have applied the change yet, so it catches up before it lists the members.
-    call.catch_up().await?;
+    await_change(call).await;
     Ok(id)
+}
+
+/// Lets a follower apply a committed change before it lists the members. The change can have removed the leader, and has
+/// succeeded whether or not the follower catches up.
+async fn await_change(call: &mut Call) {
+    let patience = 2 * call.api.service.parts().election_timeout;
+    let mut waiting = Call::within(&call.api);
+    waiting.deadline = call.deadline.min(Instant::now() + patience);
+    while waiting.catch_up().await.is_err() && Instant::now() + MEMBER_CHANGE_BACKOFF < waiting.deadline {
+        sleep(MEMBER_CHANGE_BACKOFF).await;
+    }
+    // The list of members is a local read, which must not fail because the wait has used the time.
+    call.deadline = Call::within(&call.api).deadline;
 }
 
 fn denied(denial: &Denial) -> Status {

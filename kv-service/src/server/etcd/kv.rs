@@ -60,6 +60,11 @@ pub(crate) async fn transact(exchange: Exchange) -> Response<Outgoing> {
     exchange.unary(transaction).await
 }
 
+/// Converts a transaction that etcd has already admitted, whatever its limits were.
+pub(crate) fn admitted_transaction(request: &TxnRequest) -> Option<Transaction<'_>> {
+    operation::transaction(request, usize::MAX).ok()
+}
+
 /// Applies `--max-request-bytes`, with the errors of etcd.
 fn check_length(call: &Call, request: &impl Message, writes: bool) -> Result<(), Status> {
     let Some(limit) = call.api.service.parts().request_limits.max_request_bytes else { return Ok(()) };

@@ -12,6 +12,7 @@ mod long_revision;
 mod watcher;
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::mem;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use kv_client::command::AccessError;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use events::Responses;
 pub(crate) use events::events;
@@ -30,6 +31,7 @@ use watcher::{Found, Watcher};
 use crate::limits::{
     DEFAULT_PROGRESS_INTERVAL, FAILED_STEP_BACKOFF, MAX_EAGER_PROGRESS_WATCHES, MAX_PROGRESS_BACKOFF,
     MAX_WATCH_READS_PER_TURN, MAX_WATCH_REQUESTS_PER_BATCH, MIN_PROGRESS_BACKOFF, MIN_PROGRESS_INTERVAL,
+    RESTRICTED_CONNECTION_TIMEOUT,
 };
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
@@ -43,6 +45,8 @@ use crate::tasks::notifier::Inbox;
 /// The cancel reason for a watch whose user may not read the keys. Clients of etcd recognise the
 /// error by this exact text.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+
+const INVALID_TOKEN: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
 
 /// The watch id for a response that is not about one particular watch.
 const NO_WATCH: i64 = -1;
@@ -114,6 +118,34 @@ pub(crate) async fn serve(api: Arc<Api>, mut requests: Requests, answers: Answer
             Some(()) = async { sleep_until(check_at?).await; Some(()) } => {}
         }
     }
+}
+
+/// Serves a stream whose token is invalid. As in etcd, each watch is refused by a response, after which jetcd logs in
+/// again. It would close its watcher for good if the stream ended with that error.
+pub(crate) async fn refuse_token(
+    api: Arc<Api>,
+    mut requests: Requests,
+    answers: Answers,
+) -> Result<(), Status> {
+    let refusal = WatchResponse {
+        header: Some(header(&api, 0)),
+        watch_id: NO_WATCH,
+        created: true,
+        canceled: true,
+        cancel_reason: INVALID_TOKEN.to_owned(),
+        ..Default::default()
+    };
+    let refuse = async {
+        while let Some((request, _)) = requests.next::<WatchRequest>().await? {
+            if let Some(RequestUnion::CreateRequest(_)) = request.request_union {
+                answers.ready(0).await;
+                answers.send(&refusal);
+            }
+        }
+        // An end of the stream would reach the listeners of jetcd as the end of the watch.
+        pending().await
+    };
+    timeout(RESTRICTED_CONNECTION_TIMEOUT, refuse).await.unwrap_or_else(|_| Err(errors::login_ended()))
 }
 
 /// Waits until the node can handle `batch`. New watches start after all acknowledged writes, and one read confirms

@@ -20,7 +20,7 @@ static CALLS: &[Row] = &[
     row("/etcdserverpb.KV/Txn", &["kv/txn"], Route::Transaction),
     row("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call| boxed(call.unary(kv::delete))),
     row("/etcdserverpb.KV/Compact", &["kv/compaction"], |call| boxed(call.unary(kv::compact))),
-    row("/etcdserverpb.Watch/Watch", &["watch"], |call| boxed(call.watch(watch::serve))).bidi_stream(),
+    row(WATCH, &["watch"], |call| boxed(call.watch(watch::serve))).bidi_stream(),
     row("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], |call| boxed(call.unary(lease::grant))),
     row("/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"], |call| boxed(call.unary(lease::revoke))),
     row("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], |call| answered(call.stream(false, lease::keep_alive))).bidi_stream(),
@@ -98,8 +98,16 @@ const fn grpc_only(grpc_path: &'static str, handler: fn(Exchange) -> Route) -> R
 /// Counts the start of a call, if `path` is the gRPC path of one.
 pub(super) fn count_start(calls: &GrpcCalls, path: &str) -> Option<GrpcCall> {
     let (number, row) = CALLS.iter().enumerate().find(|(_, row)| row.grpc_path == path)?;
-    Some(calls.start(number, row.grpc_path, row.kind))
+    let call = calls.start(number, row.grpc_path, row.kind);
+    Some(if row.running == Use::Open { call.without_duration() } else { call })
 }
+
+/// Whether `path` is the gRPC path of a call that is not unary.
+pub(super) fn is_stream(path: &str) -> bool {
+    Row::of_grpc(path).is_some_and(|row| row.kind != "unary")
+}
+
+pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Returns the part of a path after the version, if the path belongs to the JSON API.
 pub(super) fn json_call(path: &str) -> Option<&str> {

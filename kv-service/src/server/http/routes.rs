@@ -11,9 +11,9 @@ use kv_client::command::UserId;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::calls::{Route, Row, answered, boxed, json_call, unknown};
+use super::calls::{Route, Row, WATCH, answered, boxed, json_call, unknown};
 use super::{Version, health, pages};
-use crate::server::etcd::lock;
+use crate::server::etcd::{lock, watch};
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::Encoding;
@@ -136,10 +136,18 @@ fn call(api: Arc<Api>, request: Request<Incoming>) -> Route {
     }
     let grpc_path = (encoding == Encoding::Grpc).then_some(path);
     let client = Arc::clone(&api.client);
+    let anonymous = (path == WATCH).then(|| Arc::clone(&api));
     let identified = api.identified(row.is_none_or(|row| row.needs_login), grpc_path, request.headers());
     client.count_calls(identified.as_ref().map_or(UserId::NONE, |api| api.user), 1, Instant::now());
     let api = match identified {
         Ok(api) => api,
+        Err(status)
+            if let Some(api) = anonymous
+                && status == errors::logged_out() =>
+        {
+            let api = api.identified(false, None, request.headers()).expect("such a call needs no login");
+            return answered(Exchange::new(api, encoding, request).stream(false, watch::refuse_token));
+        }
         Err(status) if lock::serves(path) => return answered(encoding.failed(&lock::as_in_etcd(status))),
         Err(status) => return answered(encoding.failed(&status)),
     };

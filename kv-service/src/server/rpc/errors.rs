@@ -33,6 +33,11 @@ pub(crate) fn too_many_requests() -> Status {
     Status::new(Code::ResourceExhausted, "etcdserver: too many requests")
 }
 
+/// The same for a stream or a login. With any other code, the Go client and jetcd end their watches for good.
+pub(crate) fn busy() -> Status {
+    Status { code: Code::Unavailable, ..too_many_requests() }
+}
+
 /// The error for a new connection when the node already serves the maximum number of clients.
 pub(crate) fn too_many_clients() -> Status {
     Status::new(Code::Unavailable, "the node serves its maximum number of clients: use another node")

@@ -117,7 +117,10 @@ impl Exchange {
             in_task(&self.api.service.workers().clone(), async move {
                 let _until_done = memory;
                 let serving = self.api.while_serving(needs, until(self.expires, handler));
-                self.api.while_logged_in(serving).await.ok_or_else(errors::login_ended)?
+                let ended = self.api.while_logged_in(serving).await.ok_or_else(errors::login_ended)?;
+                ended.map_err(
+                    |status| if status == errors::too_many_requests() { errors::busy() } else { status },
+                )
             })
         })
     }
@@ -176,7 +179,7 @@ impl Encoding {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let Some(memory) = account.try_take(Use::Open, STREAM_COST_BYTES + size_of::<F>()) else {
-            return self.failed(&errors::too_many_requests());
+            return self.failed(&errors::busy());
         };
         let answers = Answers::new(self, Backpressure::new(Arc::clone(account)));
         let handler = Box::pin(handler(answers.clone()));

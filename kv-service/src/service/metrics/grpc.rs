@@ -49,7 +49,8 @@ struct Method {
 /// A running call, which counts as handled when this value is dropped.
 pub(crate) struct GrpcCall {
     method: Arc<Method>,
-    began: Instant,
+    /// `None` if the duration depends on other clients.
+    began: Option<Instant>,
     code: usize,
 }
 
@@ -70,7 +71,7 @@ impl GrpcCalls {
             Arc::new(Method { labels, ..Method::default() })
         });
         method.started.add(1);
-        GrpcCall { method: Arc::clone(method), began: Instant::now(), code: CANCELED }
+        GrpcCall { method: Arc::clone(method), began: Some(Instant::now()), code: CANCELED }
     }
 
     pub(super) fn write(&self, to: &mut Writer<'_>) -> fmt::Result {
@@ -115,6 +116,12 @@ impl Method {
 }
 
 impl GrpcCall {
+    /// Keeps a wait for a lock out of the latencies, on which etcd's stock alert fires.
+    pub(crate) const fn without_duration(mut self) -> Self {
+        self.began = None;
+        self
+    }
+
     pub(crate) fn received(&self, bytes: usize) {
         self.method.received_bytes.add(bytes as u64);
     }
@@ -131,6 +138,8 @@ impl GrpcCall {
 impl Drop for GrpcCall {
     fn drop(&mut self) {
         self.method.handled[self.code].add(1);
-        self.method.durations.record(self.began.elapsed());
+        if let Some(began) = self.began {
+            self.method.durations.record(began.elapsed());
+        }
     }
 }

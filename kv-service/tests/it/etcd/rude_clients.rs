@@ -104,7 +104,7 @@ async fn long_requests_are_refused_while_the_memory_is_used_up() {
         let mut call = grpc.incomplete::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, bytes).await;
         calls.spawn(async move { call.next().await });
     }
-    assert_eq!(calls.join_next().await.unwrap().unwrap(), Err(failed(8, "etcdserver: too many requests")));
+    assert_eq!(calls.join_next().await.unwrap().unwrap(), Err(failed(14, "etcdserver: too many requests")));
     // This put succeeds, because the node has freed the memory of the refused request.
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
 }

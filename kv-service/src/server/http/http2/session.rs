@@ -20,7 +20,7 @@ use crate::limits::windows::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::limits::{
     DEFAULT_CALLS_PER_CONNECTION, MAX_CALLS_PER_TURN, MAX_HTTP_HEADER_BYTES, MAX_HTTP2_OUTPUT_BYTES,
 };
-use crate::server::http::calls::count_start;
+use crate::server::http::calls::{count_start, is_stream};
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::errors;
 use crate::server::rpc::framing::Encoding;
@@ -274,7 +274,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         let request = head.into_request().map_err(|status| refuse(status, &HeaderMap::new()))?;
         let counted = count_start(&self.resources.calls, request.uri().path());
         let Some(memory) = self.resources.account.try_take_now(Use::Arriving, bytes) else {
-            let status = errors::too_many_requests();
+            let status =
+                if is_stream(request.uri().path()) { errors::busy() } else { errors::too_many_requests() };
             if let Some(call) = counted {
                 call.end(status.code as usize);
             }

@@ -1,0 +1,187 @@
+//! Carries out the steps that [`next_action`] decides, until this member may switch.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv_client::escape::printable;
+use raft_net::connector::{Connector, Listener};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use super::copy::{self, NewCluster};
+use super::peers::{self, Server};
+use super::plan::{Action, Answer, Plan, Position, Report, next_action};
+use super::source::Source;
+use super::{Settings, checks, on_own_thread};
+use crate::backup::etcd::folder::Member;
+use crate::node::bootstrap::Note;
+
+/// A member that arrives or takes a step calls the others, so this interval matters only if such a call is lost.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time after which the log repeats an unchanged reason for waiting.
+const REMINDER: Duration = Duration::from_secs(30);
+
+struct Agreement<'a> {
+    settings: &'a Arc<Settings>,
+    source: &'a Arc<Source>,
+    connector: &'a dyn Connector,
+    note: &'a Note,
+    own: watch::Sender<Report>,
+    prepared: Option<Plan>,
+    /// The position with the newest list of members that this process has seen.
+    newest: Position,
+    logged_at: Instant,
+}
+
+/// `prepared` is the plan of a copy from an earlier process.
+pub(super) async fn reach(
+    settings: &Arc<Settings>,
+    source: &Arc<Source>,
+    prepared: Option<Plan>,
+    (connector, listener): (&dyn Connector, &mut dyn Listener),
+    note: &Note,
+) -> Result<(), String> {
+    let report = Report {
+        position: source.position.clone(),
+        prepared: prepared.as_ref().map(Plan::token),
+        is_fenced: settings.fence().is_set(),
+    };
+    let own = watch::Sender::new(report);
+    let server = Server::new(Arc::clone(source), own.subscribe());
+    let known = prepared.iter().flat_map(|plan| &plan.positions).chain([&source.position]);
+    let newest = known.max_by_key(|position| position.progress()).expect("there is the own one").clone();
+    let mut agreement =
+        Agreement { settings, source, connector, note, own, prepared, newest, logged_at: Instant::now() };
+    tokio::select! {
+        biased;
+        agreed = agreement.run(&server) => agreed,
+        never = Arc::clone(&server).run(listener) => match never {},
+    }
+}
+
+impl Agreement<'_> {
+    async fn run(&mut self, server: &Server) -> Result<(), String> {
+        loop {
+            let own = self.own.borrow().clone();
+            let (voters, answers) = self.ask_voters(&own).await?;
+            let reason = match next_action(&own, self.prepared.as_ref(), &answers)? {
+                Action::Switch => return Ok(()),
+                Action::Wait => Some(self.describe(&own, &voters, &answers)),
+                Action::Prepare(plan) => self.prepare(plan).await?,
+                Action::Fence => self.fence().map(|()| None)?,
+                Action::Abandon => self.abandon().map(|()| None)?,
+            };
+            if let Some(reason) = reason {
+                self.tell(reason);
+                _ = timeout(POLL_INTERVAL, server.news.notified()).await;
+            }
+        }
+    }
+
+    /// Returns the other voters and their answers. Starts again if one of them knows other members.
+    async fn ask_voters(&mut self, own: &Report) -> Result<(Vec<Member>, Vec<Answer>), String> {
+        loop {
+            let members = self.newest.members.clone();
+            checks::check_voters(&members)?;
+            let mut voters = members.clone();
+            voters.retain(|member| member.id != own.position.member_id);
+            if voters.len() == members.len() {
+                return Err(format!(
+                    "{} knows that this member was removed from the cluster",
+                    self.newest.name
+                ));
+            }
+            let answers = join_all(voters.iter().map(|voter| peers::ask(self.connector, voter, own))).await;
+            for answer in &answers {
+                if let Answer::Report(Report { position, .. }) = answer
+                    && position.progress() > self.newest.progress()
+                {
+                    self.newest = position.clone();
+                }
+            }
+            if self.newest.members == members {
+                return Ok((voters, answers));
+            }
+        }
+    }
+
+    /// Returns the reason to wait if the state has not arrived.
+    async fn prepare(&mut self, plan: Plan) -> Result<Option<String>, String> {
+        let own_id = self.source.position.member_id;
+        let origin = printable(&plan.source().name).into_owned();
+        tracing::info!("takeover: all voters run kvd, and start from entry {} of {origin}", plan.through);
+        self.note.send_replace(Some("it converts the data of etcd".to_owned()));
+        let store = if plan.source().member_id == own_id {
+            let source = Arc::clone(self.source);
+            let through = plan.through;
+            on_own_thread(move || source.convert(through)).await?
+        } else {
+            match peers::fetch_state(self.connector, &plan, self.settings).await? {
+                Ok(store) => store,
+                Err(error) => return Ok(Some(format!("the data of {origin} ({})", printable(&error)))),
+            }
+        };
+        let settings = Arc::clone(self.settings);
+        let store_copy = move || {
+            copy::write(store, NewCluster::of_plan(&plan, own_id), &settings)?;
+            copy::record_plan(&plan, &settings)
+                .map_err(|error| format!("cannot record its copy: {error}"))?;
+            Ok::<_, String>(plan)
+        };
+        let plan = on_own_thread(store_copy).await?;
+        tracing::info!("takeover: this member has stored the data, and can serve it");
+        self.own.send_modify(|report| report.prepared = Some(plan.token()));
+        self.prepared = Some(plan);
+        Ok(None)
+    }
+
+    fn fence(&self) -> Result<(), String> {
+        self.settings.set_fence()?;
+        tracing::info!("takeover: all voters can serve, so etcd is now fenced on this member");
+        self.own.send_modify(|report| report.is_fenced = true);
+        Ok(())
+    }
+
+    fn abandon(&mut self) -> Result<(), String> {
+        self.own.send_modify(|report| {
+            report.prepared = None;
+            report.is_fenced = false;
+        });
+        self.prepared = None;
+        copy::abandon(self.settings).map_err(|error| format!("cannot remove an outdated copy: {error}"))?;
+        tracing::info!(
+            "takeover: etcd has run on another member, so this one lifts its fence and starts again"
+        );
+        Ok(())
+    }
+
+    /// Names the voters that have not come as far as this member.
+    fn describe(&self, own: &Report, voters: &[Member], answers: &[Answer]) -> String {
+        let mut awaited = Vec::new();
+        for (voter, answer) in voters.iter().zip(answers) {
+            let why = match answer {
+                Answer::Absent(why) => why,
+                Answer::Report(report) if own.prepared.is_some() && report.prepared != own.prepared => {
+                    "it stores the data"
+                }
+                Answer::Report(report) if own.is_fenced && !report.is_fenced => "it fences etcd",
+                Answer::Report(_) | Answer::Switched => continue,
+            };
+            let name =
+                if voter.name.is_empty() { format!("member {:x}", voter.id) } else { voter.name.clone() };
+            awaited.push(format!("{name} at {} ({why})", voter.address().unwrap_or_default()));
+        }
+        printable(&awaited.join(", ")).into_owned()
+    }
+
+    fn tell(&mut self, awaited: String) {
+        let text = format!("the takeover of etcd's data waits for {awaited}. {}", self.settings.rollback());
+        let earlier = self.note.send_replace(Some(text.clone()));
+        if earlier.as_ref() != Some(&text) || self.logged_at.elapsed() >= REMINDER {
+            tracing::info!("{text}");
+            self.logged_at = Instant::now();
+        }
+    }
+}

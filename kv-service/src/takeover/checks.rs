@@ -1,0 +1,118 @@
+//! Checks before the point of no return that this member can serve the data of etcd.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use kv_client::etcd::etcdserverpb::AlarmType;
+use raft_core::fs::{Fs, StdFs};
+
+use super::Settings;
+use super::fence::Fence;
+use super::switch::ASIDE;
+use crate::backup::etcd::folder::{EtcdFolder, Member};
+use crate::layout::{ETCD_LOG, MEMBER};
+use crate::memory;
+use crate::store::Footprint;
+
+const MIB: u64 = 1 << 20;
+
+/// The first segments of the log.
+const LOG_BYTES: u64 = 8 * MIB;
+
+/// No part of a footprint exceeds the size of the database by more than this factor, even if all keys are empty.
+const MOST_BYTES_PER_DATABASE_BYTE: u64 = 8;
+
+/// Returns the members that must take part, if nothing but a lack of resources prevents the takeover.
+pub(super) fn members(folder: &EtcdFolder, settings: &Settings) -> Result<Vec<Member>, String> {
+    check_files(folder, settings)?;
+    let own = folder.own().ok_or(
+        "its database does not list this member. If etcd was killed during its first start, run it once more. After a \
+         removal, or a restore by etcd 3.4, restore a snapshot with kvd snapshot restore",
+    )?;
+    let members = if settings.is_alone { vec![own.clone()] } else { folder.members.clone() };
+    check_voters(&members)?;
+    if members.len() > 1 && folder.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt) {
+        return Err(
+            "etcd has the alarm CORRUPT, so the members can differ: replace the corrupt member first".into(),
+        );
+    }
+    match folder.log.gap() {
+        Some(gap) if members.len() == 1 => Err(folder.explain(&gap)),
+        _ => Ok(members),
+    }
+}
+
+pub(super) fn check_voters(members: &[Member]) -> Result<(), String> {
+    for member in members {
+        let id = member.id;
+        if member.is_learner {
+            return Err(format!("member {id:x} is a learner: promote or remove it with etcdctl first"));
+        }
+        if member.address().is_none() {
+            return Err(format!(
+                "member {id:x} has no valid peer URL: correct it with etcdctl member update"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn check_files(folder: &EtcdFolder, settings: &Settings) -> Result<(), String> {
+    let dir = &settings.dir;
+    let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    if device(dir) != device(&dir.join(MEMBER)) {
+        return Err(format!(
+            "{MEMBER} is a mount point, which cannot be moved: mount the directory above it"
+        ));
+    }
+    if !settings.nests && dir.join(ASIDE).exists() {
+        return Err(format!("move {ASIDE} out of the directory, because etcd's files need that name"));
+    }
+    let fence = settings.fence();
+    let has_two_logs =
+        settings.has_separate_wal() && Fence::of(&dir.join(MEMBER).join(ETCD_LOG)).has_segments();
+    if fence.is_sealed() || (has_two_logs && folder.log.doubt().is_some()) {
+        return Err(format!(
+            "the WAL in {} may belong to earlier data. After a restore, empty that directory, and restore again with \
+             --wal-dir. Otherwise, move {MEMBER}/{ETCD_LOG} away",
+            settings.wal_dir.display()
+        ));
+    }
+    Ok(())
+}
+
+/// Whether any data in this database fits, so that nobody needs to measure it.
+pub(super) fn certainly_fits(folder: &EtcdFolder, settings: &Settings) -> bool {
+    let most = MOST_BYTES_PER_DATABASE_BYTE * folder.database_bytes();
+    resources(Footprint { live: most, history: 0, deletion: most }, settings).is_ok()
+}
+
+pub(super) fn resources(store: Footprint, settings: &Settings) -> Result<(), String> {
+    if store.live >= settings.quota {
+        return Err(format!(
+            "the keys count as {} MiB in kvd, but the quota is {} MiB: raise --quota-backend-bytes",
+            store.live.div_ceil(MIB),
+            settings.quota / MIB
+        ));
+    }
+    let history = format!("{} of its {} MiB are history", store.history / MIB, store.size() / MIB);
+    if let Some(limit) = settings.memory_limit.filter(|limit| !memory::can_serve(*limit, store)) {
+        return Err(format!(
+            "the data needs about {} MiB of memory, but the limit is {} MiB: raise the limit, or run etcdctl compact \
+             ({history})",
+            memory::needed_limit(store).div_ceil(MIB),
+            limit / MIB
+        ));
+    }
+    // The copy, and the next snapshot with the margin that `disk_space` asks for.
+    let needed = store.size() / 2 * 5 + LOG_BYTES;
+    match StdFs.available(&settings.dir) {
+        Ok(free) if free < needed => Err(format!(
+            "the data needs about {} MiB of free disk space, but {} MiB are free: add space, or run etcdctl compact and \
+             defrag ({history})",
+            needed.div_ceil(MIB),
+            free / MIB
+        )),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,103 @@
+//! Stores the agreed state in the temporary directory, as a restore does. All functions block.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+
+use super::plan::Plan;
+use super::source::reason;
+use super::switch::{PLAN, UNFINISHED};
+use super::{Settings, checks};
+use crate::backup::etcd::folder::Member;
+use crate::backup::{Backup, NewNode, RestoreOptions, restore_with};
+use crate::layout;
+use crate::store::{Loaded, Store};
+
+/// The cluster that the copy belongs to.
+pub(super) struct NewCluster {
+    /// The name and the recorded peer address of each member, this one first.
+    members: Vec<(String, String)>,
+    token: String,
+}
+
+impl NewCluster {
+    /// `name_of` returns the name with which a member starts.
+    pub(super) fn new(
+        members: &[Member],
+        own: u64,
+        token: String,
+        name_of: impl Fn(&Member) -> String,
+    ) -> Self {
+        let mut members: Vec<_> = members.iter().collect();
+        members.sort_by_key(|member| member.id != own);
+        let describe = |member: &Member| (name_of(member), member.address().expect("the URLs were checked"));
+        Self { members: members.into_iter().map(describe).collect(), token }
+    }
+
+    pub(super) fn of_plan(plan: &Plan, own: u64) -> Self {
+        let name_of =
+            |member: &Member| plan.position_of(member.id).expect("each voter has reported").name.clone();
+        Self::new(plan.members(), own, plan.token(), name_of)
+    }
+}
+
+/// Checks that this member can serve the store, and writes it. A failure leaves no file.
+pub(super) fn write(store: Store, cluster: NewCluster, settings: &Settings) -> Result<(), String> {
+    let loaded = Loaded::from(store);
+    checks::resources(loaded.summary.footprint, settings)?;
+    let NewCluster { mut members, token } = cluster;
+    let (name, peer_address) = members[0].clone();
+    let unfinished = settings.dir.join(UNFINISHED);
+    let node = NewNode {
+        dir: unfinished.clone(),
+        name,
+        peer_address,
+        client_address: settings.client_address.clone(),
+    };
+    let mut options = RestoreOptions { token, nests: settings.nests, ..RestoreOptions::default() };
+    if members.len() > 1 {
+        members.sort();
+        options.initial_cluster = members;
+    }
+    let restored = restore_with(Backup::of_etcd(&settings.dir, loaded, Vec::new()), &node, &options);
+    let marked =
+        restored.map_err(reason).and_then(|_| layout::mark(&unfinished).map_err(|error| error.to_string()));
+    marked.map_err(|cause| {
+        // A full disk must have free space for etcd again.
+        _ = fs::remove_dir_all(&unfinished);
+        format!(
+            "cannot write its copy to {UNFINISHED}: {cause}. Check that this user can write the directory, and that the \
+             disk has space for the copy"
+        )
+    })
+}
+
+/// Records that the copy is complete.
+pub(super) fn record_plan(plan: &Plan, settings: &Settings) -> io::Result<()> {
+    let unfinished = settings.dir.join(UNFINISHED);
+    let mut file = File::create(unfinished.join(PLAN))?;
+    file.write_all(&serde_json::to_vec(plan)?)?;
+    file.sync_all()?;
+    File::open(unfinished)?.sync_all()?;
+    File::open(&settings.dir)?.sync_all()
+}
+
+/// The plan of a complete copy that an earlier process has left.
+pub(super) fn recorded_plan(settings: &Settings) -> Option<Plan> {
+    serde_json::from_slice(&fs::read(settings.dir.join(UNFINISHED).join(PLAN)).ok()?).ok()
+}
+
+/// Lifts the fence, and removes the copy.
+pub(super) fn abandon(settings: &Settings) -> io::Result<()> {
+    settings.fence().lift()?;
+    let unfinished = settings.dir.join(UNFINISHED);
+    // The plan goes first, so that it never describes a partial copy.
+    match fs::remove_file(unfinished.join(PLAN)) {
+        Ok(()) => File::open(&unfinished)?.sync_all()?,
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    match fs::remove_dir_all(unfinished) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}

@@ -1,0 +1,80 @@
+//! Keeps etcd from starting on its WAL, without changing a file of etcd.
+//!
+//! The fence is a directory with the name of the last possible WAL segment, which etcd fails to read. `mkdir` is atomic,
+//! and works wherever the WAL is. An empty fence can be lifted with `rmdir`. Once kvd has the data, a file *seals* the
+//! fence of a separate WAL directory, so that no later etcd replays that WAL over newer data.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+const NAME: &str = "ffffffffffffffff-ffffffffffffffff.wal";
+const SEAL: &str = "README";
+const NOTICE: &str = "kvd has taken over the data of this WAL, which is outdated now. This directory keeps etcd from \
+    replaying it.\nTo return to etcd, see \"Go back to etcd\" in the manual of kvd.\n";
+
+#[derive(Clone, Debug)]
+pub(super) struct Fence {
+    wal_dir: PathBuf,
+}
+
+impl Fence {
+    pub(super) fn of(wal_dir: &Path) -> Self {
+        Self { wal_dir: wal_dir.to_owned() }
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.wal_dir.join(NAME)
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.path().is_dir()
+    }
+
+    pub(super) fn is_sealed(&self) -> bool {
+        self.path().join(SEAL).exists()
+    }
+
+    /// Whether the directory has a segment that etcd could read.
+    pub(super) fn has_segments(&self) -> bool {
+        let mut paths = self.wal_dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+        paths.any(|path| path.extension().is_some_and(|extension| extension == "wal") && path.is_file())
+    }
+
+    pub(super) fn set(&self) -> io::Result<()> {
+        fs::create_dir_all(self.path())?;
+        File::open(&self.wal_dir)?.sync_all()
+    }
+
+    pub(super) fn lift(&self) -> io::Result<()> {
+        match fs::remove_dir(self.path()) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(()),
+            removed => removed.and_then(|()| File::open(&self.wal_dir)?.sync_all()),
+        }
+    }
+
+    pub(super) fn seal(&self) -> io::Result<()> {
+        self.set()?;
+        fs::write(self.path().join(SEAL), NOTICE)?;
+        File::open(self.path())?.sync_all()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_fence_without_a_seal_can_be_lifted() {
+        let dir = tempfile::tempdir().unwrap();
+        let fence = Fence::of(dir.path());
+        fence.lift().unwrap();
+        fence.set().unwrap();
+        assert!(fence.is_set() && !fence.is_sealed() && !fence.has_segments());
+        fence.lift().unwrap();
+        assert!(!fence.is_set());
+        fence.seal().unwrap();
+        fence.lift().unwrap_err();
+        assert!(fence.is_sealed());
+    }
+}

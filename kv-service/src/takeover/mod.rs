@@ -1,0 +1,222 @@
+//! Replaces the data of etcd by that of kvd, on all members of a cluster, at the startup of `kvd etcd`.
+//!
+//! ```text
+//!  check ─► all voters have arrived ─► store a copy ─► all can serve ─► fence ─► all are fenced ─► switch
+//!  ├───────────── etcd starts here as before ───────────────────────┤ rmdir lifts the fence ┤ etcd fails here
+//! ```
+//! [`plan`] decides each step, and [`agreement`] carries it out. A single member takes the same steps.
+//!
+//! Invariant (never both): a member switches only if etcd has not run there since the plan was made, and the members
+//! form their cluster only when all of them have switched to the same plan (see `membership::restored`). So kvd has
+//! every write that etcd has acknowledged, and serves only when etcd fails on every member.
+//!
+//! Invariant (no timeout): only the report of a member on which etcd has run again lifts a fence.
+
+mod agreement;
+mod checks;
+mod copy;
+mod fence;
+mod peers;
+mod plan;
+mod replay;
+mod source;
+mod switch;
+mod wire;
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use kv_client::escape::shell_operand;
+use raft_net::connector::{Connector, Listener};
+use tokio::sync::oneshot;
+
+use crate::backup::etcd::folder::EtcdFolder;
+use crate::layout::{Contents, ETCD_LOG, MEMBER};
+use crate::node::bootstrap::Note;
+use copy::NewCluster;
+use fence::Fence;
+use source::{Source, reason};
+
+/// What a takeover needs to know about the node.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) dir: PathBuf,
+    pub(crate) wal_dir: PathBuf,
+    pub(crate) name: String,
+    pub(crate) client_address: String,
+    pub(crate) quota: u64,
+    pub(crate) memory_limit: Option<u64>,
+    pub(crate) nests: bool,
+    /// Whether the member leaves out the others, as etcd does with `--force-new-cluster`.
+    pub(crate) is_alone: bool,
+}
+
+impl Settings {
+    fn fence(&self) -> Fence {
+        Fence::of(&self.wal_dir)
+    }
+
+    fn set_fence(&self) -> Result<(), String> {
+        self.fence().set().map_err(|error| format!("cannot write to {}: {error}", self.wal_dir.display()))
+    }
+
+    /// A WAL below `member` moves aside with etcd's other files.
+    fn has_separate_wal(&self) -> bool {
+        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        !real(&self.wal_dir).starts_with(real(&self.dir.join(MEMBER)))
+    }
+
+    /// Tells the operator how to return to etcd, before the switch.
+    fn rollback(&self) -> String {
+        let fence = self.fence();
+        if !fence.is_set() || fence.is_sealed() {
+            return "etcd's files are unchanged, so changing the image or binary back just works".to_owned();
+        }
+        format!(
+            "etcd's files are unchanged, but fenced. If no member has switched, stop kvd on all of them, and lift each fence \
+             with rmdir {}",
+            shell_operand(&fence.path().to_string_lossy(), "")
+        )
+    }
+
+    fn refusal(&self, reason: &str) -> String {
+        format!(
+            "{}: kvd cannot take over the data of etcd ({}): {reason}",
+            self.dir.display(),
+            self.rollback()
+        )
+    }
+}
+
+pub(crate) fn usual_wal_dir(dir: &Path) -> PathBuf {
+    dir.join(MEMBER).join(ETCD_LOG)
+}
+
+/// Whether [`run`] has work in this directory.
+pub(crate) fn is_due(dir: &Path) -> bool {
+    switch::is_decided(dir) || Contents::of(dir) == Contents::Etcd
+}
+
+/// Takes over the data directory, which can need the other members for an unlimited time. As in etcd, the recorded peer
+/// URLs count, and not those of the settings. Dropping the future is like a crash.
+pub(crate) async fn run(
+    settings: &Settings,
+    peers: (&dyn Connector, &mut dyn Listener),
+    note: &Note,
+) -> Result<(), String> {
+    let dir = &settings.dir;
+    let _lock = lock(dir)
+        .map_err(|error| format!("{}: cannot lock it: {error}; stop the other node", dir.display()))?;
+    if !switch::is_decided(dir) {
+        let source = prepare(&Arc::new(settings.clone()), peers, note).await;
+        let source = source.map_err(|reason| settings.refusal(&reason))?;
+        let decided = switch::decide(dir);
+        decided.map_err(|error| settings.refusal(&format!("cannot move its directory {MEMBER}: {error}")))?;
+        // The node loads the store again, and must not find the memory of the first one in use.
+        drop(source);
+        mimalloc::collect(true);
+    }
+    let kept = switch::complete(dir).map_err(|error| {
+        format!(
+            "{}: cannot move the files of {} into it: {error}. No data is lost: correct that, and start the node again",
+            dir.display(),
+            switch::UNFINISHED
+        )
+    })?;
+    tracing::warn!(
+        "took over the data of etcd in {}. Its files are unchanged in {}, and get no further writes: remove them when \
+         the node works",
+        dir.display(),
+        kept.display()
+    );
+    Ok(())
+}
+
+/// Stores the copy, and fences etcd. The result holds the lock of etcd's database.
+async fn prepare(
+    settings: &Arc<Settings>,
+    peers: (&dyn Connector, &mut dyn Listener),
+    note: &Note,
+) -> Result<Arc<Source>, String> {
+    note.send_replace(Some("it checks the data of etcd".to_owned()));
+    let own = Arc::clone(settings);
+    let (source, prepared) = on_own_thread(move || examine(&own)).await?;
+    let source = Arc::new(source);
+    if !source.folder.log.is_restored() {
+        agreement::reach(settings, &source, prepared, peers, note).await?;
+        return Ok(source);
+    }
+    // `etcdutl snapshot restore` has given all members the same state, and etcd has served none of it.
+    let own = Arc::clone(settings);
+    on_own_thread(move || {
+        let position = &source.position;
+        let token = format!("etcd {:x}", position.cluster_id);
+        let is_alone = position.members.len() == 1;
+        let cluster = NewCluster::new(&position.members, position.member_id, token, |member| {
+            if is_alone { own.name.clone() } else { member.name.clone() }
+        });
+        copy::write(source.convert(position.applied)?, cluster, &own)?;
+        own.set_fence()?;
+        Ok(source)
+    })
+    .await
+}
+
+/// Locks and checks the data of etcd. Also returns the plan of a copy that is still valid.
+fn examine(settings: &Settings) -> Result<(Source, Option<plan::Plan>), String> {
+    let folder = EtcdFolder::open(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
+    let source = Source::new(folder, settings)?;
+    let position = &source.position;
+    let prepared =
+        copy::recorded_plan(settings).filter(|plan| plan.position_of(position.member_id) == Some(position));
+    // A fenced member has promised to switch. Any other one proves again that it can serve, with today's settings.
+    let has_promised = prepared.is_some() && settings.fence().is_set();
+    if has_promised {
+        return Ok((source, prepared));
+    }
+    copy::abandon(settings)
+        .map_err(|error| format!("cannot remove the files of an earlier attempt: {error}"))?;
+    source.check_resources(settings).map_err(reason)??;
+    Ok((source, None))
+}
+
+/// Makes the checks of a takeover without a lock, so etcd may run. The outer error says that they could not be made.
+pub(crate) fn preview(settings: &Settings) -> Result<Result<(), String>, String> {
+    let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
+    let checked = match Source::new(folder, settings) {
+        Ok(source) => source.check_resources(settings).map_err(reason)?,
+        Err(reason) => Err(reason),
+    };
+    Ok(checked.map_err(|reason| settings.refusal(&reason)))
+}
+
+/// Keeps etcd from replaying a separate WAL directory, once kvd has the data. Also covers takeovers by release 0.1.4.
+pub(crate) fn seal_old_wal(settings: &Settings) {
+    let fence = settings.fence();
+    if settings.has_separate_wal()
+        && fence.has_segments()
+        && !fence.is_sealed()
+        && let Err(error) = fence.seal()
+    {
+        tracing::warn!(
+            %error,
+            "cannot write to {}, so etcd could replay that outdated WAL after a rollback: empty the directory",
+            settings.wal_dir.display()
+        );
+    }
+}
+
+/// Keeps a second node from the same takeover.
+fn lock(dir: &Path) -> std::io::Result<File> {
+    let folder = File::open(dir)?;
+    folder.try_lock()?;
+    Ok(folder)
+}
+
+/// Runs a job that handles the whole store. The thread ends with it, so that the allocator can reuse its memory.
+async fn on_own_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> T {
+    let (sender, result) = oneshot::channel();
+    std::thread::spawn(move || _ = sender.send(job()));
+    result.await.expect("a job of the takeover does not panic")
+}

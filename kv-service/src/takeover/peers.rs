@@ -1,0 +1,192 @@
+//! Exchanges reports with the other voters, and sends the converted state to them.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io::{self, BufWriter, ErrorKind, Write};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use raft_core::state_machine::StateMachine;
+use raft_net::connector::{Accepted, BoxStream, Connector, Listener};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::plan::{Answer, Plan, Position, Report};
+use super::source::Source;
+use super::wire::{self, MOST_FRAME_BYTES, StateStream};
+use super::{Settings, checks, on_own_thread};
+use crate::backup::etcd::folder::Member;
+use crate::membership::token_statement;
+use crate::memory::Allowance;
+use crate::node::bootstrap::Introduction;
+use crate::node::network::anonymous;
+use crate::store::{Footprint, Keep, Loaded, Store};
+
+/// The time for a lookup, a connection, and the first message in each direction.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time in which the source must convert its database.
+const CONVERSION_TIMEOUT: Duration = Duration::from_mins(15);
+
+/// With more open connections, further callers wait in the backlog.
+const MOST_CONNECTIONS: usize = 64;
+
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    /// The response is the report of the receiver.
+    Report(Report),
+    /// The response is an [`Offer`], and then the state after the entry `through`.
+    State { source: Position, through: u64 },
+}
+
+/// The size of the state, or why the source has none.
+type Offer = Result<Footprint, String>;
+
+/// Serves the peer port.
+pub(super) struct Server {
+    source: Arc<Source>,
+    own: watch::Receiver<Report>,
+    /// The last report in a request of each member.
+    heard: Mutex<BTreeMap<u64, Report>>,
+    /// Notified when a member has arrived, or has taken a step.
+    pub(super) news: Notify,
+}
+
+impl Server {
+    pub(super) fn new(source: Arc<Source>, own: watch::Receiver<Report>) -> Arc<Self> {
+        Arc::new(Self { source, own, heard: Mutex::default(), news: Notify::new() })
+    }
+
+    pub(super) async fn run(self: Arc<Self>, listener: &mut dyn Listener) -> Infallible {
+        let mut connections = JoinSet::new();
+        loop {
+            while connections.try_join_next().is_some() {}
+            if connections.len() >= MOST_CONNECTIONS {
+                connections.join_next().await;
+            }
+            match listener.accept().await {
+                Ok(Accepted { stream, access, .. }) if access.is_granted() => {
+                    connections.spawn(Arc::clone(&self).serve(stream));
+                }
+                Ok(_stranger) => {}
+                Err(_) => sleep(ACCEPT_BACKOFF).await,
+            }
+        }
+    }
+
+    /// Closes the connections of etcd, and of members that have already switched.
+    async fn serve(self: Arc<Self>, mut stream: BoxStream) -> io::Result<()> {
+        match timeout(CALL_TIMEOUT, wire::accept(&mut stream)).await?? {
+            Request::Report(report) => {
+                self.hear(report);
+                let own = self.own.borrow().clone();
+                timeout(CALL_TIMEOUT, wire::open(&mut stream, &own)).await?
+            }
+            Request::State { source, through } if source == self.source.position => {
+                self.send_state(stream, through).await
+            }
+            Request::State { .. } => Ok(()),
+        }
+    }
+
+    fn hear(&self, report: Report) {
+        let own = &self.source.position;
+        let id = report.position.member_id;
+        if report.position.cluster_id != own.cluster_id || own.members.iter().all(|member| member.id != id) {
+            return;
+        }
+        let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+        if heard.insert(id, report.clone()) != Some(report) {
+            self.news.notify_one();
+        }
+    }
+
+    async fn send_state(&self, mut stream: BoxStream, through: u64) -> io::Result<()> {
+        let source = Arc::clone(&self.source);
+        let converted = on_own_thread(move || source.convert(through).map(Loaded::from)).await;
+        let offer: Offer = converted.as_ref().map(|loaded| loaded.summary.footprint).map_err(String::clone);
+        timeout(CALL_TIMEOUT, wire::open(&mut stream, &offer)).await??;
+        let Ok(Loaded { store, .. }) = converted else { return Ok(()) };
+        let stream = StateStream::new(stream);
+        let send = move || {
+            let mut out = BufWriter::with_capacity(MOST_FRAME_BYTES, stream);
+            store.freeze().write_to(&mut out)?;
+            out.flush()?;
+            out.get_mut().finish()
+        };
+        on_own_thread(send).await
+    }
+}
+
+/// Tells a voter the own report, and returns its answer.
+pub(super) async fn ask(connector: &dyn Connector, member: &Member, own: &Report) -> Answer {
+    let Some(address) = member.address() else {
+        return Answer::Absent("it has no valid peer URL".to_owned());
+    };
+    let exchange = async {
+        let mut stream = connector.connect(&address).await?;
+        let exchanged = async {
+            wire::open(&mut stream, &Request::Report(own.clone())).await?;
+            wire::accept::<Report>(&mut stream).await
+        };
+        io::Result::Ok(exchanged.await.ok())
+    };
+    match timeout(CALL_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
+        Ok(Some(report)) => {
+            let Position { cluster_id, member_id, .. } = report.position;
+            if (cluster_id, member_id) == (own.position.cluster_id, member.id) {
+                return Answer::Report(report);
+            }
+            Answer::Absent(format!("member {member_id:x} of cluster {cluster_id:x} responds there"))
+        }
+        Ok(None) => greet(connector, &address, own).await,
+        Err(error) => Answer::Absent(error.to_string()),
+    }
+}
+
+/// Asks a program that takes no part in a takeover. A member that has switched waits for the others as after a
+/// restore, and states the token of its plan.
+async fn greet(connector: &dyn Connector, address: &str, own: &Report) -> Answer {
+    let Some(token) = token_statement(own.prepared.as_deref()) else {
+        return Answer::Absent("etcd still runs there, or a program that rejects this member".to_owned());
+    };
+    match raft_net::greet(connector, address, &anonymous(&own.position.name), CALL_TIMEOUT).await {
+        Ok(greeting) if Introduction::said(&greeting.hello).statements.contains(&token) => Answer::Switched,
+        Ok(_) => Answer::Absent("kvd runs there with other data".to_owned()),
+        Err(_) => Answer::Absent("etcd runs there again".to_owned()),
+    }
+}
+
+/// Receives the state of a plan. The outer error ends the takeover. After the inner one, the member tries again.
+pub(super) async fn fetch_state(
+    connector: &dyn Connector,
+    plan: &Plan,
+    settings: &Settings,
+) -> Result<Result<Store, String>, String> {
+    let source = plan.source();
+    let member = plan.members().iter().find(|member| member.id == source.member_id);
+    let address = member.and_then(Member::address).unwrap_or_default();
+    let request = async {
+        let mut stream = timeout(CALL_TIMEOUT, connector.connect(&address)).await??;
+        wire::open(&mut stream, &Request::State { source: source.clone(), through: plan.through }).await?;
+        let offer: Offer = timeout(CONVERSION_TIMEOUT, wire::accept(&mut stream)).await??;
+        io::Result::Ok((offer.map_err(io::Error::other)?, stream))
+    };
+    let (footprint, stream) = match request.await {
+        Ok(offered) => offered,
+        Err(error) => return Ok(Err(error.to_string())),
+    };
+    checks::resources(footprint, settings)?;
+    let stream = StateStream::new(stream);
+    let receive = move || {
+        let allowance = Allowance::new(footprint.size());
+        let loaded = Loaded::read(&mut allowance.meter(stream), Keep::Everything);
+        allowance.verdict().map_err(|shortage| shortage.to_string())?;
+        Ok(loaded.map(|loaded| loaded.store).map_err(|error| error.to_string()))
+    };
+    on_own_thread(receive).await
+}

@@ -1,0 +1,271 @@
+//! Decides from the reports of all voters which state the cluster starts with, and what a member does next. Does no I/O.
+//!
+//! ```text
+//! entry        7   8   9  10  11        ▓ in the database   ░ only in the WAL
+//! n1           ▓   ▓   ░
+//! n2           ▓   ▓   ▓   ░            A majority holds entry 10, so it may have been acknowledged.
+//! n3           ▓   ░   ░   ░   ░        Entry 11 was never committed. n2 replays 10, and sends the result.
+//! ```
+//! The order and names of the fields are part of the peer protocol, and of the stored plan.
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::backup::etcd::folder::{EtcdFolder, Member};
+
+/// What the data directory of one member holds. It changes only while etcd runs there.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Position {
+    pub(super) cluster_id: u64,
+    pub(super) member_id: u64,
+    /// The name with which kvd starts.
+    pub(super) name: String,
+    /// The last entry in the database, and the members after it.
+    pub(super) applied: u64,
+    pub(super) members: Vec<Member>,
+    /// The later entries in the WAL.
+    tail: Vec<Run>,
+    /// Whether the WAL continues the database, so that this member can replay it.
+    is_contiguous: bool,
+}
+
+/// Consecutive entries of one term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Run {
+    term: u64,
+    first: u64,
+    last: u64,
+}
+
+impl Position {
+    pub(super) fn of(folder: &EtcdFolder, name: &str, members: Vec<Member>) -> Self {
+        let log = &folder.log;
+        let mut tail: Vec<Run> = Vec::new();
+        for entry in &log.unapplied {
+            match tail.last_mut() {
+                Some(run) if run.term == entry.term && run.last + 1 == entry.index => run.last = entry.index,
+                _ => tail.push(Run { term: entry.term, first: entry.index, last: entry.index }),
+            }
+        }
+        Self {
+            cluster_id: log.cluster_id,
+            member_id: log.member_id,
+            name: name.to_owned(),
+            applied: log.applied,
+            members,
+            tail,
+            is_contiguous: log.gap().is_none(),
+        }
+    }
+
+    fn holds(&self, index: u64, term: u64) -> bool {
+        self.tail.iter().any(|run| run.term == term && (run.first..=run.last).contains(&index))
+    }
+
+    /// Of two positions, the greater one has the newer list of members.
+    pub(super) const fn progress(&self) -> (u64, u64) {
+        (self.applied, self.member_id)
+    }
+}
+
+/// The state on which all voters agree if their positions do not change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Plan {
+    /// One for each voter, in the order of their ids.
+    pub(super) positions: Vec<Position>,
+    /// The last entry that counts.
+    pub(super) through: u64,
+    /// The member that converts its data.
+    source: u64,
+}
+
+impl Plan {
+    /// `positions` has one for each voter.
+    pub(super) fn new(mut positions: Vec<Position>) -> Result<Self, String> {
+        positions.sort_by_key(|position| position.member_id);
+        for (at, position) in positions.iter().enumerate() {
+            if positions[..at].iter().any(|other| other.name == position.name) {
+                return Err(format!(
+                    "two members have the name {:?}: give each its own --name",
+                    position.name
+                ));
+            }
+        }
+        let applied = positions.iter().map(|position| position.applied).max().unwrap_or(0);
+        // An acknowledged entry is in the WAL of a majority, and so are all entries before it [Raft §5.3].
+        let is_on_majority = |run: &&Run| {
+            let holders = positions.iter().filter(|position| position.holds(run.last, run.term));
+            run.last > applied && holders.count() > positions.len() / 2
+        };
+        let runs = positions.iter().flat_map(|position| &position.tail);
+        let last = runs.filter(is_on_majority).max_by_key(|run| run.last);
+        let has_all = |position: &&Position| match last {
+            Some(run) => position.holds(run.last, run.term),
+            None => position.applied == applied,
+        };
+        let through = last.map_or(applied, |run| run.last);
+        let candidates = positions.iter().filter(has_all).filter(|position| position.is_contiguous);
+        let Some(source) = candidates.max_by_key(|position| position.progress()) else {
+            return Err(format!(
+                "no member has a database that its WAL continues up to entry {through}: start etcd once more on all \
+                 members, and let them catch up"
+            ));
+        };
+        Ok(Self { through, source: source.member_id, positions })
+    }
+
+    pub(super) fn source(&self) -> &Position {
+        self.position_of(self.source).expect("the source is a voter")
+    }
+
+    pub(super) fn position_of(&self, member_id: u64) -> Option<&Position> {
+        self.positions.iter().find(|position| position.member_id == member_id)
+    }
+
+    /// The voters, as the newest database lists them.
+    pub(super) fn members(&self) -> &[Member] {
+        &self.positions.iter().max_by_key(|position| position.progress()).expect("there is a voter").members
+    }
+
+    /// Names the plan in reports, and is the token with which the members form their cluster.
+    pub(super) fn token(&self) -> String {
+        let json = serde_json::to_vec(self).expect("texts and numbers are always JSON");
+        format!("etcd {:x} {:032x}", self.source().cluster_id, xxh3_128(&json))
+    }
+}
+
+/// How far a member has come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Report {
+    pub(super) position: Position,
+    /// The token of the plan whose state the member has stored, and can serve.
+    pub(super) prepared: Option<String>,
+    pub(super) is_fenced: bool,
+}
+
+/// What another voter has responded just now. An earlier report does not count, because etcd may have run there since.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Answer {
+    Report(Report),
+    /// It has switched to the plan that this member has prepared.
+    Switched,
+    /// The reason why there is no report.
+    Absent(String),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Wait,
+    Prepare(Plan),
+    Fence,
+    Switch,
+    /// Lifts the fence, and removes the prepared state.
+    Abandon,
+}
+
+/// Decides the next step of a member from the answers of all other voters.
+pub(super) fn next_action(
+    own: &Report,
+    prepared: Option<&Plan>,
+    others: &[Answer],
+) -> Result<Action, String> {
+    let mut reports = vec![own];
+    for answer in others {
+        match answer {
+            Answer::Report(report) => reports.push(report),
+            Answer::Switched if prepared.is_some() => {
+                return Ok(if own.is_fenced { Action::Switch } else { Action::Fence });
+            }
+            Answer::Switched | Answer::Absent(_) => {}
+        }
+    }
+    let is_complete = reports.len() == others.len() + 1;
+    let Some(plan) = prepared else {
+        if !is_complete {
+            return Ok(Action::Wait);
+        }
+        return Plan::new(reports.iter().map(|report| report.position.clone()).collect())
+            .map(Action::Prepare);
+    };
+    // etcd has run on such a member. It will never fence for this plan, so no member can have switched to it.
+    if reports.iter().any(|report| plan.position_of(report.position.member_id) != Some(&report.position)) {
+        return Ok(Action::Abandon);
+    }
+    if !is_complete || reports.iter().any(|report| report.prepared != own.prepared) {
+        return Ok(Action::Wait);
+    }
+    if !own.is_fenced {
+        return Ok(Action::Fence);
+    }
+    Ok(if reports.iter().all(|report| report.is_fenced) { Action::Switch } else { Action::Wait })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `terms` has the term of each entry after `applied`.
+    fn position(member_id: u64, applied: u64, terms: &[u64]) -> Position {
+        let runs =
+            (applied + 1..).zip(terms).map(|(index, term)| Run { term: *term, first: index, last: index });
+        Position {
+            cluster_id: 1,
+            member_id,
+            name: format!("n{member_id}"),
+            applied,
+            members: Vec::new(),
+            tail: runs.collect(),
+            is_contiguous: true,
+        }
+    }
+
+    /// Returns the last entry and the source.
+    fn chosen(members: &[(u64, &[u64])]) -> (u64, u64) {
+        let positions = (1..).zip(members).map(|(id, (applied, terms))| position(id, *applied, terms));
+        let plan = Plan::new(positions.collect()).unwrap();
+        (plan.through, plan.source)
+    }
+
+    #[test]
+    fn an_entry_counts_if_a_database_or_the_logs_of_a_majority_have_it() {
+        assert_eq!(chosen(&[(8, &[2]), (9, &[2]), (7, &[2, 2, 2, 2])]), (10, 2));
+        assert_eq!(chosen(&[(5, &[]), (9, &[2, 2]), (9, &[])]), (9, 3));
+        assert_eq!(chosen(&[(9, &[]), (7, &[2, 2, 2]), (8, &[2, 2])]), (10, 3), "n1 lacks entry 10");
+        assert_eq!(chosen(&[(7, &[2, 2]), (7, &[3, 3]), (7, &[3])]), (8, 3), "the terms of entry 9 differ");
+        assert_eq!(chosen(&[(7, &[2]), (7, &[2]), (7, &[]), (7, &[])]), (7, 4), "half is no majority");
+        assert_eq!(chosen(&[(7, &[2, 3])]), (9, 1));
+    }
+
+    #[test]
+    fn a_member_whose_log_has_a_gap_counts_as_a_holder_but_converts_nothing() {
+        let with_gap = Position { is_contiguous: false, ..position(1, 9, &[2]) };
+        let plan = Plan::new(vec![with_gap.clone(), position(2, 8, &[2, 2]), position(3, 8, &[])]).unwrap();
+        assert_eq!((plan.through, plan.source), (10, 2));
+        assert!(Plan::new(vec![with_gap]).unwrap_err().contains("start etcd once more"));
+    }
+
+    #[test]
+    fn a_member_fences_when_all_are_prepared_and_switches_when_all_are_fenced() {
+        let plan = Plan::new((1..=3).map(|id| position(id, 7, &[])).collect()).unwrap();
+        let report = |id, step: u8| Report {
+            position: position(id, 7, &[]),
+            prepared: (step > 0).then(|| plan.token()),
+            is_fenced: step > 1,
+        };
+        let action = |own: u8, second: Answer, third: u8| {
+            let others = [second, Answer::Report(report(3, third))];
+            next_action(&report(1, own), (own > 0).then_some(&plan), &others).unwrap()
+        };
+        let at = |step| Answer::Report(report(2, step));
+        let absent = || Answer::Absent(String::new());
+        assert_eq!(action(0, absent(), 0), Action::Wait);
+        assert_eq!(action(0, at(0), 1), Action::Prepare(plan.clone()));
+        assert_eq!([action(1, at(0), 1), action(1, absent(), 2)], [Action::Wait, Action::Wait]);
+        assert_eq!(action(1, at(1), 2), Action::Fence);
+        assert_eq!([action(2, at(1), 2), action(2, absent(), 2)], [Action::Wait, Action::Wait]);
+        assert_eq!([action(2, at(2), 2), action(2, Answer::Switched, 2)], [Action::Switch, Action::Switch]);
+
+        let has_run_etcd = Answer::Report(Report { position: position(2, 8, &[]), ..report(2, 0) });
+        assert_eq!(action(2, has_run_etcd, 2), Action::Abandon);
+    }
+}

@@ -1,0 +1,250 @@
+//! Applies the entries of etcd's WAL that its database lacks, with the outcome that they have in etcd.
+//!
+//! etcd checks permissions and alarms when it applies an entry, so its WAL also has the requests that it has refused.
+//! An entry whose outcome is not certain stops the takeover.
+
+use std::collections::BTreeSet;
+
+use kv_client::command::{Command, LEASE_TTL_MS, Operation, Outcome, Transaction, UserId};
+use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction;
+use kv_client::etcd::etcdserverpb::request_op::Request as Step;
+use kv_client::etcd::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
+};
+use prost::Message;
+
+use crate::backup::etcd::wal::Unapplied;
+use crate::server::admitted_transaction;
+use crate::store::Store;
+
+/// etcd refuses a lease with a longer TTL.
+const MOST_LEASE_SECONDS: i64 = 9_000_000_000;
+
+/// The fields of etcd's `InternalRaftRequest` that a replay understands.
+#[derive(Message)]
+struct Request {
+    #[prost(message, optional, tag = "100")]
+    header: Option<Header>,
+    #[prost(message, optional, tag = "4")]
+    put: Option<PutRequest>,
+    #[prost(message, optional, tag = "5")]
+    delete: Option<DeleteRangeRequest>,
+    #[prost(message, optional, tag = "6")]
+    transaction: Option<TxnRequest>,
+    #[prost(message, optional, tag = "7")]
+    compaction: Option<CompactionRequest>,
+    #[prost(message, optional, tag = "8")]
+    grant: Option<LeaseGrantRequest>,
+    #[prost(message, optional, tag = "9")]
+    revoke: Option<LeaseRevokeRequest>,
+    #[prost(message, optional, tag = "10")]
+    alarm: Option<AlarmRequest>,
+}
+
+#[derive(Message)]
+struct Header {
+    #[prost(string, tag = "2")]
+    user: String,
+    /// The revision of the users and roles at which the user has logged in.
+    #[prost(uint64, tag = "3")]
+    auth_revision: u64,
+}
+
+/// What an entry is, if its outcome is not certain.
+type Uncertain = &'static str;
+
+struct Replay<'a> {
+    store: &'a mut Store,
+    /// The type and the member of each active alarm.
+    alarms: BTreeSet<(i32, u64)>,
+}
+
+/// `alarms` are those in the database, from which `store` comes.
+pub(super) fn apply<'a>(
+    store: &mut Store,
+    alarms: &[AlarmMember],
+    entries: impl IntoIterator<Item = &'a Unapplied>,
+) -> Result<(), String> {
+    let alarms = alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect();
+    let mut replay = Replay { store, alarms };
+    for entry in entries {
+        replay.entry(entry).map_err(|what| {
+            format!(
+                "its database lacks entry {} of its WAL, which is {what}. Start etcd once more on all members, let it \
+                 complete one write, and stop it with SIGTERM",
+                entry.index
+            )
+        })?;
+    }
+    Ok(())
+}
+
+impl Replay<'_> {
+    fn has_alarm(&self, kind: AlarmType) -> bool {
+        self.alarms.iter().any(|(active, _)| *active == i32::from(kind))
+    }
+
+    fn entry(&mut self, entry: &Unapplied) -> Result<(), Uncertain> {
+        let request = Request::decode(entry.request.clone().ok_or("a membership change")?);
+        if !entry.is_change() {
+            if let Ok(Request { alarm: Some(alarm), .. }) = request {
+                self.alarm(&alarm);
+            }
+            return Ok(());
+        }
+        let request = request.map_err(|_undecodable| "an unknown request")?;
+        let header = request.header.unwrap_or_default();
+        let single =
+            |step| TxnRequest { success: vec![RequestOp { request: Some(step) }], ..TxnRequest::default() };
+        if self.has_alarm(AlarmType::Corrupt) {
+            Err("a change during the alarm CORRUPT")
+        } else if let Some(put) = request.put {
+            self.transaction(&header, &single(Step::RequestPut(put)), false)
+        } else if let Some(delete) = request.delete {
+            self.transaction(&header, &single(Step::RequestDeleteRange(delete)), false)
+        } else if let Some(transaction) = request.transaction {
+            self.transaction(&header, &transaction, true)
+        } else if let Some(CompactionRequest { revision, .. }) = request.compaction {
+            self.run(None, &Command::Compact { revision: u64::try_from(revision).unwrap_or(0) }).map(drop)
+        } else if let Some(grant) = request.grant {
+            self.grant(&grant)
+        } else if let Some(LeaseRevokeRequest { id }) = request.revoke {
+            self.revoke(&header, id.cast_unsigned())
+        } else {
+            Err("a change of users or roles, or an unknown request")
+        }
+    }
+
+    fn alarm(&mut self, request: &AlarmRequest) {
+        let alarm = (request.alarm, request.member_id);
+        match request.action() {
+            AlarmAction::Activate => _ = self.alarms.insert(alarm),
+            AlarmAction::Deactivate => _ = self.alarms.remove(&alarm),
+            AlarmAction::Get => {}
+        }
+    }
+
+    /// The user whose permissions count, or `None` if etcd refuses each use of a key by this request.
+    fn user(&self, header: &Header) -> Option<UserId> {
+        let access = self.store.access();
+        if !access.is_enabled() {
+            return Some(UserId::NONE);
+        }
+        let (user, _) = access.find(&header.user)?;
+        (header.auth_revision >= access.etcd_revision()).then_some(user)
+    }
+
+    fn transaction(&mut self, header: &Header, request: &TxnRequest, is_txn: bool) -> Result<(), Uncertain> {
+        // Under NOSPACE, etcd refuses a put in either branch, but does not look into nested transactions.
+        let mut steps = request.success.iter().chain(&request.failure);
+        let has_put = steps.any(|step| matches!(step.request, Some(Step::RequestPut(_))));
+        if has_put && self.has_alarm(AlarmType::Nospace) {
+            return Ok(());
+        }
+        let transaction = admitted_transaction(request).ok_or("an invalid transaction")?;
+        let depends_on_release = is_txn && has_checks_of_newer_releases(&transaction);
+        let outcome = match self.user(header) {
+            Some(user) => self.run(Some(user), &Command::Transaction(transaction))?,
+            None => return Ok(()),
+        };
+        match outcome {
+            Outcome::Access(_) if depends_on_release => {
+                Err("a transaction that only some etcd releases permit")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn grant(&mut self, request: &LeaseGrantRequest) -> Result<(), Uncertain> {
+        if self.has_alarm(AlarmType::Nospace) || request.ttl > MOST_LEASE_SECONDS || request.id == 0 {
+            return Ok(());
+        }
+        // etcd raises a shorter TTL to at least 2 s with its default timeouts.
+        let ttl_ms = (request.ttl.max(2).cast_unsigned() * 1000).min(*LEASE_TTL_MS.end());
+        self.run(None, &Command::GrantLease { lease: request.id.cast_unsigned(), ttl_ms }).map(drop)
+    }
+
+    fn revoke(&mut self, header: &Header, lease: u64) -> Result<(), Uncertain> {
+        let command = Command::RevokeLease { lease };
+        let access = self.store.access();
+        let is_root = access.roles_of(&header.user).is_some_and(|roles| roles.contains("root"));
+        // etcd checks only the keys of the lease, and none for an administrator.
+        if is_root || self.store.count_keys_of_lease(lease) == 0 {
+            return self.run(None, &command).map(drop);
+        }
+        match self.user(header) {
+            Some(user) => self.run(Some(user), &command).map(drop),
+            None => Ok(()),
+        }
+    }
+
+    fn run(&mut self, user: Option<UserId>, command: &Command<'_>) -> Result<Outcome, Uncertain> {
+        const TOO_LARGE: Uncertain = "a request beyond the limits of kvd";
+        command.encode_wide(&mut Vec::new()).map_err(|_limit| TOO_LARGE)?;
+        match self.store.replay(user, command) {
+            outcome @ (Outcome::Done
+            | Outcome::Ran { .. }
+            | Outcome::KeyMissing
+            | Outcome::LeaseGranted { .. }
+            | Outcome::LeaseExists { .. }
+            | Outcome::LeaseUnknown { .. }
+            | Outcome::Compacted { .. }
+            | Outcome::FutureRevision { .. }
+            | Outcome::Access(_)) => Ok(outcome),
+            _ => Err(TOO_LARGE),
+        }
+    }
+}
+
+/// Older releases check neither nested transactions, nor the lease and the previous value of a put in a transaction.
+fn has_checks_of_newer_releases(transaction: &Transaction<'_>) -> bool {
+    transaction.then.iter().chain(&transaction.or_else).any(|operation| match operation {
+        Operation::Put(put) => put.previous || put.lease != Some(0),
+        other => matches!(other, Operation::Transaction(_)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{Builder, Keep};
+
+    fn put(key: &'static str) -> Request {
+        Request { put: Some(PutRequest { key: key.into(), ..PutRequest::default() }), ..Request::default() }
+    }
+
+    fn nospace(action: AlarmAction) -> Request {
+        let alarm = AlarmRequest { action: action.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
+        Request { alarm: Some(alarm), ..Request::default() }
+    }
+
+    fn replayed(requests: Vec<Option<Vec<u8>>>) -> Result<Vec<Vec<u8>>, String> {
+        let mut store = Builder::new(0, Keep::Everything).finish(raft_core::LogIndex(1)).store;
+        let entry = |(index, request): (u64, Option<Vec<u8>>)| Unapplied {
+            index,
+            term: 2,
+            request: request.map(Into::into),
+        };
+        let entries: Vec<_> = (2..).zip(requests).map(entry).collect();
+        apply(&mut store, &[], &entries)?;
+        Ok(store.keys().map(|pair| pair.key.to_vec()).collect())
+    }
+
+    #[test]
+    fn a_put_during_the_alarm_nospace_has_no_effect() {
+        let requests =
+            [put("a"), nospace(AlarmAction::Activate), put("b"), nospace(AlarmAction::Deactivate), put("c")];
+        let keys = replayed(requests.iter().map(|request| Some(request.encode_to_vec())).collect());
+        assert_eq!(keys.unwrap(), [b"a", b"c"]);
+    }
+
+    #[test]
+    fn a_change_of_members_or_users_stops_the_replay() {
+        assert!(
+            replayed(vec![None]).unwrap_err().contains("entry 2 of its WAL, which is a membership change")
+        );
+        let add_user = b"\xe2\x44\x00".to_vec();
+        assert!(replayed(vec![Some(Vec::new()), Some(add_user)]).unwrap_err().contains("users or roles"));
+    }
+}

@@ -1,0 +1,151 @@
+//! Puts a prepared data directory of kvd in the place of etcd's data.
+//!
+//! Invariant (one owner): one rename decides. Before it, etcd's data is in its place. After it, the temporary directory
+//! has etcd's files, and the next startup completes the moves.
+//!
+//! That rename exchanges the two entries named `member`, so etcd never finds an empty data directory. A file system that
+//! cannot exchange needs two renames, and has no `member` between them.
+//!
+//! In the nested layout, etcd's files stay below `member`. So a script that deletes `member` gets an empty directory,
+//! which `etcdutl` demands.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+
+use super::fence::Fence;
+use crate::layout::{self, ETCD_DATABASE, ETCD_LOG, MEMBER};
+
+/// The temporary directory.
+pub(super) const UNFINISHED: &str = "takeover.part";
+
+/// The file in it that states the plan for which its data is complete.
+pub(super) const PLAN: &str = "plan.json";
+
+/// The name of etcd's directory `member` after the takeover.
+pub(super) const ASIDE: &str = "etcd.old";
+
+pub(super) fn is_decided(dir: &Path) -> bool {
+    displaced_member(dir).is_some()
+}
+
+/// The place of etcd's directory `member` within the temporary directory.
+fn displaced_member(dir: &Path) -> Option<PathBuf> {
+    let unfinished = dir.join(UNFINISHED);
+    let exchanged = unfinished.join(MEMBER);
+    if exchanged.join(ETCD_DATABASE).exists() {
+        return Some(exchanged);
+    }
+    [true, false].into_iter().map(|nests| aside(&unfinished, nests)).find(|path| path.exists())
+}
+
+fn aside(dir: &Path, nests: bool) -> PathBuf {
+    if nests { dir.join(MEMBER).join(ASIDE) } else { dir.join(ASIDE) }
+}
+
+/// The point of no return.
+pub(super) fn decide(dir: &Path) -> io::Result<()> {
+    let unfinished = dir.join(UNFINISHED);
+    let prepared = unfinished.join(MEMBER);
+    match renameat_with(CWD, &prepared, CWD, dir.join(MEMBER), RenameFlags::EXCHANGE) {
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            fs::rename(dir.join(MEMBER), aside(&unfinished, prepared.is_dir()))
+        }
+        exchanged => Ok(exchanged?),
+    }
+}
+
+/// Moves all files of the temporary directory into the data directory. Returns the place of etcd's files.
+pub(super) fn complete(dir: &Path) -> io::Result<PathBuf> {
+    let unfinished = dir.join(UNFINISHED);
+    let etcd = displaced_member(dir).ok_or(io::ErrorKind::NotFound)?;
+    File::open(&unfinished)?.sync_all()?;
+    File::open(dir)?.sync_all()?;
+    Fence::of(&etcd.join(ETCD_LOG)).lift()?;
+    let mut names = Vec::new();
+    for file in unfinished.read_dir()? {
+        names.push(file?.file_name());
+    }
+    // `member` keeps etcd from starting, and etcd's files enforce invariant `one owner`.
+    names.sort_by_key(|name| (unfinished.join(name) == etcd, name != MEMBER));
+    for name in names {
+        let path = unfinished.join(&name);
+        if name == PLAN {
+            fs::remove_file(path)?;
+        } else if path == etcd {
+            fs::rename(path, aside(dir, dir.join(MEMBER).is_dir()))?;
+        } else {
+            fs::rename(path, dir.join(&name))?;
+        }
+        File::open(dir)?.sync_all()?;
+    }
+    fs::remove_dir_all(unfinished)?;
+    Ok(aside(dir, layout::data(dir) != dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::Contents;
+
+    /// Prepares a directory with the data of etcd, and its copy.
+    fn prepared(nests: bool) -> tempfile::TempDir {
+        let folder = tempfile::tempdir().unwrap();
+        let member = folder.path().join(MEMBER);
+        fs::create_dir_all(member.join("snap")).unwrap();
+        fs::write(member.join(ETCD_DATABASE), "etcd").unwrap();
+        Fence::of(&member.join(ETCD_LOG)).set().unwrap();
+        let unfinished = folder.path().join(UNFINISHED);
+        if nests {
+            layout::nest(&unfinished).unwrap();
+        }
+        fs::create_dir_all(layout::data(&unfinished).join("log")).unwrap();
+        layout::mark(&unfinished).unwrap();
+        fs::write(unfinished.join(PLAN), "").unwrap();
+        assert!(
+            !is_decided(folder.path()),
+            "without etcd's files, the temporary directory can be incomplete"
+        );
+        folder
+    }
+
+    fn check_completion(dir: &Path, nests: bool) {
+        assert!(is_decided(dir));
+        let kept = complete(dir).unwrap();
+        assert_eq!(Contents::of(dir), if nests { Contents::Nested } else { Contents::Flat });
+        assert!(layout::data(dir).join("log").exists() && !dir.join(UNFINISHED).exists());
+        assert_eq!(kept, aside(dir, nests));
+        assert!(kept.join(ETCD_DATABASE).exists() && !Fence::of(&kept.join(ETCD_LOG)).is_set());
+        assert!(!dir.join(PLAN).exists());
+    }
+
+    #[test]
+    fn the_next_start_completes_an_interrupted_takeover() {
+        for (nests, moved) in [(true, &[][..]), (false, &[]), (false, &["log"])] {
+            let folder = prepared(nests);
+            let dir = folder.path();
+            decide(dir).unwrap();
+            for name in moved {
+                fs::rename(dir.join(UNFINISHED).join(name), dir.join(name)).unwrap();
+            }
+            check_completion(dir, nests);
+        }
+    }
+
+    #[test]
+    fn so_it_does_after_two_renames_as_in_release_0_1_4() {
+        for (nests, moved) in [(true, &[][..]), (false, &[]), (false, &[MEMBER]), (false, &[MEMBER, "log"])] {
+            let folder = prepared(nests);
+            let dir = folder.path();
+            let unfinished = dir.join(UNFINISHED);
+            fs::rename(dir.join(MEMBER), aside(&unfinished, nests)).unwrap();
+            for name in moved {
+                fs::rename(unfinished.join(name), dir.join(name)).unwrap();
+            }
+            check_completion(dir, nests);
+        }
+    }
+}
