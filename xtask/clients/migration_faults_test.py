@@ -204,18 +204,17 @@ def a_member_goes_back_and_returns(site):
     assert [member.state() for member in members] == [expected] * 3
 
 
-def the_replay_equals_that_of_etcd(site, seed):
+def the_replay_gives_what_etcd_has_served(site, seed):
+    """A copy beside the running etcd is like its directory after SIGKILL. etcd's own replay can give another state."""
     requests = Requests(random.Random(seed))
     original, copy = (Member(site, site.members(1)[0], "etcd") for _ in range(2))
     start_without_commits([original])
     original.state()
     write(Server(address(original.settings)), requests, 40)
-    original.kill()
     Disks.replace(copy.dir, original.dir)
-    start([original], KVD)
-    start([copy], "etcd")
+    start([copy], KVD)
     assert original.state() == copy.state()
-    servers = (Server(address(member.settings)) for member in (copy, original))
+    servers = (Server(address(member.settings)) for member in (original, copy))
     compare(*servers, range(max(requests.compacted, 1), requests.revision + 1), requests)
 
 
@@ -234,7 +233,7 @@ def main():
             return [(member, itertools.count(1)) for member in members]
         return [(chance.choice(members), [chance.randint(1, FSYNCS)])]
 
-    replays = [(the_replay_equals_that_of_etcd, options.seed + n) for n in range(20 if options.all else 1)]
+    replays = [(the_replay_gives_what_etcd_has_served, options.seed + n) for n in range(20 if options.all else 1)]
     for test, *arguments in (
         (a_member_never_arrives,),
         (a_member_goes_back_and_returns,),

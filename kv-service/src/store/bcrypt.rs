@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::alphabet::BCRYPT;
 use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use kv_client::command::PasswordHash;
+use subtle::ConstantTimeEq;
 
 /// Each step of the cost doubles the time of a check. This cost takes seconds, during which other logins wait.
 pub(crate) const MOST_COST: u8 = 16;
@@ -71,8 +72,7 @@ pub(crate) fn verify(hash: &PasswordHash, password: &str) -> bool {
         return false;
     }
     let found = calculate(password, hash.hash[RESULT_BYTES], hash.salt);
-    // The comparison visits all bytes, to prevent timing attacks.
-    found.iter().zip(&hash.hash[..RESULT_BYTES]).fold(0, |bits, (left, right)| bits | (left ^ right)) == 0
+    found[..RESULT_BYTES].ct_eq(&hash.hash[..RESULT_BYTES]).into()
 }
 
 #[cfg(test)]

@@ -125,20 +125,23 @@ impl Exchange {
         })
     }
 
-    /// Like [`stream`](Self::stream), for a stream of watches.
-    pub(crate) async fn watch<F>(
+    /// Like [`stream`](Self::stream), but delays the headers of a JSON response until the first answer, as etcd does. Clients
+    /// such as etcd3gw take the status 200 for proof that the watch exists, or that the lease was renewed.
+    pub(crate) async fn confirmed_stream<F>(
         self,
+        changes: bool,
         handler: impl FnOnce(Arc<Api>, Requests, Answers) -> F,
     ) -> Response<Outgoing>
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let (encoding, deadline) = (self.encoding, self.deadline);
-        let mut response = self.stream(true, handler);
-        // Delays the headers until the first answer is ready. JSON clients such as etcd3gw assume
-        // that the watch exists as soon as the headers arrive.
+        let mut response = self.stream(changes, handler);
         if let (Encoding::Json, Outgoing::Stream(stream)) = (encoding, response.body_mut()) {
+            // A handler that times out must fail before the headers leave.
+            let deadline = deadline + Duration::from_secs(1);
             _ = timeout_at(deadline, poll_fn(|context| stream.poll_answer(context))).await;
+            *response.status_mut() = stream.http_status();
         }
         response
     }

@@ -44,6 +44,8 @@ pub(crate) struct Stream {
     answers: Answers,
     /// The gRPC trailers, which follow the last answer. `None` until the handler has ended.
     trailers: Option<HeaderMap>,
+    /// The HTTP status of a JSON stream that has failed with no answer waiting.
+    failure: Option<StatusCode>,
     _memory: Share,
 }
 
@@ -215,7 +217,7 @@ impl Drop for Buffer {
 
 impl Stream {
     pub(crate) fn new(handler: Handler, answers: Answers, _memory: Share) -> Self {
-        Self { handler: Some(handler), answers, trailers: None, _memory }
+        Self { handler: Some(handler), answers, trailers: None, failure: None, _memory }
     }
 
     /// Runs the handler until it has added an answer, or has ended.
@@ -230,6 +232,11 @@ impl Stream {
         self.handler = None;
         self.end(result);
         Poll::Ready(())
+    }
+
+    /// The HTTP status for a response whose headers are not sent yet.
+    pub(crate) fn http_status(&self) -> StatusCode {
+        self.failure.unwrap_or(StatusCode::OK)
     }
 
     /// Records that the client reads, although the stream cannot send yet.
@@ -256,7 +263,10 @@ impl Stream {
                 add_result(&mut trailers, result.as_ref().copied());
                 self.trailers = Some(trailers);
             }
-            (Encoding::Json, Err(status)) => self.answers.send_part(super::json::stream_error(&status)),
+            (Encoding::Json, Err(status)) => {
+                self.failure = (self.unread() == 0).then(|| status.http());
+                self.answers.send_part(super::json::stream_error(&status));
+            }
             (Encoding::Json, Ok(())) => {}
         }
     }
