@@ -19,19 +19,19 @@ def has_switched(host: Host) -> bool:
     return host.run('test -f "$ETCD_DATA_DIR/member/snap/db" || echo switched') != ""
 
 
-def go_back(hosts: Sequence[Host]) -> None:
+def go_back(hosts: Sequence[Host], absent: int = 0) -> None:
     [lift], [convert], restore, replace_wal, _ = manual("Go back to etcd")
     switched = [host for host in hosts if has_switched(host)]
-    if not switched:
-        for host in hosts:
+    unswitched = [host for host in hosts if host not in switched]
+    if 2 * len(unswitched) > len(hosts) + absent:
+        for host in unswitched:
             host.run(lift)
         return
 
     def converted(host: Host) -> tuple[int, int]:
         printed = host.run(f"rm -f back.db; {convert} 2>&1")
         position = re.search(r"entry (\d+) of term (\d+)", printed)
-        assert position, printed
-        return int(position[2]), int(position[1])
+        return (int(position[2]), int(position[1])) if position else (0, 0)
 
     converted(max(switched, key=converted))
     for host in hosts:

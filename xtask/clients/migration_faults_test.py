@@ -33,7 +33,7 @@ int fsync(int file) { return count(SYS_fsync, file); }
 int fdatasync(int file) { return count(SYS_fdatasync, file); }
 """
 # A takeover makes about this many.
-FSYNCS = 30
+FSYNCS = 60
 
 
 def start(members, server):
@@ -141,7 +141,7 @@ def returns_from_etcd(members, expected, has_served):
 
 def goes_back_without(members, absent, expected):
     present = [member for member in members if member is not absent]
-    go_back(present)
+    go_back(present, absent=1)
     assert start_etcd(present) == present
     assert [member.state() for member in present] == [expected] * 2
     # The absent member cannot serve beside etcd.
@@ -233,7 +233,9 @@ def main():
             return [(member, itertools.count(1)) for member in members]
         return [(chance.choice(members), [chance.randint(1, FSYNCS)])]
 
-    replays = [(the_replay_gives_what_etcd_has_served, options.seed + n) for n in range(20 if options.all else 1)]
+    replays = [
+        (the_replay_gives_what_etcd_has_served, options.seed + n) for n in range(20 if options.all else 1)
+    ]
     for test, *arguments in (
         (a_member_never_arrives,),
         (a_member_goes_back_and_returns,),

@@ -145,7 +145,12 @@ def migrate(site, seed):
     spacing, is_killed = chance.choice([0, 0.3, 3]), chance.random() < 0.3
     for member in chance.sample(members, count):
         member.kill() if is_killed else member.stop()
-        member.server = KVD
+        # etcd ignores this list after its first start, so it can be from a time without TLS.
+        member.server = (
+            f'env ETCD_INITIAL_CLUSTER="${{ETCD_INITIAL_CLUSTER//https/http}}" {KVD}'
+            if seed % 4 == 3
+            else KVD
+        )
         member.start()
         time.sleep(chance.uniform(0, spacing))
     await_writes(writers)

@@ -96,6 +96,9 @@ def switch_and_return(site, switch):
     until("kvd answers again", lambda: all(map(answers, servers)))
     assert all(keys(server) == written for server in servers)
     site.run(f"kvctl -e {servers[2]} put e new", {})
+    for machine in machines:
+        machine.run("systemctl stop etcd")
+    go_back(machines)
 
 
 for method in in_place, from_a_snapshot:

@@ -55,6 +55,38 @@ def a_learner_is_refused(site):
     assert member.state() == expected
 
 
+def a_promotion_and_a_new_url_count_although_the_database_lacks_them(site, flags):
+    first, second = (Member(site, settings, f"etcd {flags}") for settings in site.members(2))
+    url = second.settings["ETCD_LISTEN_PEER_URLS"]
+    first.settings["ETCD_INITIAL_CLUSTER"] = f"n1={first.settings['ETCD_LISTEN_PEER_URLS']}"
+    first.start()
+    added = first.etcdctl(f"member add n2 --learner --peer-urls {url}").split()[1]
+    second.start("--initial-cluster-state existing")
+    first.etcdctl(f"member promote {added}")
+    url = site.members(1)[0]["ETCD_LISTEN_PEER_URLS"]
+    first.etcdctl(f"member update {added} --peer-urls {url}")
+    second.stop()
+    second.settings |= {"ETCD_LISTEN_PEER_URLS": url, "ETCD_INITIAL_ADVERTISE_PEER_URLS": url}
+    second.start()
+    expected, _ = fill(second)
+    for member in first, second:
+        member.kill()
+        member.server = KVD
+        member.start()
+    assert first.state() == second.state() == expected
+
+
+def a_running_etcd_keeps_its_wal_beside_a_node_with_the_same_setting(site):
+    wal = {"ETCD_WAL_DIR": str(site.folder / "wal")}
+    etcd, drill = (Member(site, site.members(1)[0] | wal, server) for server in ("etcd", KVD))
+    for member in etcd, drill:
+        member.start()
+        member.state()
+    etcd.stop()
+    etcd.start()
+    etcd.state()
+
+
 def members_of_release_3_4_start_from_the_newest_state(site):
     members = cluster(site, 3, OLD_ETCD)
     members[0].stop()
@@ -94,6 +126,9 @@ for test, *arguments in (
     (a_stopped_member_is_taken_over, "etcd", "", "member/etcd.old"),
     (a_stopped_member_is_taken_over, OLD_ETCD, "--upgrade-trial", "etcd.old"),
     (a_learner_is_refused,),
+    (a_promotion_and_a_new_url_count_although_the_database_lacks_them, ""),
+    (a_promotion_and_a_new_url_count_although_the_database_lacks_them, "--snapshot-count 2"),
+    (a_running_etcd_keeps_its_wal_beside_a_node_with_the_same_setting,),
     (members_of_release_3_4_start_from_the_newest_state,),
     (restores_of_release_3_4_form_a_cluster,),
     (a_restored_member_can_be_forced_to_run_alone,),

@@ -20,6 +20,7 @@
 pub(crate) mod access;
 pub(super) mod bbolt;
 pub(crate) mod folder;
+mod members;
 pub(super) mod read;
 pub(crate) mod wal;
 mod write;

@@ -7,8 +7,10 @@ use raft_net::connector::Listener;
 use tokio::sync::watch;
 
 use super::{Ports, StartError};
+use crate::config::listen::Plan;
 use crate::config::{Config, ExtraSettings};
 use crate::layout::{self, Contents};
+use crate::membership::url::Dials;
 use crate::memory::Limit;
 use crate::server::waiting;
 use crate::takeover;
@@ -41,6 +43,17 @@ pub fn check_takeover(config: &Config, extra: &ExtraSettings) -> Result<Option<S
     match takeover::preview(&settings(config, extra)) {
         Ok(checked) => checked.map(|()| Some(format!("{dir}: this member passes the checks of a takeover"))),
         Err(reason) => Ok(Some(format!("warning: {dir}: the data of etcd cannot be checked now: {reason}"))),
+    }
+}
+
+/// etcd ignores `--initial-cluster` after its first start, so that list can have `http` for members that use TLS by now.
+pub(super) fn correct_schemes(plan: &mut Plan, config: &Config, extra: &ExtraSettings) {
+    let is_in_doubt = plan.dials == Dials::Both && plan.listed.iter().any(|url| !url.is_encrypted());
+    if extra.etcd_folder
+        && is_in_doubt
+        && let Some(recorded) = takeover::recorded_urls(&settings(config, extra))
+    {
+        plan.listed = recorded;
     }
 }
 

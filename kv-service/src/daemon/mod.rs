@@ -87,8 +87,9 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
     threads::block_on(extra, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
         descriptors::raise_limit();
-        let (mut ports, mut metrics, sockets) =
-            Ports::bind(extra.listen.plan(&config)?, extra.socket_mode).await?;
+        let mut plan = extra.listen.plan(&config)?;
+        etcd_folder::correct_schemes(&mut plan, &config, extra);
+        let (mut ports, mut metrics, sockets) = Ports::bind(plan, extra.socket_mode).await?;
         let extra = &mut extra.clone();
         port_zero::resolve(&mut config, extra, &sockets);
         if extra.etcd_membership {

@@ -8,6 +8,10 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::FlockOperation::NonBlockingLockShared;
+use rustix::fs::fcntl_lock;
+use rustix::io::Errno;
+
 const NAME: &str = "ffffffffffffffff-ffffffffffffffff.wal";
 const SEAL: &str = "README";
 const NOTICE: &str = "kvd has taken over the data of this WAL, which is outdated now. This directory keeps etcd from \
@@ -37,8 +41,18 @@ impl Fence {
 
     /// Whether the directory has a segment that etcd could read.
     pub(super) fn has_segments(&self) -> bool {
-        let mut paths = self.wal_dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-        paths.any(|path| path.extension().is_some_and(|extension| extension == "wal") && path.is_file())
+        self.segments().next().is_some()
+    }
+
+    /// Whether a running etcd has locked a segment.
+    pub(super) fn is_in_use(&self) -> bool {
+        let mut files = self.segments().filter_map(|path| File::open(path).ok());
+        files.any(|file| matches!(fcntl_lock(file, NonBlockingLockShared), Err(Errno::AGAIN | Errno::ACCESS)))
+    }
+
+    fn segments(&self) -> impl Iterator<Item = PathBuf> {
+        let paths = self.wal_dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "wal") && path.is_file())
     }
 
     pub(super) fn set(&self) -> io::Result<()> {

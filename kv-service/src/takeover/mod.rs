@@ -31,8 +31,9 @@ use kv_client::escape::shell_operand;
 use raft_net::connector::{Connector, Listener};
 use tokio::sync::oneshot;
 
-use crate::backup::etcd::folder::EtcdFolder;
+use crate::backup::etcd::folder::{EtcdFolder, Member};
 use crate::layout::{Contents, ETCD_LOG, MEMBER};
+use crate::membership::url::Url;
 use crate::node::bootstrap::Note;
 use copy::NewCluster;
 use fence::Fence;
@@ -70,12 +71,18 @@ impl Settings {
     /// Tells the operator how to return to etcd, before the switch.
     fn rollback(&self) -> String {
         let fence = self.fence();
-        if !fence.is_set() || fence.is_sealed() {
+        if fence.is_sealed() {
+            return format!(
+                "etcd's files are unchanged, but {} keeps etcd from starting",
+                fence.path().display()
+            );
+        }
+        if !fence.is_set() {
             return "etcd's files are unchanged, so changing the image or binary back just works".to_owned();
         }
         format!(
-            "etcd's files are unchanged, but fenced. If no member has switched, stop kvd on all of them, and lift each fence \
-             with rmdir {}",
+            "etcd's files are unchanged, but fenced. To go back, see \"Go back to etcd\" in the manual, which lifts the \
+             fence {}",
             shell_operand(&fence.path().to_string_lossy(), "")
         )
     }
@@ -184,8 +191,10 @@ fn examine(settings: &Settings) -> Result<(Source, Option<plan::Plan>), String> 
 /// Makes the checks of a takeover without a lock, so etcd may run. The outer error says that they could not be made.
 pub(crate) fn preview(settings: &Settings) -> Result<Result<(), String>, String> {
     let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
+    let has_gap = folder.log.gap().is_some();
     let checked = match Source::new(folder, settings) {
         Ok(source) => source.check_resources(settings).map_err(reason)?,
+        Err(_) if has_gap => return Err("etcd has changed its files meanwhile: try again".to_owned()),
         Err(reason) => Err(reason),
     };
     Ok(checked.map_err(|reason| settings.refusal(&reason)))
@@ -194,17 +203,30 @@ pub(crate) fn preview(settings: &Settings) -> Result<Result<(), String>, String>
 /// Keeps etcd from replaying a separate WAL directory, once kvd has the data. Also covers takeovers by release 0.1.4.
 pub(crate) fn seal_old_wal(settings: &Settings) {
     let fence = settings.fence();
-    if settings.has_separate_wal()
-        && fence.has_segments()
-        && !fence.is_sealed()
-        && let Err(error) = fence.seal()
-    {
-        tracing::warn!(
-            %error,
-            "cannot write to {}, so etcd could replay that outdated WAL after a rollback: empty the directory",
-            settings.wal_dir.display()
-        );
+    if !settings.has_separate_wal() || !fence.has_segments() || fence.is_sealed() {
+        return;
     }
+    let wal_dir = settings.wal_dir.display();
+    if fence.is_in_use() {
+        tracing::warn!("a running etcd uses the WAL directory {wal_dir}: remove --wal-dir from this node");
+        return;
+    }
+    match fence.seal() {
+        Ok(()) => tracing::warn!(
+            "created {}, so that etcd cannot replay that outdated WAL. If it belongs to other data, delete that directory",
+            fence.path().display()
+        ),
+        Err(error) => tracing::warn!(
+            %error,
+            "cannot write to {wal_dir}, so etcd could replay that outdated WAL after a rollback: empty the directory"
+        ),
+    }
+}
+
+/// The peer URLs that etcd has recorded, if its data is readable.
+pub(crate) fn recorded_urls(settings: &Settings) -> Option<Vec<Url>> {
+    let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).ok()?;
+    folder.members.iter().map(Member::url).collect()
 }
 
 /// Keeps a second node from the same takeover.

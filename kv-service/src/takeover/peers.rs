@@ -151,13 +151,12 @@ pub(super) async fn ask(connector: &dyn Connector, member: &Member, own: &Report
 /// Asks a program that takes no part in a takeover. A member that has switched waits for the others as after a
 /// restore, and states the token of its plan.
 async fn greet(connector: &dyn Connector, address: &str, own: &Report) -> Answer {
-    let Some(token) = token_statement(own.prepared.as_deref()) else {
-        return Answer::Absent("etcd still runs there, or a program that rejects this member".to_owned());
-    };
+    let token = token_statement(own.prepared.as_deref());
+    let has_token = |said: Introduction| token.as_ref().is_some_and(|token| said.statements.contains(token));
     match raft_net::greet(connector, address, &anonymous(&own.position.name), CALL_TIMEOUT).await {
-        Ok(greeting) if Introduction::said(&greeting.hello).statements.contains(&token) => Answer::Switched,
+        Ok(greeting) if has_token(Introduction::said(&greeting.hello)) => Answer::Switched,
         Ok(_) => Answer::Absent("kvd runs there with other data".to_owned()),
-        Err(_) => Answer::Absent("etcd runs there again".to_owned()),
+        Err(_) => Answer::Absent("etcd still runs there, or a program that rejects this member".to_owned()),
     }
 }
 

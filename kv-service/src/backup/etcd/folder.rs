@@ -13,8 +13,8 @@ use kv_client::escape::shell_option;
 use kv_client::etcd::etcdserverpb::AlarmMember;
 use serde::{Deserialize, Serialize};
 
-use super::read;
 use super::wal::Log;
+use super::{members, read};
 use crate::backup::file::read_error;
 use crate::backup::{Backup, BackupError};
 use crate::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER};
@@ -34,9 +34,14 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// The address of the first URL.
+    /// The first URL, on which the others connect.
+    pub(crate) fn url(&self) -> Option<Url> {
+        let url: Url = self.peer_urls.first()?.parse().ok()?;
+        Some(Url::new(url.address().reachable(), url.is_encrypted()))
+    }
+
     pub(crate) fn address(&self) -> Option<String> {
-        Some(self.peer_urls.first()?.parse::<Url>().ok()?.address().reachable().to_string())
+        Some(self.url()?.address().to_string())
     }
 }
 
@@ -94,8 +99,12 @@ impl EtcdFolder {
         // After a restore by release 3.4, only the log has the members.
         let described = if log.is_restored() { &log.founders } else { &listed };
         let members: Result<_, _> = described.iter().map(|json| serde_json::from_slice(json)).collect();
-        let members =
+        let snap_dir = path.with_file_name("");
+        let mut members =
             members.map_err(|error| BackupError::Damaged { path, reason: format!("a member: {error}") })?;
+        if !log.is_restored() {
+            members::correct(&mut members, &snap_dir, &log);
+        }
         Ok(Self { dir: dir.to_owned(), database, length, log, members, alarms })
     }
 

@@ -64,10 +64,14 @@ struct Entry {
     data: Bytes,
 }
 
-#[derive(Message)]
-struct MemberChange {
+#[derive(PartialEq, Eq, Message)]
+pub(super) struct MemberChange {
+    #[prost(int32, tag = "2")]
+    pub(super) kind: i32,
+    #[prost(uint64, tag = "3")]
+    pub(super) member: u64,
     #[prost(bytes = "vec", tag = "4")]
-    description: Vec<u8>,
+    pub(super) description: Vec<u8>,
 }
 
 #[derive(Message)]
@@ -101,6 +105,10 @@ pub(crate) struct Log {
     pub(super) last_index: u64,
     /// The descriptions of the members in the entries of term 1, in which no member leads.
     pub(super) founders: Vec<Vec<u8>>,
+    /// All membership changes, with the indexes of their entries.
+    pub(super) member_changes: Vec<(u64, MemberChange)>,
+    /// The files have each entry from this one on.
+    pub(super) contiguous_from: u64,
     snapshot: u64,
     /// The last entry that the database has applied.
     pub(crate) applied: u64,
@@ -147,6 +155,13 @@ impl Log {
     }
 
     fn add(&mut self, entry: &Entry) -> io::Result<()> {
+        if entry.index > self.last_index + 1 {
+            self.contiguous_from = entry.index;
+        }
+        self.member_changes.truncate(self.member_changes.partition_point(|(index, _)| *index < entry.index));
+        if entry.kind != 0 {
+            self.member_changes.push((entry.index, MemberChange::decode(&entry.data[..])?));
+        }
         self.last_term = entry.term;
         self.last_index = entry.index;
         if entry.term == 1 && entry.kind != 0 {
