@@ -66,12 +66,27 @@ impl Network {
 
     /// Listens for other nodes only.
     pub(crate) async fn listen_for_peers(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
-        let listener = Box::new(TcpListener::bind_for_peers(address.as_str()).await?);
+        Ok(self.for_accepted_peers(Box::new(TcpListener::bind_for_peers(address.as_str()).await?)))
+    }
+
+    /// Adds TLS to a listener, if the node uses it.
+    #[cfg_attr(not(feature = "tls"), expect(clippy::unused_self, reason = "only TLS changes the listener"))]
+    pub(crate) fn for_accepted_peers(&self, listener: Box<dyn Listener>) -> Box<dyn Listener> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.peer_tls {
-            return Ok(Box::new(TlsListener::new(listener, Arc::clone(tls), Callers::Nodes)));
+            return Box::new(TlsListener::new(listener, Arc::clone(tls), Callers::Nodes));
         }
-        Ok(listener)
+        listener
+    }
+
+    /// Opens the connections with `connector` instead of TCP, below TLS if the node uses it.
+    pub(crate) fn dialing(mut self, connector: Arc<dyn Connector>) -> Self {
+        self.connector = connector;
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.peer_tls {
+            self.connector = Arc::new(TlsConnector::new(self.connector, Arc::clone(tls)));
+        }
+        self
     }
 }
 

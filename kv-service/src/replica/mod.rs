@@ -67,7 +67,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use raft_core::node::{self, NodeHandle};
 use raft_log::LogStats;
-use raft_net::connector::Connector;
 use raft_net::{Local, Statistics};
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
@@ -92,6 +91,7 @@ pub use raft_core::node::Consistency;
 pub use raft_core::snapshot::SnapshotView;
 pub use raft_core::state_machine::{ApplyError, Digester, StateMachine};
 pub use raft_core::types::{EntryId, LogIndex, Term};
+pub use raft_net::connector::{Accepted, BoxStream, Connector, Listener};
 #[cfg(feature = "tls")]
 pub use raft_net::tls::TlsFiles;
 pub use recovery::{RecoverError, Survivor};
@@ -234,7 +234,22 @@ impl<M: StateMachine> Replica<M> {
         extra: ExtraOptions,
         state_machine: M,
     ) -> Result<Self, StartError> {
-        start::start(options, &extra, state_machine).await
+        start::start(options, &extra, None, state_machine).await
+    }
+
+    /// Like [`start_with_extra`](Self::start_with_extra), but the replica binds no port. It accepts the other replicas from
+    /// `listener`, and dials them with [`ExtraOptions::with_connector`]. So it can share the port of the application,
+    /// which then decides who may connect, unless the replicas use TLS. The replica drops the listener when it stops.
+    ///
+    /// # Errors
+    /// The errors of [`start_with_extra`](Self::start_with_extra).
+    pub async fn start_on(
+        listener: impl Listener,
+        options: Options,
+        extra: ExtraOptions,
+        state_machine: M,
+    ) -> Result<Self, StartError> {
+        start::start(options, &extra, Some(Box::new(listener)), state_machine).await
     }
 
     /// Replicates an encoded command, and returns its reply when this replica has applied it. The call works on

@@ -1,12 +1,16 @@
 //! The options of a replica.
 
+use std::fmt;
 use std::io::{self, Read};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::driver::SnapshotPolicy;
 use raft_log::LogOptions;
+use raft_net::connector::Connector;
 
 use crate::node::StartError;
 use crate::node::address::Address;
@@ -109,6 +113,20 @@ pub struct ExtraOptions {
     /// errors to the `Deserialize` of the command and the state, and catches a panic there. The default is `true`, except
     /// with `panic = "abort"`: turn it on there only if no `Deserialize` can panic.
     pub check_types: bool,
+    pub(super) connector: Option<OwnConnector>,
+}
+
+#[derive(Clone)]
+pub(super) struct OwnConnector(Arc<dyn Connector>);
+
+// `ExtraOptions` has these traits in earlier releases, and only passes the connector on.
+impl UnwindSafe for OwnConnector {}
+impl RefUnwindSafe for OwnConnector {}
+
+impl fmt::Debug for OwnConnector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Connector")
+    }
 }
 
 impl Default for ExtraOptions {
@@ -123,16 +141,29 @@ impl Default for ExtraOptions {
             hold_version: None,
             compare_interval: Some(Duration::from_secs(2)),
             check_types: cfg!(panic = "unwind"),
+            connector: None,
         }
     }
 }
 
 impl ExtraOptions {
+    /// Opens the connections to other replicas with `connector` instead of TCP, also in a recovery. It gets their
+    /// [`Options::address`]. Its streams must arrive at the listener of [`start_on`](super::Replica::start_on).
+    #[must_use]
+    pub fn with_connector(mut self, connector: impl Connector) -> Self {
+        self.connector = Some(OwnConnector(Arc::new(connector)));
+        self
+    }
+
     /// Reads the certificates, if the replica uses TLS.
     pub(super) fn network(&self) -> Result<Network, StartError> {
         #[cfg(feature = "tls")]
-        return Ok(Network::for_peers(self.tls.clone())?);
+        let network = Network::for_peers(self.tls.clone())?;
         #[cfg(not(feature = "tls"))]
-        Ok(Network::plain())
+        let network = Network::plain();
+        Ok(match &self.connector {
+            Some(OwnConnector(connector)) => network.dialing(Arc::clone(connector)),
+            None => network,
+        })
     }
 }

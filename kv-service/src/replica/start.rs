@@ -7,6 +7,7 @@ use raft_core::fs::StdFs;
 use raft_core::node::{self, ExtraParts};
 use raft_core::state_machine::StateMachine;
 use raft_net::Local;
+use raft_net::connector::Listener;
 use tokio::sync::{broadcast, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -30,13 +31,15 @@ use crate::node::{Host, Os, StartError, calls, disk_space, promise};
 pub(super) async fn start<M: StateMachine>(
     options: Options,
     extra: &ExtraOptions,
+    listener: Option<Box<dyn Listener>>,
     state_machine: M,
 ) -> Result<Replica<M>, StartError> {
     let max_entry_bytes = options.raft.max_entry_bytes;
     let newest = state_machine.application_version();
     let program = Program { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
     let reflection = Reflection::of(&state_machine, extra.check_types);
-    let Prepared { connected, folder, port, schemas } = prepare(options, extra, program, reflection).await?;
+    let Prepared { connected, folder, port, schemas } =
+        prepare(options, extra, listener, program, reflection).await?;
     let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
     let in_snapshot = connected.opened.newest_snapshot().configuration.as_deref();
     let snapshot_version = in_snapshot.and_then(versions::of).unwrap_or(1);
@@ -185,13 +188,17 @@ struct Prepared {
 async fn prepare(
     options: Options,
     extra: &ExtraOptions,
+    listener: Option<Box<dyn Listener>>,
     program: Program,
     reflection: Option<Reflection>,
 ) -> Result<Prepared, StartError> {
     let Options { dir, name, address, replicas, raft, snapshots } = options;
     let network = extra.network()?;
     let listen = extra.listen.as_ref().unwrap_or(&address);
-    let listener = network.listen_for_peers(listen).await;
+    let listener = match listener {
+        Some(own) => Ok(network.for_accepted_peers(own)),
+        None => network.listen_for_peers(listen).await,
+    };
     let listener =
         listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
     let (listener, port) = ending::report_closing(listener);

@@ -39,6 +39,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     let crates = bank.count_dependencies()?;
     ensure!(crates <= MOST_CRATES, "the program builds {crates} crates (expected at most {MOST_CRATES})");
     survive_a_killed_leader(&bank)?;
+    share_a_port(&dependencies)?;
 
     share_a_cluster_with_the_last_release(&bank, &dependencies, &extended(program, &guide)?)?;
     continue_after_disasters(&bank)?;
@@ -57,7 +58,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
     println!(
         "library: {lines} lines, {crates} crates; {PAYMENTS} payments applied once each across a killed leader, and across an upgrade; \
-         the last release, a backup and a recovery keep the state"
+         the last release, a backup and a recovery keep the state; three replicas share their application's port"
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -96,6 +97,19 @@ impl Crate {
         let tree = command::output(&mut self.cargo(["tree", "--edges", "normal,build", "--prefix", "none"]))?;
         Ok(tree.lines().map(|line| line.trim_end_matches(" (*)")).collect::<BTreeSet<_>>().len())
     }
+}
+
+/// Runs the example whose replicas use the port of their application, as a crate of its own.
+fn share_a_port(dependencies: &str) -> Result<()> {
+    let root = workspace::root();
+    let dependencies = dependencies.replace("REPOSITORY", &format!("file://{}", root.display()));
+    let further = "[dependencies]\nasync-trait = \"0.1\"\ntempfile = \"3\"\n";
+    let example = Crate::new("shared-port", &dependencies.replacen("[dependencies]\n", further, 1))?;
+    fs::copy(root.join("kv-service/examples/shared_port.rs"), example.dir.join("src/main.rs"))?;
+    let output = command::output(&mut example.cargo(["run"]))?;
+    let has_survived = output.contains("from a snapshot: 5") && output.contains("write again: 7");
+    ensure!(has_survived, "the example shared_port prints {output}");
+    Ok(())
 }
 
 fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
