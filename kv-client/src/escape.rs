@@ -81,6 +81,19 @@ pub fn shell_word(text: &str) -> String {
     }
 }
 
+/// Like [`shell_word`], for any bytes.
+#[must_use]
+pub fn shell_bytes(bytes: &[u8]) -> String {
+    if let Ok(text) = str::from_utf8(bytes) {
+        return shell_word(text);
+    }
+    let escape = |byte: &u8| match char::from(*byte) {
+        plain if plain.is_ascii() && is_plain_in_shell(plain) => plain.to_string(),
+        _ => format!("\\{byte:03o}"),
+    };
+    format!("$'{}'", bytes.iter().map(escape).collect::<String>())
+}
+
 /// Formats an option with its value for a shell command. The value can start with a hyphen.
 #[must_use]
 pub fn shell_option(option: &str, value: &str) -> String {

@@ -6,13 +6,22 @@ mod tests;
 use std::io::{self, IsTerminal, Write};
 
 use clap::ValueEnum;
-use comfy_table::{Table, presets};
+use comfy_table::{ContentArrangement, Table, presets};
 use serde::Serialize;
 
 use crate::escape::printable;
 
 /// The maximum length of a text in a table cell, in characters.
 const MOST_CELL_CHARS: usize = 60;
+
+/// The spaces after each column.
+const PADDING: u16 = 2;
+
+/// A wider column wraps its cells before a table is split.
+const WRAPPED_COLUMN_CHARS: u16 = 24;
+
+/// The width of a terminal that does not report one.
+const USUAL_WIDTH: u16 = 80;
 
 /// The format of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -43,15 +52,47 @@ pub fn json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
     out.write_all(b"\n")
 }
 
-/// Formats a table without borders. Escapes the control characters in its cells.
+/// Formats a table without borders. Escapes the control characters in its cells. If standard output is a terminal, the
+/// table fits its width.
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
-    let rows = rows.into_iter().map(|row| row.map(|cell| printable(&cell).into_owned()));
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header).add_rows(rows);
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
+    let rows: Vec<_> = rows.into_iter().map(|row| row.map(|cell| printable(&cell).into_owned())).collect();
+    match rustix::termios::tcgetwinsize(io::stdout()) {
+        Ok(size) => fitted(header, &rows, if size.ws_col == 0 { USUAL_WIDTH } else { size.ws_col }),
+        Err(_no_terminal) => with_columns(header, &rows, &Vec::from_iter(0..N)).trim_fmt(),
     }
-    table.trim_fmt()
+}
+
+/// Wraps long cells, and continues with the columns that do not fit in a further table, which repeats the first column.
+fn fitted<const N: usize>(header: [&str; N], rows: &[[String; N]], width: u16) -> String {
+    let widths = with_columns(header, rows, &Vec::from_iter(0..N)).column_max_content_widths();
+    let needed = |columns: &[usize]| {
+        columns.iter().map(|column| widths[*column].min(WRAPPED_COLUMN_CHARS) + PADDING).sum::<u16>()
+    };
+    let mut groups = vec![vec![0]];
+    for column in 1..N {
+        let group = groups.last_mut().expect("there is a first one");
+        if group.len() > 1 && needed(group) + needed(&[column]) > width.saturating_add(PADDING) {
+            groups.push(vec![0, column]);
+        } else {
+            group.push(column);
+        }
+    }
+    let format = |columns: &Vec<usize>| {
+        let mut table = with_columns(header, rows, columns);
+        table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width.saturating_add(PADDING));
+        table.trim_fmt()
+    };
+    groups.iter().map(format).collect::<Vec<_>>().join("\n\n")
+}
+
+fn with_columns<const N: usize>(header: [&str; N], rows: &[[String; N]], columns: &[usize]) -> Table {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(columns.iter().map(|column| header[*column]));
+    table.add_rows(rows.iter().map(|row| columns.iter().map(|column| &row[*column])));
+    for column in table.column_iter_mut() {
+        column.set_padding((0, PADDING));
+    }
+    table
 }
 
 /// Formats bytes as a text on one line.

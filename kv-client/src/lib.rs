@@ -18,6 +18,9 @@
 // Rustdoc uses the first definition of a link, so the links above replace those of README.md.
 #![doc = include_str!("../README.md")]
 
+#[cfg(feature = "format")]
+#[doc(hidden)]
+pub mod browsing;
 mod client;
 pub mod command;
 mod compat;

@@ -4,6 +4,23 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::escape::shell_bytes;
+
+/// Returns the shell command that shows how to undo one revision. No argument of a command can contain a 0 byte.
+#[must_use]
+pub fn command(key: &[u8], is_prefix: bool, revision: u64) -> Option<String> {
+    if key.contains(&0) {
+        return None;
+    }
+    let prefix = if is_prefix { " --prefix" } else { "" };
+    let options = format!("{prefix} --rev {} --as-of {revision}", revision.checked_sub(1)?);
+    let word = shell_bytes(key);
+    Some(match key.starts_with(b"-") {
+        true => format!("kvctl undo{options} -- {word}"),
+        false => format!("kvctl undo {word}{options}"),
+    })
+}
+
 /// What a plan from the continuous backup is about.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -16,9 +16,11 @@ RUN command -v kvd || cargo build --locked --release --bin kvd --bin kvctl
 RUN command -v kvd || for program in kvd kvctl; do \
         strip --strip-debug -o /usr/bin/$program target/release/$program || exit; \
     done
+# Under --user, any user can write the data directory. The files in it have the mode 600.
 # An image contains only the programs, the system libraries that they load, and the authorities of the system.
 RUN set -e; \
     mkdir -p /image/etc /data /links; \
+    mkdir -m 1777 /data/kvd; \
     cp --parents /etc/ssl/certs/ca-certificates.crt /image; \
     echo 'hosts: files dns' > /image/etc/nsswitch.conf; \
     ln -s /usr/bin/kvd /links/etcd; \
@@ -30,8 +32,8 @@ FROM ${TOOLS_IMAGE} AS tools
 RUN command -v etcdutl || { apt-get update && apt-get install -y --download-only --no-install-recommends etcd-client etcd-server && \
         for package in /var/cache/apt/archives/etcd-*.deb; do dpkg -x $package /; done; }
 RUN set -e; \
-    mkdir -p /image/usr/local/bin /image/var/etcd /image/var/lib/etcd; \
-    mkdir -m 1777 /image/tmp; \
+    mkdir -p /image/usr/local/bin /image/var/lib; \
+    mkdir -m 1777 /image/tmp /image/var/etcd /image/var/lib/etcd; \
     for program in /usr/bin/etcdctl /usr/bin/etcdutl; do \
         cp $program /image/usr/local/bin; \
         for library in $(ldd $program 2> /dev/null | grep -o '/[^ ]*'); do cp --dereference --parents $library /image; done; \
@@ -49,7 +51,7 @@ CMD ["/usr/local/bin/etcd"]
 
 FROM scratch AS kvd
 COPY --from=build /image /
-COPY --from=build --chown=10001:10001 /data /var/lib/kvd
+COPY --from=build --chown=10001:10001 /data /var/lib
 USER 10001:10001
 ENV KV_DIR=/var/lib/kvd KV_CLIENT=0.0.0.0:7101 KV_PEER=0.0.0.0:7201 KV_ALONE_WITHOUT_JOIN=true
 VOLUME /var/lib/kvd

@@ -54,6 +54,12 @@ def own_image(scratch):
     until("the container is healthy", lambda: attempt("sleep 1") and is_healthy(OWN), 60)
     run(f"docker rm --force {OWN}; docker volume rm {OWN}")
 
+    # Any user can run the image, and flags need no subcommand.
+    run(private("docker run -d --name kvd --user 4321 kvd:0.1.5 --name other"))
+    soon(f"docker exec {OWN} kvctl put a 1")
+    assert "other" in run(f"docker exec {OWN} kvctl member list")
+    run(f"docker rm --force --volumes {OWN}")
+
     run(on_machine)
     soon(f"docker logs {OWN} 2>&1 | grep 'waiting: the node listed as 10.0.0.2:7201'")
     assert attempt(f"docker exec {OWN} kvctl health --ready").returncode == 5
@@ -139,6 +145,9 @@ def change_of_the_image(scratch, stack):
     [[build]] = manual("etcd.md", "Change the image")
     run(build)
     etcd, stand_in = f"{OWN}-original", private("kvd-etcd:0.1.5")
+    run(private("docker run -d --name kvd --user 4321 ") + stand_in)
+    soon(f"docker exec {OWN} etcdctl put a 1")
+    run(f"docker rm --force {OWN}")
     addresses = fixed_addresses()
     members = [Container(scratch, name, addresses) for name in addresses]
     for member in members:

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, PossibleValue, TypedValueParser};
-use clap::error::ContextValue;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::escape::printable;
@@ -43,6 +43,26 @@ pub fn printable_error(mut error: clap::Error) -> clap::Error {
     });
     for (kind, text) in quoted.collect::<Vec<_>>() {
         error.insert(kind, ContextValue::String(text));
+    }
+    error
+}
+
+/// Replaces the suggestions for an unknown option or subcommand, if `hint` knows what the user means by that word.
+#[must_use]
+pub fn with_hint(mut error: clap::Error, hint: impl Fn(&str) -> Option<String>) -> clap::Error {
+    let unknown = match error.kind() {
+        ErrorKind::UnknownArgument => error.get(ContextKind::InvalidArg),
+        ErrorKind::InvalidSubcommand => error.get(ContextKind::InvalidSubcommand),
+        _ => None,
+    };
+    if let Some(ContextValue::String(word)) = unknown
+        && let Some(hint) = hint(word.split_once('=').map_or(word, |(option, _value)| option))
+    {
+        // The usage would name the option that clap has guessed.
+        for guess in [ContextKind::SuggestedArg, ContextKind::SuggestedSubcommand, ContextKind::Usage] {
+            error.remove(guess);
+        }
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
     }
     error
 }

@@ -6,14 +6,14 @@
 //! command line.
 
 use std::env;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches};
 use kv_client::escape::{printable, printable_json};
-use kv_client::input::arguments::{innermost, printable_error};
+use kv_client::input::arguments::{innermost, printable_error, with_hint};
 
 use super::convert::{CONVERT, ConvertCommand};
 use super::etcd::{self, Translation};
@@ -69,15 +69,21 @@ impl Invocation {
     /// The command line or the file is invalid, or the user has requested help. The error contains
     /// the text that the program prints for the user.
     pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
-        let (words, variables): (Vec<_>, Vec<_>) = (words.into_iter().collect(), env::vars_os().collect());
+        let mut words: Vec<_> = words.into_iter().collect();
+        let variables: Vec<_> = env::vars_os().collect();
         if let Some((subcommand, flags)) = etcd::recognise(&words) {
             return Self::translated(subcommand, etcd::translate(flags, &variables)?);
         }
         if let Some([own, flags]) = etcd::recover::split(&words, &variables) {
             return Self::translated("run", etcd::translate(&flags, &variables)?)?.recovering(own);
         }
+        // `docker run IMAGE FLAGS` replaces the default command of the image.
+        if words.get(1).is_some_and(|first| is_setting(first)) {
+            words.insert(1, "run".into());
+        }
         let mut cli = values::lenient(Cli::command());
-        let mut matches = cli.clone().try_get_matches_from(&words).map_err(printable_error)?;
+        let explain = |error| with_hint(printable_error(error), etcd::hint);
+        let mut matches = cli.clone().try_get_matches_from(&words).map_err(explain)?;
         let mut file = None;
         let (mut names, mut args) = (Vec::new(), &matches);
         while let Some((name, inner)) = args.subcommand() {
@@ -356,6 +362,11 @@ fn one_line(value: &toml::Value) -> String {
     }
     // The strings and arrays of JSON are valid TOML.
     printable_json(&serde_json::to_string(value).expect("JSON can represent each setting")).into_owned()
+}
+
+fn is_setting(word: &OsStr) -> bool {
+    let name = word.as_encoded_bytes().strip_prefix(b"--");
+    name.is_some_and(|name| !matches!(name, b"" | b"help" | b"version"))
 }
 
 /// Replaces the defaults of a subcommand by the settings of the file. `names` selects the subcommand, for

@@ -202,4 +202,8 @@ fn announce(config: &Config, extra: &ExtraSettings, opened: &Opened<impl Fs>, lo
         "node starting, with its data in {}",
         absolute(&config.dir).unwrap_or_else(|_| config.dir.clone()).display()
     );
+    let urls = extra.listen.advertised(config).client.of(&local.client_address);
+    if let Some(url) = urls.iter().find(|url| url.starts_with("http")) {
+        tracing::info!("the dashboard and the key browser are at {url}/ui");
+    }
 }

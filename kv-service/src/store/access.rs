@@ -4,6 +4,7 @@
 //! So on every node, a revocation takes effect exactly at its log entry.
 
 mod lookup;
+mod readable;
 mod restore;
 mod shared;
 

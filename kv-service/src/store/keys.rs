@@ -1,6 +1,7 @@
 //! All keys: their current versions, sorted by the bytes of the keys, and the history since the
 //! last compaction.
 
+mod browsing;
 mod compaction;
 mod deletion;
 mod history;
@@ -20,6 +21,8 @@ use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 
 use super::Footprint;
 use super::hash::HashSum;
+pub(super) use browsing::intersections;
+pub(crate) use browsing::{Changes, Level, LevelEntry, Revision};
 pub(super) use compaction::Horizon;
 use history::History;
 pub(super) use history::{Change, Draft};

@@ -30,6 +30,7 @@ mod activity;
 mod alarms;
 mod backlog;
 pub(crate) mod bcrypt;
+mod browsing;
 mod builder;
 mod copies;
 mod cost;
@@ -74,6 +75,7 @@ pub use access::{Access, Rights, SharedAccess};
 pub(crate) use activity::Activity;
 pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
 pub(crate) use backlog::Backlog;
+pub(crate) use browsing::View;
 pub(crate) use builder::Builder;
 pub(crate) use copies::{Copies, Held};
 pub(crate) use entry::{
@@ -81,7 +83,7 @@ pub(crate) use entry::{
 };
 pub(crate) use extra::ExtraCommand;
 pub(crate) use footprint::{Awaited, Footprint};
-pub(crate) use keys::{KEY_BYTES, Keep, Relocation};
+pub(crate) use keys::{Changes, KEY_BYTES, Keep, Level, LevelEntry, Relocation, Revision};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub(crate) use loaded::{Loaded, Summary};

@@ -1,7 +1,9 @@
 //! Keeps the page `/ui` open in a headless browser.
 
+use std::path::Path;
 use std::process::Stdio;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -55,6 +57,48 @@ impl Browser {
             texts.iter().all(|text| page.contains(text)).then_some(())
         })
         .await;
+    }
+
+    /// Loads another page. With a login, the browser sends it as after its password dialog.
+    pub(crate) async fn visit(&mut self, url: &str, login: Option<&str>) {
+        if let Some(login) = login {
+            let headers = json!({ "authorization": format!("Basic {}", BASE64_STANDARD.encode(login)) });
+            self.call("Network.enable", json!({})).await;
+            self.call("Network.setExtraHTTPHeaders", json!({ "headers": headers })).await;
+        }
+        self.call("Page.navigate", json!({ "url": url })).await;
+    }
+
+    /// Clicks the first link or button with this text, as soon as there is one.
+    pub(crate) async fn click(&mut self, text: &str) {
+        let find = format!(
+            "[...document.querySelectorAll('a, button')].find((it) => it.textContent === {})",
+            json!(text)
+        );
+        let click = format!("{{ const found = {find}; found?.click(); Boolean(found) }}");
+        eventually(&format!("{text:?} to click"), async || {
+            (self.evaluate(&click).await == true).then_some(())
+        })
+        .await;
+    }
+
+    /// Checks that the page fits a narrow and a wide window. Saves pictures of both to `$KV_SCREENSHOTS`, if it is set.
+    pub(crate) async fn fits(&mut self, name: &str) {
+        for (width, height, scheme) in [(390, 800, "dark"), (1200, 640, "light")] {
+            let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+            self.call("Emulation.setDeviceMetricsOverride", size).await;
+            let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+            self.call("Emulation.setEmulatedMedia", media).await;
+            if let Some(dir) = std::env::var_os("KV_SCREENSHOTS") {
+                let picture = self.call("Page.captureScreenshot", json!({})).await;
+                let picture =
+                    BASE64_STANDARD.decode(picture["data"].as_str().expect("it is base64")).expect("it is");
+                std::fs::write(Path::new(&dir).join(format!("{name}-{scheme}.png")), picture)
+                    .expect("it is writable");
+            }
+            let fits = self.evaluate("document.documentElement.scrollWidth <= innerWidth").await;
+            assert_eq!(fits, true, "{name} is wider than {width} pixels");
+        }
     }
 
     /// Returns the value of a JavaScript expression in the page.

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 /// The paths that a node serves with GET.
-pub(crate) const PAGES: [&str; 10] = [
+pub(crate) const PAGES: [&str; 14] = [
     "/livez",
     "/readyz",
     "/health",
@@ -18,6 +18,10 @@ pub(crate) const PAGES: [&str; 10] = [
     "/ui",
     "/ui/cluster",
     "/ui/app.js",
+    "/ui/keys",
+    "/ui/keys/level",
+    "/ui/keys/changes",
+    "/ui/keys/value",
 ];
 
 /// Returns the JSON path and the gRPC path of each call. The list comes from the node's source

@@ -8,7 +8,7 @@ use crate::testkit::programs::require;
 const TEXT: &str = "mark\x1b[31m\u{9b}\x7f\u{202e}";
 
 /// Returns what a shell command shows on a terminal. `$KVCTL` is the program, and `$TEXT` is [`TEXT`].
-fn on_terminal(cluster: &Cluster, command: &str) -> String {
+pub(crate) fn on_terminal(cluster: &Cluster, command: &str) -> String {
     let mut script = Command::new(require("script"));
     script.args(["--quiet", "--command", command, "/dev/null"]);
     script.env("SHELL", "/bin/sh").env("TERM", "dumb").env("TEXT", TEXT);
@@ -42,6 +42,8 @@ async fn no_format_passes_control_characters_to_a_terminal() {
         for line in [
             r#"get "$TEXT""#,
             "get --prefix mark",
+            "ls",
+            "history --prefix mark",
             r#"get "$TEXT-missing""#,
             "txn --then 'get --prefix mark'",
             "watch --prefix mark --rev 1",

@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
 use crate::http::{calls, exchange, request};
 use crate::raw;
 
-fn password(user: &str) -> String {
+pub(crate) fn password(user: &str) -> String {
     format!("the password of {user}")
 }
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    access, bench, cert, doctor, export, health, import, leader, lease, lock, member, read, snapshot, top,
-    txn, undo, upgrade, watch, write,
+    access, bench, cert, doctor, export, health, history, import, leader, lease, lock, ls, member, read,
+    snapshot, top, txn, undo, upgrade, watch, write,
 };
 use crate::options::{Global, ShellArgs};
 
@@ -38,6 +38,10 @@ pub(crate) enum Program {
 pub(crate) enum Command {
     /// Print the value of a key, or all keys with a prefix
     Get(read::GetArgs),
+    /// List one level of the keys, with the number of keys in each directory
+    Ls(ls::LsArgs),
+    /// List the recent changes of a key, or of all keys with a prefix
+    History(history::HistoryArgs),
     /// Set the value of a key
     Put(write::PutArgs),
     /// Delete a key
@@ -128,6 +132,8 @@ impl Command {
             | Self::Lock(_)
             | Self::Elect(_) => true,
             Self::Get(_)
+            | Self::Ls(_)
+            | Self::History(_)
             | Self::Put(_)
             | Self::Del(_)
             | Self::Cas(_)

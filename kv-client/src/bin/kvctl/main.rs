@@ -4,6 +4,7 @@
 //! module in `commands`. The module `exit` converts errors into messages and exit codes. The module `options` defines the
 //! options that many commands share.
 
+mod browsing;
 mod cli;
 mod clients;
 mod commands;
@@ -11,6 +12,7 @@ mod compat;
 mod diagnosis;
 mod etcdctl;
 mod exit;
+mod hints;
 mod lines;
 mod new_file;
 mod options;

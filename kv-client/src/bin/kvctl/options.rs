@@ -47,7 +47,15 @@ pub(crate) struct Global {
           value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
     /// Output format [default: a table or text on a terminal, raw bytes on a pipe]
-    #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
+    #[arg(
+        short,
+        long,
+        short_alias = 'w',
+        alias = "write-out",
+        global = true,
+        value_enum,
+        value_name = "FORMAT"
+    )]
     pub(crate) output: Option<format::Format>,
     /// The options of the shell, if the command is a line of the shell.
     #[arg(skip)]
@@ -137,10 +145,27 @@ pub(crate) enum Consistency {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ReadArgs {
+pub(crate) struct ConsistencyArgs {
     /// How recent the result must be [default: linearizable]
     #[arg(long, value_enum, value_name = "HOW")]
     consistency: Option<Consistency>,
+}
+
+impl ConsistencyArgs {
+    pub(crate) fn consistency(&self, global: &Global) -> kv_client::protocol::Consistency {
+        let of_shell = || global.shell.map(|shell| shell.consistency);
+        match self.consistency.or_else(of_shell).unwrap_or_default() {
+            Consistency::Linearizable => kv_client::protocol::Consistency::Linearizable,
+            Consistency::Serializable => kv_client::protocol::Consistency::Serializable,
+            Consistency::Lease => kv_client::protocol::Consistency::Lease,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReadArgs {
+    #[command(flatten)]
+    freshness: ConsistencyArgs,
     /// Read the state at this revision, if the history still contains it
     #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
@@ -148,13 +173,11 @@ pub(crate) struct ReadArgs {
 
 impl ReadArgs {
     pub(crate) fn options(&self, global: &Global) -> ReadOptions {
-        let of_shell = || global.shell.map(|shell| shell.consistency);
-        let consistency = match self.consistency.or_else(of_shell).unwrap_or_default() {
-            Consistency::Linearizable => kv_client::protocol::Consistency::Linearizable,
-            Consistency::Serializable => kv_client::protocol::Consistency::Serializable,
-            Consistency::Lease => kv_client::protocol::Consistency::Lease,
-        };
-        ReadOptions { consistency, revision: self.revision, min_revision: 0 }
+        ReadOptions {
+            consistency: self.freshness.consistency(global),
+            revision: self.revision,
+            min_revision: 0,
+        }
     }
 }
 

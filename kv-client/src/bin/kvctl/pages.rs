@@ -11,6 +11,7 @@ use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, HOST, WWW_AUTHENTICATE};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use kv_client::browsing::TOOL_HEADER;
 use kv_client::command::AccessError;
 use kv_client::protocol::{Credentials, Refusal};
 use kv_client::{Cause, Connector, Error, NodeError, Problem};
@@ -98,7 +99,7 @@ pub(crate) async fn request<'a>(
     let server = Server { connector, global, endpoint };
     let mut requests =
         timeout(global.timeout, server.connect()).await.context("cannot connect in time")??;
-    let mut request = Request::get(path).header(HOST, endpoint);
+    let mut request = Request::get(path).header(HOST, endpoint).header(TOOL_HEADER, "kvctl");
     if let Some(Credentials::Password { user, password }) = &global.login.credentials {
         let login = BASE64_STANDARD.encode(format!("{user}:{}", password.0));
         request = request.header(AUTHORIZATION, format!("Basic {login}"));

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Command, Parser};
 use kv_client::escape::printable;
-use kv_client::input::arguments::{innermost, lenient, printable_error};
+use kv_client::input::arguments::{innermost, lenient, printable_error, with_hint};
 use kv_client::input::units::time_warning;
 
-use crate::unused;
+use crate::{hints, unused};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -20,7 +20,9 @@ pub(crate) fn parse<P: Parser>(words: Vec<OsString>) -> Result<P, clap::Error> {
 /// Like [`parse`], with changed definitions.
 pub(crate) fn parse_with<P: Parser>(command: Command, words: Vec<OsString>) -> Result<P, clap::Error> {
     let mut command = lenient(command);
-    let matches = command.try_get_matches_from_mut(words).map_err(printable_error)?;
+    let matches = command
+        .try_get_matches_from_mut(words)
+        .map_err(|error| with_hint(printable_error(error), hints::of))?;
     for warning in warnings(&matches).chain(unused::warnings(&matches)) {
         eprintln!("warning: {}", printable(&warning));
     }
@@ -28,7 +30,8 @@ pub(crate) fn parse_with<P: Parser>(command: Command, words: Vec<OsString>) -> R
 }
 
 fn warnings(matches: &ArgMatches) -> impl Iterator<Item = String> {
-    let (is_lease, arguments) = (matches.subcommand_name() == Some("lease"), innermost(matches));
+    let (is_lease, arguments) =
+        (matches!(matches.subcommand_name(), Some("lease" | "put")), innermost(matches));
     arguments.ids().filter_map(move |id| {
         let time = *arguments.try_get_one::<Duration>(id.as_str()).ok()??;
         let text = arguments.get_raw(id.as_str())?.next()?.to_str()?;

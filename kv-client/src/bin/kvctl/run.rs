@@ -6,8 +6,8 @@ use kv_client::Client;
 use crate::cli::Command;
 use crate::commands::lease::LeaseCommand;
 use crate::commands::{
-    access, bench, cert, doctor, export, health, import, leader, lease, lock, member, read, snapshot, status,
-    top, txn, undo, upgrade, watch, write,
+    access, bench, cert, doctor, export, health, history, import, leader, lease, lock, ls, member, read,
+    snapshot, status, top, txn, undo, upgrade, watch, write,
 };
 use crate::options::Global;
 use crate::signals::Signals;
@@ -48,6 +48,8 @@ const fn ends_with_signal(command: &Command) -> bool {
     matches!(
         command,
         Command::Get(_)
+            | Command::Ls(_)
+            | Command::History(_)
             | Command::Watch(_)
             | Command::Elect(_)
             | Command::Lease(LeaseCommand::Renew { .. })
@@ -73,6 +75,8 @@ async fn until_signal(is_normal: bool, work: impl Future<Output = Result<u8>>) -
 async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, command: Command) -> Result<u8> {
     match command {
         Command::Get(args) => read::get(client, global, args).await?,
+        Command::Ls(args) => ls::ls(client, global, args).await?,
+        Command::History(args) => history::history(client, global, args).await?,
         Command::Put(args) => write::put(client, global, args).await?,
         Command::Del(args) => write::del(client, global.output, args).await?,
         Command::Append(args) => write::append(client, global, args).await?,

@@ -68,6 +68,26 @@ pub(super) fn recognise(words: &[OsString]) -> Option<(&'static str, &[OsString]
     }
 }
 
+/// Explains a flag of etcd or `etcdctl` that a command of `kvd` does not have.
+pub(super) fn hint(option: &str) -> Option<String> {
+    let name = option.strip_prefix("--")?;
+    let own = match name {
+        "cacert" => return Some("the CA of a node is --tls-ca".to_owned()),
+        "data-dir" => Some("dir"),
+        "initial-cluster" => Some("join"),
+        "listen-client-urls" => Some("client"),
+        "listen-peer-urls" => Some("peer"),
+        "advertise-client-urls" => Some("advertise-client"),
+        "initial-advertise-peer-urls" => Some("advertise-peer"),
+        _ => match table::find(name)?.treatment {
+            table::Treatment::Same(own) if own != name => Some(own),
+            _ => None,
+        },
+    };
+    let own = own.map_or_else(String::new, |own| format!("; kvd run has --{own}"));
+    Some(format!("{option} is a flag of etcd, which kvd etcd reads{own}"))
+}
+
 /// Reads all sources of settings. As in `clap`, the help and the version are errors.
 pub(super) fn translate(
     flags: &[OsString],

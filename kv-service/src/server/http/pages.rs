@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
+use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION};
 use hyper::{Request, Response, StatusCode};
 use kv_client::command::UserId;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{top, ui};
+use super::{keys, rebinding, top, ui};
 use crate::server::etcd::{ETCD_VERSION, snapshot};
 use crate::server::placement::leave_consensus_thread;
 use crate::server::rpc::Api;
@@ -19,6 +19,14 @@ use crate::server::rpc::responses::{Outgoing, text};
 /// Answers an HTTP GET request.
 pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
     let (path, client) = (request.uri().path(), Arc::clone(&api.client));
+    if let Some(refusal) = rebinding::refusal(&api, path, request.headers()) {
+        return refusal;
+    }
+    if path == "/" && accepts_html(request.headers()) {
+        let mut response = text(StatusCode::FOUND, "see /ui\n");
+        response.headers_mut().insert(LOCATION, HeaderValue::from_static("/ui"));
+        return response;
+    }
     let api = match path {
         // Clients request the version without credentials.
         "/version" => api,
@@ -44,9 +52,17 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
         "/snapshot" => snapshot::file(&api, request.uri().query()).await,
         "/snapshot/locked-out-users" => snapshot::locked_out_users(&api).await,
         "/top" => top::answer(&api, request.uri().query()).await,
+        path if let Some(read) = keys::Read::at(path) => keys::answer(api, read, request.uri().query()).await,
         path if path == "/ui" || path.starts_with("/ui/") => ui::answer(&api, path).await,
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
+}
+
+fn accepts_html(headers: &HeaderMap) -> bool {
+    headers
+        .get(ACCEPT)
+        .and_then(|types| types.to_str().ok())
+        .is_some_and(|types| types.starts_with("text/html"))
 }
 
 async fn metrics(api: &Api, headers: &HeaderMap) -> Response<Outgoing> {

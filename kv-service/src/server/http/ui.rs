@@ -16,12 +16,22 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 /// The files of the page, with their types.
-const FILES: [(&str, &str, &str); 6] = [
+const FILES: [(&str, &str, &str); 16] = [
     ("/ui", "text/html; charset=utf-8", include_str!("../../../ui/index.html")),
     ("/ui/app.js", "text/javascript; charset=utf-8", include_str!("../../../ui/app.js")),
     ("/ui/texts.js", "text/javascript; charset=utf-8", include_str!("../../../ui/texts.js")),
     ("/ui/top.js", "text/javascript; charset=utf-8", include_str!("../../../ui/top.js")),
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../../ui/app.css")),
+    ("/ui/keys", "text/html; charset=utf-8", include_str!("../../../ui/keys/index.html")),
+    ("/ui/keys/keys.css", "text/css; charset=utf-8", include_str!("../../../ui/keys/keys.css")),
+    ("/ui/keys/main.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/main.js")),
+    ("/ui/keys/api.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/api.js")),
+    ("/ui/keys/bytes.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/bytes.js")),
+    ("/ui/keys/dom.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/dom.js")),
+    ("/ui/keys/diff.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/diff.js")),
+    ("/ui/keys/level.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/level.js")),
+    ("/ui/keys/changes.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/changes.js")),
+    ("/ui/keys/value.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/value.js")),
     ("/ui/icon.svg", "image/svg+xml", include_str!("../../../ui/icon.svg")),
 ];
 

@@ -32,9 +32,11 @@ impl Policy {
     }
 
     pub(crate) fn allows_host(&self, headers: &HeaderMap) -> bool {
-        let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-        let host = host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or(host, |(host, _port)| host);
-        self.hosts.is_empty() || is_listed(&self.hosts, host.trim_matches(['[', ']']))
+        self.hosts.is_empty() || self.lists_host(host(headers))
+    }
+
+    pub(crate) fn lists_host(&self, host: &str) -> bool {
+        is_listed(&self.hosts, host)
     }
 
     /// The origin of a request from a web page, if that page may call the node.
@@ -43,6 +45,13 @@ impl Policy {
             .get(ORIGIN)
             .filter(|origin| origin.to_str().is_ok_and(|origin| is_listed(&self.origins, origin)))
     }
+}
+
+/// The `Host` header, without its port and brackets.
+pub(crate) fn host(headers: &HeaderMap) -> &str {
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let host = host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or(host, |(host, _port)| host);
+    host.trim_matches(['[', ']'])
 }
 
 fn is_listed(list: &[String], name: &str) -> bool {

@@ -1,5 +1,6 @@
 //! The history: the changes of each revision since the last compaction.
 
+mod lookup;
 mod order;
 
 use std::iter::successors;

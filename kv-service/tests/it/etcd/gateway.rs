@@ -62,7 +62,11 @@ async fn json_has_the_form_of_etcds_gateway() {
     assert!(ask(address, "/v3beta/kv/range", Some(&json!({ "key": "YQ==" }))).await.1.contains("MQ=="));
     let (_, renewed) = call("lease/keepalive", json!({ "ID": "9" })).await;
     assert_eq!(renewed["result"]["ID"], "9");
-    assert_eq!(call("lease/keepalive", json!({ "ID": "nine" })).await.0, 400, "the stream has failed at once");
+    assert_eq!(
+        call("lease/keepalive", json!({ "ID": "nine" })).await.0,
+        400,
+        "the stream has failed at once"
+    );
 
     let watch = json!({ "create_request": { "key": "YQ==", "start_revision": "2" } });
     let mut lines = send(address, "/v3/watch", Some(&watch)).await.lines();

@@ -2,20 +2,23 @@
 //! `--from-etcd`, the submodule `etcd` copies the keys from a running etcd instead of a file.
 
 mod etcd;
+mod etcdctl;
 mod window;
 
 use std::collections::{HashSet, VecDeque};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use clap::Args;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
 use kv_client::Client;
 use kv_client::command::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Operation, Transaction};
 use kv_client::input::text::checked;
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncRead, BufReader};
+use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinSet;
 
 use crate::lines::Lines;
@@ -39,6 +42,9 @@ pub(crate) struct ImportArgs {
     /// leases are ignored.
     #[arg(required_unless_present = "from_etcd")]
     file: Option<PathBuf>,
+    /// Format of the file
+    #[arg(long, value_enum, default_value = "jsonl", conflicts_with = "from_etcd")]
+    format: InputFormat,
     #[command(flatten)]
     pub(crate) etcd: EtcdArgs,
     /// Maximum number of puts at the same time
@@ -46,22 +52,62 @@ pub(crate) struct ImportArgs {
     window: u16,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum InputFormat {
+    /// One pair in each line, as kvctl export writes them
+    Jsonl,
+    /// The output of etcdctl get -w json, in base64. Revisions and leases are ignored
+    Etcdctl,
+}
+
+enum Input {
+    Lines(Pairs<BufReader<Box<dyn AsyncRead + Unpin>>>),
+    Etcdctl { pairs: Receiver<Result<(Vec<u8>, Vec<u8>)>>, number: u64 },
+}
+
+impl Input {
+    /// Also returns the length, if the progress can refer to it.
+    async fn open(global: &Global, path: &Path, format: InputFormat) -> Result<(Self, Option<u64>)> {
+        let name = || path.display().to_string();
+        let file = if path == Path::new("-") {
+            value::check_stdin(global)?;
+            None
+        } else {
+            Some(File::open(path).await.with_context(name)?)
+        };
+        if format == InputFormat::Etcdctl {
+            let pairs = match file {
+                Some(file) => etcdctl::pairs(file.into_std().await),
+                None => etcdctl::pairs(std::io::stdin()),
+            };
+            return Ok((Self::Etcdctl { pairs, number: 0 }, None));
+        }
+        let (input, total): (Box<dyn AsyncRead + Unpin>, _) = match file {
+            Some(file) => {
+                let meta = file.metadata().await.with_context(name)?;
+                (Box::new(file), meta.is_file().then_some(meta.len()))
+            }
+            None => (Box::new(tokio::io::stdin()), None),
+        };
+        let lines = Lines::new(BufReader::with_capacity(READ_BYTES, input));
+        Ok((Self::Lines(Pairs { lines, parsed: VecDeque::new(), number: 0, is_all_base64: true }), total))
+    }
+
+    /// Returns the next key and value, after the number of their line, or of their pair in the output of etcdctl.
+    async fn next(&mut self) -> Result<Option<(u64, Vec<u8>, Vec<u8>)>> {
+        match self {
+            Self::Lines(pairs) => Ok(pairs.next().await?.map(|(key, value)| (pairs.number, key, value))),
+            Self::Etcdctl { pairs, number } => {
+                *number += 1;
+                Ok(pairs.recv().await.transpose()?.map(|(key, value)| (*number, key, value)))
+            }
+        }
+    }
+}
+
 pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -> Result<()> {
     let file = args.file.unwrap_or_default();
-    let (input, total): (Box<dyn AsyncRead + Unpin>, _) = match file.to_str() {
-        Some("-") => {
-            value::check_stdin(global)?;
-            (Box::new(tokio::io::stdin()), None)
-        }
-        _ => {
-            let name = || file.display().to_string();
-            let opened = File::open(&file).await.with_context(name)?;
-            let meta = opened.metadata().await.with_context(name)?;
-            (Box::new(opened), meta.is_file().then_some(meta.len()))
-        }
-    };
-    let lines = Lines::new(BufReader::with_capacity(READ_BYTES, input));
-    let mut pairs = Pairs { lines, parsed: VecDeque::new(), number: 0 };
+    let (mut input, total) = Input::open(global, &file, args.format).await?;
     let mut import = Import {
         client,
         bar: progress::bytes(total),
@@ -73,13 +119,19 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
         first_error: None,
     };
     let started = Instant::now();
-    let read = import.run(&mut pairs, usize::from(args.window)).await;
+    let read = import.run(&mut input, usize::from(args.window)).await;
     import.bar.finish_and_clear();
     let summary = import.summary(started.elapsed());
     if let Err(error) = read {
         bail!(error.context(format!("import stopped early: {summary}; run it again to continue")));
     }
     println!("{summary}");
+    if matches!(input, Input::Lines(Pairs { is_all_base64: true, .. })) && import.imported > 0 {
+        eprintln!(
+            "hint: all keys and values look like base64, and were stored as that text. For the output of etcdctl get -w \
+             json, use --format etcdctl; in JSON lines, use key_b64 and value_b64"
+        );
+    }
     Ok(())
 }
 
@@ -116,22 +168,28 @@ struct Import<'a> {
 impl Import<'_> {
     /// Reads lines and writes their keys until the end of the input or the first error. Then waits
     /// for all puts in flight.
-    async fn run(&mut self, pairs: &mut Pairs<impl AsyncBufRead + Unpin>, window: usize) -> Result<()> {
+    async fn run(&mut self, input: &mut Input, window: usize) -> Result<()> {
         let mut read = Ok(());
         while self.first_error.is_none() {
-            match pairs.next().await {
-                Ok(Some((key, value))) => self.put(pairs.number, key, value, window).await,
+            match input.next().await {
+                Ok(Some((number, key, value))) => self.put(number, key, value, window).await,
                 Ok(None) => break,
                 Err(error) => {
                     read = Err(error);
                     break;
                 }
             }
-            self.bar.set_position(pairs.lines.bytes);
+            self.bar.set_position(match input {
+                Input::Lines(pairs) => pairs.lines.bytes,
+                Input::Etcdctl { .. } => self.bytes,
+            });
         }
         while self.finish_one().await {}
         match self.first_error.take() {
-            Some((line, error)) => Err(anyhow!(error).context(format!("line {line}"))),
+            Some((number, error)) => {
+                let unit = if matches!(input, Input::Lines(_)) { "line" } else { "pair" };
+                Err(anyhow!(error).context(format!("{unit} {number}")))
+            }
             None => read,
         }
     }
@@ -189,6 +247,7 @@ struct Pairs<R> {
     parsed: VecDeque<(Vec<u8>, Vec<u8>)>,
     /// The number of the current line, starting from 1.
     number: u64,
+    is_all_base64: bool,
 }
 
 impl<R: AsyncBufRead + Unpin> Pairs<R> {
@@ -212,7 +271,10 @@ impl<R: AsyncBufRead + Unpin> Pairs<R> {
         );
         let mut rest = line;
         while let Some(pair) = jsonl::parse_next(&mut rest) {
-            self.parsed.push_back(pair.map_err(|error| explain(line, error))?);
+            let (key, value) = pair.map_err(|error| explain(line, error))?;
+            let is_base64 = |bytes| BASE64_STANDARD.decode(bytes).is_ok();
+            self.is_all_base64 = self.is_all_base64 && is_base64(&key) && is_base64(&value);
+            self.parsed.push_back((key, value));
         }
         Ok(!line.is_empty())
     }
@@ -226,6 +288,9 @@ fn explain(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
             anyhow!(
                 "not a pair: the input is a JSON array (expected one pair in each line): convert it with jq -c '.[]'"
             )
+        }
+        Ok(text) if text.starts_with(r#"{"header":"#) => {
+            anyhow!("not a pair: this is the output of etcdctl: add --format etcdctl")
         }
         Ok("{") => {
             anyhow!("not a pair: the object has several lines (expected one): convert the input with jq -c .")

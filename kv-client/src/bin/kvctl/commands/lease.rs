@@ -54,7 +54,7 @@ pub(crate) enum LeaseCommand {
 }
 
 /// Parses a duration. A number without a unit means seconds, as in `etcdctl`.
-fn time_to_live(text: &str) -> Result<Duration, humantime::DurationError> {
+pub(crate) fn time_to_live(text: &str) -> Result<Duration, humantime::DurationError> {
     let text = trim(text);
     text.parse().map(Duration::from_secs).or_else(|_has_unit| humantime::parse_duration(text))
 }

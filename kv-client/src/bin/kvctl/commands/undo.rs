@@ -31,7 +31,7 @@ pub(crate) struct UndoArgs {
     /// Undo the changes of all keys that start with KEY; an empty KEY means all keys
     #[arg(long)]
     prefix: bool,
-    /// Use the history of the cluster. The last revision before the mistake; kvctl watch --rev shows past changes
+    /// Use the history of the cluster. The last revision before the mistake; kvctl history shows past changes
     #[arg(long = "rev", value_name = "REVISION", group = "moment", value_parser = value_parser!(u64).range(1..))]
     revision: Option<u64>,
     /// Use the continuous backup. A time before the mistake, such as 2026-03-01T14:05:00Z or "20m ago"

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use kv_client::command::{KeyRange, Keys, Operation, Put, Transaction, prefix_end};
-use kv_client::{Client, Expect, Response};
+use kv_client::command::{Comparison, KeyRange, Keys, Operation, Put, Target, Transaction, prefix_end};
+use kv_client::{Client, Expect, Response, undo};
 
-use crate::exit::{KeyNotFound, Usage};
+use crate::exit::{ConditionsFailed, KeyNotFound, Usage};
 use crate::format::Format;
 use crate::options::Global;
 use crate::output;
@@ -30,6 +31,9 @@ pub(crate) struct PutArgs {
     /// Delete the key when this lease ends
     #[arg(long, value_name = "ID", value_parser = crate::commands::lease::id, conflicts_with_all = ["if_absent", "if_revision"])]
     lease: Option<u64>,
+    /// Delete the key after this time, with a new lease (10s, 1m, or a number of seconds)
+    #[arg(long, value_name = "TIME", value_parser = crate::commands::lease::time_to_live, conflicts_with = "lease")]
+    ttl: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
@@ -78,9 +82,26 @@ pub(crate) struct CasArgs {
 
 pub(crate) async fn put(client: &Client, global: &Global, args: PutArgs) -> Result<()> {
     let (Key(key), value) = (args.key, value::value(global, args.value).await?);
-    if let Some(lease) = args.lease {
+    let with_lease = |lease| {
         let put = Put { key: &key, value: Some(&value), lease: Some(lease), previous: false };
-        let response = client.transaction(Transaction::of(Operation::Put(put))).await?;
+        Transaction::of(Operation::Put(put))
+    };
+    if let Some(lease) = args.lease {
+        return print(global.output, &client.transaction(with_lease(lease)).await?, None);
+    }
+    if let Some(ttl) = args.ttl {
+        let lease = client.grant_lease(0, ttl).await?.value;
+        let mut transaction = with_lease(lease);
+        let revision = if args.if_absent { Some(0) } else { args.if_revision };
+        transaction
+            .compare
+            .extend(revision.map(|revision| Comparison::equal(&key, Target::ModRevision(revision))));
+        let response = client.transaction(transaction).await?;
+        if !response.value.succeeded {
+            // The lease has no keys, and ends by itself if this fails.
+            drop(client.revoke_lease(lease).await);
+            return Err(ConditionsFailed.into());
+        }
         return print(global.output, &response, None);
     }
     let expect = if args.if_absent { Expect::Absent } else { at_revision(args.if_revision) };
@@ -93,7 +114,14 @@ pub(crate) async fn del(client: &Client, output: Option<Format>, args: DelArgs) 
     if args.prefix {
         let range = KeyRange { start: &key, end: &prefix_end(&key) };
         let response = client.delete_range(Keys::Range(range)).await?;
-        return print(output, &response, Some(("deleted", response.value.into())));
+        print(output, &response, Some(("deleted", response.value.into())))?;
+        if response.value > 0
+            && io::stdout().is_terminal()
+            && let Some(undo) = undo::command(&key, true, response.revision)
+        {
+            eprintln!("to undo it: {undo}");
+        }
+        return Ok(());
     }
     let response = client.delete_if(&key, at_revision(args.if_revision)).await?;
     if !response.value {

@@ -20,7 +20,15 @@ pub(super) struct Line {
     #[arg(long, global = true, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(super) timeout: Option<Duration>,
     /// Output format [default: that of the shell]
-    #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
+    #[arg(
+        short,
+        long,
+        short_alias = 'w',
+        alias = "write-out",
+        global = true,
+        value_enum,
+        value_name = "FORMAT"
+    )]
     pub(super) output: Option<Format>,
     #[command(subcommand)]
     pub(super) action: Action,

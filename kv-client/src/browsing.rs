@@ -1,0 +1,174 @@
+//! The JSON pages from which the key browser, `kvctl ls` and `kvctl history` read.
+//!
+//! In a request, keys are percent-encoded. In a page, they are in base64, and revisions are strings, because JavaScript
+//! rounds large numbers. Readers ignore unknown fields.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Takes `prefix`, `from` and `limit`, and returns a [`Level`].
+pub const LEVEL_PATH: &str = "/ui/keys/level";
+/// Takes `key` or `prefix`, the revisions `after` and `before`, and `limit`, and returns [`Changes`].
+pub const CHANGES_PATH: &str = "/ui/keys/changes";
+/// Takes `key` and the `revision` that has written it, and returns a [`Version`].
+pub const VALUE_PATH: &str = "/ui/keys/value";
+
+/// Shows that a request does not come from a web page, which cannot set a header that starts with `Sec-`.
+pub const TOOL_HEADER: &str = "sec-kvd-tool";
+
+/// The highest `limit`.
+pub const MOST_ROWS: u64 = 500;
+/// The longest [`Preview::start`].
+pub const PREVIEW_BYTES: usize = 80;
+
+/// Bytes in base64.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Binary(pub Vec<u8>);
+
+impl Serialize for Binary {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64_STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Binary {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let decoded = BASE64_STANDARD.decode(String::deserialize(deserializer)?);
+        decoded.map(Self).map_err(|error| D::Error::custom(format!("not base64: {error}")))
+    }
+}
+
+/// A revision as a string.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Number(pub u64);
+
+impl Serialize for Number {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Number {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map(Self).map_err(D::Error::custom)
+    }
+}
+
+/// The response to each read.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Page<T> {
+    /// The revision of the store.
+    pub revision: Number,
+    /// The oldest revision that can be read.
+    pub oldest_revision: Number,
+    /// Whether the node could not confirm that it has all writes. The request must allow that with `stale=true`.
+    pub stale: bool,
+    /// The result of the read.
+    #[serde(flatten)]
+    pub contents: T,
+}
+
+/// The entries that start with a prefix, in the order of their keys.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Level {
+    /// The entries of this page.
+    pub entries: Vec<Entry>,
+    /// The keys of all pages.
+    pub keys: u64,
+    /// The `from` of the next page.
+    pub next: Option<Binary>,
+}
+
+/// An entry of a [`Level`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Entry {
+    /// All keys that continue with the same name and a slash.
+    Directory {
+        /// The start of these keys, through the slash.
+        prefix: Binary,
+        /// Their number.
+        keys: u64,
+    },
+    /// A key without a further slash.
+    Key {
+        /// The whole key.
+        key: Binary,
+        /// The revision of its last change.
+        revision: Number,
+        /// Its value.
+        value: Preview,
+    },
+}
+
+/// A short form of a value.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Preview {
+    /// The length of the value.
+    pub bytes: u64,
+    /// Its first bytes.
+    pub start: Binary,
+}
+
+/// Recent changes, the newest first. A page can be empty although it has a `next` one.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Changes {
+    /// The revisions that have changed a requested key.
+    pub revisions: Vec<Revision>,
+    /// The `before` of the next page.
+    pub next: Option<Number>,
+}
+
+/// What one revision has changed in the requested keys.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Revision {
+    /// The revision.
+    pub revision: Number,
+    /// The kind of its first 10,000 changes.
+    pub kind: Kind,
+    /// The number of changed keys.
+    pub count: u64,
+    /// The first few of them.
+    pub first: Vec<Change>,
+    /// A prefix of all of them.
+    pub prefix: Binary,
+    /// The command that undoes the revision, if the history has the state before it.
+    pub undo: Option<String>,
+}
+
+/// The kind of a [`Revision`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// Only puts.
+    Put,
+    /// Only deletions.
+    Delete,
+    /// Both.
+    Mixed,
+}
+
+/// The change of one key.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Change {
+    /// The key.
+    pub key: Binary,
+    /// The new value, unless the key was deleted.
+    pub value: Option<Preview>,
+}
+
+/// One version of a key.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Version {
+    /// The whole value.
+    pub value: Binary,
+    /// The revision that has created the key.
+    pub create_revision: Number,
+    /// The number of puts since then.
+    pub version: u64,
+    /// The id of the lease, in hexadecimal.
+    pub lease: Option<String>,
+    /// The granted TTL of that lease, unless it has ended.
+    pub lease_ttl_ms: Option<u64>,
+}

@@ -1,0 +1,125 @@
+//! Serves the reads of the key browser, `kvctl ls` and `kvctl history`, as [JSON](kv_client::browsing).
+
+mod pages;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Response;
+use hyper::header::{CACHE_CONTROL, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use kv_client::browsing::{CHANGES_PATH, LEVEL_PATH, MOST_ROWS, VALUE_PATH};
+use percent_encoding::percent_decode_str;
+use tokio::time::Instant;
+
+use crate::server::rpc::call::Call;
+use crate::server::rpc::framing::Encoding;
+use crate::server::rpc::responses::Outgoing;
+use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::{Api, errors};
+use crate::service::{Use, Work};
+
+const DEFAULT_ROWS: u64 = 100;
+
+/// A read that accepts stale data waits this long for the leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Covers the longest page of keys. A value needs its own reservation.
+const PAGE_BYTES: usize = 512 << 10;
+
+#[derive(Clone, Copy)]
+pub(super) enum Read {
+    Level,
+    Changes,
+    Value,
+}
+
+impl Read {
+    pub(super) fn at(path: &str) -> Option<Self> {
+        match path {
+            LEVEL_PATH => Some(Self::Level),
+            CHANGES_PATH => Some(Self::Changes),
+            VALUE_PATH => Some(Self::Value),
+            _ => None,
+        }
+    }
+}
+
+/// The parameters of all reads.
+struct Query {
+    key: Option<Vec<u8>>,
+    prefix: Vec<u8>,
+    from: Vec<u8>,
+    revision: u64,
+    after: u64,
+    before: u64,
+    limit: usize,
+    accepts_stale: bool,
+}
+
+impl Query {
+    fn parse(text: &str) -> Result<Self, Status> {
+        let find = |name: &str| text.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
+        let bytes = |name| find(name).map(|value| percent_decode_str(value).collect::<Vec<u8>>());
+        let number = |name: &str, default: u64| {
+            let invalid =
+                |_| Status::new(Code::InvalidArgument, format!("{name} is invalid (expected a number)"));
+            find(name).map_or(Ok(default), str::parse).map_err(invalid)
+        };
+        Ok(Self {
+            key: bytes("key"),
+            prefix: bytes("prefix").unwrap_or_default(),
+            from: bytes("from").unwrap_or_default(),
+            revision: number("revision", 0)?,
+            after: number("after", 0)?,
+            before: number("before", u64::MAX)?,
+            limit: number("limit", DEFAULT_ROWS)?.clamp(1, MOST_ROWS) as usize,
+            accepts_stale: find("stale") == Some("true"),
+        })
+    }
+}
+
+pub(super) async fn answer(api: Arc<Api>, read: Read, query: Option<&str>) -> Response<Outgoing> {
+    let mut response = match perform(&api, read, query.unwrap_or_default()).await {
+        Ok(page) => Encoding::Json.whole(page),
+        Err(status) => {
+            let mut response = Response::new(Outgoing::Text(format!("{}\n", status.text).into()));
+            *response.status_mut() = status.http();
+            response
+        }
+    };
+    response.headers_mut().extend([
+        (CACHE_CONTROL, HeaderValue::from_static("no-store")),
+        (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+        (HeaderName::from_static("cross-origin-resource-policy"), HeaderValue::from_static("same-origin")),
+    ]);
+    response
+}
+
+async fn perform(api: &Arc<Api>, read: Read, query: &str) -> Result<bytes::Bytes, Status> {
+    let query = Query::parse(query)?;
+    let is_stale = synchronize(api, query.accepts_stale).await?;
+    let permit = api.service.permit(&api.client, Work::Read).await;
+    let memory = api.reserve(Use::Results, PAGE_BYTES)?;
+    let store = api.service.copy().await.map_err(|refusal| errors::refused(&refusal))?;
+    let own = Arc::clone(api);
+    let page = api.service.workers().runtime().spawn_blocking(move || {
+        let _until_done = (permit, memory);
+        let page = pages::Reader::new(&own, &store, is_stale)?.read(read, &query)?;
+        Ok(own.client.memory.unread(page))
+    });
+    page.await.unwrap_or_else(|_stopped| Err(errors::stopped()))
+}
+
+/// Waits until the node has all acknowledged writes. Returns whether it serves its own state instead, as for a
+/// serializable read.
+async fn synchronize(api: &Arc<Api>, accepts_stale: bool) -> Result<bool, Status> {
+    let mut call = Call::within(api);
+    if !accepts_stale {
+        return call.catch_up().await.map(|()| false);
+    }
+    call.deadline = Instant::now() + LEADER_TIMEOUT;
+    if api.service.has_leader() && call.catch_up().await.is_ok() {
+        return Ok(false);
+    }
+    Call::within(api).header().await.map(|_| true)
+}

@@ -1,0 +1,126 @@
+//! Encodes what a user may see of the store.
+
+use kv_client::browsing::{self as page, Binary, Kind, Number, PREVIEW_BYTES, Page};
+use kv_client::undo;
+use serde::Serialize;
+
+use super::{Query, Read};
+use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::{Api, errors};
+use crate::service::Use;
+use crate::store::{Changes, Level, LevelEntry, Revision, Store, View};
+
+pub(super) struct Reader<'a> {
+    api: &'a Api,
+    store: &'a Store,
+    view: View<'a>,
+    is_stale: bool,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(api: &'a Api, store: &'a Store, is_stale: bool) -> Result<Self, Status> {
+        Ok(Self { api, store, view: store.view(api.user).map_err(errors::access)?, is_stale })
+    }
+
+    pub(super) fn read(&self, read: Read, query: &Query) -> Result<Vec<u8>, Status> {
+        let between = (query.after, query.before);
+        match (read, &query.key) {
+            (Read::Level, _) => Ok(self.level(self.view.level(&query.prefix, &query.from, query.limit))),
+            (Read::Changes, None) => {
+                let changes = self.view.changes_of_prefix(&query.prefix, between, query.limit);
+                Ok(self.changes(changes, &query.prefix))
+            }
+            (Read::Changes, Some(key)) => {
+                let changes = self.view.changes_of_key(key, between, query.limit).map_err(errors::access)?;
+                Ok(self.changes(changes, key))
+            }
+            (Read::Value, Some(key)) => self.value(key, query.revision),
+            (Read::Value, None) => Err(Status::new(Code::InvalidArgument, "the parameter key is missing")),
+        }
+    }
+
+    fn encode(&self, contents: impl Serialize) -> Vec<u8> {
+        let stats = self.store.stats();
+        let page = Page {
+            revision: Number(stats.revision),
+            oldest_revision: Number(stats.oldest_revision),
+            stale: self.is_stale,
+            contents,
+        };
+        serde_json::to_vec(&page).expect("texts and numbers are always JSON")
+    }
+
+    fn level(&self, Level { entries, keys, next }: Level) -> Vec<u8> {
+        let entry = |entry| match entry {
+            LevelEntry::Directory { prefix, keys } => page::Entry::Directory { prefix: Binary(prefix), keys },
+            LevelEntry::Key { key, meta, value } => page::Entry::Key {
+                key: Binary(key),
+                revision: Number(meta.mod_revision),
+                value: preview(&value),
+            },
+        };
+        self.encode(page::Level {
+            entries: entries.into_iter().map(entry).collect(),
+            keys,
+            next: next.map(Binary),
+        })
+    }
+
+    fn changes(&self, Changes { revisions, next }: Changes, requested: &[u8]) -> Vec<u8> {
+        let revisions = revisions.into_iter().map(|found| self.revision(found, requested.len())).collect();
+        self.encode(page::Changes { revisions, next: next.map(Number) })
+    }
+
+    fn revision(&self, found: Revision, requested_bytes: usize) -> page::Revision {
+        let Revision { revision, count, has_puts, has_deletions, listed, mut common } = found;
+        if count > 1 {
+            // People delete a directory, and not the bytes that its keys happen to share.
+            let directory = common.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+            common.truncate(directory.max(requested_bytes));
+        }
+        let change = |(key, value): (Vec<u8>, Option<bytes::Bytes>)| page::Change {
+            key: Binary(key),
+            value: value.as_deref().map(preview),
+        };
+        page::Revision {
+            revision: Number(revision),
+            kind: match (has_puts, has_deletions) {
+                (true, true) => Kind::Mixed,
+                (true, false) => Kind::Put,
+                (false, _) => Kind::Delete,
+            },
+            count,
+            first: listed.into_iter().map(change).collect(),
+            undo: undo::command(&common, count > 1, revision).filter(|_| self.view.can_undo(revision)),
+            prefix: Binary(common),
+        }
+    }
+
+    fn value(&self, key: &[u8], revision: u64) -> Result<Vec<u8>, Status> {
+        let Some(found) = self.view.version(key, revision).map_err(errors::access)? else {
+            let oldest = self.store.stats().oldest_revision;
+            let reason = match revision < oldest {
+                true => format!("the history before revision {oldest} is compacted"),
+                false => format!("revision {revision} has not written this key"),
+            };
+            return Err(Status::new(Code::NotFound, reason));
+        };
+        // A copy, its base64, and the page.
+        let _memory = self.api.reserve(Use::Results, 4 * found.value.len())?;
+        let lease = Some(found.meta.lease).filter(|lease| *lease != 0);
+        Ok(self.encode(page::Version {
+            value: Binary(found.value.to_vec()),
+            create_revision: Number(found.meta.create_revision),
+            version: found.meta.version,
+            lease: lease.map(|lease| format!("{lease:x}")),
+            lease_ttl_ms: lease.and_then(|lease| self.store.lease(lease)).map(|lease| lease.ttl_ms),
+        }))
+    }
+}
+
+fn preview(value: &[u8]) -> page::Preview {
+    page::Preview {
+        bytes: value.len() as u64,
+        start: Binary(value[..value.len().min(PREVIEW_BYTES)].to_vec()),
+    }
+}

@@ -1,0 +1,57 @@
+//! Keeps the data from web pages that make their own host name resolve to the node (DNS rebinding).
+//!
+//! Such a page has the same origin as its request, and cannot choose the `Host` header. With TLS, the certificate does not
+//! match its name.
+
+use std::net::IpAddr;
+
+use hyper::header::{ACCEPT_LANGUAGE, HeaderMap, USER_AGENT};
+use hyper::{Response, StatusCode};
+use kv_client::browsing::TOOL_HEADER;
+
+use crate::server::rpc::Api;
+use crate::server::rpc::policy::host;
+use crate::server::rpc::responses::{Outgoing, text};
+
+/// Returns the refusal of a request for keys or for a backup.
+pub(super) fn refusal(api: &Api, path: &str, headers: &HeaderMap) -> Option<Response<Outgoing>> {
+    let is_for_keys = path.starts_with("/ui/keys");
+    // Scripts download backups under any name of the node.
+    let is_guarded = is_for_keys || (path == "/snapshot" && is_browser(headers));
+    if !is_guarded || headers.contains_key(TOOL_HEADER) {
+        return None;
+    }
+    if is_for_keys && !api.policy.has_json_gateway {
+        return Some(text(
+            StatusCode::NOT_FOUND,
+            "--no-json-gateway turns the key browser off: use kvctl ls\n",
+        ));
+    }
+    if api.connection.is_encrypted() || is_own_host(api, host(headers)) {
+        return None;
+    }
+    Some(text(
+        StatusCode::MISDIRECTED_REQUEST,
+        "the node does not advertise this host name: use its IP address or TLS, or add the name to --allowed-hosts\n",
+    ))
+}
+
+fn is_own_host(api: &Api, host: &str) -> bool {
+    let service = &api.service;
+    let urls = service.parts().advertised.client.of(&service.local().client_address);
+    let is_advertised = |url: &String| {
+        let name = url.split_once("://").and_then(|(_, address)| address.rsplit_once(':'));
+        name.is_some_and(|(name, _port)| name.eq_ignore_ascii_case(host))
+    };
+    host.parse::<IpAddr>().is_ok()
+        || host.eq_ignore_ascii_case("localhost")
+        || api.policy.lists_host(host)
+        || urls.iter().any(is_advertised)
+}
+
+/// PowerShell also calls itself Mozilla, and Node.js accepts the language `*`.
+fn is_browser(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+    let has_language = headers.get(ACCEPT_LANGUAGE).is_some_and(|language| language != "*");
+    has_language || (agent.starts_with("Mozilla/") && !agent.contains("PowerShell"))
+}

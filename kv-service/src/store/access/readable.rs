@@ -1,0 +1,28 @@
+//! Finds all keys that a user may read.
+
+use kv_client::command::KeyRange;
+
+use super::{Rights, Use, granted};
+
+impl<'a> Rights<'a> {
+    /// Returns sorted and disjoint ranges.
+    pub(in crate::store) fn readable(self) -> Vec<KeyRange<'a>> {
+        let Some((access, user)) = self.0 else { return vec![KeyRange::default()] };
+        let mut ranges: Vec<_> = granted(access, user, Use::Read).collect();
+        ranges.retain(|range| range.end.is_empty() || range.start < range.end);
+        ranges.sort_by_key(|range| range.start);
+        let mut merged: Vec<KeyRange<'a>> = Vec::new();
+        for range in ranges {
+            match merged.last_mut() {
+                Some(last) if last.end.is_empty() => break,
+                Some(last) if range.start <= last.end => {
+                    if range.end.is_empty() || range.end > last.end {
+                        last.end = range.end;
+                    }
+                }
+                _ => merged.push(range),
+            }
+        }
+        merged
+    }
+}

@@ -1,0 +1,63 @@
+//! Reads for the key browser, `kvctl ls` and `kvctl history`. Each shows only keys that its user may read.
+
+use kv_client::command::{AccessError, KeyRange, Keys as Selection, UserId, prefix_end};
+
+use super::keys::{Changes, Level, intersections};
+use super::{Found, Store};
+
+/// The store as one user may see it.
+pub(crate) struct View<'a> {
+    store: &'a Store,
+    user: UserId,
+    readable: Vec<KeyRange<'a>>,
+}
+
+impl Store {
+    pub(crate) fn view(&self, user: UserId) -> Result<View<'_>, AccessError> {
+        Ok(View { store: self, user, readable: self.access_for_reads().rights(user)?.readable() })
+    }
+}
+
+impl View<'_> {
+    pub(crate) fn level(&self, prefix: &[u8], from: &[u8], limit: usize) -> Level {
+        self.within(prefix, |ranges| self.store.state.keys.level(prefix, ranges, from, limit))
+    }
+
+    /// `between` has two revisions, which are both left out.
+    pub(crate) fn changes_of_prefix(&self, prefix: &[u8], between: (u64, u64), limit: usize) -> Changes {
+        self.within(prefix, |ranges| self.store.state.keys.recent(ranges, between, limit))
+    }
+
+    pub(crate) fn changes_of_key(
+        &self,
+        key: &[u8],
+        between: (u64, u64),
+        limit: usize,
+    ) -> Result<Changes, AccessError> {
+        self.check(key)?;
+        Ok(self.store.state.keys.versions_of(key, between, limit))
+    }
+
+    /// Returns the version that `revision` has written, if the store still has it.
+    pub(crate) fn version(&self, key: &[u8], revision: u64) -> Result<Option<Found>, AccessError> {
+        self.check(key)?;
+        let keys = &self.store.state.keys;
+        let found = self.store.get_at(key, revision.clamp(keys.oldest_revision(), keys.revision()));
+        Ok(found.filter(|found| found.meta.mod_revision == revision))
+    }
+
+    /// Whether the history has the state before a revision.
+    pub(crate) const fn can_undo(&self, revision: u64) -> bool {
+        revision > self.store.state.keys.oldest_revision()
+    }
+
+    fn check(&self, key: &[u8]) -> Result<(), AccessError> {
+        self.store.access_for_reads().rights(self.user)?.read(Selection::One(key))
+    }
+
+    fn within<T>(&self, prefix: &[u8], read: impl FnOnce(&[KeyRange<'_>]) -> T) -> T {
+        let end = prefix_end(prefix);
+        let ranges: Vec<_> = intersections(&self.readable, KeyRange { start: prefix, end: &end }).collect();
+        read(&ranges)
+    }
+}

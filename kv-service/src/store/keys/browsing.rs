@@ -1,0 +1,219 @@
+//! Lists one level of the keys, and the recent changes of a key or a prefix.
+//!
+//! Invariant (bounded): the work of a page depends on its limit, and only logarithmically on the numbers of keys and
+//! changes. `ranges` are the sorted, disjoint ranges that the user may read, and no result depends on another key.
+
+use bytes::Bytes;
+use kv_client::command::{KeyMeta, KeyRange, prefix_end};
+
+use super::{Change, Keys, Version, bounds};
+
+/// A page ends after the entry with which its keys exceed this size.
+const PAGE_KEY_BYTES: usize = 64 << 10;
+
+/// A page of changes ends after this many searches and visited changes, even if it has found nothing.
+const PAGE_STEPS: usize = 50_000;
+
+/// The kind of a larger revision is that of its first changes.
+const INSPECTED_CHANGES: usize = 10_000;
+
+/// A revision lists at most this many of its keys.
+const LISTED_CHANGES: usize = 5;
+
+/// With at most this many keys, their last change is quicker to find than by a search of the history.
+const FEW_KEYS: usize = 1000;
+
+/// A key, or all keys that continue with the same name and a slash.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LevelEntry {
+    Directory { prefix: Vec<u8>, keys: u64 },
+    Key { key: Vec<u8>, meta: KeyMeta, value: Bytes },
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Level {
+    pub(crate) entries: Vec<LevelEntry>,
+    /// The keys of all pages.
+    pub(crate) keys: u64,
+    /// The first key of the next page.
+    pub(crate) next: Option<Vec<u8>>,
+}
+
+/// What one revision has changed in the requested keys.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Revision {
+    pub(crate) revision: u64,
+    pub(crate) count: u64,
+    pub(crate) has_puts: bool,
+    pub(crate) has_deletions: bool,
+    /// The first changed keys, with their new values.
+    pub(crate) listed: Vec<(Vec<u8>, Option<Bytes>)>,
+    /// The bytes with which all changed keys start.
+    pub(crate) common: Vec<u8>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// The newest comes first.
+    pub(crate) revisions: Vec<Revision>,
+    /// The revision before which the next page continues.
+    pub(crate) next: Option<u64>,
+}
+
+impl Keys {
+    /// Lists the entries that start with `prefix`, from the key `from` on. `ranges` are within the prefix.
+    pub(in crate::store) fn level(
+        &self,
+        prefix: &[u8],
+        ranges: &[KeyRange<'_>],
+        from: &[u8],
+        limit: usize,
+    ) -> Level {
+        let mut level = Level { keys: self.count_in(ranges, KeyRange::default()), ..Level::default() };
+        let mut from = from.to_vec();
+        let mut bytes = 0;
+        while let Some(version) = self.first_from(ranges, &from) {
+            let key = version.key();
+            if level.entries.len() == limit || bytes > PAGE_KEY_BYTES {
+                level.next = Some(key.to_vec());
+                break;
+            }
+            bytes += key.len();
+            if let Some(slash) = key[prefix.len()..].iter().position(|byte| *byte == b'/') {
+                let directory = &key[..=prefix.len() + slash];
+                from = prefix_end(directory);
+                let keys = self.count_in(ranges, KeyRange { start: directory, end: &from });
+                level.entries.push(LevelEntry::Directory { prefix: directory.to_vec(), keys });
+            } else {
+                from = [key, &[0]].concat();
+                let value = version.shared_value();
+                level.entries.push(LevelEntry::Key { key: key.to_vec(), meta: version.meta(), value });
+            }
+        }
+        level
+    }
+
+    fn first_from(&self, ranges: &[KeyRange<'_>], from: &[u8]) -> Option<&Version> {
+        let mut later = intersections(ranges, KeyRange { start: from, end: &[] });
+        later.find_map(|range| self.live.range(bounds(range, &[])).next())
+    }
+
+    fn count_in(&self, ranges: &[KeyRange<'_>], part: KeyRange<'_>) -> u64 {
+        intersections(ranges, part).map(|range| self.live.count(bounds(range, &[])) as u64).sum()
+    }
+
+    /// Lists the versions of a key from revisions between `after` and `before`. The last one can be older than the history.
+    pub(in crate::store) fn versions_of(
+        &self,
+        key: &[u8],
+        (after, before): (u64, u64),
+        limit: usize,
+    ) -> Changes {
+        let Some(newest) = self.get(key).or_else(|| self.gone.get(key)) else { return Changes::default() };
+        let first = self.oldest_watchable();
+        let changes = self.changes.of_key(newest, before.saturating_sub(1)).map(|change| &change.new);
+        let oldest = self.get_at(key, self.oldest_revision()).filter(|version| version.revision() < first);
+        let versions = changes.take_while(|version| version.revision() >= first).chain(oldest);
+        let mut page = Changes::default();
+        let mut bytes = 0;
+        for version in versions.skip_while(|version| version.revision() >= before) {
+            if version.revision() <= after {
+                break;
+            }
+            if page.revisions.len() == limit || bytes > PAGE_KEY_BYTES {
+                page.next = Some(version.revision() + 1);
+                break;
+            }
+            bytes += key.len();
+            page.revisions.push(Revision {
+                revision: version.revision(),
+                count: 1,
+                has_puts: !version.is_tombstone(),
+                has_deletions: version.is_tombstone(),
+                listed: vec![listed(version)],
+                common: key.to_vec(),
+            });
+        }
+        page
+    }
+
+    /// Lists the revisions between `after` and `before` that have changed a key in `ranges`.
+    pub(in crate::store) fn recent(
+        &self,
+        ranges: &[KeyRange<'_>],
+        (after, before): (u64, u64),
+        limit: usize,
+    ) -> Changes {
+        let first = self.oldest_watchable().max(after.saturating_add(1));
+        let last = self.last_change_bound(ranges).min(before.saturating_sub(1));
+        let mut page = Changes::default();
+        let mut steps = 0;
+        let mut bytes = 0;
+        for revision in (first..=last).rev() {
+            if page.revisions.len() == limit || steps >= PAGE_STEPS || bytes > PAGE_KEY_BYTES {
+                page.next = Some(revision + 1);
+                break;
+            }
+            steps += ranges.len();
+            if let Some(found) = self.changes_of(revision, ranges) {
+                steps += INSPECTED_CHANGES.min(found.count as usize);
+                bytes += found.listed.iter().map(|(key, _)| key.len()).sum::<usize>();
+                page.revisions.push(found);
+            }
+        }
+        page
+    }
+
+    /// No later revision has changed a key in `ranges`.
+    fn last_change_bound(&self, ranges: &[KeyRange<'_>]) -> u64 {
+        if ranges.iter().map(|range| self.count_with_deleted(*range)).sum::<usize>() > FEW_KEYS {
+            return self.revision();
+        }
+        ranges.iter().map(|range| self.last_change(*range)).max().unwrap_or(0)
+    }
+
+    fn changes_of(&self, revision: u64, ranges: &[KeyRange<'_>]) -> Option<Revision> {
+        let parts = || ranges.iter().map(|range| self.changes.within(revision, *range));
+        let first = parts().flatten().next()?.new.key();
+        let last = parts().flatten().next_back()?.new.key();
+        let shared = first.iter().zip(last).take_while(|(left, right)| left == right).count();
+        let mut found = Revision {
+            revision,
+            count: parts().map(|part| part.len() as u64).sum(),
+            has_puts: false,
+            has_deletions: false,
+            listed: Vec::new(),
+            common: first[..shared].to_vec(),
+        };
+        for change @ Change { new, .. } in parts().flatten().take(INSPECTED_CHANGES) {
+            if !change.is_final() {
+                found.count -= 1;
+                continue;
+            }
+            found.has_puts |= !new.is_tombstone();
+            found.has_deletions |= new.is_tombstone();
+            if found.listed.len() < LISTED_CHANGES {
+                found.listed.push(listed(new));
+            }
+        }
+        Some(found)
+    }
+}
+
+fn listed(version: &Version) -> (Vec<u8>, Option<Bytes>) {
+    (version.key().to_vec(), (!version.is_tombstone()).then(|| version.shared_value()))
+}
+
+/// The parts of `ranges` within `part`.
+pub(in crate::store) fn intersections<'a>(
+    ranges: &'a [KeyRange<'a>],
+    part: KeyRange<'a>,
+) -> impl Iterator<Item = KeyRange<'a>> {
+    let skipped = ranges.partition_point(|range| !range.end.is_empty() && range.end <= part.start);
+    let overlapping =
+        ranges[skipped..].iter().take_while(move |range| part.end.is_empty() || range.start < part.end);
+    overlapping.map(move |range| KeyRange {
+        start: range.start.max(part.start),
+        end: [range.end, part.end].into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default(),
+    })
+}

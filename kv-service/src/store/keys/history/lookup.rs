@@ -1,0 +1,51 @@
+//! Reads the history backwards, for people who look for a change.
+
+use std::iter::successors;
+use std::ops::Range;
+
+use kv_client::command::KeyRange;
+
+use super::super::version::Version;
+use super::{Change, History, partition_point};
+
+impl History {
+    /// Returns the readable changes of a key through a revision, newest first, in O(log n) each. `newest` is the newest
+    /// version of the key, or its tombstone.
+    pub(in crate::store::keys) fn of_key<'a>(
+        &'a self,
+        newest: &'a Version,
+        through: u64,
+    ) -> impl Iterator<Item = &'a Change> {
+        let first = if newest.revision() <= through {
+            newest.revision()
+        } else {
+            self.search(newest, through).last().map_or(0, |change| change.previous)
+        };
+        let at = move |revision| self.get(self.position(revision, newest.key()));
+        successors(at(first), move |change| at(change.previous))
+    }
+
+    /// Returns the changes of one revision in a range, in the order of their keys. Takes O(log n), as does a step from
+    /// either end.
+    pub(in crate::store::keys) fn within<'a>(
+        &'a self,
+        revision: u64,
+        range: KeyRange<'_>,
+    ) -> impl DoubleEndedIterator<Item = &'a Change> + ExactSizeIterator + use<'a> {
+        let first_from = |positions: Range<u64>, key: &[u8]| {
+            partition_point(positions, |at| self.get(at).is_some_and(|change| change.new.key() < key))
+        };
+        let all = self.positions(revision);
+        let start = first_from(all.clone(), range.start);
+        let end = if range.end.is_empty() { all.end } else { first_from(start..all.end, range.end) };
+        let change = move |offset| self.get(start + offset as u64).expect("a readable position has a change");
+        (0..(end - start) as usize).map(change)
+    }
+}
+
+impl Change {
+    /// Whether the change is the last one of its key in its revision.
+    pub(in crate::store) const fn is_final(&self) -> bool {
+        !self.is_superseded
+    }
+}

@@ -1,0 +1,46 @@
+//! Tests that the habits of etcd's users work, or get the right hint.
+
+use std::fs;
+use std::time::Duration;
+
+use crate::cluster::{Cluster, kvctl, kvd};
+use crate::operator::Said;
+
+#[test]
+fn an_option_or_command_of_etcd_is_translated_and_not_guessed() {
+    for (mut program, line, hint, guess) in [
+        (kvd(), "run --data-dir x", "kvd run has --dir", "wal-dir"),
+        (kvd(), "--data-dir=x", "kvd run has --dir", "wal-dir"),
+        (kvd(), "run --quota-backend-bytes 1", "which kvd etcd reads", "similar"),
+        (kvctl(), "get a --cacert x", "use --tls-ca", "--tls-cert"),
+        (kvctl(), "endpoint health", "kvctl status or kvctl health", "undo"),
+        (kvctl(), "lease keep-alive 1", "lease renew --keep", "similar"),
+    ] {
+        let said = Said::of(program.args(line.split(' ')).output().unwrap(), Duration::ZERO);
+        assert!(!said.err.contains(guess), "{said:?}");
+        said.fails(2, &[hint]);
+    }
+}
+
+#[tokio::test]
+async fn the_json_of_etcdctl_is_decoded_only_on_request() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    let client = cluster.client();
+    let file = cluster.scratch().join("input.json");
+    let path = file.to_str().unwrap();
+    let response = r#"{"header":{"revision":3},"kvs":[{"key":"YS9i","version":1,"value":"/wA="},{"key":"Yw=="}],"count":2}"#;
+    fs::write(&file, format!("{response}\n{{\"header\":{{}}}}\n")).unwrap();
+    cluster.kvctl(&["import", path]).await.fails(1, &["--format etcdctl"]);
+    cluster.kvctl(&["import", path, "--format", "etcdctl"]).await.succeeds();
+    assert_eq!(client.get("a/b").await.unwrap().value.unwrap().bytes, b"\xff\0"[..]);
+    assert!(client.get("c").await.unwrap().value.unwrap().bytes.is_empty());
+    fs::write(&file, &response[..70]).unwrap();
+    cluster.kvctl(&["import", path, "--format", "etcdctl"]).await.fails(1, &["not the output of etcdctl"]);
+
+    fs::write(&file, r#"{"key":"YS9i","value":"MQ=="}"#).unwrap();
+    assert!(cluster.kvctl(&["import", path]).await.succeeds().err.contains("look like base64"));
+    assert_eq!(client.get("YS9i").await.unwrap().value.unwrap().bytes, "MQ==");
+    fs::write(&file, r#"{"key":"YS9i","value":"1"}"#).unwrap();
+    assert_eq!(cluster.kvctl(&["import", path]).await.succeeds().err, "");
+}
