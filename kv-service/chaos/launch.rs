@@ -43,7 +43,7 @@ impl Commands {
         if is_etcd {
             node.add_flags(&["--election-timeout", "500"]);
         } else {
-            node.add_flags(&["--cluster-token", "etcd-cluster", "--quota", "2GiB"]);
+            node.add_flags(&["--cluster-token", "etcd-cluster", "--quota", "2GiB", "--token-ttl", "5m"]);
         }
     }
 

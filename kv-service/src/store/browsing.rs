@@ -46,9 +46,12 @@ impl View<'_> {
         Ok(found.filter(|found| found.meta.mod_revision == revision))
     }
 
-    /// Whether the history has the state before a revision.
-    pub(crate) const fn can_undo(&self, revision: u64) -> bool {
+    /// Whether the user can read a key or a prefix as it was before a revision.
+    pub(crate) fn can_undo(&self, key: &[u8], is_prefix: bool, revision: u64) -> bool {
+        let end = if is_prefix { prefix_end(key) } else { [key, &[0]].concat() };
+        let wanted = KeyRange { start: key, end: &end };
         revision > self.store.state.keys.oldest_revision()
+            && intersections(&self.readable, wanted).eq([wanted])
     }
 
     fn check(&self, key: &[u8]) -> Result<(), AccessError> {

@@ -34,6 +34,7 @@ impl Browser {
         command.args([
             "--disable-background-networking",
             "--disable-component-update",
+            "--hide-scrollbars",
             "--remote-debugging-pipe",
         ]);
         command.arg(format!("--user-data-dir={}", cluster.scratch().join("browser").display()));

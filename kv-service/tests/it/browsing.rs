@@ -1,9 +1,13 @@
 //! Tests `kvctl ls` and `history`, and who may use their routes.
 
+use std::process::Stdio;
+
 use kv_client::TcpConnector;
 use kv_client::command::{Operation, Transaction};
+use rustix::process::Signal;
+use tokio::io::AsyncReadExt;
 
-use crate::cluster::{Cluster, PATIENCE, eventually, free_addresses};
+use crate::cluster::{Cluster, PATIENCE, eventually, free_addresses, kvctl};
 use crate::http::exchange;
 use crate::terminal::on_terminal;
 use crate::users;
@@ -75,6 +79,11 @@ async fn a_restricted_user_gets_no_trace_of_other_keys() {
     assert_eq!(output(&cluster, &format!("history --prefix s {ann}")).await, changes);
     cluster.kvctl(&format!("history secret {ann}").split(' ').collect::<Vec<_>>()).await.fails(7, &[]);
     cluster.kvctl(&["ls"]).await.fails(7, &[]);
+
+    let root = users::login(&cluster, "root").join(" ");
+    output(&cluster, &format!("del --prefix  {root}")).await;
+    let deleted = output(&cluster, &format!("history --prefix  --limit 1 -o json {ann}")).await;
+    assert!(deleted.contains(r#""count":2"#) && deleted.contains(r#""undo":null"#), "{deleted}");
 }
 
 #[tokio::test]
@@ -107,6 +116,29 @@ async fn browsers_need_a_host_of_the_node_and_scripts_do_not() {
     cluster.nodes[0].restart_with(&["--allowed-hosts", "kv.example"]);
     cluster.leader().await;
     assert!(get(&address, "/ui/keys/level", "host: kv.example").await.starts_with("HTTP/1.1 200"));
+    output(&cluster, "ls").await;
+}
+
+#[tokio::test]
+async fn a_list_continues_on_another_node() {
+    let mut cluster = Cluster::start(3);
+    cluster.leader().await;
+    let names: Vec<_> = (0..1000).map(|number| format!("{number:04}{}", "k".repeat(1000))).collect();
+    let puts = names.iter().map(|name| Operation::put(name.as_bytes(), b"")).collect();
+    cluster.client().transaction(Transaction { then: puts, ..Transaction::default() }).await.unwrap();
+    let (first, second) = (cluster.follower().await, cluster.leader().await);
+    let endpoints = format!("{},{}", cluster.nodes[first].client, cluster.nodes[second].client);
+    // Only the first node can serve the first page, and the full pipe stops the list after a few more.
+    cluster.nodes[second].signal(Signal::STOP);
+    let mut command = tokio::process::Command::from(kvctl());
+    command.args(["ls", "-e", &endpoints, "--timeout", "20s"]).stdout(Stdio::piped());
+    let mut list = command.spawn().unwrap();
+    let mut out = list.stdout.take().unwrap();
+    let mut listed = vec![out.read_u8().await.unwrap()];
+    cluster.nodes[second].signal(Signal::CONT);
+    cluster.nodes[first].kill();
+    out.read_to_end(&mut listed).await.unwrap();
+    assert!(list.wait().await.unwrap().success() && listed == (names.join("\n") + "\n").as_bytes());
 }
 
 #[tokio::test]
@@ -126,6 +158,7 @@ async fn a_key_with_a_ttl_expires() {
     cluster.leader().await;
     output(&cluster, "put kept value --ttl 10m --if-absent").await;
     cluster.kvctl(&["put", "kept", "other", "--ttl", "10m", "--if-absent"]).await.fails(4, &[]);
+    cluster.kvctl(&["put", "", "invalid", "--ttl", "10m"]).await.fails(1, &[]);
     output(&cluster, "put brief value --ttl 2").await;
     eventually("the expiry", async || (output(&cluster, "ls").await == "kept\n").then_some(())).await;
     assert_eq!(output(&cluster, "lease list -o json").await.lines().count(), 1);

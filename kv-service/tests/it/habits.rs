@@ -35,6 +35,8 @@ async fn the_json_of_etcdctl_is_decoded_only_on_request() {
     cluster.kvctl(&["import", path, "--format", "etcdctl"]).await.succeeds();
     assert_eq!(client.get("a/b").await.unwrap().value.unwrap().bytes, b"\xff\0"[..]);
     assert!(client.get("c").await.unwrap().value.unwrap().bytes.is_empty());
+    fs::write(&file, "").unwrap();
+    cluster.kvctl(&["import", path, "--format", "etcdctl"]).await.fails(1, &["not the output of etcdctl"]);
     fs::write(&file, &response[..70]).unwrap();
     cluster.kvctl(&["import", path, "--format", "etcdctl"]).await.fails(1, &["not the output of etcdctl"]);
 

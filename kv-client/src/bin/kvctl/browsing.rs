@@ -1,14 +1,17 @@
 //! Requests the pages of `ls` and `history`, and shortens their cells.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, anyhow};
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
 use hyper::StatusCode;
 use kv_client::browsing::{Page, Preview};
 use kv_client::protocol::Consistency;
-use kv_client::{Client, ReadOptions};
+use kv_client::{Client, Connector};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
 
 use crate::clients::connector;
 use crate::exit::NoLeader;
@@ -16,61 +19,83 @@ use crate::format;
 use crate::options::{ConsistencyArgs, Global};
 use crate::pages::{self, Refused};
 
-/// Reads from the endpoint that has served the first page.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Reads from the node that has served the last page, and otherwise from the first one that does.
 pub(crate) struct Reader<'a> {
+    client: &'a Client,
     global: &'a Global,
-    endpoints: Vec<&'a String>,
+    serving: Option<String>,
     accepts_stale: bool,
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(global: &'a Global, args: &ConsistencyArgs) -> Self {
+    pub(crate) fn new(client: &'a Client, global: &'a Global, args: &ConsistencyArgs) -> Self {
         let accepts_stale = args.consistency(global) == Consistency::Serializable;
-        Self { global, endpoints: global.endpoints.iter().collect(), accepts_stale }
-    }
-
-    /// Waits for a leader, as other reads do. Also reports a failed login in the usual words.
-    pub(crate) async fn connect(self, client: &Client) -> Result<Self> {
-        if !self.accepts_stale {
-            let read = client.clone().with_reads(ReadOptions::default()).get("?").await;
-            if let Err(error) = read.map_err(anyhow::Error::from)
-                && crate::exit::is_unserved(&error)
-            {
-                return Err(error);
-            }
-        }
-        Ok(self)
+        Self { client, global, serving: None, accepts_stale }
     }
 
     pub(crate) async fn page<T: DeserializeOwned>(&mut self, path: &str, query: &str) -> Result<Page<T>> {
         let connector = &*connector(&self.global.tls)?;
         let path = &format!("{path}?{query}&stale={}", self.accepts_stale);
-        let global = self.global;
-        let ask = |endpoint: &'a String| async move {
-            let response = pages::request(connector, global, endpoint, path, "the keys").await;
-            let page =
-                pages::whole(response.map_err(|error| explain(error, global).context(endpoint.clone()))?)
-                    .await?;
-            anyhow::Ok((endpoint, page))
+        let within = self.global.timeout;
+        let mut served = None;
+        if let Some(node) = &self.serving {
+            served = timeout(within, self.ask(connector, node, path)).await.ok().and_then(Result::ok);
+        }
+        let (node, page) = match served {
+            Some(served) => served,
+            None => {
+                timeout(within, self.search(connector, path)).await.map_err(|_| NoLeader { within })??
+            }
         };
-        let ((endpoint, page), _) =
-            select_ok(self.endpoints.iter().map(|endpoint| ask(endpoint).boxed_local())).await?;
-        self.endpoints = vec![endpoint];
-        serde_json::from_slice(&page).context("the node's page is invalid")
+        self.serving = Some(node);
+        serde_json::from_slice(&page?).context("the node's page is invalid")
     }
-}
 
-fn explain(error: anyhow::Error, global: &Global) -> anyhow::Error {
-    match error.downcast_ref().map(|refused: &Refused| refused.status) {
-        Some(StatusCode::NOT_FOUND) => {
-            anyhow!(
-                "the node runs a release of kvd before 0.1.5: upgrade it, or use kvctl get --prefix and watch --rev"
-            )
+    /// Asks the endpoints at once. If all fail, repeats that with the other members too.
+    async fn search(&self, connector: &dyn Connector, path: &str) -> Result<(String, Result<Vec<u8>>)> {
+        let mut nodes = self.global.endpoints.clone();
+        loop {
+            let asked =
+                select_ok(nodes.iter().map(|node| self.ask(connector, node, path).boxed_local())).await;
+            let error = match asked.map(|(served, _others)| served) {
+                Ok(served) => return Ok(served),
+                Err(error) => error,
+            };
+            match error.downcast_ref().map(|refused: &Refused| refused.status) {
+                Some(StatusCode::NOT_FOUND) => {
+                    return Err(anyhow!(
+                        "the node runs a release of kvd before 0.1.5: upgrade it, or use kvctl get --prefix and watch --rev"
+                    ));
+                }
+                Some(status) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
+                    return Err(error);
+                }
+                _ => sleep(RETRY_PAUSE).await,
+            }
+            if !self.global.endpoints_only
+                && let Ok(Ok(members)) = timeout(self.global.grace(), self.client.members()).await
+            {
+                nodes.extend(members.into_iter().map(|member| member.client_address));
+                nodes.sort();
+                nodes.dedup();
+            }
         }
-        Some(StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT) => {
-            anyhow!(NoLeader { within: global.timeout }).context(error.to_string())
+    }
+
+    /// The inner error is a refusal of the user, which each node would repeat.
+    async fn ask(
+        &self,
+        connector: &dyn Connector,
+        node: &str,
+        path: &str,
+    ) -> Result<(String, Result<Vec<u8>>)> {
+        match pages::request(connector, self.global, node, path, "the keys").await {
+            Ok(response) => Ok((node.to_owned(), Ok(pages::whole(response).await?))),
+            Err(error) if error.is::<kv_client::Error>() => Ok((node.to_owned(), Err(error))),
+            Err(error) => Err(error),
         }
-        _ => error,
     }
 }
 

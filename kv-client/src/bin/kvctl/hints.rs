@@ -13,7 +13,7 @@ const HINTS: &[(&str, &str)] = &[
     ("--dial-timeout", "use --timeout"),
     ("--cluster", "kvctl status shows all members"),
     ("--print-value-only", "kvctl get KEY prints only the value"),
-    ("--from-key", "use --prefix '' with --after KEY"),
+    ("--from-key", "use --prefix '' with --after KEY, which leaves out KEY itself"),
     ("--order", "use --descending"),
     ("--prev-kv", "kvctl history KEY shows the earlier versions"),
     ("--peer-urls", "use --peer HOST:PORT"),

@@ -32,7 +32,7 @@ pub(super) fn refusal(api: &Api, path: &str, headers: &HeaderMap) -> Option<Resp
     }
     Some(text(
         StatusCode::MISDIRECTED_REQUEST,
-        "the node does not advertise this host name: use its IP address or TLS, or add the name to --allowed-hosts\n",
+        "the node does not advertise this host name: use its IP address, an advertised name, or TLS\n",
     ))
 }
 

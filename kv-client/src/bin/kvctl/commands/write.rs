@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use kv_client::command::{Comparison, KeyRange, Keys, Operation, Put, Target, Transaction, prefix_end};
-use kv_client::{Client, Expect, Response, undo};
+use kv_client::{Client, Error, Expect, Response, undo};
 
 use crate::exit::{ConditionsFailed, KeyNotFound, Usage};
 use crate::format::Format;
@@ -96,13 +96,15 @@ pub(crate) async fn put(client: &Client, global: &Global, args: PutArgs) -> Resu
         transaction
             .compare
             .extend(revision.map(|revision| Comparison::equal(&key, Target::ModRevision(revision))));
-        let response = client.transaction(transaction).await?;
-        if !response.value.succeeded {
-            // The lease has no keys, and ends by itself if this fails.
-            drop(client.revoke_lease(lease).await);
-            return Err(ConditionsFailed.into());
-        }
-        return print(global.output, &response, None);
+        let error = match client.transaction(transaction).await {
+            Ok(response) if response.value.succeeded => return print(global.output, &response, None),
+            Ok(_) => ConditionsFailed.into(),
+            Err(error @ (Error::NotApplied(_) | Error::Rejected(_))) => error.into(),
+            Err(possibly_applied) => return Err(possibly_applied.into()),
+        };
+        // The lease has no keys, and ends by itself if this fails.
+        drop(client.clone().with_deadline(global.grace()).revoke_lease(lease).await);
+        return Err(error);
     }
     let expect = if args.if_absent { Expect::Absent } else { at_revision(args.if_revision) };
     let response = client.put_if(&key, &value, expect).await?;

@@ -91,7 +91,8 @@ impl<'a> Reader<'a> {
             },
             count,
             first: listed.into_iter().map(change).collect(),
-            undo: undo::command(&common, count > 1, revision).filter(|_| self.view.can_undo(revision)),
+            undo: undo::command(&common, count > 1, revision)
+                .filter(|_| self.view.can_undo(&common, count > 1, revision)),
             prefix: Binary(common),
         }
     }

@@ -21,9 +21,13 @@ pub(super) fn pairs(input: impl Read + Send + 'static) -> Receiver<Result<Pair>>
     let (sender, receiver) = channel(BUFFERED_PAIRS);
     std::thread::spawn(move || {
         let mut json = serde_json::Deserializer::from_reader(BufReader::new(input));
-        while json.end().is_err() {
+        // Empty input is an error, because etcdctl prints nothing only if it fails.
+        loop {
             if let Err(error) = json.deserialize_map(Response(&sender)) {
                 _ = sender.blocking_send(Err(anyhow!("not the output of etcdctl get -w json: {error}")));
+                break;
+            }
+            if json.end().is_ok() {
                 break;
             }
         }
@@ -82,9 +86,18 @@ impl<'de> Visitor<'de> for KeyValues<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut pairs: A) -> Result<(), A::Error> {
+        let mut count = 0_u64;
+        let mut values = 0;
         while let Some(KeyValue { key, value }) = pairs.next_element()? {
+            count += 1;
+            values += u64::from(value.is_some());
             let pair = (key.0, value.map(|value| value.0).unwrap_or_default());
             self.0.blocking_send(Ok(pair)).map_err(|_closed| A::Error::custom("the import has ended"))?;
+        }
+        if count > 0 && values == 0 {
+            eprintln!(
+                "warning: no key has a value, as with etcdctl get --keys-only, so all get an empty one"
+            );
         }
         Ok(())
     }
