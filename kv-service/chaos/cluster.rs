@@ -40,6 +40,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(15);
 /// The time limit for the election of a leader, and for all members to reach the same state.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
+const STATUS_LIMIT: Duration = Duration::from_millis(500);
 /// The time limit for all leases to expire after the clients have stopped renewing them.
 const LEASE_LIMIT: Duration = Duration::from_secs(20);
 /// The time limit for a call of etcd's API.
@@ -89,7 +90,7 @@ impl Cluster {
         let mut cluster = Self {
             processes,
             programs,
-            client: shared.client(0, Duration::from_millis(500)),
+            client: shared.client(0, STATUS_LIMIT),
             runtime,
             shared,
             is_new: std::array::from_fn(|node| node >= FIRST_MEMBERS),
@@ -278,6 +279,8 @@ impl Cluster {
     /// small files stay, as they do when an operator follows the manual. Returns the result of the command.
     pub(crate) fn restore(&mut self, node: usize, source: &str) -> Result<std::process::Output> {
         self.is_new[node] = false;
+        // A client stays with the cluster that it has met first.
+        self.client = self.shared.client(0, STATUS_LIMIT);
         // This makes each node list the current members.
         self.move_peers(&[], 0);
         let nodes = &self.processes.nodes;
