@@ -4,7 +4,7 @@
 //! While the cluster is low on disk space, the leader keeps at most 2 MiB of history. This makes
 //! the snapshots smaller, because they include the history.
 //!
-//! The history also [yields to the memory](super::history_size) of the voters.
+//! The history also yields to the memory of the voters: see the module `history_size`.
 //! If the keys and their history reach the quota despite these compactions, the leader refuses
 //! writes that can make the store larger. The leader still accepts deletes, and removes the history
 //! of the deleted keys. So deletes are enough to make room in the store again.

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 /// The paths that a node serves with GET.
-pub(crate) const PAGES: [&str; 14] = [
+pub(crate) const PAGES: [&str; 13] = [
     "/livez",
     "/readyz",
     "/health",
@@ -21,7 +21,6 @@ pub(crate) const PAGES: [&str; 14] = [
     "/ui/keys",
     "/ui/keys/level",
     "/ui/keys/changes",
-    "/ui/keys/value",
 ];
 
 /// Returns the JSON path and the gRPC path of each call. The list comes from the node's source

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, bail};
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
 use hyper::StatusCode;
@@ -20,6 +20,10 @@ use crate::options::{ConsistencyArgs, Global};
 use crate::pages::{self, Refused};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const MEMBERS_DELAY: Duration = Duration::from_millis(300);
+
+/// A node with its page, or with a refusal of the user, which each node would repeat.
+type Served = (String, Result<Vec<u8>>);
 
 /// Reads from the node that has served the last page, and otherwise from the first one that does.
 pub(crate) struct Reader<'a> {
@@ -53,44 +57,44 @@ impl<'a> Reader<'a> {
         serde_json::from_slice(&page?).context("the node's page is invalid")
     }
 
-    /// Asks the endpoints at once. If all fail, repeats that with the other members too.
-    async fn search(&self, connector: &dyn Connector, path: &str) -> Result<(String, Result<Vec<u8>>)> {
-        let mut nodes = self.global.endpoints.clone();
+    /// Asks the endpoints at once, and soon the other members too.
+    async fn search(&self, connector: &dyn Connector, path: &str) -> Result<Served> {
+        let first_of = async |nodes: &[String]| {
+            let asked = nodes.iter().map(|node| self.ask_until_served(connector, node, path).boxed_local());
+            select_ok(asked).await.map(|(served, _others)| served)
+        };
+        let of_members = async {
+            sleep(MEMBERS_DELAY).await;
+            let members = self.client.members().await.ok().filter(|members| !members.is_empty())?;
+            let nodes: Vec<_> = members.into_iter().map(|member| member.client_address).collect();
+            first_of(&nodes).await.ok()
+        };
+        tokio::select! {
+            served = first_of(&self.global.endpoints) => served,
+            Some(served) = of_members, if !self.global.endpoints_only => Ok(served),
+        }
+    }
+
+    /// Fails only if this node will never serve the page.
+    async fn ask_until_served(&self, connector: &dyn Connector, node: &str, path: &str) -> Result<Served> {
         loop {
-            let asked =
-                select_ok(nodes.iter().map(|node| self.ask(connector, node, path).boxed_local())).await;
-            let error = match asked.map(|(served, _others)| served) {
+            let error = match self.ask(connector, node, path).await {
                 Ok(served) => return Ok(served),
                 Err(error) => error,
             };
             match error.downcast_ref().map(|refused: &Refused| refused.status) {
-                Some(StatusCode::NOT_FOUND) => {
-                    return Err(anyhow!(
-                        "the node runs a release of kvd before 0.1.5: upgrade it, or use kvctl get --prefix and watch --rev"
-                    ));
-                }
+                Some(StatusCode::NOT_FOUND) => bail!(
+                    "{node} runs a release of kvd before 0.1.5: upgrade it, or use kvctl get --prefix and watch --rev"
+                ),
                 Some(status) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
                     return Err(error);
                 }
                 _ => sleep(RETRY_PAUSE).await,
             }
-            if !self.global.endpoints_only
-                && let Ok(Ok(members)) = timeout(self.global.grace(), self.client.members()).await
-            {
-                nodes.extend(members.into_iter().map(|member| member.client_address));
-                nodes.sort();
-                nodes.dedup();
-            }
         }
     }
 
-    /// The inner error is a refusal of the user, which each node would repeat.
-    async fn ask(
-        &self,
-        connector: &dyn Connector,
-        node: &str,
-        path: &str,
-    ) -> Result<(String, Result<Vec<u8>>)> {
+    async fn ask(&self, connector: &dyn Connector, node: &str, path: &str) -> Result<Served> {
         match pages::request(connector, self.global, node, path, "the keys").await {
             Ok(response) => Ok((node.to_owned(), Ok(pages::whole(response).await?))),
             Err(error) if error.is::<kv_client::Error>() => Ok((node.to_owned(), Err(error))),

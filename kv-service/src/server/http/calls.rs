@@ -20,7 +20,7 @@ static CALLS: &[Row] = &[
     row("/etcdserverpb.KV/Txn", &["kv/txn"], Route::Transaction),
     row("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call| boxed(call.unary(kv::delete))),
     row("/etcdserverpb.KV/Compact", &["kv/compaction"], |call| boxed(call.unary(kv::compact))),
-    row(WATCH, &["watch"], |call| boxed(call.confirmed_stream(true, watch::serve))).bidi_stream(),
+    row("/etcdserverpb.Watch/Watch", &["watch"], |call| boxed(call.confirmed_stream(true, watch::serve))).bidi_stream(),
     row("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], |call| boxed(call.unary(lease::grant))),
     row("/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"], |call| boxed(call.unary(lease::revoke))),
     row("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], |call| boxed(call.confirmed_stream(false, lease::keep_alive))).bidi_stream(),
