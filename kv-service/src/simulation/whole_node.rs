@@ -108,6 +108,11 @@ fn check(scenarios: &'static [Scenario], seeds: Range<u64>) -> BTreeMap<&'static
     counts
 }
 
+fn assert_each_happened(counts: &BTreeMap<&'static str, u64>, expected: &[&str]) {
+    let missing: Vec<_> = expected.iter().filter(|name| !counts.contains_key(**name)).collect();
+    assert!(missing.is_empty(), "the simulation had no {missing:?}");
+}
+
 #[test]
 fn whole_nodes_keep_writing_on_slow_links() {
     check(SLOW_LINK_SCENARIOS, seeds(6 * SLOW_LINK_SCENARIOS.len() as u64));
@@ -130,8 +135,7 @@ fn whole_nodes_keep_silent_in_correct_operation() {
             "slow buckets",
             "idle periods",
         ];
-        let missing: Vec<_> = expected.iter().filter(|name| !counts.contains_key(*name)).collect();
-        assert!(missing.is_empty(), "the simulation had no {missing:?}");
+        assert_each_happened(&counts, &expected);
     }
 }
 
@@ -183,8 +187,7 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
             "refused choices",
             "runs with removed full backups",
         ];
-        let missing: Vec<_> = expected.iter().filter(|name| !counts.contains_key(*name)).collect();
-        assert!(missing.is_empty(), "the simulation had no {missing:?}");
+        assert_each_happened(&counts, &expected);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Requests the pages of `ls` and `history`, and shortens their cells.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -29,38 +30,36 @@ type Served = (String, Result<Vec<u8>>);
 pub(crate) struct Reader<'a> {
     client: &'a Client,
     global: &'a Global,
+    connector: Arc<dyn Connector>,
     serving: Option<String>,
     accepts_stale: bool,
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(client: &'a Client, global: &'a Global, args: &ConsistencyArgs) -> Self {
+    pub(crate) fn new(client: &'a Client, global: &'a Global, args: &ConsistencyArgs) -> Result<Self> {
         let accepts_stale = args.consistency(global) == Consistency::Serializable;
-        Self { client, global, serving: None, accepts_stale }
+        Ok(Self { client, global, connector: connector(&global.tls)?, serving: None, accepts_stale })
     }
 
     pub(crate) async fn page<T: DeserializeOwned>(&mut self, path: &str, query: &str) -> Result<Page<T>> {
-        let connector = &*connector(&self.global.tls)?;
         let path = &format!("{path}?{query}&stale={}", self.accepts_stale);
         let within = self.global.timeout;
         let mut served = None;
         if let Some(node) = &self.serving {
-            served = timeout(within, self.ask(connector, node, path)).await.ok().and_then(Result::ok);
+            served = timeout(within, self.ask(node, path)).await.ok().and_then(Result::ok);
         }
         let (node, page) = match served {
             Some(served) => served,
-            None => {
-                timeout(within, self.search(connector, path)).await.map_err(|_| NoLeader { within })??
-            }
+            None => timeout(within, self.search(path)).await.map_err(|_| NoLeader { within })??,
         };
         self.serving = Some(node);
         serde_json::from_slice(&page?).context("the node's page is invalid")
     }
 
     /// Asks the endpoints at once, and soon the other members too.
-    async fn search(&self, connector: &dyn Connector, path: &str) -> Result<Served> {
+    async fn search(&self, path: &str) -> Result<Served> {
         let first_of = async |nodes: &[String]| {
-            let asked = nodes.iter().map(|node| self.ask_until_served(connector, node, path).boxed_local());
+            let asked = nodes.iter().map(|node| self.ask_until_served(node, path).boxed_local());
             select_ok(asked).await.map(|(served, _others)| served)
         };
         let of_members = async {
@@ -76,9 +75,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Fails only if this node will never serve the page.
-    async fn ask_until_served(&self, connector: &dyn Connector, node: &str, path: &str) -> Result<Served> {
+    async fn ask_until_served(&self, node: &str, path: &str) -> Result<Served> {
         loop {
-            let error = match self.ask(connector, node, path).await {
+            let error = match self.ask(node, path).await {
                 Ok(served) => return Ok(served),
                 Err(error) => error,
             };
@@ -94,8 +93,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn ask(&self, connector: &dyn Connector, node: &str, path: &str) -> Result<Served> {
-        match pages::request(connector, self.global, node, path, "the keys").await {
+    async fn ask(&self, node: &str, path: &str) -> Result<Served> {
+        match pages::request(&*self.connector, self.global, node, path, "the keys").await {
             Ok(response) => Ok((node.to_owned(), Ok(pages::whole(response).await?))),
             Err(error) if error.is::<kv_client::Error>() => Ok((node.to_owned(), Err(error))),
             Err(error) => Err(error),

@@ -97,7 +97,10 @@ impl EtcdFolder {
             unusable(dir, format!("{problem}. {advice}, {}", unproven(dir, "FLAGS")))
         })?;
         // After a restore by release 3.4, only the log has the members.
-        let described = if log.is_restored() { &log.founders } else { &listed };
+        let described = match log.is_restored() {
+            true => log.member_changes.iter().map(|(_, founder)| founder.description.clone()).collect(),
+            false => listed,
+        };
         let members: Result<_, _> = described.iter().map(|json| serde_json::from_slice(json)).collect();
         let snap_dir = path.with_file_name("");
         let mut members =

@@ -103,8 +103,6 @@ pub(crate) struct Log {
     pub(crate) cluster_id: u64,
     pub(super) last_term: u64,
     pub(super) last_index: u64,
-    /// The descriptions of the members in the entries of term 1, in which no member leads.
-    pub(super) founders: Vec<Vec<u8>>,
     /// All membership changes, with the indexes of their entries.
     pub(super) member_changes: Vec<(u64, MemberChange)>,
     /// The files have each entry from this one on.
@@ -164,9 +162,6 @@ impl Log {
         }
         self.last_term = entry.term;
         self.last_index = entry.index;
-        if entry.term == 1 && entry.kind != 0 {
-            self.founders.push(MemberChange::decode(&entry.data[..])?.description);
-        }
         self.unapplied.truncate(self.unapplied.partition_point(|earlier| earlier.index < entry.index));
         if entry.index > self.applied {
             let request = (entry.kind == 0).then(|| entry.data.clone());
@@ -177,7 +172,8 @@ impl Log {
 
     /// Whether `etcdutl snapshot restore` has written the log, and no leader has added to it.
     pub(crate) fn is_restored(&self) -> bool {
-        let founders = self.founders.len() as u64;
+        // No member leads in term 1, so its entries only add the founders.
+        let founders = self.member_changes.len() as u64;
         self.last_term == 1 && [self.last_index, self.snapshot, self.applied] == [founders; 3]
     }
 

@@ -48,7 +48,7 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
     if args.key.0.is_empty() && !args.prefix {
         return Err(Usage("the key is empty: add --prefix to list the changes of all keys").into());
     }
-    let mut reader = Reader::new(client, global, &args.freshness);
+    let mut reader = Reader::new(client, global, &args.freshness)?;
     let subject = format!("{}={}", if args.prefix { "prefix" } else { "key" }, encoded(&args.key.0));
     let mut revisions = Vec::new();
     let mut next = Some(args.before.unwrap_or(u64::MAX));

@@ -50,7 +50,7 @@ enum Details {
 
 pub(crate) async fn ls(client: &Client, global: &Global, args: LsArgs) -> Result<()> {
     let format = Format::or_default(global.output);
-    let mut reader = Reader::new(client, global, &args.freshness);
+    let mut reader = Reader::new(client, global, &args.freshness)?;
     let prefix = encoded(&args.prefix.unwrap_or_default().0);
     let mut left = args.limit.unwrap_or(if format == Format::Table { TABLE_ROWS } else { u64::MAX });
     let mut next = Some(args.from.unwrap_or_default().0);
