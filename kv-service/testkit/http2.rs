@@ -356,16 +356,24 @@ impl<T: Copy> Connection<T> {
 /// These methods wait for the node's limits instead of queueing, so the caller can count what the node accepts.
 impl Connection {
     /// Starts a call, and returns its id. A unary call ends its side after the first [`Self::send`].
-    pub(super) async fn start_call(&mut self, path: &'static str, unary: bool) -> Result<u32> {
+    pub(crate) async fn start_call(&mut self, path: &'static str, unary: bool) -> Result<u32> {
         self.advance_until(|this| this.calls.len() < this.max_calls && this.output.len() <= BUFFER_BYTES)
             .await?;
         Ok(self.begin((), path, unary))
     }
 
     /// Puts `bytes` into frames of their own. Discards them if the node has ended the call.
-    pub(super) async fn send(&mut self, id: u32, bytes: &[u8]) -> Result<()> {
+    pub(crate) async fn send(&mut self, id: u32, bytes: &[u8]) -> Result<()> {
         self.unsent.push_back((id, Bytes::copy_from_slice(bytes)));
         self.advance_until(|this| this.unsent.is_empty()).await
+    }
+
+    /// Like [`Self::send`], but leaves a unary call open for the rest of its request.
+    pub(crate) async fn send_part(&mut self, id: u32, bytes: &[u8]) -> Result<()> {
+        self.calls.entry(id).and_modify(|call| call.unary = false);
+        self.send(id, bytes).await?;
+        self.calls.entry(id).and_modify(|call| call.unary = true);
+        Ok(())
     }
 
     /// Waits for the next answer of any call. A failed call is an error.

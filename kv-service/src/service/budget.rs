@@ -326,6 +326,14 @@ impl Account {
         self.transferred.fetch_add(bytes, Relaxed);
     }
 
+    /// Waits until the connection is not saturated, and counts the memory of a request that has arrived completely.
+    ///
+    /// A request needs twice its length once it runs, and interleaved uploads complete together. If they all started at
+    /// once, they would take the memory for the last bytes of the others, which cannot wait.
+    pub(crate) async fn start_long_request(self: &Arc<Self>, bytes: usize) -> Share {
+        self.poll_until(|| (!self.is_saturated()).then(|| self.charge(Use::Running, bytes))).await
+    }
+
     /// Whether so many requests of the connection run that the node reads no further ones.
     pub(crate) fn is_saturated(&self) -> bool {
         self.held(&[Use::Running]) > self.budget.available() / 8

@@ -4,6 +4,7 @@
 //! The node does not wait for that memory, because partly received requests could then wait for each other.
 //! Under pressure, a long request first waits until its whole length is reserved, so it is delayed and not refused.
 //! A complete short request (at most `MAX_SHORT_MESSAGE_BYTES`) waits for the memory that its execution needs.
+//! A complete long one waits while its connection is saturated, unless it has reserved that memory.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -271,7 +272,8 @@ impl Requests {
     async fn share(&self, length: usize) -> Share {
         match length {
             ..=MAX_SHORT_MESSAGE_BYTES => self.account.take(Use::Running, running_bytes(length)).await,
-            _ => self.account.charge(Use::Running, running_bytes(length)),
+            _ if self.expected.is_some() => self.account.charge(Use::Running, running_bytes(length)),
+            _ => self.account.start_long_request(running_bytes(length)).await,
         }
     }
 }

@@ -71,7 +71,7 @@ impl Account {
 
     /// The memory that is released only when the client sends or reads.
     fn waiting_for_client(&self) -> usize {
-        let is_reading = self.delayed_requests.load(Relaxed) == 0;
+        let is_reading = self.delayed_requests.load(Relaxed) == 0 && !self.is_saturated();
         let arriving = if is_reading { self.held(&[Use::Arriving]) } else { 0 };
         arriving + self.held(&[Use::Anonymous, Use::Expected, Use::Answers])
     }

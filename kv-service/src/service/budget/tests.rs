@@ -137,6 +137,21 @@ async fn a_request_that_the_node_delays_is_no_hoarder() {
     assert!(is_evicted(&delayed), "the same bytes count while the node waits for the client");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_long_request_waits_for_its_saturated_connection_and_is_no_hoarder() {
+    let budget = Budget::new(64 * MIB);
+    tokio::spawn(Arc::clone(&budget).evict_hoarders());
+    let account = budget.open_account();
+    let running = account.charge(Use::Running, 17 * MIB);
+    let _arrived = account.charge(Use::Arriving, 30 * MIB);
+    let other = budget.open_account();
+    tokio::spawn(async move { other.expect(20 * MIB).await });
+    assert!(timeout(Duration::from_secs(5), account.start_long_request(MIB)).await.is_err());
+    assert_eq!(budget.evictions(), 0);
+    drop(running);
+    assert!(account.start_long_request(MIB).now_or_never().is_some());
+}
+
 #[test]
 fn the_long_requests_of_a_connection_leave_memory_for_its_short_calls_and_answers() {
     let (account, _requests) = greedy(&Budget::new(256 * MIB), Use::Running, 64 << 10);

@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use super::store::put;
 use super::{Grpc, failed, start};
 use crate::cluster::Cluster;
-use crate::testkit::requests::get;
+use crate::testkit::http2::{Connection, encode};
+use crate::testkit::requests::{self, PUT, get};
 
 const MEGABYTE: usize = 1_000_000;
 
@@ -180,4 +181,24 @@ async fn a_burst_of_long_requests_waits_instead_of_being_refused() {
     let write = |grpc: Grpc| async move { put(&grpc, "key", vec![b'v'; MEGABYTE]).await };
     let revisions = vec![grpc; 40].into_iter().map(write).collect::<JoinSet<_>>().join_all().await;
     assert_eq!(revisions.into_iter().max(), Some(41));
+}
+
+#[tokio::test]
+async fn long_requests_that_complete_together_are_not_refused() {
+    let cluster = Cluster::start_with(1, &["--request-memory", "64MiB"]);
+    let mut client = Connection::open(&cluster.nodes[cluster.leader().await].client).await.unwrap();
+    let request = encode(&requests::put("key", vec![b'v'; MEGABYTE]));
+    let (body, last_byte) = request.split_at(request.len() - 1);
+    let mut calls = Vec::new();
+    for _ in 0..40 {
+        let call = client.start_call(PUT, true).await.unwrap();
+        client.send_part(call, body).await.unwrap();
+        calls.push(call);
+    }
+    for call in &calls {
+        client.send(*call, last_byte).await.unwrap();
+    }
+    for _ in calls {
+        client.answer().await.unwrap();
+    }
 }
