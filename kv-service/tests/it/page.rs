@@ -44,14 +44,19 @@ async fn diagnosed(cluster: &Cluster, name: &str, problem: &str, on_page: &str) 
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
+    // The browser starts last, because the CPU time that it takes would be a second problem.
+    let diagnose = async {
+        doctor.await;
+        page.await;
+    };
     tokio::select! {
-        _ = async { tokio::join!(doctor, page) } => {}
+        () = diagnose => {}
         () = write => {}
     }
 }
 
 #[tokio::test]
-async fn a_slow_disk_is_named() {
+async fn timed_a_slow_disk_is_named() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[cluster.follower().await];
     let Some(_fault) = slow::disk(node, Duration::from_millis(150)).await else { return };
@@ -59,7 +64,7 @@ async fn a_slow_disk_is_named() {
 }
 
 #[tokio::test]
-async fn a_starved_process_is_named() {
+async fn timed_a_starved_process_is_named() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[cluster.follower().await];
     let _fault = slow::processor(node);
@@ -73,7 +78,7 @@ async fn a_starved_process_is_named() {
 }
 
 #[tokio::test]
-async fn a_slow_network_is_named() {
+async fn timed_a_slow_network_is_named() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
     let far = cluster.add();
