@@ -11,12 +11,13 @@ permissions:
 jobs:
   campaign:
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
-    # ci.yml has the reasons for this container.
+    timeout-minutes: 360
+    # ci.yml has the reasons for this container. The nested Docker daemon needs a volume, and /mnt has the most space.
     container:
       image: rust:1.95-bookworm
-      options: --init --privileged --volume /dev:/dev
+      options: --init --privileged --volume /dev:/dev --volume /mnt/docker:/var/lib/docker
     env:
+      DOCKER_HOST: unix:///run/nested-docker.sock
       CARGO_INCREMENTAL: 0
       CARGO_PROFILE_DEV_DEBUG: false
     steps:
@@ -28,6 +29,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory '*'
       - run: .ci/install
+      - run: .ci/docker
       # With bash named, a pipe fails if one of its commands fails.
       - shell: bash
         run: cargo xtask campaign --minutes 120 | tee target/campaign.log
