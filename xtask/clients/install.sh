@@ -2,9 +2,9 @@
 # Installs real clients of etcd in the current folder, from the registries that this machine uses.
 # Each client has its own folder. If a client cannot be installed, its folder is missing.
 # With the argument etcd-newest, installs only the server that `cargo xtask bench --etcd` measures.
-# With the argument etcd-3.5 or kubernetes, installs only that, for `cargo xtask test --images`.
+# With the argument etcd-3.5 or kubernetes, installs only that, for `cargo xtask test images`.
 # With the arguments bench NAME…, installs only these other programs of that command: kubernetes, etcd-load, grpc, strace.
-# With the argument kubernetes-source, installs only what `cargo xtask test --conformance` compiles.
+# With the argument kubernetes-source, installs only what `cargo xtask test conformance` compiles.
 set -uo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 

@@ -60,7 +60,7 @@ enum Command {
     Stop(stop::Args),
     /// Resume a frozen node (SIGCONT).
     Cont(cont::Args),
-    /// Run all tests of the workspace, and a part of the simulation.
+    /// Run the workspace's tests, or another test suite.
     Test(test::Args),
     /// Run rustfmt, clippy, rustdoc, the API check and tidy.
     Lint(lint::Args),

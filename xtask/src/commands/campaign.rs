@@ -76,20 +76,20 @@ impl Step {
     fn commands(self, seed: u64, round: u64, seconds: u64) -> Vec<String> {
         let seeds = |count: u64| format!("{}..{}", seed + round * count, seed + (round + 1) * count);
         let xtask = |arguments: &str| format!("cargo xtask {arguments}");
-        let service = xtask("test -p kv-service --");
+        let service = xtask("test --slow -p kv-service --");
         match self {
-            Self::Images => vec![xtask("test --images --compile")],
-            Self::Installation => vec![xtask("test --installation")],
-            Self::Memory => vec![xtask("test --memory")],
+            Self::Images => vec![xtask("test images --compile")],
+            Self::Installation => vec![xtask("test installation")],
+            Self::Memory => vec![xtask("test memory")],
             Self::Advisories => vec![".ci/deny advisories".to_owned()],
             Self::Features => vec![xtask("lint --feature-sets")],
             Self::Bugs => vec![xtask("bugs --quick"), xtask("bugs --service")],
-            Self::Library => vec![xtask("test --library")],
-            Self::Packages => vec![xtask("test --packages")],
-            Self::Upgrades => super::upgrade::releases()
-                .map(|from| xtask(&format!("test --upgrade --from {from}")))
-                .collect(),
-            Self::Conformance => vec![xtask("test --conformance")],
+            Self::Library => vec![xtask("test library")],
+            Self::Packages => vec![xtask("test packages")],
+            Self::Upgrades => {
+                super::upgrade::releases().map(|from| xtask(&format!("test upgrade --from {from}"))).collect()
+            }
+            Self::Conformance => vec![xtask("test conformance")],
             Self::Consensus => vec![
                 xtask(&format!("sim --seeds {}", seeds(300))),
                 xtask(&format!("sim --real-log --seeds {}", seeds(70))),
@@ -102,7 +102,7 @@ impl Step {
                 vec![format!("KV_FUZZ_SEED={seed} KV_FUZZ_SECONDS={seconds} {service} --test it fuzz::")]
             }
             Self::Comparison => vec![xtask(&format!(
-                "test --clients=comparison,comparison-grpc,administration,way-back,migration,migration-faults --seed {seed} --seconds {seconds}"
+                "test clients --only comparison,comparison-grpc,administration,way-back,migration,migration-faults --seed {seed} --seconds {seconds}"
             ))],
             Self::Chaos => ["", " --silent"]
                 .map(|mode| {

@@ -26,7 +26,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         );
         return Ok(ExitCode::SUCCESS);
     }
-    let programs = if args.tested { build::tested_programs()? } else { build::programs("release")? };
+    let programs = if args.tested {
+        build::tested_programs(build::TestBuild::Optimised)?
+    } else {
+        build::programs("release")?
+    };
     let mut chaos = build::tested_example("chaos")?;
     command::status(chaos.env("KVD", programs.join("kvd")).args(&args.arguments))
 }

@@ -1,4 +1,4 @@
-//! `test --clients`: installs real clients of etcd, and runs each of them against its own cluster of three
+//! `test clients`: installs real clients of etcd, and runs each of them against its own cluster of three
 //! nodes. Several clients run at once.
 //!
 //! `xtask/clients` contains a script for each client. The installed programs, the output of the
@@ -28,16 +28,16 @@ const SHOWN_LINES: usize = 30;
 /// The exit code of a script that cannot run on this machine. Its last line has the reason.
 const EXIT_SKIPPED: i32 = 77;
 
-#[derive(Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub(crate) struct ClientArgs {
-    /// Test kvd with real clients of etcd instead, or only with the named ones
-    #[arg(long, value_name = "NAME,…", num_args = 0.., require_equals = true, value_delimiter = ',')]
-    clients: Option<Vec<String>>,
-    /// Duration of the comparison of kvd with etcd over JSON; the one over gRPC takes half as long
-    #[arg(long, default_value_t = 30, requires = "clients")]
-    seconds: u64,
-    /// First seed of the comparisons, to repeat them [default: a random number]
-    #[arg(long, requires = "clients")]
+    /// clients: run only these clients
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pub(super) only: Vec<String>,
+    /// clients: how long to compare kvd with etcd over JSON; gRPC gets half as long [default: 30]
+    #[arg(long)]
+    seconds: Option<u64>,
+    /// clients: the first seed of the comparisons [default: random]
+    #[arg(long)]
     seed: Option<u64>,
 }
 
@@ -85,13 +85,8 @@ const CLIENTS: [Client; 26] = [
 ];
 
 impl ClientArgs {
-    /// Whether the command tests clients of etcd instead of the workspace.
-    pub(crate) const fn is_set(&self) -> bool {
-        self.clients.is_some()
-    }
-
     fn selected(&self) -> Result<Vec<&'static Client>> {
-        let names = self.clients.as_deref().unwrap_or_default();
+        let names = &self.only;
         if names.is_empty() {
             return Ok(CLIENTS.iter().collect());
         }
@@ -107,7 +102,7 @@ impl ClientArgs {
     /// The arguments of the script for the client.
     fn options(&self, client: &Client) -> Vec<String> {
         let options = match client.name {
-            "comparison" => vec![format!("--seconds={}", self.seconds)],
+            "comparison" => vec![format!("--seconds={}", self.json_seconds())],
             "comparison-grpc" => vec![format!("--seconds={}", self.grpc_seconds()), "--grpc".to_owned()],
             "administration" | "way-back" | "migration" | "migration-faults" => Vec::new(),
             "runbooks-etcd" => return vec!["--control".to_owned()],
@@ -117,8 +112,12 @@ impl ClientArgs {
         seed.chain(options).collect()
     }
 
-    const fn grpc_seconds(&self) -> u64 {
-        self.seconds / 2
+    fn json_seconds(&self) -> u64 {
+        self.seconds.unwrap_or(30)
+    }
+
+    fn grpc_seconds(&self) -> u64 {
+        self.json_seconds() / 2
     }
 }
 
@@ -153,7 +152,7 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     for cluster in fs::read_dir(dir.join("clusters")).into_iter().flatten() {
         xtask(bin_dir, &cluster?.path(), &["cluster-down", "--wipe"])?;
     }
-    let end = Instant::now() + LIMIT + Duration::from_secs(args.seconds + args.grpc_seconds());
+    let end = Instant::now() + LIMIT + Duration::from_secs(args.json_seconds() + args.grpc_seconds());
     let outcomes = parallel::map(&selected, WORKERS, |number, client| {
         let cluster = dir.join("clusters").join(client.name);
         Worker { number, dir: &dir, bin_dir, cluster }.test(client, &args.options(client), end)

@@ -37,7 +37,7 @@ pub(crate) struct Args {
     /// of a cluster that runs another build
     #[arg(long, conflicts_with_all = ["debug", "bin_dir"])]
     release: bool,
-    /// Build with debug information and assertions
+    /// Build with debug information
     #[arg(long)]
     debug: bool,
     /// Use the kvd and kvctl in this folder and build nothing
@@ -55,7 +55,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     cluster.bin_dir = programs(args, &cluster)?;
-    build::complete(&cluster.bin_dir)?;
     if changes_build {
         cluster_down::stop(&mut cluster, &lock)?;
     }
@@ -138,7 +137,7 @@ fn programs(args: &Args, cluster: &Cluster) -> Result<PathBuf> {
         // A restarted node gets the same build as the nodes that still run.
         _ if cluster.any_running() && cluster.bin_dir.ends_with("release") => "release",
         _ if cluster.any_running() && cluster.bin_dir.ends_with("debug") => "debug",
-        _ => return build::quick_programs(),
+        _ => return build::tested_programs(build::TestBuild::Quick),
     })
 }
 

@@ -1,4 +1,4 @@
-//! `test --conformance`: runs the storage tests of Kubernetes' API server against `kvd`.
+//! `test conformance`: runs the storage tests of Kubernetes' API server against `kvd`.
 //!
 //! `xtask/clients/install.sh` unpacks Go and the sources from Debian, and `kubernetes_server.go` replaces the tests'
 //! embedded etcd. The sources and the output of each test are in the folder `conformance` of the target folder.

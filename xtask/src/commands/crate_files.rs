@@ -1,4 +1,4 @@
-//! `test --packages`: packages the crates, installs kvd and kvctl from the `.crate` files, and tests a put and a get.
+//! `test packages`: packages the crates, installs kvd and kvctl from the `.crate` files, and tests a put and a get.
 //!
 //! The packages contain the working tree. They are unpacked outside the repository, so a missing file is noticed.
 

@@ -1,4 +1,4 @@
-//! `test --library`: builds the program of docs/library.md outside the repository, and runs it as the guide does.
+//! `test library`: builds the program of docs/library.md outside the repository, and runs it as the guide does.
 //!
 //! The crate depends on this repository through a git URL, so it uses the last commit and not the working tree.
 

@@ -17,7 +17,6 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let (lock, mut cluster) = args.location.change()?;
     let position = cluster.position(&args.node)?;
-    crate::build::complete(&cluster.bin_dir)?;
     if let Some(process) = cluster.nodes[position].running() {
         process.end(STOP_LIMIT)?;
         eprintln!("{} (pid {}) stopped", args.node, process.pid);

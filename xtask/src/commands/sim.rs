@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::seeded_bugs::copy::Copy;
 use crate::{build, command, help};
 
-/// The simulator seeds of `cargo xtask test`. They reach every coverage mark several times. `cargo xtask sim` runs more.
+/// The simulator seeds of `cargo xtask test --slow`. They reach every coverage mark several times. `cargo xtask sim` runs more.
 const TESTED_SEEDS: &str = "0..300";
 
 /// The simulator seeds to run with raft-log and raft-snapshot instead of simulated storage. They take about
@@ -34,7 +34,7 @@ impl Args {
 }
 
 /// Runs the seeds that every change must pass: first with the simulated stores, then with the real ones. Uses
-/// the simulator that `cargo xtask test` has built, which is as fast as a release build. Returns the output.
+/// the simulator that `cargo xtask test --slow` has built, which is as fast as a release build. Returns the output.
 ///
 /// # Errors
 /// A seed fails.

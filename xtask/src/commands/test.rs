@@ -1,8 +1,10 @@
-//! `test`: runs all tests of the workspace and a part of the simulation. Cargo builds and selects the tests, and runs
-//! the doctests. `runner` runs the others, and `output` has the last lines.
+//! `test`: runs the workspace's tests, or another `suite`. Cargo builds and selects the tests, and runs the doctests.
+//! `runner` runs the others, and `output` prints the summary.
 
 mod output;
 mod runner;
+mod slow;
+mod suite;
 
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
@@ -14,63 +16,39 @@ use anyhow::{Context, Result, ensure};
 
 use self::output::Summary;
 use self::runner::{Outcome, Runner, Test};
-use crate::commands::{clients, conformance, crate_files, library, package, sim, upgrade};
+use self::suite::SuiteArgs;
+use crate::build::TestBuild;
+use crate::commands::{package, sim};
 use crate::scratch::TemporaryFolder;
-use crate::{build, command, help, parallel, workspace};
+use crate::{command, help, parallel, workspace};
 
 /// Most tests wait for disks, sockets and timeouts, so this many more tests run than there are cores. All tests share
 /// one disk, so the number does not grow with the cores.
 const WAITING_TESTS: usize = 4;
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("programs").args(["upgrade", "conformance", "clients", "images", "memory"]))]
 pub(crate) struct Args {
     /// Test only this crate; can be repeated
-    #[arg(short, long = "package", value_name = "CRATE")]
-    packages: Vec<String>,
+    #[arg(short = 'p', long = "package", value_name = "CRATE")]
+    crates: Vec<String>,
+    /// Also run the slow tests and the simulations, in an optimised build
+    #[arg(long)]
+    slow: bool,
     #[command(flatten)]
-    clients: clients::ClientArgs,
-    #[command(flatten)]
-    upgrade: upgrade::UpgradeArgs,
-    /// Run the storage tests of Kubernetes against kvd instead. Needs 2 GB for Go and the sources
-    #[arg(long, conflicts_with_all = ["clients", "packages", "arguments"])]
-    conformance: bool,
-    /// Test the images in real containers instead. Needs Docker and docker-compose, and pulls no image
-    #[arg(long, conflicts_with_all = ["packages", "arguments"])]
-    images: bool,
-    /// With --images, let the build stage of the Dockerfile compile the programs
-    #[arg(long, requires = "images")]
-    compile: bool,
-    /// Run clusters under limits of memory that the kernel enforces instead. Needs Docker, 20 minutes and 40 GB of disk
-    #[arg(long, conflicts_with_all = ["packages", "arguments"])]
-    memory: bool,
-    /// With --upgrade, --conformance, --clients, --images or --memory, test the programs in this folder [default: build this tree]
-    #[arg(long, value_name = "DIR", requires = "programs")]
-    bin_dir: Option<PathBuf>,
-    /// Build and run the program of docs/library.md instead, from the last commit
-    #[arg(long = "library")]
-    guide: bool,
-    /// Build a release instead, and start clusters from each of its files and from cargo install. Needs Docker
-    #[arg(long, conflicts_with_all = ["programs", "packages", "arguments"])]
-    installation: bool,
-    /// Run cargo package instead, and test kvd and kvctl as installed from the .crate files
-    #[arg(long = "packages")]
-    crate_files: bool,
-    /// Arguments for cargo test, for example: cargo xtask test -- --test it some_name
-    #[arg(last = true)]
+    suite: SuiteArgs,
+    /// Arguments for cargo test, as in: -- --test it some_name. A name also selects slow tests
+    #[arg(last = true, help_heading = None)]
     arguments: Vec<String>,
 }
 
 impl Args {
-    /// The folder with the `kvd` and the `kvctl` to test.
-    fn programs(&self) -> Result<PathBuf> {
-        self.bin_dir.as_ref().map_or_else(build::tested_programs, |dir| Ok(std::path::absolute(dir)?))
+    const fn build(&self) -> TestBuild {
+        if self.slow { TestBuild::Optimised } else { TestBuild::Quick }
     }
 
-    /// Whether to run the simulation. It runs only if raft-core is among the tested crates and there are no
-    /// extra arguments for `cargo test`.
+    /// Whether the selection includes the simulator, which counts as one slow test of raft-core.
     fn covers_simulation(&self) -> bool {
-        let core = self.packages.is_empty() || self.packages.iter().any(|package| package == "raft-core");
+        let core = self.crates.is_empty() || self.crates.iter().any(|name| name == "raft-core");
         core && self.arguments.is_empty()
     }
 
@@ -104,38 +82,21 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if help::is_requested(&args.arguments) {
         return command::status(&mut workspace::cargo(["test", "--help"]));
     }
-    if args.upgrade.upgrade {
-        return upgrade::run(&args.upgrade, &args.programs()?);
+    match args.suite.selected() {
+        Ok(Some(suite)) => args.suite.run(suite),
+        Ok(None) => test_workspace(args),
+        Err(usage) => {
+            eprintln!("error: {usage}");
+            Ok(ExitCode::from(2))
+        }
     }
-    if args.conformance {
-        return conformance::run(&args.programs()?);
-    }
-    if args.images {
-        return clients::run_images(&args.programs()?, args.compile);
-    }
-    if args.memory {
-        return clients::run_memory(&args.programs()?);
-    }
-    if args.installation {
-        return clients::run_installation();
-    }
-    if args.guide {
-        return library::run();
-    }
-    if args.crate_files {
-        return crate_files::run();
-    }
-    if args.clients.is_set() {
-        return clients::run(&args.clients, &args.programs()?);
-    }
-    test_workspace(args)
 }
 
 fn test_workspace(args: &Args) -> Result<ExitCode> {
-    let mut cargo = cargo_test(&args.packages)?;
+    let mut cargo = cargo_test(args.build(), &args.crates)?;
     let workers = args.workers()?;
     let begin = Instant::now();
-    let bin_dir = workspace::target()?.join("debug");
+    let bin_dir = args.build().bin_dir()?;
     let variables = build_programs(args, &bin_dir)?;
     let built = Instant::now();
 
@@ -149,6 +110,14 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     if args.has("--list") {
         tests.drain(..).for_each(|test| println!("{}: test", test.name));
     }
+    if args.crates.is_empty() && args.arguments.is_empty() {
+        slow::check_list(&tests.iter().map(Test::title).collect::<Vec<_>>())?;
+    }
+    if !args.slow {
+        let selected = tests.len() + usize::from(args.covers_simulation());
+        tests.retain(|test| test.is_named || !slow::is_slow(&test.title()));
+        summary.left_out = selected - tests.len();
+    }
 
     let (timed, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::is_timed);
     // The simulations use all cores, and real nodes beside them would miss their own time limits.
@@ -157,7 +126,7 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
         || env::var_os("RUST_TEST_NOCAPTURE").is_some_and(|value| value != "0");
     let runner = Runner { variables: &variables, scratch: &scratch, shows_output };
     let mut outcomes = thread::scope(|scope| {
-        let simulation = args.covers_simulation().then(|| scope.spawn(|| simulate(&bin_dir)));
+        let simulation = (args.slow && args.covers_simulation()).then(|| scope.spawn(|| simulate(&bin_dir)));
         let outcomes = runner.run(&others, workers);
         if let Some(simulation) = simulation {
             summary.add("the simulator of raft-core", simulation.join().expect("the thread does not panic"));
@@ -179,9 +148,9 @@ fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, Path
     if !args.needs_programs() {
         return Ok(Vec::new());
     }
-    command::run(build::as_tested("test").arg("--no-run"))?;
+    command::run(args.build().cargo("test").arg("--no-run"))?;
     let mut variables = vec![("KVD", bin_dir.join("kvd")), ("KVCTL", bin_dir.join("kvctl"))];
-    if args.packages.is_empty() && package::is_possible() {
+    if args.crates.is_empty() && package::is_possible() {
         variables.push(("KVD_PACKAGE", package::for_tests(bin_dir)?));
     }
     // Unwritten files of the build would delay the syncs of the nodes.
@@ -191,7 +160,7 @@ fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, Path
 
 /// Creates the command that selects the tests of these crates, or of all if there are none. Cargo's own `-p` would
 /// change the features of the build, so a script ignores the other crates.
-fn cargo_test(packages: &[String]) -> Result<Command> {
+fn cargo_test(build: TestBuild, packages: &[String]) -> Result<Command> {
     let known: Vec<_> =
         workspace::metadata(workspace::root())?.packages.into_iter().map(|package| package.name).collect();
     for package in packages {
@@ -199,7 +168,7 @@ fn cargo_test(packages: &[String]) -> Result<Command> {
     }
     let selected = if packages.is_empty() { &known } else { packages };
     let script = workspace::root().join("xtask/test-programs.sh");
-    let mut test = build::as_tested("test");
+    let mut test = build.cargo("test");
     test.args(["--no-fail-fast", "--config"]);
     test.arg(format!("target.\"cfg(all())\".runner=[{}]", serde_json::to_string(&script)?));
     test.env("RUSTDOC", script).env("SELECTED_CRATES", selected.join(" "));
@@ -223,31 +192,26 @@ fn simulate(bin_dir: &Path) -> Outcome {
 mod tests {
     use super::*;
 
+    pub(super) fn parse(line: &str) -> Result<Args, clap::Error> {
+        let words = ["xtask", "test"].into_iter().chain(line.split_whitespace());
+        match <crate::Cli as clap::Parser>::try_parse_from(words)?.command {
+            crate::Command::Test(args) => Ok(args),
+            _ => unreachable!(),
+        }
+    }
+
     #[test]
     fn the_simulation_runs_unless_other_crates_or_particular_tests_are_selected() {
-        let args = |packages: &[&str], arguments: &[&str]| Args {
-            images: false,
-            memory: false,
-            compile: false,
-            clients: clients::ClientArgs::default(),
-            upgrade: upgrade::UpgradeArgs::default(),
-            conformance: false,
-            bin_dir: None,
-            guide: false,
-            installation: false,
-            crate_files: false,
-            packages: packages.iter().map(|&package| package.to_owned()).collect(),
-            arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
-        };
-        assert!(args(&[], &[]).covers_simulation());
-        assert!(args(&["raft-log", "raft-core"], &[]).covers_simulation());
-        assert!(!args(&["raft-log"], &[]).covers_simulation());
-        assert!(!args(&[], &["some_name"]).covers_simulation());
+        assert!(parse("--slow").unwrap().covers_simulation());
+        assert!(parse("--slow -p raft-log -p raft-core").unwrap().covers_simulation());
+        assert!(!parse("--slow -p raft-log").unwrap().covers_simulation());
+        assert!(!parse("--slow -- some_name").unwrap().covers_simulation());
     }
 
     #[test]
     fn selected_crates_use_the_build_of_the_whole_workspace() {
-        let line = |packages: &[String]| cargo_test(packages).map(|test| command::typed(&test));
+        let line =
+            |packages: &[String]| cargo_test(TestBuild::Quick, packages).map(|test| command::typed(&test));
         let (all, one) = (line(&[]).unwrap(), line(&["raft-core".to_owned()]).unwrap());
         assert!(one.contains("SELECTED_CRATES=raft-core ") && all.contains("kv-service"), "{one}");
         let (_, build) = all.split_once(" cargo ").unwrap();

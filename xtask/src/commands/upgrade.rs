@@ -1,4 +1,4 @@
-//! `test --upgrade`: upgrades a loaded cluster from the last release to this tree, node by node.
+//! `test upgrade`: upgrades a loaded cluster from the last release to this tree, node by node.
 //!
 //! `release` builds the old programs, and `nodes` runs the cluster. `data` fills it, and `writers` write and read during
 //! the upgrade, also through the `gateway`. `subcommands` tests `kvctl` against nodes of the other version.
@@ -23,6 +23,7 @@ use clap::ValueEnum;
 
 use self::data::Data;
 use self::nodes::{Flags, Nodes, Program};
+pub(crate) use self::release::Release;
 use self::writers::{Writers, Writes};
 use crate::cluster::LOOK_LIMIT;
 use crate::process::POLL;
@@ -34,16 +35,6 @@ const RESTORED_PORT: u16 = 24311;
 /// The time limit of each step that waits for the cluster.
 const LIMIT: Duration = Duration::from_mins(1);
 
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct UpgradeArgs {
-    /// Test a rolling upgrade from the last release, and the return to it, instead. Needs the git history
-    #[arg(long, conflicts_with_all = ["clients", "packages", "arguments"])]
-    pub(crate) upgrade: bool,
-    /// Upgrade from this release
-    #[arg(long, value_name = "VERSION", value_enum, default_value_t, requires = "upgrade")]
-    from: release::Release,
-}
-
 /// The folders with `kvd` and `kvctl`.
 #[derive(Clone, Copy, Debug)]
 struct Programs<'a> {
@@ -53,29 +44,27 @@ struct Programs<'a> {
 
 /// The commit of the last release.
 pub(crate) fn last_release() -> &'static str {
-    release::Release::default().commit()
+    Release::default().commit()
 }
 
 /// The values of `--from`.
 pub(crate) fn releases() -> impl Iterator<Item = String> {
-    let values = release::Release::value_variants().iter().filter_map(ValueEnum::to_possible_value);
+    let values = Release::value_variants().iter().filter_map(ValueEnum::to_possible_value);
     values.map(|value| value.get_name().to_owned())
 }
 
 /// `new` contains the `kvd` and the `kvctl` to which the test upgrades.
-pub(crate) fn run(args: &UpgradeArgs, new: &Path) -> Result<ExitCode> {
+pub(crate) fn run(from: Release, new: &Path) -> Result<ExitCode> {
     let dir = workspace::target()?.join("upgrade");
-    let programs = Programs { old: &release::build(args.from.commit(), &dir)?, new };
+    let programs = Programs { old: &release::build(from.commit(), &dir)?, new };
     let failed = |what: &str| format!("{what} (logs in {})", command::shown(&dir));
     test(&dir, programs).with_context(|| failed("upgrade"))?;
-    trial::test(&dir, args.from, programs, Flags::Kvd).with_context(|| failed("trial under kvd run"))?;
-    if args.from.has_flags_of_etcd() {
-        trial::test(&dir, args.from, programs, Flags::Etcd)
-            .with_context(|| failed("trial under kvd etcd"))?;
-        trial::test_new_folders(&dir, args.from, programs)
-            .with_context(|| failed("new folders of kvd etcd"))?;
+    trial::test(&dir, from, programs, Flags::Kvd).with_context(|| failed("trial under kvd run"))?;
+    if from.has_flags_of_etcd() {
+        trial::test(&dir, from, programs, Flags::Etcd).with_context(|| failed("trial under kvd etcd"))?;
+        trial::test_new_folders(&dir, from, programs).with_context(|| failed("new folders of kvd etcd"))?;
     }
-    println!("the upgrade from {0}, and the return to {0} from a trial, passed", args.from.commit());
+    println!("the upgrade from {0}, and the return to {0} from a trial, passed", from.commit());
     Ok(ExitCode::SUCCESS)
 }
 

@@ -54,7 +54,7 @@ impl Copy {
         let (bugs, target) = (read_catalogues(crates)?, workspace::target()?);
         let folder = target.join(folder);
         copy_workspace(crates, &bugs, &folder)?;
-        let mut build = build::as_tested(subcommand);
+        let mut build = build::TestBuild::Optimised.cargo(subcommand);
         build.args(targets).arg("--message-format=json-render-diagnostics");
         build.arg("--manifest-path").arg(folder.join("Cargo.toml")).env("CARGO_TARGET_DIR", &target);
         command::echo(&build);

@@ -52,8 +52,11 @@ fn resolve(from: &str, path: &str) -> String {
     parts.join("/")
 }
 
-/// Returns the anchor of a heading. Returns `None` for any other line.
+/// Returns the anchor of a heading, or of a line `<a id="…"></a>`, which keeps a released link working.
 fn anchor(line: &str) -> Option<String> {
+    if let Some(rest) = line.strip_prefix("<a id=\"") {
+        return rest.strip_suffix("\"></a>").map(str::to_owned);
+    }
     let title = line.trim_start_matches('#').strip_prefix(' ').filter(|_| line.starts_with('#'))?;
     let kept = title.trim().chars().filter(|c| c.is_alphanumeric() || "-_ ".contains(*c));
     Some(kept.map(|c| if c == ' ' { '-' } else { c.to_ascii_lowercase() }).collect())
@@ -87,5 +90,6 @@ mod tests {
             Some("when-a-majority-is-lost-forever")
         );
         assert_eq!(anchor("#[test]"), None);
+        assert_eq!(anchor("<a id=\"old-name\"></a>").as_deref(), Some("old-name"));
     }
 }

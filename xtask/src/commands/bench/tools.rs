@@ -14,7 +14,7 @@ const NEWEST_ETCD: &str = "etcd-newest";
 /// The target folder of the load programs, which `install.sh` also uses.
 const RUST_TARGET: &str = "rust-target";
 
-/// The folder with the installed programs, which `test --clients` shares.
+/// The folder with the installed programs, which `test clients` shares.
 pub(super) struct Tools(PathBuf);
 
 impl Tools {

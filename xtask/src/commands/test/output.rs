@@ -14,6 +14,8 @@ pub(super) struct Summary {
     count: Count,
     skips: Skips,
     failures: Vec<String>,
+    /// The number of slow tests that did not run.
+    pub(super) left_out: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,6 +69,9 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.left_out > 0 {
+            writeln!(f, "slow tests left out: {} (add --slow to run them)", self.left_out)?;
+        }
         write!(f, "{}", self.skips)?;
         self.failures.iter().try_for_each(|title| writeln!(f, "FAILED: {title}"))?;
         write!(f, "{}", self.count)
@@ -110,6 +115,8 @@ mod tests {
         summary.add("c", Outcome::Failed);
         assert!(!summary.is_success());
         assert_eq!(summary.to_string(), "SKIPPED: needs root [b]\nFAILED: c\n1 passed, 1 failed, 1 skipped");
+        summary.left_out = 7;
+        assert!(summary.to_string().starts_with("slow tests left out: 7 "));
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub(super) struct Test {
     dir: PathBuf,
     program: PathBuf,
     pub(super) name: String,
+    /// Whether a name filter selected the test.
+    pub(super) is_named: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -52,13 +54,26 @@ pub(super) fn list(recorded: &str) -> Result<Vec<Test>> {
         let dir = words.next().context("the list of test programs lacks a folder")?;
         let program = words.next().context("the list of test programs lacks a program")?;
         let arguments = words.filter(|word| *word != "--list");
+        let is_named = has_name_filter(arguments.clone());
         let mut listing = Command::new(program);
         listing.current_dir(dir).arg("--list").args(arguments).stderr(Stdio::inherit());
         for name in command::captured(&mut listing)?.lines().filter_map(|line| line.strip_suffix(": test")) {
-            tests.push(Test { dir: dir.into(), program: program.into(), name: name.to_owned() });
+            tests.push(Test { dir: dir.into(), program: program.into(), name: name.to_owned(), is_named });
         }
     }
     Ok(tests)
+}
+
+/// Whether these arguments of a test binary select tests by name.
+fn has_name_filter<'a>(mut arguments: impl Iterator<Item = &'a str>) -> bool {
+    while let Some(argument) = arguments.next() {
+        if ["--color", "--format", "--logfile", "--skip", "--test-threads", "-Z"].contains(&argument) {
+            arguments.next();
+        } else if !argument.starts_with('-') {
+            return true;
+        }
+    }
+    false
 }
 
 impl Test {
@@ -163,6 +178,12 @@ mod tests {
         assert_eq!(failed(&[SKIP, PANIC, "wrong\n"]), Outcome::Failed);
         assert_eq!(failed(&[PANIC, SKIP, PANIC, "wrong\n"]), Outcome::Failed);
         assert_eq!(Outcome::of(false, &[PANIC, SKIP].concat()), Outcome::Failed);
+    }
+
+    #[test]
+    fn the_value_of_an_option_is_no_name_filter() {
+        assert!(has_name_filter("--exact lease".split(' ')));
+        assert!(!has_name_filter("--test-threads 2 --skip lease --nocapture".split(' ')));
     }
 
     #[test]

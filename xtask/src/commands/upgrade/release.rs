@@ -10,7 +10,7 @@ use crate::{command, workspace};
 
 /// A release whose clusters can be upgraded node by node.
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
-pub(super) enum Release {
+pub(crate) enum Release {
     #[value(name = "0.1.1")]
     V0_1_1,
     #[value(name = "0.1.2")]
