@@ -1,10 +1,11 @@
-# Builds two images. Run these commands in the top folder of the repository:
+# Builds two images. Run these commands from the repository root:
 #
 #   docker build -t kvd:0.1.5 -f kv-service/deploy/Dockerfile .
 #   docker build -t kvd-etcd:0.1.5 --target etcd -f kv-service/deploy/Dockerfile .
 #
-# In the unpacked archive of a release, with -f deploy/Dockerfile, the images get its programs. A base image that
-# already has the programs of its stage supplies them too. Both need the same C library.
+# In an unpacked release archive, use -f deploy/Dockerfile to package the prebuilt binaries. A stage also
+# reuses any binaries that its base image already has. In both cases, the binaries must match the base image's
+# C library.
 ARG BUILD_IMAGE=rust:1.95-slim-trixie
 ARG TOOLS_IMAGE=debian:trixie-slim
 
@@ -16,8 +17,8 @@ RUN command -v kvd || cargo build --locked --release --bin kvd --bin kvctl
 RUN command -v kvd || for program in kvd kvctl; do \
         strip --strip-debug -o /usr/bin/$program target/release/$program || exit; \
     done
-# Under --user, any user can write the data directory. The files in it have the mode 600.
-# An image contains only the programs, the system libraries that they load, and the authorities of the system.
+# The data directory is world-writable so that any --user works; the files in it have mode 600. The images
+# contain only the binaries, their shared libraries and the system CA certificates.
 RUN set -e; \
     mkdir -p /image/etc /data /links; \
     mkdir -m 1777 /data/kvd; \
@@ -39,7 +40,7 @@ RUN set -e; \
         for library in $(ldd $program 2> /dev/null | grep -o '/[^ ]*'); do cp --dereference --parents $library /image; done; \
     done
 
-# Stands in for the image of etcd, with its paths, its user, its ports and its variables.
+# A drop-in replacement for the etcd image, with the same paths, user, ports and environment variables.
 FROM scratch AS etcd
 COPY --from=tools /image /
 COPY --from=build /image /
@@ -56,8 +57,8 @@ USER 10001:10001
 ENV KV_DIR=/var/lib/kvd KV_CLIENT=0.0.0.0:7101 KV_PEER=0.0.0.0:7201 KV_ALONE_WITHOUT_JOIN=true
 VOLUME /var/lib/kvd
 EXPOSE 7101 7201
-# The check needs no leader, so a lost majority does not make the surviving nodes unhealthy. kvctl does not see the
-# flags of kvd, so set TLS with the variables KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY.
+# The health check passes without a leader, so surviving nodes stay healthy when quorum is lost. kvctl cannot
+# see kvd's flags, so configure TLS through KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY.
 HEALTHCHECK --interval=10s --timeout=6s --start-period=15m CMD ["kvctl", "health"]
 ENTRYPOINT ["kvd"]
 CMD ["run"]

@@ -1,7 +1,6 @@
-# Alerts for Prometheus. The rules expect that the scrape job of the nodes is called kvd.
-# docs/monitoring.md lists the alerts, and shows how Prometheus finds the nodes.
-# The annotation runbook names the case in docs/troubleshooting.md, with the steps for kvd run and kvd etcd.
-# Under kvd etcd, run kvctl with --etcdctl.
+# Prometheus alerting rules. They assume a scrape job named kvd; docs/monitoring.md shows the scrape config
+# and lists the alerts. Each runbook annotation links to a section of docs/troubleshooting.md with steps for
+# both kvd run and kvd etcd. If you use kvd etcd, pass --etcdctl to kvctl.
 groups:
   - name: kvd
     rules:
@@ -11,23 +10,23 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} does not answer.
+          summary: Node {{ $labels.instance }} is not responding.
           runbook: troubleshooting.md#a-node-is-down
           remedy: >-
-            Start the node, and read its log. If its data folder is lost, replace the member.
+            Start the node and check its log. If its data directory is lost, replace the member.
 
-      # This alert also fires if no node answers. The number is the majority of three nodes. For five
-      # nodes, use 3.
+      # Also fires if every node is down. The threshold of 2 is the quorum for three nodes; use 3 for five
+      # nodes.
       - alert: KvdMajorityDown
         expr: (count(up{job="kvd"} == 1) or vector(0)) < 2
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: The number of nodes that answer is {{ $value }}, which is less than a majority.
+          summary: Too few nodes are up for a quorum ({{ $value }} responding).
           runbook: troubleshooting.md#no-leader
           remedy: >-
-            Start the nodes. Use kvd recover only if a majority is lost permanently.
+            Start the stopped nodes. Use kvd recover only if quorum is permanently lost.
 
       - alert: KvdNoLeader
         expr: kv_raft_has_leader == 0 and kv_node_is_member == 1
@@ -35,22 +34,22 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Node {{ $labels.instance }} has no leader, so it serves no linearizable requests.
+          summary: Node {{ $labels.instance }} has no leader and cannot serve linearizable requests.
           runbook: troubleshooting.md#no-leader
           remedy: >-
-            Run kvctl status. If a majority of the nodes is down, start these nodes. Otherwise, check the network
-            between the peer ports. Use kvd recover only if a majority is lost permanently.
+            Run kvctl status. If a majority of the nodes are down, start them. Otherwise, check connectivity between
+            the peer ports. Use kvd recover only if quorum is permanently lost.
 
       - alert: KvdManyElections
         expr: increase(kv_raft_leader_changes_total[15m]) > 5
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} has seen {{ $value | printf "%.0f" }} new leaders in 15 minutes.
+          summary: Node {{ $labels.instance }} has seen {{ $value | printf "%.0f" }} leader changes in 15 minutes.
           runbook: troubleshooting.md#writes-are-slow
           remedy: >-
-            Check the network, and whether the processor or the memory of a node is exhausted. If messages between the
-            nodes need more than 100 ms, use a longer election-timeout on all nodes.
+            Check the network, and whether any node is short of CPU or memory. If latency between nodes exceeds 100
+            ms, raise election-timeout on all nodes.
 
       - alert: KvdMemberSilent
         expr: kv_peer_silent_seconds > 30
@@ -58,11 +57,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Member {{ $labels.peer }} does not answer the leader.
+          summary: Member {{ $labels.peer }} is not responding to the leader.
           runbook: troubleshooting.md#a-node-is-down
           remedy: >-
-            Start the member, or check the network between it and the leader. If the member is lost permanently, replace
-            or remove it.
+            Start the member, or check its connection to the leader. If the member is permanently lost, replace or
+            remove it.
 
       - alert: KvdMemberBehind
         expr: kv_peer_lag_entries > 10000
@@ -73,7 +72,7 @@ groups:
           summary: Member {{ $labels.peer }} is {{ $value | printf "%.0f" }} entries behind the leader.
           runbook: troubleshooting.md#writes-are-slow
           remedy: >-
-            Compare the disk, the processor and the network of the member with those of the other members.
+            Compare the member's disk, CPU and network performance with the other members'.
 
       - alert: KvdSlowDisk
         expr: histogram_quantile(0.99, rate(kv_log_sync_seconds_bucket[5m])) > 0.1
@@ -81,10 +80,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The disk of {{ $labels.instance }} needs more than 100 ms to sync the log.
+          summary: WAL fsync latency (p99) on {{ $labels.instance }} is above 100 ms.
           runbook: troubleshooting.md#writes-are-slow
           remedy: >-
-            Move the data folder to a faster disk, or to a disk that no other program uses.
+            Move the data directory to a faster or dedicated disk.
 
       - alert: KvdSlowWrites
         expr: histogram_quantile(0.99, rate(kv_request_seconds_bucket{kind="write"}[5m])) > 1
@@ -92,11 +91,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Writes on {{ $labels.instance }} take more than 1 s.
+          summary: Write latency (p99) on {{ $labels.instance }} is above 1 s.
           runbook: troubleshooting.md#writes-are-slow
           remedy: >-
-            Find the slow stage of the writes in the dashboard. The stage disk depends on the disk of the leader, and the
-            stage quorum on the network and the other disks. The other stages depend on the processor of the leader.
+            Find the slowest write stage on the dashboard. The disk stage depends on the leader's disk, the quorum
+            stage on the network and the followers' disks, and the other stages on the leader's CPU.
 
       - alert: KvdStoreAlmostFull
         expr: kv_store_quota_used_bytes / kv_store_quota_bytes > 0.8
@@ -115,11 +114,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The cluster refuses writes, because the store, the memory or the disks are full.
+          summary: The cluster is rejecting writes because it is out of quota, memory or disk space.
           runbook: troubleshooting.md#the-store-is-full
           remedy: >-
-            Delete keys, add disk space or memory, or use a larger quota on all nodes. The cluster then accepts writes again
-            without a restart.
+            Delete keys, add disk space or memory, or raise the quota on all nodes. Writes resume automatically once
+            there is space.
 
       - alert: KvdMemoryTooSmall
         expr: kv_memory_too_small == 1
@@ -127,7 +126,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The data does not fit into the memory of {{ $labels.instance }}, so that node serves no keys.
+          summary: Node {{ $labels.instance }} cannot serve keys because the data does not fit in its memory.
           runbook: troubleshooting.md#a-node-has-too-little-memory
           remedy: >-
             Give the node more memory.
@@ -138,42 +137,41 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B of free space.
+          summary: Node {{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space.
           runbook: troubleshooting.md#a-disk-is-full
           remedy: >-
-            Add disk space, or remove the files of other programs. Without space for the next snapshot, the node cannot
-            shorten its log.
+            Add disk space, or remove unrelated files. Without space for the next snapshot, the node cannot compact
+            its log.
 
       - alert: KvdDamagedLog
         expr: increase(kv_log_damaged_reads_total[1h]) > 0
         labels:
           severity: warning
         annotations:
-          summary: The disk of {{ $labels.instance }} has damaged entries of the log.
+          summary: Node {{ $labels.instance }} has read corrupt WAL entries from its disk.
           runbook: troubleshooting.md#a-data-folder-is-damaged
           remedy: >-
-            The node fetches the entries from the other members. Replace the disk if this alert returns.
+            The node refetches the entries from the other members. Replace the disk if this alert fires again.
 
       - alert: KvdMemberLostEntries
         expr: increase(kv_raft_peer_losses_total[1h]) > 0
         labels:
           severity: warning
         annotations:
-          summary: The leader {{ $labels.instance }} has found that a member lacks acknowledged entries.
+          summary: Leader {{ $labels.instance }} has detected that a member lost acknowledged entries.
           runbook: troubleshooting.md#a-data-folder-is-damaged
           remedy: >-
-            The leader sends the entries again, and its log names the member. Check the disk of that member.
+            The leader resends the entries and logs the member's name. Check that member's disk.
 
       - alert: KvdDataDiverged
         expr: kv_state_diverged == 1
         labels:
           severity: critical
         annotations:
-          summary: Node {{ $labels.instance }} and another member have different data after the same log entry.
+          summary: Node {{ $labels.instance }} and another member have different data at the same log index.
           runbook: troubleshooting.md#members-have-different-data
           remedy: >-
-            Run kvctl status, which names the nodes with each state. Then replace the member whose state differs from that
-            of the others.
+            Run kvctl status to see which nodes agree, then replace the member that has diverged.
 
       - alert: KvdWritesStalled
         expr: kv_writes_stalled == 1
@@ -181,10 +179,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Node {{ $labels.instance }} applies none of its pending entries.
+          summary: Node {{ $labels.instance }} has stopped applying its pending entries.
           runbook: troubleshooting.md#a-disk-hangs-or-fails
           remedy: >-
-            Check the disks of the voters, and that a majority of them runs.
+            Check the voters' disks, and that a quorum of voters is running.
 
       - alert: KvdCopyRefused
         expr: kv_refused_copies > 0
@@ -192,10 +190,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} refuses a process that runs with a copy of a member's data folder.
+          summary: Node {{ $labels.instance }} is rejecting a process started from a copy of a member's data directory.
           runbook: troubleshooting.md#a-copy-or-a-second-cluster-runs
           remedy: >-
-            Run kvctl doctor, which names the address of the copy. Stop the copy.
+            Run kvctl doctor to find the address of that process, then stop it.
 
       - alert: KvdSecondCluster
         expr: kv_foreign_callers == 1 or kv_recovered_learner == 1
@@ -203,11 +201,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Another cluster expects a member at the address of {{ $labels.instance }}, or comes from one of its learners.
+          summary: Possible split brain. Another cluster expects a member at {{ $labels.instance }}, or was recovered from one of this cluster's learners.
           runbook: troubleshooting.md#a-copy-or-a-second-cluster-runs
           remedy: >-
-            Run kvctl doctor, which names both clusters. If the node has lost its data folder and has created an empty
-            cluster, stop it at once, and replace the member.
+            Run kvctl doctor to identify both clusters. If the node lost its data directory and bootstrapped an empty
+            cluster, stop it immediately and replace the member.
 
       - alert: KvdBackupFailing
         expr: kv_backup_failing == 1
@@ -215,10 +213,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The continuous backup of {{ $labels.instance }} fails, or is more than 30 s behind.
+          summary: Continuous backup on {{ $labels.instance }} is failing or more than 30 s behind.
           runbook: troubleshooting.md#the-backup-fails
           remedy: >-
-            Run kvctl doctor, which shows the error. Repair the target, or give it more space. The backup then continues
+            Run kvctl doctor to see the error, then fix the backup target or give it more space. The backup resumes
             without a restart.
 
       - alert: KvdBackupWarning
@@ -227,10 +225,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The target of {{ $labels.instance }} has another cluster or clock than expected, or keeps old objects.
+          summary: The backup target for {{ $labels.instance }} has data from another cluster, clock skew, or old objects that are not being deleted.
           runbook: troubleshooting.md#the-backup-fails
           remedy: >-
-            Run kvctl doctor, which shows the cause and the remedy.
+            Run kvctl doctor to see the cause and the fix.
 
       - alert: KvdBackupOnSomeNodes
         expr: kv_backup_enabled == 0 and on (job) max by (job) (kv_backup_enabled) == 1
@@ -238,17 +236,17 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} has no target, so the continuous backup stops while it leads.
+          summary: Node {{ $labels.instance }} has no backup target, so continuous backup stops whenever it is the leader.
           runbook: troubleshooting.md#the-backup-fails
           remedy: >-
-            Restart the node with the backup-to of the other nodes.
+            Restart the node with the same backup-to setting as the other nodes.
 
       - alert: KvdCertificateExpires
         expr: kv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels:
           severity: warning
         annotations:
-          summary: A certificate or an authority of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          summary: A node or CA certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           runbook: troubleshooting.md#a-certificate-or-an-authority-has-expired
           remedy: >-
-            Run kvctl doctor, which names the file. Renew the certificate, and replace the file. The node needs no restart.
+            Run kvctl doctor to find the file, and replace it with a renewed certificate. No restart is needed.

@@ -1,4 +1,4 @@
-# Runs three nodes on one machine. docs/install.md has the commands.
+# Runs three nodes on one machine. See docs/install.md for usage.
 version: "3.8"
 
 x-node: &node

@@ -1,5 +1,5 @@
-# A pod with the volume of a stopped node. docs/kubernetes.md uses it to restore a backup, and to recover
-# a node after the loss of a majority.
+# A pod that mounts a stopped node's volume, for restoring a backup or recovering from quorum loss. See
+# docs/kubernetes.md.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -19,7 +19,7 @@ spec:
   volumes:
     - name: data
       persistentVolumeClaim:
-        # The volume of the node kvd-0.
+        # The volume that belongs to kvd-0.
         claimName: data-kvd-0
     - name: backup
       emptyDir: {}
@@ -39,7 +39,7 @@ spec:
           mountPath: /var/lib/kvd
         - name: backup
           mountPath: /backup
-    # The image of kvd contains no tools for files.
+    # The kvd image has no shell or file utilities.
     - name: files
       image: busybox:1.37
       command: [sleep, infinity]

@@ -1,5 +1,5 @@
-# A cluster of three nodes. Each pod gets its name and its addresses from the name that Kubernetes
-# gives it, so the cluster needs no operator. docs/kubernetes.md describes how to change its size.
+# A three-node cluster. Each node derives its name and addresses from its pod name, so no operator is needed.
+# To scale the cluster, see docs/kubernetes.md.
 #
 #   kubectl apply -f kubernetes.yaml
 #   kubectl exec kvd-0 -- kvctl status
@@ -12,7 +12,7 @@ metadata:
   labels:
     app: kvd
 spec:
-  # Without a cluster IP, each pod has its own DNS name, for example kvd-0.kvd.
+  # A headless service gives each pod its own DNS name, for example kvd-0.kvd.
   clusterIP: None
   # The nodes must find each other before they can serve requests.
   publishNotReadyAddresses: true
@@ -29,7 +29,7 @@ kind: PodDisruptionBudget
 metadata:
   name: kvd
 spec:
-  # Kubernetes drains only one machine at a time, so a majority of the nodes keeps running.
+  # Evict only one pod at a time, so that draining machines preserves quorum.
   maxUnavailable: 1
   selector:
     matchLabels:
@@ -42,7 +42,7 @@ metadata:
 spec:
   serviceName: kvd
   replicas: 3
-  # The nodes create the cluster only when all of them run.
+  # The cluster bootstraps only once all nodes are running.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -52,7 +52,7 @@ spec:
       labels:
         app: kvd
     spec:
-      # kvd stops within 5 seconds. A leader first transfers its leadership.
+      # kvd shuts down within 5 seconds. A leader transfers leadership first.
       terminationGracePeriodSeconds: 30
       # Environment variables for other services are not needed.
       enableServiceLinks: false
@@ -65,8 +65,8 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
-      # Each node needs its own machine, so that one failure stops only one node. To try the cluster on
-      # a single machine, remove this rule.
+      # Run each node on its own machine, so that a machine failure takes down only one node. To try the
+      # cluster on a single machine, remove this rule.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -98,14 +98,14 @@ spec:
               containerPort: 7101
             - name: peer
               containerPort: 7201
-          # A node with much data needs minutes to load it.
+          # Loading a large store can take minutes.
           startupProbe:
             httpGet:
               path: /livez
               port: client
             periodSeconds: 2
             failureThreshold: 450
-          # /livez needs no majority, so Kubernetes does not restart the nodes that have survived.
+          # /livez passes without a quorum, so Kubernetes does not restart the surviving nodes.
           livenessProbe:
             httpGet:
               path: /livez
@@ -113,16 +113,16 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-          # /readyz needs a leader and a majority. An update waits until each restarted node is ready,
-          # but does not check the other nodes before it stops the first one. docs/kubernetes.md shows how
-          # to check them.
+          # /readyz requires a leader and a quorum. A rolling update waits for each restarted node to become
+          # ready, but stops the first node without checking the others. Check them yourself, as shown in
+          # docs/kubernetes.md.
           readinessProbe:
             httpGet:
               path: /readyz
               port: client
             periodSeconds: 5
             timeoutSeconds: 5
-          # docs/sizing.md explains these sizes. A limit for the processor would delay heartbeats.
+          # See docs/sizing.md. There is no CPU limit, because throttling would delay heartbeats.
           resources:
             requests:
               cpu: 500m

@@ -23,7 +23,7 @@ patches:
                     value: /etc/kvd/kvd.pem
                   - name: KV_TLS_KEY
                     value: /etc/kvd/kvd-key.pem
-                # Kubernetes has no certificate. /livez and /readyz need none.
+                # The kubelet has no client certificate, and /livez and /readyz do not require one.
                 startupProbe:
                   httpGet:
                     scheme: HTTPS

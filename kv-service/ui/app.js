@@ -129,34 +129,34 @@ function stateOf(node, cluster) {
   const { name, status, member } = node;
   if (!status) return stateOfSilent(node, cluster);
   if (node.isStranger && status.cluster_id) {
-    const action = `Its cluster id is ${status.cluster_id}. Check its address and its data folder.`;
+    const action = `Its cluster ID is ${status.cluster_id}. Check its address and data directory.`;
     return state('bad', 'In another cluster', `${name} belongs to another cluster.`, action);
   }
   if (member?.lost_acknowledged) {
-    const action = 'The leader sends the entries again. Check the disk, and replace it if this repeats.';
-    return state('bad', 'Has lost data', `${name} has lost entries that it had acknowledged.`, action);
+    const action = 'The leader is resending them. Check the disk, and replace it if this happens again.';
+    return state('bad', 'Lost data', `${name} has lost entries that it had acknowledged.`, action);
   }
   const { free_bytes: free, size_bytes: size } = status.disk;
   if (size && 1 - free / size > FULL) {
-    return state('warn', 'Disk almost full', `The disk of ${name} is almost full.`, 'Add disk space.');
+    return state('warn', 'Disk almost full', `The disk on ${name} is almost full.`, 'Add disk space.');
   }
   if (status.problems.length) {
     const action = status.problems.map(({ message, runbook }) => `${message} (see ${runbook})`).join('\n');
     return state('warn', 'Reports a problem', `${name} reports:`, action);
   }
-  if (!cluster.leader) return state('idle', 'Waits for a leader');
+  if (!cluster.leader) return state('idle', 'Waiting for a leader');
   return stateOfSlow(node, cluster) ?? state('ok', 'Up to date');
 }
 
 function stateOfSilent({ name, address, member, recorder }, { own }) {
   const silence = member?.silent_ms ?? Infinity;
   if (silence < ELECTION && recorder.missed >= RECENT) {
-    const title = `${name} answers the leader, but not ${own?.name ?? 'this node'}.`;
-    return state('warn', 'Not reachable', title, `Check the connection to its client address ${address}.`);
+    const title = `${name} is reachable from the leader, but not from ${own?.name ?? 'this node'}.`;
+    return state('warn', 'Unreachable', title, `Check the connection to its client address ${address}.`);
   }
   const text = silence < ELECTION || silence === Infinity ? 'Down' : `Down for ${age(silence)}`;
-  const action = 'Start kvd on its machine. The end of the node’s log shows why the node has stopped.';
-  return state('bad', text, `${name} does not answer.`, action);
+  const action = 'Start kvd on that machine, and check the end of its log to see why it stopped.';
+  return state('bad', text, `${name} is not responding.`, action);
 }
 
 /** The longest acceptable round trip in milliseconds: a pre-vote and a vote must fit into the election timeout. */
@@ -174,42 +174,42 @@ function quorumRoundTrip(status) {
 function stateOfSlow({ name, status, member, recorder }, { leader }) {
   const lag = status === leader.status ? 0 : (member?.lag ?? 0);
   if (member?.feeding === 'snapshot') {
-    const action = 'It lacks entries that the leader has already removed from its log.';
-    const text = `Receives a snapshot, ${number(lag)} behind`;
-    return state('warn', text, `${name} receives a snapshot.`, action);
+    const action = 'It needs log entries that the leader has already compacted.';
+    const text = `Receiving snapshot, ${number(lag)} behind`;
+    return state('warn', text, `${name} is receiving a snapshot.`, action);
   }
   const written = sum(leader?.recorder.newest?.counts.write ?? []);
   const behind = lag > Math.max(1000, BEHIND * written) ? `, ${number(lag)} behind` : '';
   // A node without CPU time also syncs and answers late.
   if (recorder.isStarved()) {
-    const action = 'Give the node more CPU time, or move other programs away.';
-    return state('warn', `Too little CPU${behind}`, `${name} gets too little CPU time.`, action);
+    const action = 'Give the node more CPU, or move other workloads off its machine.';
+    return state('warn', `CPU-starved${behind}`, `${name} is not getting enough CPU time.`, action);
   }
   if (quantile(recorder.recent('sync'), 0.5) > SLOW.sync) {
-    const action = 'Check the disk, and whether other programs use it.';
-    return state('warn', `Slow disk${behind}`, `The disk of ${name} is slow.`, action);
+    const action = 'Check the disk, and whether other processes are competing for it.';
+    return state('warn', `Slow disk${behind}`, `The disk on ${name} is slow.`, action);
   }
   if (member?.round_trip_micros > 1000 * allowedRoundTrip(leader.status) && !leader.recorder.isStarved()) {
     const title = `The network between ${leader.name} and ${name} is slow.`;
     return state('warn', `Slow network${behind}`, title, 'Check the connection between the two machines.');
   }
   if (!behind) return;
-  const action = 'The leader sends them now. Neither its disk nor its network is slow.';
-  return state('warn', `Catches up${behind}`, `${name} lacks entries of the leader.`, action);
+  const action = 'It is catching up, and its disk and network look healthy.';
+  return state('warn', `Catching up${behind}`, `${name} is lagging behind the leader.`, action);
 }
 
 /** Returns a problem of the whole cluster, or undefined if there is none. */
 function problemOf({ answering }) {
   const index = differentAt(answering);
   if (index) {
-    const title = `Their data differs after entry ${number(index)}.`;
-    const action = 'Compare the output of `kvctl export --consistency serializable` before you trust a node.';
+    const title = `Their data differs at log index ${number(index)}.`;
+    const action = 'Compare the output of `kvctl export --consistency serializable` across nodes before trusting any.';
     return state('bad', 'The members have different data', title, action);
   }
   if (answering.some((node) => node.status.store.lacks_room)) {
     const title = 'The store has reached its quota, or disks are full.';
-    const action = 'Reads and deletes work. Delete keys, add disk space, or increase `--quota` on all nodes.';
-    return state('bad', 'The cluster refuses writes that need room', title, action);
+    const action = 'Reads and deletes still work. Delete keys, add disk space, or increase `--quota` on all nodes.';
+    return state('bad', 'Out of space: writes are being rejected', title, action);
   }
 }
 
@@ -233,37 +233,37 @@ function summarize(cluster) {
   const worst = problemOf(cluster);
   const problems = [worst, ...nodes.map((node) => node.state)].filter((problem) => problem?.title);
   if (leader) leaderSeenAt = performance.now();
-  if (!voters.length) return summary('warn', 'This node belongs to no cluster yet', '', problems);
+  if (!voters.length) return summary('warn', 'This node has not joined a cluster yet', '', problems);
   if (spare < 0) return withoutMajority(cluster);
   if (!leader && performance.now() - leaderSeenAt < ELECTION) {
-    return summary('warn', 'The members elect a leader', 'Writes wait until the election ends.', problems);
+    return summary('warn', 'Leader election in progress', 'Writes resume once a leader is elected.', problems);
   }
   if (!leader) {
-    const detail = 'Enough voters answer. Check that they can reach each other’s peer addresses.';
+    const detail = 'A quorum of voters is up. Check that they can reach each other’s peer addresses.';
     return summary('bad', 'Writes have stopped: no leader', detail, problems);
   }
   const more = missing.length ? ' more' : '';
   const loss = spare > 1 ? `up to ${spare}${more} voters fail` : `one${more} voter fails`;
   const only = voters.length === 1 && 'It is the only voter.';
-  const detail = `${leader.name} leads. ${only || `Writes ${spare ? 'continue' : 'stop'} if ${loss}.`}`;
+  const detail = `${leader.name} is the leader. ${only || `Writes ${spare ? 'continue' : 'stop'} if ${loss}.`}`;
   if (worst) return summary('bad', worst.text, detail, problems);
   const count = problems.length;
-  if (count) return summary('warn', `The cluster works, with ${plural(count, 'problem')}`, detail, problems);
-  const fine = answering.length === 1 ? `${leader.name} works` : `All ${answering.length} members work`;
+  if (count) return summary('warn', `The cluster is available, with ${plural(count, 'problem')}`, detail, problems);
+  const fine = answering.length === 1 ? `${leader.name} is healthy` : `All ${answering.length} members are healthy`;
   return summary('ok', fine, detail, problems);
 }
 
 /** Returns the summary for a cluster in which too few voters answer. */
 function withoutMajority({ nodes, voters, missing, spare, answering }) {
   const enough = spare === -1 ? list(missing, 'disjunction') : `${-spare} of ${list(missing)}`;
-  const restart = 'Use the same flags and data folders as before. Writes then continue.';
+  const restart = 'Use the same flags and data directories as before, and writes will resume.';
   const recover =
-    'stop all nodes. Run `kvd recover` on one of them, or `kvd snapshot restore` with a backup.';
+    'stop all nodes, then run `kvd recover` on one of them, or `kvd snapshot restore` with a backup.';
   const verb = missing.length === 1 ? 'is' : 'are';
-  const detail = `${list(missing)} ${verb} missing. A majority of the ${voters.length} voters must run.`;
-  return summary('bad', 'Writes have stopped: no majority', detail, [
+  const detail = `${list(missing)} ${verb} unavailable. A majority of the ${voters.length} voters must be running.`;
+  return summary('bad', 'Writes have stopped: no quorum', detail, [
     state('bad', '', `Start kvd on ${enough}.`, restart),
-    state('idle', '', 'If a majority is permanently lost,', recover),
+    state('idle', '', 'If quorum is permanently lost,', recover),
     ...nodes.filter((node) => node.status && node.state.title).map((node) => node.state),
   ]);
 }
@@ -385,10 +385,10 @@ function showMore(element, { address, status, member }) {
     Applied: number(log?.applied_index),
     Committed: number(log?.commit_index),
     'Last entry': number(log?.last_index ?? member?.match_index),
-    'Behind the leader': number(status?.role === 'leader' ? null : member?.lag),
+    'Replication lag': number(status?.role === 'leader' ? null : member?.lag),
     'Peer address': status?.peer_address ?? member?.peer_address ?? UNKNOWN,
-    'Node id': status?.node_id ?? member?.node_id ?? UNKNOWN,
-    'Cluster id': status?.cluster_id ?? UNKNOWN,
+    'Node ID': status?.node_id ?? member?.node_id ?? UNKNOWN,
+    'Cluster ID': status?.cluster_id ?? UNKNOWN,
   });
   showLink($('a', element), address);
 }
@@ -518,10 +518,10 @@ function listenToCharts() {
 
 /** The stages of a write on the leader, and why a stage takes long. */
 const STAGES = [
-  { key: 'queue', name: 'Queue', reason: () => 'The leader gets too little processor time.' },
-  { key: 'disk', name: 'Leader’s disk', reason: (leader) => `The disk of ${leader} syncs slowly.` },
-  { key: 'quorum', name: 'Majority', reason: () => 'The network or the disks of other voters are slow.' },
-  { key: 'apply', name: 'Apply', reason: (leader) => `The store of ${leader} executes writes slowly.` },
+  { key: 'queue', name: 'Queue', reason: () => 'The leader is not getting enough CPU time.' },
+  { key: 'disk', name: 'Leader’s disk', reason: (leader) => `fsync is slow on ${leader}.` },
+  { key: 'quorum', name: 'Quorum', reason: () => 'The network or the other voters’ disks are slow.' },
+  { key: 'apply', name: 'Apply', reason: (leader) => `${leader} is slow to apply writes to its store.` },
 ];
 
 function showStages({ leader }) {
@@ -561,12 +561,12 @@ function show(cluster) {
 
 /** Reports that the node of this page does not answer, and links to the pages of other nodes. */
 function showSilence(duration) {
-  write(document, { link: latest ? `No answer for ${age(duration)}` : 'No answer' });
+  write(document, { link: latest ? `No response for ${age(duration)}` : 'No response' });
   const { own, answering = [] } = latest?.cluster ?? {};
-  const link = ({ name, address }) => ({ ...state('idle', '', `Page of ${name}:`, ''), address });
-  const detail = `The page tries again every second.${latest ? ' It shows the last known status.' : ''}`;
+  const link = ({ name, address }) => ({ ...state('idle', '', `Status page on ${name}:`, ''), address });
+  const detail = `Retrying every second.${latest ? ' Showing the last known status.' : ''}`;
   const others = answering.filter((node) => node !== own).map(link);
-  showSummary(summary('bad', `${own?.name ?? 'The node'} does not answer this page`, detail, others));
+  showSummary(summary('bad', `${own?.name ?? 'The node'} is unreachable from this browser`, detail, others));
 }
 
 async function poll() {

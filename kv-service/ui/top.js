@@ -28,12 +28,12 @@ const SOURCES = [
 
 const TABLES = [
   {
-    title: 'Stored prefixes',
+    title: 'Largest prefixes',
     rows: (report) => report.store?.prefixes ?? [],
     columns: [prefix('Prefix'), measure('Bytes', (row) => row.bytes, bytes), measure('Keys', (row) => row.keys, number)],
   },
   {
-    title: 'Busy prefixes',
+    title: 'Busiest prefixes',
     rows: (report) => report.prefixes,
     columns: [prefix('Prefix'), count('Writes', 'writes'), traffic('Written'), count('Reads', 'reads')],
   },
@@ -91,8 +91,8 @@ function show(table) {
 function describe({ nodes, store }) {
   const seconds = Math.round(Math.max(1, ...nodes.map((node) => node.seconds ?? 0)));
   return [
-    `Rates of the last ${plural(seconds, 'second')}. A prefix includes the longer ones.`,
-    !store && 'This node cannot read the stored keys now.',
+    `Rates over the last ${plural(seconds, 'second')}. Each prefix includes those nested under it.`,
+    !store && 'This node cannot read the stored keys right now.',
     store?.age_seconds >= 5 && `The stored keys were counted ${age(1000 * store.age_seconds)} ago.`,
     ...nodes.map(({ name, problem }) => problem && `${name} ${problem}.`),
   ].filter(Boolean).join(' ');
@@ -101,8 +101,8 @@ function describe({ nodes, store }) {
 /** Requests the report. Returns a text for the operator if there is none. */
 async function load() {
   const response = await fetch('/top', { cache: 'no-store', signal: AbortSignal.timeout(POLL_TIMEOUT) });
-  if (response.status === 401 || response.status === 403) return 'Only the role root sees prefixes and clients.';
-  if (response.status === 404) return 'This node runs an older release of kvd, which counts no clients.';
+  if (response.status === 401 || response.status === 403) return 'Viewing prefixes and clients requires the root role.';
+  if (response.status === 404) return 'This node runs an older kvd release without client statistics.';
   if (!response.ok) throw new Error(`the node answers with HTTP status ${response.status}`);
   latest = await response.json();
 }
@@ -112,7 +112,7 @@ async function poll() {
   if (!latest || !document.hidden) {
     const problem = await load().catch((error) => {
       console.warn(error);
-      return 'The node does not report prefixes and clients now.';
+      return 'Prefix and client statistics are currently unavailable.';
     });
     tables.hidden = Boolean(problem);
     note.textContent = problem ?? describe(latest);

@@ -58,31 +58,27 @@ impl Page {
 
     fn status(&mut self, status: &NodeStatus) {
         let raft = &status.raft;
-        self.gauge("kv_raft_term", "The current term", raft.hard_state.current_term.0);
+        self.gauge("kv_raft_term", "Current Raft term", raft.hard_state.current_term.0);
         self.gauge("kv_raft_is_leader", "1 if the node is the leader", raft.role == RoleName::Leader);
         self.gauge("kv_raft_has_leader", "1 if the node knows the leader", raft.leader.is_some());
-        self.gauge("kv_raft_last_index", "The last entry of the log", raft.last.index.0);
-        self.gauge("kv_raft_commit_index", "The last committed entry", raft.commit_index.0);
-        self.gauge("kv_raft_applied_index", "The last applied entry", status.applied.index.0);
-        self.gauge("kv_raft_snapshot_index", "The last entry of the newest snapshot", raft.snapshot.index.0);
+        self.gauge("kv_raft_last_index", "Index of the last log entry", raft.last.index.0);
+        self.gauge("kv_raft_commit_index", "Index of the last committed entry", raft.commit_index.0);
+        self.gauge("kv_raft_applied_index", "Index of the last applied entry", status.applied.index.0);
+        self.gauge("kv_raft_snapshot_index", "Last index in the latest snapshot", raft.snapshot.index.0);
     }
 
     fn measurements(&mut self, Metrics { node, log, network }: Metrics<'_>) {
-        let help = "Leaders that the node has seen since it started";
+        let help = "Leader changes seen since startup";
         self.counter("kv_raft_leader_changes_total", help, node.leader_changes.get());
-        self.counter("kv_log_entries_total", "Entries that have become durable", log.entries.get());
-        self.counter("kv_log_written_bytes_total", "Bytes written to the log", log.bytes_written.get());
-        self.counter("kv_log_damaged_reads_total", "Reads of damaged entries", log.damaged_reads.get());
+        self.counter("kv_log_entries_total", "Entries persisted to the WAL", log.entries.get());
+        self.counter("kv_log_written_bytes_total", "Bytes written to the WAL", log.bytes_written.get());
+        self.counter("kv_log_damaged_reads_total", "Reads of corrupt WAL entries", log.damaged_reads.get());
         self.counter("kv_peer_sent_bytes_total", "Bytes sent to other members", network.bytes_sent.get());
         let help = "Bytes received from other members";
         self.counter("kv_peer_received_bytes_total", help, network.bytes_received.get());
-        self.describe("kv_log_sync_seconds", "histogram", "The time to write and sync entries of the log");
+        self.describe("kv_log_sync_seconds", "histogram", "Time to write and fsync WAL entries");
         self.histogram("kv_log_sync_seconds", &[], &log.syncs);
-        self.describe(
-            "kv_write_stage_seconds",
-            "histogram",
-            "The time of the writes of this leader in each stage",
-        );
+        self.describe("kv_write_stage_seconds", "histogram", "Write latency on the leader, by stage");
         let stages =
             [("queue", &node.queue), ("disk", &node.disk), ("quorum", &node.quorum), ("apply", &node.apply)];
         for (stage, times) in stages {
@@ -96,19 +92,23 @@ impl<M: StateMachine> Replica<M> {
     pub async fn prometheus_text(&self) -> String {
         let mut page = Page::default();
         let problems = self.problems();
-        page.gauge("kv_replica_has_problem", "1 if problem() reports one", !problems.is_empty());
+        page.gauge("kv_replica_has_problem", "1 if problem() reports a problem", !problems.is_empty());
         page.describe("kv_replica_problem", "gauge", "1 for each kind of problem that problem() reports");
         for problem in &problems {
             page.sample("kv_replica_problem", &[("code", problem.kind.code())], 1);
         }
-        page.gauge("kv_state_diverged", "1 if the state or the types differ", self.wrong_state().is_some());
+        page.gauge(
+            "kv_state_diverged",
+            "1 if replicas differ in state or types",
+            self.wrong_state().is_some(),
+        );
         let members = self.node().observe().borrow().configuration.clone();
         let status = timeout(STATUS_TIMEOUT, self.node().status()).await.unwrap_or(None);
         if let Some((status, members)) = status.zip(members) {
             page.status(&status);
             let version = self.versions.program.version_in(&members);
-            page.gauge("kv_replica_version", "The version of the application in the cluster", version);
-            page.describe("kv_peer_lag_entries", "gauge", "Entries that the member still lacks");
+            page.gauge("kv_replica_version", "Cluster-wide application version", version);
+            page.describe("kv_peer_lag_entries", "gauge", "Replication lag, in log entries");
             for peer in &status.raft.peers {
                 if let Some(member) = members.member(peer.id) {
                     let lag = status.raft.last.index.0.saturating_sub(peer.match_index.0);

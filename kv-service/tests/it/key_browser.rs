@@ -118,12 +118,12 @@ async fn a_long_value_and_a_compacted_history_are_shown() {
     client.put("long", &value).await.unwrap();
     client.compact(4).await.unwrap();
     page.visit(&url(&cluster, "key=long"), None).await;
-    page.shows(&["1.5 MiB", "Show all", "The history before revision 4 is compacted."]).await;
+    page.shows(&["1.5 MiB", "Show all", "The history before revision 4 has been compacted."]).await;
     page.fits("long").await;
     page.click("Diff").await;
     page.shows(&["+ the last line", "unchanged lines"]).await;
     page.visit(&url(&cluster, "key=long&revision=2"), None).await;
-    page.shows(&["Revision 2 is compacted."]).await;
+    page.shows(&["Revision 2 has been compacted."]).await;
 }
 
 #[tokio::test]
@@ -137,7 +137,7 @@ async fn a_restricted_user_sees_only_readable_keys() {
     page.shows(&["2 keys", "app/a", "shared"]).await;
     assert!(!text(&mut page).await.contains("secret"));
     page.visit(&url(&cluster, "key=secret/a"), None).await;
-    page.shows(&["Your user may not read this key."]).await;
+    page.shows(&["You do not have permission to read this key."]).await;
 }
 
 #[tokio::test]
@@ -155,5 +155,5 @@ async fn without_a_quorum_the_page_says_that_its_data_can_be_outdated() {
     cluster.kvctl(&["ls", "--timeout", "1s"]).await.fails(5, &[]);
     assert_eq!(cluster.kvctl(&["ls", "--consistency", "serializable"]).await.succeeds().out, "key\n");
     cluster.nodes[0].kill();
-    page.shows(&["The node does not answer."]).await;
+    page.shows(&["The node is not responding."]).await;
 }

@@ -17,11 +17,11 @@ async fn the_page_shows_nodes_that_fail() {
     let Some(mut page) = Browser::open(&cluster, leader).await else { return };
     let [first, second] = [(leader + 1) % 3, (leader + 2) % 3];
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name.clone()).collect();
-    page.shows(&["All 3 members work", &format!("{} leads.", names[leader])]).await;
+    page.shows(&["All 3 members are healthy", &format!("{} is the leader.", names[leader])]).await;
     cluster.nodes[first].kill();
-    page.shows(&["with 1 problem", &format!("{} does not answer.", names[first])]).await;
+    page.shows(&["with 1 problem", &format!("{} is not responding.", names[first])]).await;
     cluster.nodes[second].kill();
-    page.shows(&["Writes have stopped: no majority", "Start kvd on"]).await;
+    page.shows(&["Writes have stopped: no quorum", "Start kvd on"]).await;
 }
 
 /// Waits until `kvctl doctor` reports exactly this problem of the node `name`, and the page shows `on_page`.
@@ -60,7 +60,7 @@ async fn timed_a_slow_disk_is_named() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[cluster.follower().await];
     let Some(_fault) = slow::disk(node, Duration::from_millis(150)).await else { return };
-    diagnosed(&cluster, &node.name, "the disk is slow", &format!("The disk of {} is slow.", node.name)).await;
+    diagnosed(&cluster, &node.name, "the disk is slow", &format!("The disk on {} is slow.", node.name)).await;
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn timed_a_starved_process_is_named() {
         &cluster,
         &node.name,
         "too little CPU time",
-        &format!("{} gets too little CPU time.", node.name),
+        &format!("{} is not getting enough CPU time.", node.name),
     )
     .await;
 }

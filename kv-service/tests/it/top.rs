@@ -152,7 +152,7 @@ async fn keys_stay_text_in_the_terminal_and_on_the_page() {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    let texts = [shown, "21,000", "127.0.1.9", "Rates of the last"];
+    let texts = [shown, "21,000", "127.0.1.9", "Rates over the last"];
     tokio::select! {
         () = page.shows(&texts) => {}
         () = write => {}

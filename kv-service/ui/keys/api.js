@@ -2,8 +2,8 @@
 
 import { parameters } from './dom.js';
 
-const STALE = 'This node cannot reach a quorum. It shows its own data, which can be outdated.';
-const SILENT = 'The node does not answer. The page shows what it has last seen, and keeps trying.';
+const STALE = 'This node cannot reach a quorum. Showing its local data, which may be stale.';
+const SILENT = 'The node is not responding. Showing the last known data while retrying.';
 
 /** The time limit of a request, in milliseconds. */
 const TIMEOUT = 30_000;
@@ -21,9 +21,9 @@ export async function read(name, values, signal) {
   signal.throwIfAborted();
   if (!response) {
     announce(SILENT);
-    throw new Error('The node does not answer.');
+    throw new Error('The node is not responding.');
   }
-  if (response.status === 403) throw new Error('Your user may not read this key.');
+  if (response.status === 403) throw new Error('You do not have permission to read this key.');
   if (!response.ok) {
     const reason = (await response.text()).trim().replace(/^etcdserver: /, '');
     throw new Error(`${reason.charAt(0).toUpperCase()}${reason.slice(1)}.`);

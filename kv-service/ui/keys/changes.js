@@ -111,7 +111,7 @@ export class Changes {
   #showEnd() {
     let text = this.revisions.length === 0 ? 'No changes.' : '';
     if (this.#next !== null) text = `Changes before revision ${this.#next}`;
-    else if (this.#oldest !== '1') text = `The history before revision ${this.#oldest} is compacted.`;
+    else if (this.#oldest !== '1') text = `The history before revision ${this.#oldest} has been compacted.`;
     if (this.#end.textContent === text) return;
     this.#end.replaceChildren(this.#next === null ? element('span.note', text) : button(text, () => this.#searchOlder()));
   }

@@ -45,7 +45,7 @@ export class Level {
     this.root.replaceChildren(
       element('div.title', element('h2', plural(keys, 'key'))),
       element('ul.entries', ...entries.map((entry) => row(entry, skipped))),
-      keys === 0 ? element('p.note', 'No key that you may read starts with this prefix.') : element('p.pager', first, more),
+      keys === 0 ? element('p.note', 'No keys with this prefix are visible to you.') : element('p.pager', first, more),
     );
   }
 }

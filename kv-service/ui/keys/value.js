@@ -51,7 +51,7 @@ function diffBlock(old, next) {
   const form = (version) => (both('text') ? version[both('json') ? 'json' : 'text'] : hexDump(version.bytes));
   const lines = diff(form(old), form(next));
   if (lines.every(({ skipped }) => skipped)) {
-    return [element('p.note', old.value === next.value ? 'The value is unchanged.' : 'Only white space has changed.')];
+    return [element('p.note', old.value === next.value ? 'The value is unchanged.' : 'Only whitespace has changed.')];
   }
   const isCut = lines.length > FIRST_DIFF_LINES || lines.some(({ text }) => text?.length > FIRST_CHARS);
   const row = ({ sign, text, skipped }, isWhole) => {
@@ -94,7 +94,7 @@ export class Value {
     const title = (text, ...more) => element('div.title', element('h2', text), ...more);
     if (!found) {
       const isCompacted = revision !== null && BigInt(revision) < BigInt(page.oldest_revision);
-      const text = isCompacted ? `Revision ${revision} is compacted.` : 'The key does not exist.';
+      const text = isCompacted ? `Revision ${revision} has been compacted.` : 'The key does not exist.';
       return [title('No value'), element('p.note', text)];
     }
     if (found.kind === 'delete') {

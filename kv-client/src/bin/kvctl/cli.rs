@@ -10,7 +10,7 @@ use crate::commands::{
 };
 use crate::options::{Global, ShellArgs};
 
-/// Command-line client of the replicated key-value store
+/// Command-line client for kvd, an etcd-compatible key-value store
 #[derive(Debug, Parser)]
 #[command(name = "kvctl", version, after_help = crate::exit::HELP, arg_required_else_help = true)]
 pub(crate) struct Cli {
@@ -24,12 +24,12 @@ pub(crate) struct Cli {
 pub(crate) enum Program {
     #[command(flatten)]
     Command(Command),
-    /// Run many commands with one connection, from a terminal or a script
+    /// Run commands over one connection, interactively or from a script
     Shell(ShellArgs),
-    /// Write the man pages and the shell completions of kvctl to a folder
+    /// Write kvctl's man pages and shell completions to a directory
     #[command(hide = true)]
     Manual {
-        /// Path of the folder
+        /// Output directory
         dir: PathBuf,
     },
 }
@@ -38,83 +38,84 @@ pub(crate) enum Program {
 pub(crate) enum Command {
     /// Print the value of a key, or all keys with a prefix
     Get(read::GetArgs),
-    /// List one level of the keys, with the number of keys in each directory
+    /// List keys like a directory, with a key count for each subdirectory
     Ls(ls::LsArgs),
-    /// List the recent changes of a key, or of all keys with a prefix
+    /// List recent changes to a key or prefix
     History(history::HistoryArgs),
     /// Set the value of a key
     Put(write::PutArgs),
-    /// Delete a key
+    /// Delete a key, or all keys with a prefix
     Del(write::DelArgs),
     /// Append bytes to a value; a missing key counts as empty
     Append(write::AppendArgs),
     /// Add a number to a value; a missing key counts as 0
     Incr(write::IncrArgs),
-    /// Set a key if it has the expected value
+    /// Compare and swap: set a key only if it has the expected value
     Cas(write::CasArgs),
-    /// Run several operations as one transaction, if conditions hold
+    /// Run an atomic if/then/else transaction
     Txn(txn::TxnArgs),
-    /// Print the changes of a key, or of all keys with a prefix
+    /// Print changes to a key or prefix as they happen
     Watch(watch::WatchArgs),
-    /// Create, renew, end and list leases; the keys of a lease are deleted when it ends
+    /// Manage leases, which delete their attached keys on expiry
     #[command(subcommand)]
     Lease(lease::LeaseCommand),
-    /// Run a command while holding a lock
+    /// Run a command while holding a distributed lock
     Lock(lock::LockArgs),
-    /// Take part in an election, or print its winner
+    /// Campaign in a leader election, or print the current winner
     Elect(lock::ElectArgs),
-    /// Put a key, or all keys with a prefix, back as they were at an earlier revision or time
+    /// Roll back a key or prefix to an earlier revision or time
     Undo(undo::UndoArgs),
-    /// Remove the history before a revision
+    /// Discard the history before a revision
     Compact {
-        /// Oldest revision that can still be read; the output of each write shows its revision
+        /// Oldest revision to keep readable; every write prints its revision
         revision: u64,
     },
-    /// Show all nodes of the cluster and compare their data
+    /// Show the status of every node and check that their data matches
     ///
-    /// Exit code 0: a node leads and the data of all nodes matches, even if some nodes are down. 1:
-    /// a node belongs to another cluster. 5: no node leads or answers. 8: the data differs.
+    /// Exits with 0 if there is a leader and the data matches, even if some nodes are down. Exits with 1 if a
+    /// node belongs to another cluster, 5 if there is no leader or no node responds, and 8 if the data has
+    /// diverged.
     Status,
-    /// Check that each endpoint is alive, without a login
+    /// Check that each endpoint is alive; needs no user or password
     ///
-    /// Exit code 5: an endpoint fails the check. A node without a leader is alive.
+    /// Exits with 5 if any endpoint fails the check. A node without a leader still counts as alive.
     Health(health::HealthArgs),
-    /// Measure all nodes for a few seconds, and name each problem with its remedy
+    /// Diagnose the cluster and suggest a fix for each problem
     Doctor(doctor::DoctorArgs),
-    /// Show the prefixes that fill the store, and the prefixes and clients that cause the load
+    /// Show the largest prefixes, and the busiest prefixes and clients
     ///
-    /// The rates cover the last 10 to 20 seconds, and the clients of all nodes. With access control,
-    /// the command needs the role root.
+    /// Rates cover the last 10 to 20 seconds across all nodes. Requires the root role if authentication is
+    /// enabled.
     Top(top::TopArgs),
     /// List, add, remove, promote and replace members
     #[command(subcommand)]
     Member(member::MemberCommand),
-    /// Move leadership to another node
+    /// Transfer leadership to another node
     #[command(subcommand)]
     Leader(leader::LeaderCommand),
-    /// End the trial of an upgrade
+    /// Finish a trial upgrade
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
-    /// Import key-value pairs from a file of JSON lines, or from a running etcd
+    /// Import key-value pairs from a JSON Lines file or a running etcd
     Import(import::ImportArgs),
-    /// Export all key-value pairs as JSON lines, sorted by key
+    /// Export key-value pairs as JSON Lines, sorted by key
     Export(export::ExportArgs),
-    /// Add, change and remove users
+    /// Manage users
     #[command(subcommand)]
     User(access::UserCommand),
-    /// Determine which keys the users with a role may use
+    /// Manage roles and their permissions (RBAC)
     #[command(subcommand)]
     Role(access::RoleCommand),
-    /// Require users and passwords, or allow all clients everything
+    /// Enable or disable authentication
     #[command(subcommand)]
     Auth(access::AuthCommand),
-    /// Create certificates for nodes and clients, and the authority that signs them
+    /// Create a CA, and node and client certificates for mutual TLS
     #[command(subcommand)]
     Cert(cert::CertCommand),
-    /// Save backups of the whole store
+    /// Back up the whole store to a file
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Measure the throughput and latency of the cluster
+    /// Measure cluster throughput and latency
     Bench(bench::BenchArgs),
 }
 

@@ -14,14 +14,14 @@ use crate::signals::Stopped;
 pub(crate) const HELP: &str = "\
 Exit codes:
   0    success
-  1    other error: a key or value exceeds its limit, a file cannot be read, a node is of another cluster, ...
-  2    wrong usage: invalid arguments
-  3    the key, the lease, the member or the revision does not exist
-  4    the condition failed, or the change of members or leader is not possible; nothing was changed
+  1    other error: a key or value exceeds its limit, a file cannot be read, a node belongs to another cluster, ...
+  2    usage error: invalid arguments
+  3    the key, lease, member or revision does not exist
+  4    the condition failed, or the membership change or leadership transfer is not possible; nothing was changed
   5    unavailable; the request was not applied and will not be
-  6    outcome unknown: applied once or not at all; or a change that the cluster is still making
-  7    the user or the password is wrong, or the user may not do this
-  8    damaged data: nodes have different data after the same log entry
+  6    outcome unknown: the request was applied at most once, or the change is still in progress
+  7    authentication failed, or permission denied
+  8    data corruption: nodes have different data at the same log index
   9    the transaction ran, but its results are incomplete
   130  interrupted (SIGINT)
   143  terminated (SIGTERM)";

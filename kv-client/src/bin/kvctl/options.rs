@@ -19,7 +19,7 @@ pub(crate) const MIN_GRACE: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Connection and output")]
 pub(crate) struct Global {
-    /// Client addresses of nodes, separated by commas; one reachable node is enough
+    /// Comma-separated client addresses of the nodes; one reachable node is enough
     #[arg(
         short,
         long,
@@ -31,18 +31,20 @@ pub(crate) struct Global {
         value_parser = endpoint
     )]
     pub(crate) endpoints: Vec<String>,
-    /// Use only the given nodes. A follower then forwards writes to the leader, also if the leader is reachable
+    /// Connect only to the given endpoints. Followers then forward writes, even if the leader is directly
+    /// reachable
     #[arg(long, global = true, env = "KV_ENDPOINTS_ONLY")]
     pub(crate) endpoints_only: bool,
-    /// Connect as etcdctl does: read ETCDCTL_ENDPOINTS, _CACERT, _CERT, _KEY, _INSECURE_SKIP_TLS_VERIFY, _USER, _PASSWORD
-    /// and _COMMAND_TIMEOUT instead of the variables KV_…, and use port 2379 by default
+    /// Connect as etcdctl does: default to port 2379, and read ETCDCTL_ENDPOINTS, _CACERT, _CERT, _KEY,
+    /// _INSECURE_SKIP_TLS_VERIFY, _USER, _PASSWORD and _COMMAND_TIMEOUT instead of the KV_… environment
+    /// variables
     #[arg(long, global = true)]
     pub(crate) etcdctl: bool,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
     #[command(flatten)]
     pub(crate) login: LoginArgs,
-    /// Time limit of each request, including retries (500ms, 5s, 1m)
+    /// Timeout for each request, including retries (500ms, 5s, 1m)
     #[arg(long, global = true, value_name = "TIME", default_value = "5s",
           value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
@@ -100,16 +102,17 @@ fn user(text: &str) -> Result<String, Infallible> {
 /// The options for encrypted connections.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct TlsArgs {
-    /// Certificate of the authority, as a PEM file, if the cluster uses TLS
+    /// CA certificate (PEM) for verifying the nodes, if the cluster uses TLS
     #[arg(long, global = true, env = "KV_TLS_CA", value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
-    /// Certificate of this client, as a PEM file
+    /// Client certificate (PEM) for mutual TLS
     #[arg(long, global = true, env = "KV_TLS_CERT", value_name = "FILE")]
     pub(crate) tls_cert: Option<PathBuf>,
-    /// Private key of the client's certificate, as a PEM file
+    /// Private key (PEM) for --tls-cert
     #[arg(long, global = true, env = "KV_TLS_KEY", value_name = "FILE")]
     pub(crate) tls_key: Option<PathBuf>,
-    /// Expect the host of each address in the node's certificate, as etcdctl does, instead of the name node.kvd
+    /// Verify each node's certificate against its host name or IP address, as etcdctl does, instead of the
+    /// name node.kvd
     #[arg(long, global = true, env = "KV_TLS_VERIFY_HOST")]
     pub(crate) tls_verify_host: bool,
     /// Set if `--etcdctl` asks for TLS, which then needs no authority.
@@ -120,10 +123,10 @@ pub(crate) struct TlsArgs {
 /// The user of the program, if the cluster requires one.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LoginArgs {
-    /// Name of the user, if the cluster requires one. The command asks for the password
+    /// User name, if authentication is enabled. Prompts for the password
     #[arg(long, global = true, env = "KV_USER", value_name = "NAME", value_parser = user)]
     pub(crate) user: Option<String>,
-    /// File with the password of the user in its first line
+    /// Read the password from the first line of this file
     #[arg(long, global = true, env = "KV_PASSWORD_FILE", value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,
     /// The credentials, after the program has read the password.
@@ -137,16 +140,15 @@ pub(crate) enum Consistency {
     /// Includes every write that was acknowledged before the read
     #[default]
     Linearizable,
-    /// Returns the data of the first endpoint that answers, which can be outdated
+    /// Reads from the first endpoint that responds; the data may be stale
     Serializable,
-    /// Linearizable. If kvd runs with --lease-drift, such a read costs less, but relies on the
-    /// clocks of the nodes
+    /// Linearizable, and cheaper if kvd runs with --lease-drift, in which case it relies on the nodes' clocks
     Lease,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ConsistencyArgs {
-    /// How recent the result must be [default: linearizable]
+    /// Read consistency [default: linearizable]
     #[arg(long, value_enum, value_name = "HOW")]
     consistency: Option<Consistency>,
 }
@@ -166,7 +168,7 @@ impl ConsistencyArgs {
 pub(crate) struct ReadArgs {
     #[command(flatten)]
     freshness: ConsistencyArgs,
-    /// Read the state at this revision, if the history still contains it
+    /// Read at this past revision, unless it has been compacted
     #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
 }
@@ -182,24 +184,24 @@ impl ReadArgs {
 }
 
 const SHELL_DETAILS: &str = "\
-Each line is a command, for example put hello world. The word kvctl before it is optional. Quotes, backslashes and
-comments (#) work as in other shells. The options of kvctl shell apply to all lines. A line can have its own -o and
---timeout.
+Each line is a command, for example put hello world. A leading kvctl is optional. Quotes, backslashes and
+comments (#) work as in other shells. Options given to kvctl shell apply to every line, but a line can override -o
+and --timeout.
 
-On a terminal, Tab completes commands, options and keys. Ctrl-C ends a command, and Ctrl-D or exit ends the shell. The
-prompt shows the exit code of a command that has failed. Lines that start with a space are not added to the history.
+On a terminal, Tab completes commands, options and keys. Ctrl-C cancels a command, and Ctrl-D or exit quits. After a
+command fails, the prompt shows its exit code. Lines that start with a space are not added to the history.
 
-If standard input is not a terminal, it is a script. The shell stops at the first command that fails, and exits with
-the exit code of that command:
+If standard input is not a terminal, the shell runs it as a script, stopping at the first failure and returning that
+command's exit code:
   kvctl shell < script";
 
 #[derive(Clone, Copy, Debug, Args)]
 #[command(after_long_help = SHELL_DETAILS)]
 pub(crate) struct ShellArgs {
-    /// How recent the results of reads must be
+    /// Read consistency
     #[arg(long, value_enum, default_value_t, value_name = "HOW")]
     pub(crate) consistency: Consistency,
-    /// Continue a script after a command has failed; the exit code is that of the last failure
+    /// Continue a script after a command fails, and return the last failure's exit code
     #[arg(long)]
     pub(crate) keep_going: bool,
 }

@@ -17,7 +17,8 @@ use crate::exit::Usage;
 use crate::options::Global;
 
 /// The help text for values.
-pub(crate) const HELP: &str = "The value as text; - for standard input; @FILE for the content of a file";
+pub(crate) const HELP: &str =
+    "The value; use - to read it from standard input, or @FILE to read it from a file";
 
 /// A key or a prefix on the command line. For this type, tab completion offers keys from the store.
 #[derive(Clone, Debug, Default)]

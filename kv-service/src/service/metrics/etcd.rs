@@ -14,56 +14,52 @@ impl Page {
         let (version, own) = (self.etcd_version, hexadecimal(&self.status.node_id));
         to.facts(
             "etcd_server_version",
-            "The version that the etcd API reports",
+            "Version that the etcd API reports",
             [[("server_version", version)]],
         )?;
         let minor = version.rsplit_once('.').map_or(version, |(minor, _patch)| minor);
         to.facts(
             "etcd_cluster_version",
-            "The same version without its last number",
+            "Major and minor version that the etcd API reports",
             [[("cluster_version", minor)]],
         )?;
-        to.facts("etcd_server_id", "The id of the node", [[("server_id", own)]])?;
+        to.facts("etcd_server_id", "Node ID", [[("server_id", own)]])?;
         let members = self.status.members.iter().map(|member| hexadecimal(&member.node_id));
         let pair = |remote| [("Local", own), ("Remote", remote)];
-        to.facts("etcd_network_known_peers", "The members, including this node", members.map(pair))?;
+        to.facts("etcd_network_known_peers", "All members, including this node", members.map(pair))?;
         let connected: Vec<_> = self.connected.iter().map(|id| format!("{:x}", id.get())).collect();
         let connected = connected.iter().map(|remote| [("Local", own), ("Remote", remote.as_str())]);
-        to.facts("etcd_network_active_peers", "The members to which the node has a connection", connected)?;
-        to.gauge("etcd_debugging_auth_revision", "The revision of the users and roles", self.access_revision)
+        to.facts("etcd_network_active_peers", "Members connected to this node", connected)?;
+        to.gauge("etcd_debugging_auth_revision", "Revision of the users and roles", self.access_revision)
     }
 
     pub(super) fn operations(&self, to: &mut Writer<'_>) -> fmt::Result {
         let activity = &self.activity;
         for (kind, help, count) in [
             ("put", "Puts, appends and increments that the node has applied", &activity.puts),
-            ("delete", "Deletes that the node has applied, and keys of ended leases", &activity.deletes),
+            ("delete", "Deletes applied, including keys deleted with their lease", &activity.deletes),
             ("range", "Reads and comparisons on this node", &activity.ranges),
             ("txn", "Transactions with more than one comparison or operation", &activity.transactions),
         ] {
             to.counter(&format!("etcd_mvcc_{kind}"), help, count.get())?;
-            let help = format!("The same as etcd_mvcc_{kind}_total");
+            let help = format!("Same as etcd_mvcc_{kind}_total");
             to.counter(&format!("etcd_debugging_mvcc_{kind}"), &help, count.get())?;
         }
         for (name, help, count) in [
-            ("etcd_debugging_lease_granted", "Leases that were granted", &activity.granted_leases),
-            ("etcd_debugging_lease_renewed", "Renewals of leases by this leader", &activity.renewed_leases),
-            (
-                "etcd_debugging_lease_revoked",
-                "Leases that were revoked or have expired",
-                &activity.ended_leases,
-            ),
+            ("etcd_debugging_lease_granted", "Leases granted", &activity.granted_leases),
+            ("etcd_debugging_lease_renewed", "Lease renewals on this leader", &activity.renewed_leases),
+            ("etcd_debugging_lease_revoked", "Leases revoked or expired", &activity.ended_leases),
             ("etcd_debugging_server_lease_expired", "Leases that have expired", &activity.expired_leases),
         ] {
             to.counter(name, help, count.get())?;
         }
-        let help = "The size of the keys and values in all puts since the node started";
+        let help = "Total size of the keys and values put since startup";
         to.gauge("etcd_debugging_mvcc_total_put_size_in_bytes", help, activity.put_bytes.get())?;
-        let help = "The same as etcd_mvcc_db_total_size_in_bytes";
+        let help = "Same as etcd_mvcc_db_total_size_in_bytes";
         to.gauge("etcd_debugging_mvcc_db_total_size_in_bytes", help, self.used_bytes)?;
-        let help = "The same as kv_log_written_bytes_total";
+        let help = "Same as kv_log_written_bytes_total";
         to.gauge("etcd_disk_wal_write_bytes_total", help, self.log.bytes_written.get())?;
-        let help = "The time to write the store, for a snapshot or a backup";
+        let help = "Time to write a snapshot or backup of the store";
         to.histogram("etcd_debugging_snap_save_total_duration_seconds", help, &activity.saves)?;
         let is_restoring = activity.is_restoring.load(Ordering::Relaxed);
         to.gauge(
@@ -86,13 +82,13 @@ impl Page {
             "Requests to /health that failed",
             requests.failed_probes.get(),
         )?;
-        let help = "Reads that have failed for lack of a leader or of a majority";
+        let help = "Reads that failed because there was no leader or quorum";
         to.counter("etcd_server_read_indexes_failed", help, requests.failed_reads.get())?;
         let slow_reads = longer_than(&requests.durations[Kind::Read as usize], 500);
         to.counter("etcd_server_slow_read_indexes", "Reads that took more than 524 ms", slow_reads)?;
-        let help = "Writes of this leader whose stage apply took more than 131 ms";
+        let help = "Writes that took more than 131 ms to apply on this leader";
         to.counter("etcd_server_slow_apply", help, longer_than(&node.apply, 100))?;
-        let help = "How often the task that sends heartbeats ran more than 131 ms late";
+        let help = "Times the heartbeat task ran more than 131 ms late";
         to.counter("etcd_server_heartbeat_send_failures", help, longer_than(&node.delay, 100))
     }
 }

@@ -76,7 +76,7 @@ impl GrpcCalls {
 
     pub(super) fn write(&self, to: &mut Writer<'_>) -> fmt::Result {
         let methods = || self.0.iter().filter_map(OnceLock::get);
-        let help = "Started gRPC calls, by grpc_method, grpc_service and grpc_type";
+        let help = "gRPC requests started, by grpc_method, grpc_service and grpc_type";
         to.counters(
             "grpc_server_started",
             help,
@@ -87,9 +87,9 @@ impl GrpcCalls {
             let counts = CODES.into_iter().zip(&method.handled);
             counts.map(move |(code, count)| ([("grpc_code", code), name, service, kind], count.get()))
         });
-        let help = "Ended gRPC calls, by grpc_code, grpc_method, grpc_service and grpc_type";
+        let help = "gRPC requests completed, by grpc_code, grpc_method, grpc_service and grpc_type";
         to.counters("grpc_server_handled", help, handled)?;
-        let help = "The duration of gRPC calls, by grpc_method, grpc_service and grpc_type";
+        let help = "gRPC request latency, by grpc_method, grpc_service and grpc_type";
         let durations = methods().map(|method| (method.labels, &method.durations));
         to.histograms("grpc_server_handling_seconds", help, durations)?;
         let started = |is_unary| {
@@ -97,10 +97,10 @@ impl GrpcCalls {
             chosen.map(|method| method.started.get()).sum()
         };
         let by_type = [([("type", "unary")], started(true)), ([("type", "stream")], started(false))];
-        to.counters("etcd_server_client_requests", "Started gRPC calls", by_type)?;
+        to.counters("etcd_server_client_requests", "gRPC requests started", by_type)?;
         let watches = methods().filter(|method| method.labels[1].1 == "etcdserverpb.Watch");
         let open: u64 = watches.map(|method| method.open()).sum();
-        to.gauge("etcd_debugging_mvcc_watch_stream_total", "Open gRPC streams of watches", open)?;
+        to.gauge("etcd_debugging_mvcc_watch_stream_total", "Open gRPC watch streams", open)?;
         let received: u64 = methods().map(|method| method.received_bytes.get()).sum();
         to.counter("etcd_network_client_grpc_received_bytes", "Bytes of gRPC requests", received)?;
         let sent: u64 = methods().map(|method| method.sent_bytes.get()).sum();

@@ -16,45 +16,45 @@ use crate::value::Key;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuthCommand {
-    /// Require a user and a password from every client. The user root must exist, with the role root
+    /// Require every client to authenticate. The root user must already exist and have the root role
     Enable,
-    /// Allow every client to do everything
+    /// Turn off authentication, giving every client full access
     Disable,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
-    /// Add a user. The command asks for the password, or reads it from standard input
+    /// Add a user. Prompts for the password, or reads it from standard input
     Add {
-        /// Name of the user
+        /// User name
         #[arg(value_parser = new_name)]
         name: String,
-        /// Roles of the user, separated by commas. The role root permits everything
+        /// Comma-separated roles to grant. The root role has full access
         #[arg(long = "role", value_delimiter = ',', value_name = "ROLE,..")]
         roles: Vec<String>,
     },
-    /// Change the password of a user, which ends all of its logins
+    /// Change a user's password and log the user out everywhere
     Passwd {
-        /// Name of the user
+        /// User name
         name: String,
     },
     /// Remove a user
     Del {
-        /// Name of the user
+        /// User name
         name: String,
     },
-    /// Give a role to a user
+    /// Grant a role to a user
     Grant {
-        /// Name of the user
+        /// User name
         name: String,
-        /// Name of the role
+        /// Role name
         role: String,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     Revoke {
-        /// Name of the user
+        /// User name
         name: String,
-        /// Name of the role
+        /// Role name
         role: String,
     },
     /// List the users with their roles
@@ -74,27 +74,27 @@ fn new_name(text: &str) -> Result<String, &'static str> {
 pub(crate) enum RoleCommand {
     /// Add a role without permissions
     Add {
-        /// Name of the role
+        /// Role name
         name: String,
     },
-    /// Remove a role, also from its users
+    /// Remove a role and revoke it from all users
     Del {
-        /// Name of the role
+        /// Role name
         name: String,
     },
-    /// Permit the users with a role to use keys
+    /// Give a role access to a key or prefix
     Allow {
-        /// Name of the role
+        /// Role name
         name: String,
-        /// How the users may use the keys
+        /// Type of access to grant
         #[arg(value_enum)]
         rights: Rights,
         #[command(flatten)]
         keys: KeysArgs,
     },
-    /// Remove a permission. Name the same keys as in the `role allow` command that granted it
+    /// Remove a permission. Specify the same key or prefix as in the original `role allow` command
     Forbid {
-        /// Name of the role
+        /// Role name
         name: String,
         #[command(flatten)]
         keys: KeysArgs,
@@ -114,7 +114,7 @@ pub(crate) enum Rights {
 pub(crate) struct KeysArgs {
     /// The key
     key: Key,
-    /// Use all keys that start with KEY
+    /// Apply to all keys that start with KEY
     #[arg(long)]
     prefix: bool,
 }

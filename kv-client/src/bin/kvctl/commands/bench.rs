@@ -35,23 +35,22 @@ pub(crate) struct BenchArgs {
     /// Operation to measure
     #[arg(long, value_enum, default_value_t)]
     op: Operation,
-    /// Number of concurrent callers, each with one request at a time
+    /// Number of concurrent callers, each with one request in flight
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..))]
     callers: u32,
     /// Number of connections that the callers share, each with its own session
     #[arg(long, value_name = "C", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
     connections: u32,
-    /// Duration of the measurement in seconds, after a warm-up of half a second
+    /// Seconds to measure, after a half-second warm-up
     #[arg(long, value_name = "S", default_value_t = 5.0)]
     seconds: f64,
-    /// Length of the values in bytes; each put writes new random bytes
+    /// Value size in bytes; each put writes new random bytes
     #[arg(long, value_name = "B", default_value_t = 256)]
     value_bytes: usize,
-    /// Number of different keys; each request uses a random key, and a benchmark of gets first
-    /// writes all keys
+    /// Number of distinct keys; each request picks one at random. A get benchmark writes them all first
     #[arg(long, value_name = "K", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
-    /// Requests per second of all callers together [default: as many as possible]
+    /// Total requests per second across all callers [default: unlimited]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     #[command(flatten)]

@@ -31,17 +31,17 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertCommand {
-    /// Create the certificate of a node
+    /// Create a node certificate
     ///
     /// Start the node with --tls-ca DIR/ca.pem --tls-cert DIR/NAME.pem --tls-key DIR/NAME-key.pem.
     Node {
         #[command(flatten)]
         common: Common,
-        /// Host names and IP addresses of the node, for clients that check them. kvctl needs none
+        /// Host names and IP addresses (SANs) for clients that verify them. By default, kvctl does not
         #[arg(long = "host", value_name = "HOST,..", value_delimiter = ',')]
         hosts: Vec<String>,
     },
-    /// Create the certificate of a client
+    /// Create a client certificate
     ///
     /// Use it with kvctl --tls-ca DIR/ca.pem --tls-cert DIR/NAME.pem --tls-key DIR/NAME-key.pem.
     Client {
@@ -52,13 +52,12 @@ pub(crate) enum CertCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct Common {
-    /// Name of the node or the client
+    /// Node or client name
     name: String,
-    /// Folder for the files. The authority is created there if it does not exist. Keep its key,
-    /// ca-key.pem, secret
+    /// Output directory. If it has no CA yet, one is created; keep the CA's key, ca-key.pem, secret
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
-    /// Validity of the certificate in days
+    /// Days until the certificate expires
     #[arg(long, value_name = "DAYS", default_value_t = 825,
           value_parser = clap::value_parser!(u32).range(..=36_500))]
     days: u32,

@@ -55,8 +55,7 @@ const TWO_CLUSTERS: &str = "Clients of these nodes see different data. If the ad
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Duration of the measurement. Meanwhile, kvctl deletes a key that does not exist, about 50
-    /// times a second
+    /// How long to measure. To generate writes, kvctl deletes a nonexistent key about 50 times a second
     #[arg(long, value_name = "SECONDS", default_value_t = 3)]
     seconds: u64,
 }

@@ -16,11 +16,10 @@ use crate::{format, output, progress};
 
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// Output file; - for standard output. The file appears when the export is complete, and
-    /// replaces an older one
+    /// Output file, or - for standard output. The file is created or replaced only once the export is
+    /// complete
     ///
-    /// The export shows the store at one revision. Writes during the export do not change its
-    /// content.
+    /// The export is a consistent view of the store at one revision, unaffected by concurrent writes.
     #[arg(default_value = "-")]
     file: PathBuf,
     /// Export only keys with this prefix

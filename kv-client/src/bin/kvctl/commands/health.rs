@@ -12,7 +12,7 @@ use crate::pages;
 
 #[derive(Debug, Args)]
 pub(crate) struct HealthArgs {
-    /// Also demand a leader, and writes that complete (/readyz instead of /livez)
+    /// Check readiness: also require that there is a leader and writes complete (/readyz instead of /livez)
     #[arg(long)]
     ready: bool,
 }

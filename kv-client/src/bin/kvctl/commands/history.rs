@@ -20,7 +20,7 @@ use crate::value::Key;
 pub(crate) struct HistoryArgs {
     /// The key
     key: Key,
-    /// List the changes of all keys that start with KEY; an empty KEY means all keys
+    /// List changes to all keys that start with KEY; an empty KEY means all keys
     #[arg(long)]
     prefix: bool,
     /// Maximum number of revisions

@@ -35,26 +35,27 @@ const READ_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
-    /// File with lines {"key":"..","value":".."}; - for standard input. Use key_b64 or value_b64 for base64
+    /// File with one {"key":"..","value":".."} per line, or - for standard input. Use key_b64 or value_b64
+    /// for base64
     ///
-    /// Each line is one put. Lines with the same key are applied in their order, other lines in parallel. An
-    /// interrupted import can be repeated. The output of kvctl get -o json works too; its revisions, versions and
-    /// leases are ignored.
+    /// Each line becomes a put. Lines for the same key are applied in order, and the rest in parallel. An
+    /// interrupted import is safe to rerun. The output of kvctl get -o json is also accepted, but its
+    /// revisions, versions and leases are ignored.
     #[arg(required_unless_present = "from_etcd")]
     file: Option<PathBuf>,
-    /// Format of the file
+    /// Input format
     #[arg(long, value_enum, default_value = "jsonl", conflicts_with = "from_etcd")]
     format: InputFormat,
     #[command(flatten)]
     pub(crate) etcd: EtcdArgs,
-    /// Maximum number of puts at the same time
+    /// Maximum number of concurrent puts
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     window: u16,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum InputFormat {
-    /// One pair in each line, as kvctl export writes them
+    /// One key-value pair per line, as written by kvctl export
     Jsonl,
     /// The output of etcdctl get -w json, in base64. Revisions and leases are ignored
     Etcdctl,

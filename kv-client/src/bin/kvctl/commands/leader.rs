@@ -21,7 +21,7 @@ pub(crate) enum LeaderCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct MoveArgs {
-    /// Name or id of the new leader [default: the voter with the most complete log]
+    /// Name or ID of the new leader [default: the most up-to-date voter]
     #[arg(value_name = "NAME|ID")]
     to: Option<String>,
 }

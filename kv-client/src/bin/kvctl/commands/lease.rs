@@ -19,37 +19,37 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LeaseCommand {
-    /// Create a lease and print its id
+    /// Create a lease and print its ID
     Grant {
-        /// Time after which the lease ends unless it is renewed (10s, 1m, or a number of seconds)
+        /// How long the lease lasts without renewal (10s, 1m, or a number of seconds)
         #[arg(value_parser = time_to_live)]
         ttl: Duration,
-        /// Id of the lease, in hexadecimal [default: the store chooses one]
+        /// Lease ID, in hexadecimal [default: chosen by the store]
         #[arg(long, value_parser = id, default_value = "0", hide_default_value = true)]
         id: u64,
     },
     /// Renew a lease once, or until interrupted
     Renew {
-        /// Id of the lease, in hexadecimal
+        /// Lease ID, in hexadecimal
         #[arg(value_parser = id)]
         lease: u64,
-        /// Renew the lease repeatedly until interrupted, and retry while the cluster is unavailable
+        /// Keep the lease alive until interrupted, retrying while the cluster is unavailable
         #[arg(long)]
         keep: bool,
     },
-    /// End a lease now and delete its keys
+    /// Revoke a lease and delete its keys
     Revoke {
-        /// Id of the lease, in hexadecimal
+        /// Lease ID, in hexadecimal
         #[arg(value_parser = id)]
         lease: u64,
     },
-    /// List the keys of a lease
+    /// List the keys attached to a lease
     Keys {
-        /// Id of the lease, in hexadecimal
+        /// Lease ID, in hexadecimal
         #[arg(value_parser = id)]
         lease: u64,
     },
-    /// List all leases with their remaining times
+    /// List all leases with their remaining TTLs
     List,
 }
 

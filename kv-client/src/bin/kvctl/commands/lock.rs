@@ -32,39 +32,39 @@ const SILENCE: Duration = Duration::from_secs(1);
 
 const DETAILS: &str = "\
 kvctl forwards SIGINT and SIGTERM to the command and its descendants, and holds the lock until the command exits. A
-second signal kills the command. The exit code is that of the command, or 5 if the lock is lost. Deleting the key of
-the lock, or overwriting it with put, releases the lock.
+second signal kills the command. kvctl returns the command's exit code, or 5 if the lock is lost. Deleting the lock's
+key, or overwriting it with put, releases the lock.
 
-If only kvctl is suspended (SIGSTOP), the lock expires and the command continues. So pass the token to each resource
-that the lock protects. In the store, this write succeeds only while the command has the lock:
+If kvctl alone is suspended (SIGSTOP), the lock expires while the command keeps running. To guard against this, pass
+the fencing token to every resource that the lock protects. For example, this write succeeds only while the lock is held:
   kvctl txn --if \"modified '$KV_LOCK_KEY' = $KV_LOCK_TOKEN\" --then 'put result 42'";
 
 #[derive(Debug, Args)]
 #[command(after_long_help = DETAILS)]
 pub(crate) struct LockArgs {
-    /// Name of the lock
+    /// Lock name
     name: OsString,
-    /// Time after which the lock is free if this program dies
+    /// How long until the lock expires if kvctl dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     ttl: Duration,
-    /// Maximum time to wait for another holder [default: no limit]. Exit code 4 if the lock is still taken
+    /// Maximum time to wait for the lock before exiting with 4 [default: no limit]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
-    /// Command to run while the lock is held; without a command, the lock is held until this
-    /// program is interrupted. The variables KV_LOCK_KEY and KV_LOCK_TOKEN contain the key and the
-    /// fencing token. If the lock is lost, the command is stopped
+    /// Command to run while holding the lock; it is stopped if the lock is lost. The KV_LOCK_KEY and
+    /// KV_LOCK_TOKEN environment variables hold the lock's key and fencing token. Without a command, kvctl
+    /// holds the lock until interrupted
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ElectArgs {
-    /// Name of the election
+    /// Election name
     name: OsString,
-    /// Take part with this value, and lead until interrupted; without a value, print the value of
-    /// the current leader
+    /// Campaign with this value and, once elected, lead until interrupted. Omit it to print the current
+    /// leader's value
     value: Option<OsString>,
-    /// Time after which another candidate can win if this program dies
+    /// How long until another candidate can win if kvctl dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     ttl: Duration,
 }

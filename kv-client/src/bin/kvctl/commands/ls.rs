@@ -20,7 +20,7 @@ const TABLE_ROWS: u64 = 100;
 
 #[derive(Debug, Args)]
 pub(crate) struct LsArgs {
-    /// List the names that start with PREFIX, each up to its next slash [default: the top level]
+    /// List the keys that start with PREFIX, grouped up to the next slash [default: the top level]
     prefix: Option<Key>,
     /// Maximum number of entries [default: 100 in a table, otherwise all]
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]

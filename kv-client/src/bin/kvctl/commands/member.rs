@@ -27,28 +27,28 @@ pub(crate) use roster::{Roster, is_about_to_go, parse_id};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// Show the members and how much of the log each one has
+    /// Show the members and their replication progress
     List,
-    /// Add a node that has an empty data folder or was removed before
+    /// Add a node that has an empty data directory or was previously removed
     ///
-    /// The node starts as a learner, which does not affect the quorum. The node becomes a voter
-    /// when it has caught up. If the node is already a member but was restarted with other
-    /// addresses, the cluster updates the addresses.
+    /// The node joins as a learner, which does not count towards the quorum, and is promoted to voter once it
+    /// has caught up. If the node is already a member but has restarted with different addresses, this
+    /// command updates its addresses.
     Add(add::AddArgs),
-    /// Remove a member; its process keeps running and can then be stopped
+    /// Remove a member; its process keeps running until you stop it
     Remove(RemoveArgs),
-    /// Make a learner a voter as soon as it has caught up
+    /// Promote a learner to voter once it has caught up
     Promote(PromoteArgs),
-    /// Replace a member with another node in one change, for example after the member's data folder was lost
+    /// Replace a member in a single membership change, for example after it has lost its data directory
     ///
-    /// A voter is replaced by a voter, and a learner by a learner. If you repeat the command, it
-    /// waits until the new node has caught up.
+    /// A voter is replaced by a voter, and a learner by a learner. Rerunning the command resumes waiting for
+    /// the new node to catch up.
     Replace(add::ReplaceArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RemoveArgs {
-    /// Name or id of the member
+    /// Member name or ID
     #[arg(value_name = "NAME|ID")]
     member: String,
     #[command(flatten)]
@@ -57,7 +57,7 @@ pub(crate) struct RemoveArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct PromoteArgs {
-    /// Name or id of the member
+    /// Member name or ID
     #[arg(value_name = "NAME|ID")]
     member: String,
     #[command(flatten)]
@@ -66,19 +66,19 @@ pub(crate) struct PromoteArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct Force {
-    /// Make the change even if too few of the resulting voters can be reached
+    /// Make the change even if a quorum of the resulting voters is unreachable
     ///
-    /// The change and all writes then wait until enough voters answer. Until then, no other change
-    /// of members is possible, so you cannot undo this change. If the voters never answer, only kvd
-    /// recover helps, which loses data.
+    /// The change and all writes then block until enough voters respond. No other membership change is
+    /// possible in the meantime, so you cannot undo this one. If the voters never respond, the only way out
+    /// is kvd recover, which loses data.
     #[arg(long = "force")]
     on: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Patience {
-    /// Maximum time to wait until the node has caught up (30s, 5m); after this time, the cluster
-    /// continues the change without kvctl
+    /// Maximum time to wait for the node to catch up (30s, 5m). After that, kvctl exits and the change
+    /// continues in the background
     #[arg(id = "wait", long = "wait", value_name = "TIME", default_value = "5m",
           value_parser = humantime::parse_duration)]
     limit: Duration,

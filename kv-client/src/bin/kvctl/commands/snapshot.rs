@@ -16,14 +16,14 @@ use crate::progress;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Save a backup of the whole store, with its leases and its history, while the cluster runs
+    /// Take an online backup of the whole store, including leases and history
     ///
-    /// The backup contains every write that was acknowledged before this command. kvd snapshot
-    /// verify checks the backup, and kvd snapshot restore creates a new cluster from it.
+    /// The backup contains every write acknowledged before the command started. Check it with kvd snapshot
+    /// verify, or create a new cluster from it with kvd snapshot restore.
     Save {
-        /// Output file. It appears when the backup is complete, and replaces an older one
+        /// Output file; created or replaced only once the backup is complete
         file: PathBuf,
-        /// If the node has no leader, save the entries of its own log. Other members can have later writes
+        /// If the node has no leader, back up from its local log, which may be missing recent writes
         #[arg(long)]
         allow_stale: bool,
     },

@@ -19,10 +19,11 @@ use crate::pages::{self, Refused};
 
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
-    /// Number of rows for each measure, up to 100. A table has the largest rows of each of its measures
+    /// Show the top COUNT rows by each numeric column, up to 100. A table with several such columns can be
+    /// longer
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=100))]
     limit: u8,
-    /// Sort the tables that have this measure by it [default: the first measure of each table]
+    /// Column to sort by, in the tables that have it [default: each table's first numeric column]
     #[arg(long, value_enum, value_name = "MEASURE")]
     sort: Option<Measure>,
 }

@@ -34,20 +34,20 @@ const MOST_INPUT_BYTES: u64 = 64 << 20;
 
 const EXAMPLES: &str = "\
 Conditions (PROPERTY is value, version, created, modified or lease; RELATION is =, !=, < or >):
-  PROPERTY KEY RELATION CONSTANT   compares a property of a key; a missing key has the numbers 0 and no value
+  PROPERTY KEY RELATION CONSTANT   compares a key's property; a missing key has no value, and its other properties are 0
   exists KEY, absent KEY           whether the key exists
 
 Operations:
   put KEY VALUE, append KEY VALUE, incr KEY [N], get KEY, get --prefix PREFIX, del KEY, del --prefix PREFIX
 
 Words are separated by spaces. Quotes, backslashes and comments (#) work as in a shell.
-Lease ids are hexadecimal. get --prefix shows at most 10,000 keys or 1 MiB, and exits with 9 if there are more.
+Lease IDs are hexadecimal. get --prefix shows at most 10,000 keys or 1 MiB, and exits with 9 if there are more.
 
 Example: take a lock only if it is free, and show its holder otherwise
   kvctl txn --if 'absent lock' --then 'put lock worker-1' --else 'get lock'
 
-Without --if, --then and --else, the command reads standard input in the syntax of etcdctl txn: the comparisons, an
-empty line, the operations for success, an empty line, and the operations for failure:
+Without --if, --then and --else, the command reads standard input in etcdctl txn syntax: the comparisons, an
+empty line, the success operations, an empty line, and the failure operations:
   create(\"lock\") = \"0\"
 
   put lock \"worker 1\"
@@ -60,13 +60,13 @@ The properties are value, version, create, mod and lease. The operations are:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct TxnArgs {
-    /// Condition; repeat the option for several conditions, which must all hold
+    /// Condition to check; if repeated, all conditions must hold
     #[arg(long = "if", value_name = "CONDITION")]
     conditions: Vec<String>,
     /// Operation to run if all conditions hold; can be repeated
     #[arg(long = "then", value_name = "OPERATION")]
     then: Vec<String>,
-    /// Operation to run if a condition does not hold; can be repeated
+    /// Operation to run if any condition fails; can be repeated
     #[arg(long = "else", value_name = "OPERATION")]
     or_else: Vec<String>,
 }

@@ -28,26 +28,28 @@ use apply::Undo;
 pub(crate) struct UndoArgs {
     /// The key
     key: Key,
-    /// Undo the changes of all keys that start with KEY; an empty KEY means all keys
+    /// Undo changes to all keys that start with KEY; an empty KEY means all keys
     #[arg(long)]
     prefix: bool,
-    /// Use the history of the cluster. The last revision before the mistake; kvctl history shows past changes
+    /// Roll back to this revision, using the cluster's history. Find the last good revision with kvctl
+    /// history
     #[arg(long = "rev", value_name = "REVISION", group = "moment", value_parser = value_parser!(u64).range(1..))]
     revision: Option<u64>,
-    /// Use the continuous backup. A time before the mistake, such as 2026-03-01T14:05:00Z or "20m ago"
+    /// Roll back to this point in time, using the continuous backup (2026-03-01T14:05:00Z, "20m ago")
     #[arg(long, value_name = "TIME", group = "moment", allow_hyphen_values = true)]
     to_time: Option<String>,
-    /// Use the continuous backup. The last revision before the mistake
+    /// Roll back to this revision, using the continuous backup
     #[arg(long, value_name = "REVISION", group = "moment", value_parser = value_parser!(u64).range(1..))]
     to_revision: Option<u64>,
-    /// The target of the continuous backup, as this machine reaches it [default: --backup-to of the nodes]
+    /// Location of the continuous backup, as seen from this machine [default: the nodes' --backup-to]
     #[arg(long, value_name = "TARGET", conflicts_with = "revision")]
     from: Option<OsString>,
-    /// The end of the mistake: a revision, "now", or with the continuous backup a time. Keys that have changed later stay
-    /// as they are [default: now; with the continuous backup, only deleted keys come back]
+    /// When the unwanted changes ended: a revision, "now", or a time (continuous backup only). Keys changed
+    /// since then are left alone. If omitted, --rev assumes "now", while --to-time and --to-revision restore
+    /// only deleted keys
     #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
     as_of: Option<AsOf>,
-    /// Make the changes. Without this option, the command only shows them
+    /// Apply the changes. Without this option, the command is a dry run
     #[arg(long)]
     yes: bool,
 }

@@ -22,10 +22,11 @@ pub(crate) const SETTING: &str = "upgrade-trial";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// End the trial of an upgrade, and raise the cluster version. No node can then return to the old kvd
+    /// Finish a trial upgrade by raising the cluster version. After this, no node can roll back to the old
+    /// kvd
     ///
-    /// The nodes keep running, and keep the setting --upgrade-trial for the next upgrade. Exit code 4:
-    /// a member does not answer or runs an older kvd, and the trial continues.
+    /// The nodes keep running, and --upgrade-trial stays in effect for the next upgrade. If a member is
+    /// unreachable or still runs an older kvd, the command exits with 4 and the trial continues.
     Finish,
 }
 

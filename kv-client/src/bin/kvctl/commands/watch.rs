@@ -29,7 +29,7 @@ pub(crate) struct WatchArgs {
     /// Watch all keys that start with KEY; an empty KEY means all keys
     #[arg(long)]
     prefix: bool,
-    /// Start with the changes of this revision [default: the next revision]
+    /// Start watching at this revision, inclusive [default: the next revision]
     #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
     /// Report only puts
@@ -38,10 +38,10 @@ pub(crate) struct WatchArgs {
     /// Report only deletions
     #[arg(long)]
     only_deletes: bool,
-    /// Run this command in a shell for each change. The variables KV_EVENT (put or delete), KV_KEY, KV_VALUE
-    /// and KV_REVISION describe the change. Standard input also contains the value. KV_VALUE is unset if the
-    /// value has more than 100 kB, or contains a 0 byte. KV_KEY has \0 for a 0 byte, and KV_KEY_B64 has the
-    /// exact key in base64. If the command fails, the watch continues
+    /// Shell command to run for each change; the watch continues if it fails. The command receives the
+    /// environment variables KV_EVENT (put or delete), KV_KEY, KV_VALUE and KV_REVISION, and the value on
+    /// standard input. KV_VALUE is unset if the value exceeds 100 kB or contains a NUL byte. KV_KEY shows NUL
+    /// bytes as \0; KV_KEY_B64 holds the exact key in base64
     #[arg(long, value_name = "COMMAND")]
     exec: Option<OsString>,
 }

@@ -25,13 +25,13 @@ pub(crate) struct PutArgs {
     /// Set the key only if it does not exist
     #[arg(long, conflicts_with = "if_revision")]
     if_absent: bool,
-    /// Set the key only if its last change has this revision
+    /// Set the key only if it was last modified at this revision
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
-    /// Delete the key when this lease ends
+    /// Attach the key to this lease, so that it is deleted when the lease expires or is revoked
     #[arg(long, value_name = "ID", value_parser = crate::commands::lease::id, conflicts_with_all = ["if_absent", "if_revision"])]
     lease: Option<u64>,
-    /// Delete the key after this time, with a new lease (10s, 1m, or a number of seconds)
+    /// Expire the key after this TTL by attaching it to a new lease (10s, 1m, or a number of seconds)
     #[arg(long, value_name = "TIME", value_parser = crate::commands::lease::time_to_live, conflicts_with = "lease")]
     ttl: Option<Duration>,
 }
@@ -43,7 +43,7 @@ pub(crate) struct DelArgs {
     /// Delete all keys that start with KEY; an empty KEY means all keys
     #[arg(long, conflicts_with = "if_revision")]
     prefix: bool,
-    /// Delete the key only if its last change has this revision
+    /// Delete the key only if it was last modified at this revision
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
 }
@@ -75,7 +75,7 @@ pub(crate) struct CasArgs {
     /// The expected old value and the new value; with --absent, only the new value
     #[arg(num_args = 1..=2, required = true, value_names = ["OLD", "NEW"])]
     values: Vec<OsString>,
-    /// Expect that the key does not exist
+    /// Set the key only if it does not exist
     #[arg(long)]
     absent: bool,
 }

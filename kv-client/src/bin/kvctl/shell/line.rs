@@ -12,14 +12,14 @@ use crate::format::Format;
 /// documentation.
 pub(super) const PROGRAM: &str = "kvctl";
 
-/// Commands of the shell. Tab completes commands, options and keys
+/// The kvctl shell. Tab completes commands, options and keys
 #[derive(Debug, Parser)]
 #[command(name = PROGRAM)]
 pub(super) struct Line {
-    /// Time limit of each request, including retries [default: that of the shell]
+    /// Timeout for each request, including retries [default: the shell's timeout]
     #[arg(long, global = true, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(super) timeout: Option<Duration>,
-    /// Output format [default: that of the shell]
+    /// Output format [default: the shell's format]
     #[arg(
         short,
         long,
@@ -38,7 +38,7 @@ pub(super) struct Line {
 pub(super) enum Action {
     #[command(flatten)]
     Command(Command),
-    /// End the shell
+    /// Exit the shell
     #[command(visible_alias = "quit")]
     Exit,
 }

@@ -23,17 +23,17 @@ const AT_ONCE: usize = 64;
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct BackgroundArgs {
-    /// Number of watches during the measurement, each for one of the keys
+    /// Number of single-key watches to keep open during the benchmark
     #[arg(long, value_name = "N", default_value_t = 0)]
     watches: u64,
-    /// Number of watches for all keys
+    /// Number of watches that each cover all keys
     #[arg(long, value_name = "N", default_value_t = 0)]
     range_watches: u64,
-    /// Number of leases that are renewed during the measurement
+    /// Number of leases to keep alive during the benchmark
     #[arg(long, value_name = "N", default_value_t = 0)]
     leases: u64,
-    /// Number of additional sessions, which stay open for an hour. They can replace the sessions of other
-    /// clients, so use this only on a cluster for tests
+    /// Number of extra sessions to open. They last an hour and can evict other clients' sessions, so use this
+    /// only on a test cluster
     #[arg(long, value_name = "N", default_value_t = 0)]
     sessions: u64,
 }

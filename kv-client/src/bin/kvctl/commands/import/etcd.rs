@@ -59,29 +59,29 @@ const RESTORE_AGAIN: &str = "restore a new snapshot of etcd with --hold-leases, 
 
 #[derive(Debug, Args)]
 pub(crate) struct EtcdArgs {
-    /// Copy all keys of a running etcd, and follow their changes until you press Ctrl-C
+    /// Migrate from a running etcd: copy all keys, then mirror changes until you press Ctrl-C
     ///
-    /// The new cluster must be empty. When the copy is complete, stop the clients of etcd. Then press Ctrl-C to
-    /// end the import, and start the clients with the addresses of the new cluster.
-    /// Values and leases are the same; revisions and versions are new, unless you add --keep-revisions.
+    /// The new cluster must be empty. Once the initial copy is complete, stop your etcd clients, press
+    /// Ctrl-C, and restart the clients against the new cluster. Values and leases are preserved. Revisions
+    /// and versions are renumbered unless you add --keep-revisions.
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
     from_etcd: Vec<String>,
-    /// Give each change the revision that it has in etcd, so that watches and saved revisions stay valid
+    /// Preserve etcd's revision numbers, so that watches and saved revisions stay valid
     ///
-    /// Instead of an empty cluster, this needs one that kvd snapshot restore --hold-leases has created from a recent
-    /// snapshot of etcd. No other program may write to it.
+    /// Instead of starting empty, the new cluster must be restored from a recent etcd snapshot with kvd
+    /// snapshot restore --hold-leases. Nothing else may write to it during the import.
     #[arg(long, requires = "from_etcd", conflicts_with = "file")]
     keep_revisions: bool,
-    /// CA certificate that verifies etcd, as a PEM file, if etcd uses TLS
+    /// CA certificate (PEM) for verifying etcd, if etcd uses TLS
     #[arg(long, value_name = "FILE", requires = "from_etcd")]
     from_ca: Option<PathBuf>,
-    /// Certificate of a client of etcd, as a PEM file
+    /// Client certificate (PEM) to present to etcd
     #[arg(long, value_name = "FILE", requires = "from_ca")]
     from_cert: Option<PathBuf>,
-    /// Private key of the client's certificate, as a PEM file
+    /// Private key (PEM) for --from-cert
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
-    /// User of etcd. The environment variable KV_ETCD_PASSWORD contains the password
+    /// etcd user name. Put the password in the KV_ETCD_PASSWORD environment variable
     #[arg(long, value_name = "NAME", requires = "from_etcd")]
     from_user: Option<String>,
 }

@@ -18,21 +18,21 @@ const STARTING: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct AddArgs {
-    /// Name of the node, as in its --name option
+    /// Node name, as set by its --name option
     name: String,
     /// Address at which other members reach the node
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     peer: String,
-    /// Address at which clients reach the node; kvctl requests the id of the node from this address
+    /// Address at which clients reach the node; kvctl uses it to look up the node's ID
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     client: String,
-    /// Id of the node; needed only if it does not run yet
+    /// Node ID; needed only if the node is not running yet
     #[arg(long)]
     id: Option<String>,
     /// Add the node as a permanent learner, which never votes
     #[arg(long, conflicts_with = "voter")]
     learner: bool,
-    /// Make the node a voter at once, before it has caught up; it must already run
+    /// Make the node a voter immediately, before it has caught up; it must already be running
     #[arg(long)]
     voter: bool,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub(crate) struct AddArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplaceArgs {
-    /// Name or id of the member to replace
+    /// Name or ID of the member to replace
     #[arg(value_name = "NAME|ID")]
     old: String,
     /// Name of the new node [default: the old name]
@@ -55,7 +55,7 @@ pub(crate) struct ReplaceArgs {
     /// Address at which clients reach the new node [default: the old address]
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     client: Option<String>,
-    /// Id of the new node; needed only if it does not run yet
+    /// ID of the new node; needed only if it is not running yet
     #[arg(long)]
     id: Option<String>,
     #[command(flatten)]
