@@ -279,7 +279,7 @@ ONLY_KVD = {
 }
 ONLY_ETCD = {
     "CA:TRUE, root that permits a leading dot": (PLACES, "below a name constraint with a leading dot"),
-    "permitted URI": (PLACES, "a mail address or a URI below name constraints"),
+    "permitted URI": (PLACES, "an email address or URI under name constraints"),
     "root with a directory name": (PLACES, "constraints for directory names"),
     "root from 1969": (PLACES, "a date before 1970"),
     "short RSA key": (PLACES, "RSA with fewer than 2048 bits"),

@@ -24,24 +24,23 @@ fn count(number: u64) -> String {
 }
 
 fn sizing_page() -> String {
-    let read = |page| fs::read_to_string(format!("{}/../docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    read("sizing.md") + &read("sizing-reference.md")
+    fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sizing.md")).unwrap()
 }
 
 #[test]
 fn each_row_of_the_table_in_the_manual_has_the_value_of_its_limit() {
     let expected = [
-        ("unread answers of a stream", size(MAX_UNREAD_BYTES)),
-        ("expected results of the running writes of a connection", size(MAX_EXPECTED_RESULT_BYTES)),
-        ("unanswered requests of a native connection", count(MAX_REQUESTS_PER_CONNECTION as u64)),
-        ("headers of an HTTP request", size(MAX_HTTP_HEADER_BYTES)),
-        ("long requests of all clients that must still log in", size(MAX_ANONYMOUS_REQUEST_BYTES)),
-        ("backups that a node sends at once", count(MAX_BACKUPS_PER_NODE as u64)),
-        ("arrival of a request", time(REQUEST_ARRIVAL_TIMEOUT)),
-        ("arrival of the next 64 KiB of a gRPC message", time(PARTIAL_MESSAGE_TIMEOUT)),
-        ("no progress of a native frame", time(STALL_TIMEOUT)),
-        ("unread long range or backup of the etcd API", time(UNREAD_ANSWER_TIMEOUT)),
-        ("silence of an HTTP/2 client", time(HTTP2_PING_INTERVAL)),
+        ("unread responses per stream", size(MAX_UNREAD_BYTES)),
+        ("expected results of in-flight writes per connection", size(MAX_EXPECTED_RESULT_BYTES)),
+        ("in-flight requests per native connection", count(MAX_REQUESTS_PER_CONNECTION as u64)),
+        ("HTTP request headers", size(MAX_HTTP_HEADER_BYTES)),
+        ("large requests from all unauthenticated clients", size(MAX_ANONYMOUS_REQUEST_BYTES)),
+        ("concurrent backup downloads per node", count(MAX_BACKUPS_PER_NODE as u64)),
+        ("time to receive a request", time(REQUEST_ARRIVAL_TIMEOUT)),
+        ("time to receive the next 64 KiB of a gRPC message", time(PARTIAL_MESSAGE_TIMEOUT)),
+        ("stalled native frame", time(STALL_TIMEOUT)),
+        ("stalled reader of a large etcd API range or backup", time(UNREAD_ANSWER_TIMEOUT)),
+        ("silent HTTP/2 client", time(HTTP2_PING_INTERVAL)),
     ];
     let page = sizing_page();
     let rows = page.lines().skip_while(|line| !line.starts_with("| limit | value |")).skip(2);
@@ -51,7 +50,7 @@ fn each_row_of_the_table_in_the_manual_has_the_value_of_its_limit() {
             Some((cells.next()?, cells.next()?.to_owned()))
         })
         .collect();
-    assert_eq!(found, expected, "update the table of fixed limits in docs/sizing-reference.md");
+    assert_eq!(found, expected, "update the table of fixed limits in docs/sizing.md");
 }
 
 #[test]
@@ -59,8 +58,8 @@ fn the_text_of_the_manual_has_the_values_of_the_limits() {
     let page = sizing_page().replace('\n', " ");
     for phrase in [
         format!("--request-memory + {}", size(BUDGET_RESERVE_BYTES)),
-        format!("{0} for calls and {0} for streams", size(GUARANTEED_CONNECTION_BYTES)),
-        format!("watches (about {})", size(WATCH_COST_BYTES)),
+        format!("{0} for requests and {0} for streams", size(GUARANTEED_CONNECTION_BYTES)),
+        format!("watches (about {} each)", size(WATCH_COST_BYTES)),
         format!("held much more for {}", time(EVICTION_INTERVAL)),
         format!("less than {} in {}", size(MAX_UNREAD_BYTES), time(STALLED_STREAM_TIME)),
         format!("`--max-concurrent-streams` ({})", count(DEFAULT_CALLS_PER_CONNECTION as u64)),
