@@ -4,7 +4,6 @@
 
 mod callers;
 mod chart;
-mod kubernetes;
 mod loads;
 mod noise;
 mod report;
@@ -100,7 +99,6 @@ async fn start(program: &Program, folder: &Path, flags: &[&str]) -> Result<Clust
     eprintln!("the leader of {program} is the process {} at {address}", cluster.pid(&address)?);
     let leader = connect(&address).await?;
     callers::prepare(&leader).await?;
-    kubernetes::prepare(&leader).await?;
     noise::prepare(&leader).await?;
     cluster.settle().await?;
     Ok(cluster)

@@ -24,16 +24,8 @@ const QUIET_PERIOD: Duration = Duration::from_millis(2);
 /// The position of a caller on its connection, and the time at which its call began.
 type Tag = (usize, Instant);
 
-pub(super) trait Caller {
-    /// Returns the path and the encoded request of the next call.
-    fn request(&mut self) -> (&'static str, Bytes);
-
-    /// Checks the answer to the last request.
-    fn answer(&mut self, message: Bytes) -> Result<()>;
-}
-
 /// Repeats the same puts or linearizable gets, which it encodes only once.
-pub(super) struct Plain {
+pub(super) struct Caller {
     path: &'static str,
     requests: Vec<Bytes>,
     calls: usize,
@@ -46,7 +38,7 @@ pub(super) async fn prepare(node: &Grpc) -> Result<()> {
 }
 
 /// Each caller begins its next call when its last one has ended.
-pub(super) async fn run(address: String, mut callers: Vec<impl Caller>, window: Window) -> Tally {
+pub(super) async fn run(address: String, mut callers: Vec<Caller>, window: Window) -> Tally {
     let (mut tally, mut open) = (Tally::default(), callers.len());
     let calls = async {
         let mut connection = Connection::open(&address).await?;
@@ -56,7 +48,7 @@ pub(super) async fn run(address: String, mut callers: Vec<impl Caller>, window: 
         while open > 0 {
             let ((position, began), answer) = connection.next().await?;
             let now = Instant::now();
-            match check(&mut callers[position], answer) {
+            match callers[position].check(answer) {
                 Ok(()) => tally.succeed(window, began, now),
                 Err(error) => tally.fail(1, error),
             }
@@ -79,7 +71,7 @@ pub(super) async fn run(address: String, mut callers: Vec<impl Caller>, window: 
 /// A stall of the node thus delays a share of the calls that matches its length. In [`run`], it delays only
 /// one call of each caller, which the 99th percentile can miss.
 pub(super) async fn run_quiet(address: String, window: Window) -> Tally {
-    let mut callers = [Plain::puts(0), Plain::gets(0)];
+    let mut callers = [Caller::puts(0), Caller::gets(0)];
     let (mut tally, mut begun, mut ended) = (Tally::default(), 0, 0);
     let calls = async {
         let mut connection = Connection::open(&address).await?;
@@ -93,7 +85,7 @@ pub(super) async fn run_quiet(address: String, window: Window) -> Tally {
                 answer = connection.next(), if ended < begun => {
                     let ((position, began), answer) = answer?;
                     ended += 1;
-                    match check(&mut callers[position], answer) {
+                    match callers[position].check(answer) {
                         Ok(()) => tally.succeed(window, began, Instant::now()),
                         Err(error) => tally.fail(1, error),
                     }
@@ -108,16 +100,12 @@ pub(super) async fn run_quiet(address: String, window: Window) -> Tally {
     tally
 }
 
-fn begin(connection: &mut Connection<Tag>, callers: &mut [impl Caller], tag: Tag) {
+fn begin(connection: &mut Connection<Tag>, callers: &mut [Caller], tag: Tag) {
     let (path, request) = callers[tag.0].request();
     connection.call(tag, path, request);
 }
 
-fn check(caller: &mut impl Caller, answer: Option<Bytes>) -> Result<()> {
-    caller.answer(answer.context("the node has ended a call with an error")?)
-}
-
-impl Plain {
+impl Caller {
     pub(super) fn puts(caller: usize) -> Self {
         let requests = Self::keys(caller).map(|key| encode(&put(key, VALUE))).collect();
         Self { path: PUT, requests, calls: 0, shortest: 1 }
@@ -131,15 +119,15 @@ impl Plain {
     fn keys(caller: usize) -> impl Iterator<Item = Bytes> {
         (0..CALLER_KEYS).map(move |number| key(PREFIX, caller * CALLER_KEYS + number))
     }
-}
 
-impl Caller for Plain {
+    /// Returns the path and the encoded body of the next request.
     fn request(&mut self) -> (&'static str, Bytes) {
         self.calls += 1;
         (self.path, self.requests[self.calls % CALLER_KEYS].clone())
     }
 
-    fn answer(&mut self, message: Bytes) -> Result<()> {
+    fn check(&self, answer: Option<Bytes>) -> Result<()> {
+        let message = answer.context("the node has ended a call with an error")?;
         let (length, shortest) = (message.len(), self.shortest);
         ensure!(length >= shortest, "an answer has {length} bytes, expected at least {shortest}");
         Ok(())

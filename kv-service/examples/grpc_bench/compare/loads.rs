@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::task::JoinSet;
 
-use super::callers::{self, CALLERS, Plain};
+use super::callers::{self, CALLERS, Caller};
 use super::tally::{Tally, Window};
-use super::{kubernetes, watchers};
+use super::watchers;
 use crate::cluster::{Cluster, Roles};
 
 const CONNECTIONS: usize = 32;
@@ -21,7 +21,6 @@ pub(super) enum Load {
     OnePut,
     OnePutFollower,
     OneGet,
-    Kubernetes,
     Watchers,
     Quiet,
 }
@@ -36,7 +35,6 @@ impl Load {
             Self::OnePut => "one caller's puts",
             Self::OnePutFollower => "one caller's puts at a follower",
             Self::OneGet => "one caller's gets",
-            Self::Kubernetes => "Kubernetes-shaped traffic",
             Self::Watchers => "events for 1,000 watchers",
             Self::Quiet => "quiet client",
         };
@@ -48,7 +46,7 @@ impl Load {
         match self {
             Self::Put | Self::Get | Self::OnePut | Self::OneGet | Self::Quiet => vec![roles.leader.clone()],
             Self::OnePutFollower => vec![roles.follower.clone()],
-            Self::PutAll | Self::GetAll | Self::Kubernetes | Self::Watchers => {
+            Self::PutAll | Self::GetAll | Self::Watchers => {
                 let mut nodes: Vec<_> = cluster.addresses().map(str::to_owned).collect();
                 nodes.sort_by_key(|node| *node != roles.leader);
                 nodes
@@ -63,18 +61,17 @@ impl Load {
         duration: Duration,
     ) -> Result<(Window, JoinSet<Tally>)> {
         let window = Window::after_warm_up(duration);
-        let plain = |count: usize, caller: fn(usize) -> Plain| {
+        let spawn = |count: usize, caller: fn(usize) -> Caller| {
             let connections = nodes.iter().cycle().take(count.min(CONNECTIONS)).enumerate();
             let share = |first| (first..count).step_by(CONNECTIONS).map(caller).collect();
             connections.map(|(first, node)| callers::run(node.clone(), share(first), window)).collect()
         };
         let clients = match self {
-            Self::Put | Self::PutAll => plain(CALLERS, Plain::puts),
-            Self::Get | Self::GetAll => plain(CALLERS, Plain::gets),
-            Self::OnePut | Self::OnePutFollower => plain(1, Plain::puts),
-            Self::OneGet => plain(1, Plain::gets),
+            Self::Put | Self::PutAll => spawn(CALLERS, Caller::puts),
+            Self::Get | Self::GetAll => spawn(CALLERS, Caller::gets),
+            Self::OnePut | Self::OnePutFollower => spawn(1, Caller::puts),
+            Self::OneGet => spawn(1, Caller::gets),
             Self::Quiet => JoinSet::from_iter([callers::run_quiet(nodes[0].clone(), window)]),
-            Self::Kubernetes => return kubernetes::start(nodes, duration).await,
             Self::Watchers => return watchers::start(nodes, duration).await,
         };
         Ok((window, clients))

@@ -27,6 +27,9 @@ const DEFAULT_MEGABYTES: u32 = 600;
 /// Each load takes a minute, and another one beside noise.
 const DEFAULT_LOADS: &str = "put,get";
 
+/// `--loads` accepts this name as an alias of [`Row::Kubernetes`].
+const KUBERNETES_LOAD: &str = "kubernetes";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Row {
     Kubernetes,
@@ -54,9 +57,9 @@ pub(super) struct GrpcArgs {
     #[arg(long, requires = "etcd", value_parser = clap::value_parser!(u32).range(1..))]
     megabytes: Option<u32>,
     /// Loads of the minimal client, alone and beside a noisy client: put, get, put-all, get-all, one-put,
-    /// one-put-follower, one-get, kubernetes, watchers, quiet [default: put and get, only alone]
-    #[arg(long, value_name = "NAME,…", requires = "etcd")]
-    loads: Option<String>,
+    /// one-put-follower, one-get, watchers, quiet [default: put and get, only alone]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "etcd")]
+    loads: Vec<String>,
     /// Number of measurements of each load [default: 3]
     #[arg(long, requires = "etcd", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
@@ -96,10 +99,18 @@ impl GrpcArgs {
 
     /// Returns the chosen rows in the order of the output.
     fn rows(&self) -> Vec<Row> {
-        let all = self.rows.is_empty() && self.loads.is_none();
-        let minimal = self.loads.is_some() || self.svg.is_some();
-        let chosen = |row: &Row| all || self.rows.contains(row) || (minimal && *row == Row::Minimal);
+        let all = self.rows.is_empty() && self.loads.is_empty();
+        let implied = |row: Row| match row {
+            Row::Kubernetes => self.loads.iter().any(|load| load == KUBERNETES_LOAD),
+            Row::Minimal => !self.minimal_loads().is_empty() || self.svg.is_some(),
+            _ => false,
+        };
+        let chosen = |row: &Row| all || self.rows.contains(row) || implied(*row);
         Row::value_variants().iter().copied().filter(chosen).collect()
+    }
+
+    fn minimal_loads(&self) -> Vec<&str> {
+        self.loads.iter().map(String::as_str).filter(|&load| load != KUBERNETES_LOAD).collect()
     }
 
     /// Returns the etcd binary, which is installed unless `--etcd` names a file.
@@ -180,8 +191,9 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
     if let Some(program) = minimal {
         let mut minimal = Command::new(program);
         minimal.arg("--bin-dir").arg(&bin_dir).arg("compare").args(&shared);
-        minimal.args(["--loads", args.loads.as_deref().unwrap_or(DEFAULT_LOADS)]);
-        minimal.args((args.no_noise || args.loads.is_none()).then_some("--no-noise"));
+        let loads = args.minimal_loads().join(",");
+        minimal.args(["--loads", if loads.is_empty() { DEFAULT_LOADS } else { loads.as_str() }]);
+        minimal.args((args.no_noise || loads.is_empty()).then_some("--no-noise"));
         command::run(minimal.arg("--svg").arg(args.svg.clone().unwrap_or_else(|| target.join("etcd.svg"))))?;
     }
     Ok(status)
@@ -242,6 +254,8 @@ mod tests {
         assert_eq!(rows(&["--loads=put"]), [Row::Minimal]);
         assert_eq!(rows(&["--rows=restart,puts,puts"]), [Row::Puts, Row::Restart]);
         assert_eq!(rows(&["--rows=restart", "--loads=put"]), [Row::Restart, Row::Minimal]);
+        assert_eq!(rows(&["--loads=kubernetes"]), [Row::Kubernetes]);
+        assert_eq!(rows(&["--loads=put,kubernetes"]), [Row::Kubernetes, Row::Minimal]);
     }
 
     #[test]
