@@ -37,7 +37,7 @@ VOTE_DELAY = 1.5
 # A single node of etcd waits for up to one election timeout after its start.
 QUICK_ELECTION = "--heartbeat-interval=20", "--election-timeout=100"
 RESTART_KEYS, TRANSACTION_PUTS = 1_000_000, 128
-MEMORY = {"peak memory of that restart": "VmHWM", "memory after it, without mapped files": "RssAnon"}
+MEMORY = {"peak memory during restart": "VmHWM", "memory after restart, excluding mapped files": "RssAnon"}
 
 
 def rounded(number: float) -> float:
@@ -129,7 +129,7 @@ class Bench:
                 servers[cluster].write(WARM_UP)
                 before = cluster.cpu_seconds()
                 writes = servers[cluster].write(self.options.seconds)
-                title = "processor time for a write of a Kubernetes API server"
+                title = "CPU time per Kubernetes API server write"
                 self.add(title, cluster.store.name, (cluster.cpu_seconds() - before) / writes)
 
     def puts(self) -> None:
@@ -139,15 +139,15 @@ class Bench:
                 before, name = cluster.cpu_seconds(), cluster.store.name
                 result = self.put(cluster, CALLERS, self.options.seconds)
                 cost = (cluster.cpu_seconds() - before) / result.puts
-                self.add(f"processor time for a put of `etcd-client`, {CALLERS} callers", name, cost)
-                self.add("such puts per second", name, result.puts / result.seconds, figure)
+                self.add(f"CPU time per `etcd-client` put, {CALLERS} callers", name, cost)
+                self.add(f"puts per second, {CALLERS} callers", name, result.puts / result.seconds, figure)
 
     def one_put(self) -> None:
         with self.clusters(QUOTA) as clusters:
             for cluster in self.turns(clusters):
                 self.put(cluster, 1, WARM_UP)
                 median = self.put(cluster, 1, self.options.seconds).median
-                self.add("one caller's put, median", cluster.store.name, median)
+                self.add("median put latency, one caller", cluster.store.name, median)
             # Counting slows the nodes, so it has its own round.
             if succeeds("perf", "stat", "-e", "raw_syscalls:sys_enter", "true"):
                 tool, count = "perf", self.count_with_perf
@@ -157,7 +157,7 @@ class Bench:
                 self.notes.append("System calls are not counted, which needs a working `perf` or `strace`.")
                 return
             for cluster in self.turns(clusters, 1):
-                title = f"system calls of the cluster for one such put (`{tool}`)"
+                title = f"cluster-wide system calls per put, one caller (`{tool}`)"
                 self.add(title, cluster.store.name, count(cluster), figure)
 
     def count_with_perf(self, cluster: Cluster) -> float:
@@ -176,8 +176,8 @@ class Bench:
 
     def failover(self) -> None:
         faults = {
-            "pause of writes after the leader freezes (a lost machine)": signal.SIGSTOP,
-            "pause of writes after the leader's process is killed": signal.SIGKILL,
+            "failover time, leader frozen (lost machine)": signal.SIGSTOP,
+            "failover time, leader process killed": signal.SIGKILL,
         }
         with self.clusters() as clusters:
             for title, fault in faults.items():
@@ -206,13 +206,13 @@ class Bench:
                     raise Failure(f"strace has delayed no sync of {name}")
                 if not result.puts:
                     raise Failure(f"no put to {name} has succeeded\n{cluster.last_words('etcd-load')}")
-                title = f"median put, from {REACTION_TIME} s after the leader's syncs slow down to {SYNC_DELAY_MS} ms"
+                title = f"median put latency, from {REACTION_TIME} s after the leader's fsyncs slow to {SYNC_DELAY_MS} ms"
                 self.add(title, name, result.median)
                 cluster.settle()
                 outcome = "keeps its leader" if cluster.leader() == slow else "changes its leader"
                 failures = first.failures + result.failures
                 puts = f"{failures} of {failures + first.puts + result.puts:,} puts fail"
-                self.notes.append(f"With slow syncs, {name} {outcome}, and {puts}.")
+                self.notes.append(f"With slow fsyncs, {name} {outcome}, and {puts}.")
 
     def restart(self) -> None:
         size = self.options.megabytes
@@ -225,7 +225,7 @@ class Bench:
                 fill(clusters[-1], size * 10**6)
                 used = clusters[-1].memory_bytes(clusters[-1].names[0], "VmRSS")
                 self.add(
-                    f"memory of a running node with a million keys and {size:,} MB",
+                    f"node memory with a million keys and {size:,} MB",
                     store.name,
                     used,
                     megabytes,
@@ -238,7 +238,7 @@ class Bench:
                 began = time.monotonic()
                 cluster.start_node(node)
                 cluster.await_success(node, "kv/range")
-                self.add("restart of that node", name, time.monotonic() - began)
+                self.add("restart time with a million keys", name, time.monotonic() - began)
                 cluster.settle()
                 for title, field in MEMORY.items():
                     self.add(title, name, cluster.memory_bytes(node, field), megabytes)
@@ -258,7 +258,7 @@ class Bench:
                 if result["failures"] or cost is None:
                     raise Failure(f"events of {name} are missing\n{processes.last_words('grpc_bench')}")
                 self.add("events per second for 1,000 watchers", name, result["per_second"], figure)
-                self.add("processor time for one such event", name, cost)
+                self.add("CPU time per watch event", name, cost)
 
 
 ROWS = {

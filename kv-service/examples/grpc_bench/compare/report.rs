@@ -19,13 +19,8 @@ pub(super) fn print(results: &Results) {
         let percentiles = [50, 99].map(|percent| both.map(|rounds| cell(rounds.percentile(percent), time)));
         [rates(both), percentiles.concat()].concat()
     });
-    let header = [
-        "processor time for one operation",
-        "etcd",
-        "kvd",
-        "etcd / kvd",
-        "share of the consensus thread in kvd's leader",
-    ];
+    let header =
+        ["CPU time per operation", "etcd", "kvd", "etcd / kvd", "consensus thread's share on kvd's leader"];
     table(results, false, &header, |_, both| {
         let [etcd, kvd] = both.map(Rounds::cpu_per_operation);
         let share = cell(both[1].main_thread_share(), |share| format!("{:.0} %", share * 100.0));
