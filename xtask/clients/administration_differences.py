@@ -11,13 +11,13 @@ LOGIN_ERRORS = ("etcdserver: user name is empty", "etcdserver: invalid auth toke
 LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
 
 # The comparison corrects the expected response for these differences, or sends no request that shows them.
-AUTH_REVISION = "The revision of the users and roles"
-REPEATED_LOCK = "A repeated Lock or Campaign"
-CAMPAIGN_HEADER = "The header of Campaign"
+AUTH_REVISION = "Auth revision"
+REPEATED_LOCK = "Repeated Lock or Campaign"
+CAMPAIGN_HEADER = "Campaign response header"
 PERMISSIONS = "Permissions with the same key"
-URL_ORDER = "The order of peer URLs"
+URL_ORDER = "Peer URL order"
 UPDATED_LEARNER = "MemberUpdate of a learner"
-UNSTARTED_VOTERS = "A learner beside unstarted voters"
+UNSTARTED_VOTERS = "Adding a learner while voters are unstarted"
 CORRECTED = (
     *(AUTH_REVISION, REPEATED_LOCK, CAMPAIGN_HEADER, PERMISSIONS),
     *(URL_ORDER, UPDATED_LEARNER, UNSTARTED_VOTERS),
@@ -96,10 +96,10 @@ def is_corrected_in_3_6(case: Case) -> bool:
 
 
 ACCEPTED: dict[str, Callable[[Case], bool]] = {
-    "A call without a login": checks_login_first,
-    "A user without a password": has_no_password,
+    "Unauthenticated request": checks_login_first,
+    "User without a password": has_no_password,
     "Observe without permission": hides_error,
     "RoleGet of `root`": shows_root,
-    "A lock with an old token": asks_for_login,
-    "Corrections of later releases": is_corrected_in_3_6,
+    "Lock with a stale token": asks_for_login,
+    "Bugs fixed in later etcd releases": is_corrected_in_3_6,
 }

@@ -60,7 +60,7 @@ def main() -> None:
     options = parser.parse_args()
     with Site() as site:
         fill(site, options.megabytes * 10**6, options.value_bytes)
-        [member], [[restore, _], _] = site.members(1), manual("Follow etcd")
+        [member], [[restore, _], _] = site.members(1), manual("Mirror a live cluster")
         site.run(restore, member)
         for name, save in SAVES.items():
             # A new process has no freed memory that the backup could reuse.

@@ -43,7 +43,7 @@ class Machine:
 
 
 def in_place(_site, _client, machines):
-    [check], [on_each] = manual("Switch from etcd", "##")[0], manual("Replace the program")
+    [check], [on_each] = manual("Migrate in place", "##")[0], manual("Replace the binary")
     for machine in machines:
         for command in check, *on_each:
             machine.run(command)

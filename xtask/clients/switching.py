@@ -89,14 +89,14 @@ class Site(contextlib.ExitStack):
 
     def restore(self, count: int) -> dict[str, subprocess.Popen[str]]:
         """Starts a cluster of kvd from the saved snapshot. Returns the processes by their addresses."""
-        (restore, start), members = manual("Follow etcd")[0], self.members(count)
+        (restore, start), members = manual("Mirror a live cluster")[0], self.members(count)
         for member in members:
             self.run(restore, member)
         return {address(member): self.start(start, member) for member in members}
 
     def restore_etcd(self, flags: str = "") -> Variables:
         """Starts etcd with one member from the saved snapshot. Returns its settings."""
-        [member], [[restore, _], _] = self.members(1), manual("Follow etcd")
+        [member], [[restore, _], _] = self.members(1), manual("Mirror a live cluster")
         self.run("etcdutl snapshot status etcd.db", {})
         self.run(restore.replace("kvd", "etcdutl").replace("--hold-leases 10m", flags), member)
         self.start("etcd --heartbeat-interval=20 --election-timeout=100", member)
@@ -107,7 +107,7 @@ class Import:
     """A running `kvctl import --keep-revisions`."""
 
     def __init__(self, site: Site, old: str, new: list[str]) -> None:
-        [command], variables = manual("Follow etcd")[1], {"OLD": old, "NEW": ",".join(new)}
+        [command], variables = manual("Mirror a live cluster")[1], {"OLD": old, "NEW": ",".join(new)}
         self.process = site.start(command, variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
     def catch_up(self) -> None:
