@@ -55,34 +55,30 @@ fn new_nodes() -> Vec<(&'static str, &'static str, Case)> {
     let (id, name) = (NodeId::new(9).unwrap(), "n1".to_owned());
     let blue = Introduction { statements: vec![Statement::Token("\"blue\"".into())], ..node(1) };
     let restored = |others: [Contact; 2]| case(Stored::Snapshot, node(1), others);
-    let (lists_all, joins) = ("empty, lists itself and others", "empty, only joins");
+    let (lists_all, joins) = ("empty, lists itself and others", "empty, join-only");
     vec![
-        ("empty, lists only itself", "no caller for a second", alone()),
-        (
-            "empty, lists only itself",
-            "a caller expects another node here",
-            Case { is_called: true, ..alone() },
-        ),
+        ("empty, lists only itself", "none connects within a second", alone()),
+        ("empty, lists only itself", "a peer expects another node here", Case { is_called: true, ..alone() }),
         (
             lists_all,
             "all are empty, with the same list and token",
             empty(node(1), [met(node(2)), met(node(3))]),
         ),
-        (lists_all, "one does not answer", empty(node(1), [met(node(2)), silent()])),
+        (lists_all, "one is unreachable", empty(node(1), [met(node(2)), silent()])),
         (lists_all, "a cluster with another token", empty(blue, members())),
         (lists_all, "a cluster with a started member here", asking(node(1), Reservation::Taken { id, name })),
         (joins, "a cluster with an unstarted member here", asking(joiner(), Reservation::Granted(id))),
         (joins, "a cluster without a member here", asking(joiner(), Reservation::Missing)),
         (joins, "a cluster without a leader", asking(joiner(), Reservation::Open { is_reserved: false })),
         (
-            "restored for several members",
+            "multi-member restore",
             "all are restored from the same file",
             restored([met(node(2)), met(node(3))]),
         ),
-        ("restored for several members", "one does not answer", restored([met(node(2)), silent()])),
+        ("multi-member restore", "one is unreachable", restored([met(node(2)), silent()])),
         (
-            "restored for several members",
-            "a cluster with an earlier folder of this member",
+            "multi-member restore",
+            "a cluster that knows this member's previous directory",
             restored([objecting(of_cluster(2, OLD), Some(id)), silent()]),
         ),
     ]
@@ -99,17 +95,17 @@ fn members() -> Vec<(&'static str, &'static str, Case)> {
             [silent(), silent()],
         )
     };
-    let own = "of this member";
+    let own = "existing";
     vec![
-        (own, "none answers", member([silent(), silent()])),
-        (own, "one of two other addresses has another cluster", member([met(of_cluster(2, NEW)), silent()])),
-        (own, "most other addresses have another cluster", member([2, 3].map(|n| met(of_cluster(n, NEW))))),
+        (own, "all are unreachable", member([silent(), silent()])),
+        (own, "one of two belongs to another cluster", member([met(of_cluster(2, NEW)), silent()])),
+        (own, "most belong to another cluster", member([2, 3].map(|n| met(of_cluster(n, NEW))))),
         (
             own,
-            "a voter was recovered, and has its old address",
+            "a voter was recovered at its old address",
             member([met(recovered(2)), met(of_cluster(3, OLD))]),
         ),
-        (own, "a member was recovered, and has another address", member([met(recovered(3)), silent()])),
+        (own, "a member was recovered at another address", member([met(recovered(3)), silent()])),
         (
             own,
             "a learner was recovered, and another member runs",
@@ -122,16 +118,16 @@ fn members() -> Vec<(&'static str, &'static str, Case)> {
         ),
         (
             own,
-            "the same, but the cluster has worked beside that learner",
+            "the same, but the cluster has worked since that recovery",
             Case { stored: Stored::Outlived, ..member([silent(), met(recovered(3))]) },
         ),
         (
-            "of this member, with `superseded-ID`",
+            "existing, with a `superseded-ID` file",
             "any",
             Case { stored: Stored::Superseded, ..member([silent(), silent()]) },
         ),
-        ("of a member, under a new name", "any", renamed("new")),
-        ("of a member, under another member's name", "any", renamed("n2")),
+        ("existing, under a new name", "any", renamed("new")),
+        ("existing, under another member's name", "any", renamed("n2")),
     ]
 }
 
@@ -177,7 +173,7 @@ fn outcome(case: &Case, rules: Rules) -> &'static str {
 #[test]
 fn the_manual_has_the_decision_for_each_kind_of_start() {
     let mut table =
-        "| data folder and flags | other nodes | `kvd run` | `kvd etcd` | `Replica` |\n".to_owned();
+        "| data directory and flags | other nodes | `kvd run` | `kvd etcd` | `Replica` |\n".to_owned();
     table += "|---|---|---|---|---|\n";
     for (folder, others, case) in new_nodes().into_iter().chain(members()) {
         let [kvd, etcd, library] =
