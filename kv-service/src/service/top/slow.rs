@@ -15,7 +15,7 @@ use crate::limits::top::{DEFAULT_SLOW_REQUEST_TIME, MAX_SLOW_LINES_PER_BURST, SL
 use crate::service::{Answered, Client, Request};
 use crate::store::SharedAccess;
 
-/// What a request waits for. docs/monitoring.md describes each stage.
+/// What a request waits for. docs/monitoring-reference.md describes each stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     Admission,
