@@ -2,16 +2,28 @@
 
 use super::{Finding, Tree};
 
-/// Checks every relative link in every Markdown file, except in code blocks.
+const ALERTS: &str = "kv-service/deploy/alerts.yaml";
+
+/// Checks every relative link in every Markdown file, except in code blocks, and the runbook link of every alert.
 pub(crate) fn links(tree: &Tree) -> Vec<Finding> {
     let documents = tree.files.iter().filter(|file| file.path.ends_with(".md"));
     documents
         .flat_map(|file| targets(&file.text).map(|(line, target)| (file.path.as_str(), line, target)))
         .filter(|(from, _, target)| !target.contains("://") && !exists(tree, from, target))
+        .chain(broken_runbooks(tree))
         .map(|(from, line, target)| {
             Finding::new(from, line, format!("the link to {target} is broken; correct or remove it"))
         })
         .collect()
+}
+
+/// The file, line and target of each `runbook` annotation that names no section of the manual.
+fn broken_runbooks(tree: &Tree) -> impl Iterator<Item = (&str, usize, &str)> {
+    let text = tree.file(ALERTS).map_or("", |file| &file.text);
+    (1..).zip(text.lines()).filter_map(|(number, line)| {
+        let target = line.trim().strip_prefix("runbook: ")?;
+        (!exists(tree, "docs/", target)).then_some((ALERTS, number, target))
+    })
 }
 
 /// Line numbers and targets of the links `[text](target)`.

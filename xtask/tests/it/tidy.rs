@@ -323,6 +323,11 @@ const VIOLATIONS: &[Violation] = &[
         at: "docs/adr/README.md:1",
         edit: |files| replace(files, "docs/adr/README.md", "\n", " [gone](../gone.md)\n"),
     },
+    Violation {
+        rule: "links",
+        at: "kv-service/deploy/alerts.yaml:1",
+        edit: |files| append(files, "kv-service/deploy/alerts.yaml", "runbook: adr/README.md#gone\n"),
+    },
 ];
 
 /// Runs tidy over a workspace with these files.
