@@ -25,12 +25,42 @@ pub(crate) const MEMBER: &str = "member";
 pub(crate) const ETCD_DATABASE: &str = "snap/db";
 pub(crate) const ETCD_LOG: &str = "wal";
 
+/// The temporary directory of a takeover.
+pub(crate) const UNFINISHED: &str = "takeover.part";
+
+/// The name of etcd's directory `member` after the takeover.
+pub(crate) const ASIDE: &str = "etcd.old";
+
 const ETCD_SNAPSHOTS: &str = "snap";
 const FIRST_ETCD_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 const NESTED: &str = "kvd";
 
 const NOTICE: &str = "This folder has the data of kvd. This file keeps etcd from starting here with an empty store.\n\
     To move the data to etcd, see \"Go back to etcd\" in the manual of kvd.\n";
+
+pub(crate) fn usual_wal_dir(dir: &Path) -> PathBuf {
+    dir.join(MEMBER).join(ETCD_LOG)
+}
+
+/// Whether the directory has etcd's data, or an interrupted takeover.
+pub(crate) fn needs_takeover(dir: &Path) -> bool {
+    displaced_member(dir).is_some() || Contents::of(dir) == Contents::Etcd
+}
+
+/// The place of etcd's directory `member` within [`UNFINISHED`].
+pub(crate) fn displaced_member(dir: &Path) -> Option<PathBuf> {
+    let unfinished = dir.join(UNFINISHED);
+    let exchanged = unfinished.join(MEMBER);
+    if exchanged.join(ETCD_DATABASE).exists() {
+        return Some(exchanged);
+    }
+    [true, false].into_iter().map(|nests| aside(&unfinished, nests)).find(|path| path.exists())
+}
+
+/// Where a takeover leaves etcd's files.
+pub(crate) fn aside(dir: &Path, nests: bool) -> PathBuf {
+    if nests { dir.join(MEMBER).join(ASIDE) } else { dir.join(ASIDE) }
+}
 
 /// What a data folder contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,6 +21,8 @@
 #[cfg(feature = "server")]
 pub mod backup;
 #[cfg(feature = "server")]
+mod cli;
+#[cfg(feature = "server")]
 pub mod config;
 #[cfg(feature = "server")]
 pub mod daemon;
@@ -57,6 +59,9 @@ mod tools;
 #[cfg(feature = "server")]
 mod wall_clock;
 
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use cli::kvd_main;
 #[cfg(feature = "server")]
 pub use tasks::{clock, retention};
 #[cfg(feature = "server")]

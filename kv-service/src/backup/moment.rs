@@ -8,13 +8,13 @@ use super::time;
 
 /// Selects a moment of a continuous backup. Without an option, the moment is the newest one.
 #[derive(Clone, Debug, Default, Args)]
-#[command(about = None, long_about = None, next_help_heading = "Options for a continuous backup")]
+#[command(about = None, long_about = None, next_help_heading = "Continuous backup options")]
 #[non_exhaustive]
 pub struct MomentArgs {
-    /// Use the store as it was at this revision [default: the newest]
+    /// Use the data as of this revision [default: the latest]
     #[arg(long, value_name = "REVISION", conflicts_with = "to_time", value_parser = clap::value_parser!(u64).range(1..))]
     pub to_revision: Option<u64>,
-    /// Use the store as it was at this time, such as 2026-03-01T14:05:00Z, "2026-03-01 15:05 +01:00" or "20m ago"
+    /// Use the data as of this point in time, such as 2026-03-01T14:05:00Z, "2026-03-01 15:05 +01:00" or "20m ago"
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_time)]
     pub to_time: Option<SystemTime>,
 }

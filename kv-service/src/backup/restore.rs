@@ -26,6 +26,7 @@ const OLD_CLUSTER: &str = "Make sure that no node of the old cluster runs. Its c
 /// Lua prints numbers with 14 digits.
 const LONG_REVISION: u64 = 10_u64.pow(14);
 
+/// `kvd recover` takes the flag alone, whereas a restore also needs `--mark-compacted`.
 pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which clients in Lua corrupt. For \
     such clients, choose a shorter jump with --bump-revision, such as 1000000000";
 
@@ -101,7 +102,7 @@ pub fn restore_with(
              fencing tokens repeat: then restore into an empty folder with --bump-revision 1000000000 --mark-compacted\n"
         );
     } else if saved_revision < LONG_REVISION && revision >= LONG_REVISION {
-        text += &format!("warning: {LONG_REVISION_ADVICE}\n");
+        text += &format!("warning: {LONG_REVISION_ADVICE}, and --mark-compacted\n");
     }
     let next = if options.initial_cluster.len() > 1 {
         let seed = Seed {

@@ -8,16 +8,15 @@ use kv_client::format::Format;
 use super::convert::ConvertCommand;
 use super::extra::flags_of;
 use super::listing::{AgeArgs, ListCommand, PlanUndoCommand};
-use super::{DataDir, ExtraSettings, MomentArgs, RestoreArgs, Settings, TlsSettings, VerifyArgs};
+use super::{DataDir, ExtraSettings, MomentArgs, RestoreArgs, Settings, TlsSettings, VerifyArgs, etcd};
 
 /// `kvd`: a node of the replicated key-value store.
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "kvd",
     version,
-    about = "A node of the replicated key-value store",
-    after_help = "kvd etcd FLAGS runs a node with the flags, the variables and the settings file of etcd. So does \
-                  this program under the name etcd. See kvd etcd --help.",
+    about = "A replicated, etcd-compatible key-value store",
+    subcommands = [etcd::command()],
     propagate_version = true
 )]
 pub struct Cli {
@@ -29,40 +28,42 @@ pub struct Cli {
 /// The subcommands of `kvd`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Run a node until it receives SIGTERM or SIGINT. A second signal stops the node at once
+    /// Run a node
     ///
-    /// Without any setting, the node creates a cluster of one node, which only programs on this
-    /// machine can reach.
+    /// With no options, this starts a single-node cluster that is reachable only from this machine. SIGTERM or SIGINT
+    /// shuts the node down cleanly, and a second signal stops it immediately.
     Run(Box<RunArgs>),
-    /// Print the settings with which kvd run would start, and the origin of each value
+    /// Print the effective configuration of kvd run, and where each value comes from
     ///
-    /// The output is a settings file. Exit codes: 0 success, 2 kvd run would refuse the settings.
-    /// kvd config etcd FLAGS prints the settings of kvd etcd FLAGS.
+    /// The output is a valid config file. To see the configuration of kvd etcd FLAGS, run kvd config etcd FLAGS.
+    ///
+    /// Exit codes: 0 success, 1 a certificate or takeover check failed, 2 invalid configuration.
     Config(Box<RunArgs>),
-    /// Print the contents of a node's files, even if the files are damaged or the node is running
+    /// Show the contents of a data directory
     ///
-    /// The command changes no files. Exit codes: 0 success, 1 the files cannot be read, 2 wrong
-    /// usage, 8 files are damaged.
+    /// Inspection is read-only, and works even if the files are corrupt or the node is running.
+    ///
+    /// Exit codes: 0 success, 1 unreadable files, 2 usage error, 8 corruption found.
     #[command(subcommand)]
     Inspect(InspectCommand),
-    /// Verify or convert a backup, or create a new cluster from it. kvctl snapshot save creates backups
+    /// Verify, list, convert or restore backups (create one with kvctl snapshot save)
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Make one surviving node the only voter of a new cluster, after a majority is permanently
-    /// lost. The command can lose data, and requires a confirmation
+    /// Recover from permanent quorum loss, at the risk of losing data
     ///
-    /// Stop the node first. The command contacts the other members, and changes nothing if one of
-    /// them reports that the cluster still works. Writes that only the lost members have stored are
-    /// lost. Exit codes: 0 success, 1 not possible, 2 wrong usage, 4 not confirmed, and nothing was
-    /// changed.
+    /// Makes one surviving node the only voter of a new cluster. Any write that reached only the lost members is lost.
+    /// Stop the node first. The command contacts the other members, refuses to continue if one reports that the cluster
+    /// still works, and asks for confirmation.
     ///
-    /// For a node of kvd etcd, give its flags or its variables of etcd instead of --dir and --tls-…
+    /// For a kvd etcd node, pass its etcd flags or environment variables instead of --dir and the TLS options.
+    ///
+    /// Exit codes: 0 success, 1 recovery failed, 2 usage error, 4 not confirmed (nothing was changed).
     #[command(args = flags_of::<ExtraRecoverArgs>())]
     Recover(RecoverArgs),
-    /// Write the man pages and the shell completions of kvd to a folder
+    /// Write man pages and shell completions to a directory
     #[command(hide = true)]
     Manual {
-        /// Path of the folder.
+        /// Output directory
         dir: PathBuf,
     },
 }
@@ -82,8 +83,7 @@ pub struct RunArgs {
 /// The option for the settings file.
 #[derive(Clone, Debug, Args)]
 pub struct FileArg {
-    /// TOML file with settings, which have the names of the flags. A flag has priority over its
-    /// environment variable, and both have priority over the file.
+    /// TOML config file whose keys are the flag names. Flags override environment variables, which override the file
     #[arg(long, env = "KV_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
 }
@@ -101,12 +101,11 @@ pub struct RecoverArgs {
     /// The certificates of the cluster, to ask the other members.
     #[command(flatten)]
     pub tls: TlsSettings,
-    /// Start the recovery without a confirmation.
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
-    /// Continue even if another member reports that the cluster works or has removed this node.
-    /// Data that only the other members have is lost. Other members that still run continue as
-    /// members of the old cluster
+    /// Proceed even if another member reports that the cluster works or has removed this node. Data held only by the
+    /// other members is lost, and any of them that are still running stay in the old cluster (split brain)
     #[arg(long)]
     pub others_are_lost: bool,
 }
@@ -116,8 +115,8 @@ pub struct RecoverArgs {
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct ExtraRecoverArgs {
-    /// Advance the revision by this number. It must exceed the number of lost revisions, or fencing tokens repeat
-    /// [default: to the time in microseconds, which never repeats, but has 16 digits]
+    /// Advance the revision by this amount, which must exceed the number of lost revisions or fencing tokens will
+    /// repeat [default: jump to the current time in microseconds, which never repeats but has 16 digits]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 60))]
     pub bump_revision: Option<u64>,
     /// The settings of the node, if the command line has those of etcd.
@@ -129,25 +128,26 @@ pub struct ExtraRecoverArgs {
 #[derive(Clone, Debug, Subcommand)]
 #[command(subcommands = [ListCommand::command(), ConvertCommand::command(), PlanUndoCommand::command()])]
 pub enum SnapshotCommand {
-    /// Read a backup or a snapshot of etcd, check all of it, and print what it contains
+    /// Check the integrity of a backup or etcd snapshot, and summarise its contents
     ///
-    /// For the target of a continuous backup, lists the moments that can be restored.
-    /// A file needs memory only for its keys, and the other sources as much as a node. Exit codes: 0 success, 1 the file cannot
-    /// be read, 2 wrong usage, 8 the file is corrupt, 9 the newest moment is older than --max-age, 10 the target cannot tell.
+    /// For a continuous backup, also lists the points in time that can be restored. Verifying a file takes only enough
+    /// memory for its keys; other sources take as much as a running node.
+    ///
+    /// Exit codes: 0 success, 1 unreadable backup, 2 usage error, 8 corruption found, 9 latest restore point older than
+    /// --max-age, 10 inconclusive.
     #[command(args = flags_of::<VerifyArgs>(), args = flags_of::<MomentArgs>(), args = flags_of::<AgeArgs>())]
     Verify {
-        /// The backup: a file, the target of a continuous backup, or the data folder of a stopped node.
+        /// Backup file, etcd snapshot, continuous backup target, or data directory of a stopped node
         file: PathBuf,
     },
-    /// Create the data folder of a new cluster from a backup, or from a snapshot of etcd
+    /// Restore a backup or etcd snapshot into the data directory of a new cluster
     ///
-    /// The settings are those of kvd run. After a backup of kvd, revisions continue after all revisions of
-    /// the old cluster, so watches miss nothing: they fail, and their clients read the keys again. A
-    /// snapshot of etcd keeps its revisions and its history. Without --initial-cluster, the new cluster has
-    /// one member.
+    /// Takes the same settings as kvd run. The new cluster has a single member unless you pass --initial-cluster. By
+    /// default, restoring a kvd backup moves the revision past any that the old cluster used, so watches fail and their
+    /// clients reload instead of silently missing changes. An etcd snapshot keeps its revisions and history.
     #[command(args = flags_of::<RestoreArgs>())]
     Restore {
-        /// The backup: a file, the target of a continuous backup, or the data folder of a stopped node.
+        /// Backup file, etcd snapshot, continuous backup target, or data directory of a stopped node
         file: PathBuf,
         /// The settings.
         #[command(flatten)]
@@ -158,29 +158,29 @@ pub enum SnapshotCommand {
 /// The subcommands of `kvd inspect`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum InspectCommand {
-    /// Print the segments of the log, with their entries, terms and damage
+    /// List the Raft log segments with their entries, terms and any corruption
     Log {
         /// The data folder to inspect, and the output format.
         #[command(flatten)]
         args: InspectArgs,
-        /// Print each entry of the log instead of the segments.
+        /// List individual log entries instead of segments
         #[arg(long)]
         entries: bool,
     },
-    /// Print the ids, the term and the vote of the node, and the members of its cluster
+    /// Show the node's IDs, term and vote, and the cluster membership
     Meta {
         /// The data folder to inspect, and the output format.
         #[command(flatten)]
         args: InspectArgs,
     },
-    /// Print the snapshots, with their last entry, size, members and number of keys
+    /// List the snapshots with their last entry, size, members and key count
     ///
-    /// The command verifies each snapshot, and holds values in memory only with --keys.
+    /// Every snapshot is verified. Values are loaded into memory only with --keys.
     Snapshot {
         /// The data folder to inspect, and the output format.
         #[command(flatten)]
         args: InspectArgs,
-        /// Print the keys of the newest intact snapshot instead of the list of snapshots.
+        /// List the keys in the latest intact snapshot instead
         #[arg(long)]
         keys: bool,
     },
@@ -189,7 +189,7 @@ pub enum InspectCommand {
 /// The options of all subcommands of `kvd inspect`.
 #[derive(Clone, Debug, Args)]
 pub struct InspectArgs {
-    /// Path of the node's data folder.
+    /// Data directory of the node
     #[arg(env = "KV_DIR")]
     pub dir: PathBuf,
     /// Output format.

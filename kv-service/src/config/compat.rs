@@ -1,13 +1,182 @@
-//! The names of the first release, as wrappers over the current code. docs/library-upgrading.md lists
-//! the names that are not available.
-//!
-//! Old programs use settings as fields of the arguments, for example `args.name` and `args.dir`. `Deref`
-//! leads them to the structs that contain these fields.
+//! Adapts [`Action`] and [`NodeConfig`] to the released API. `kvd` itself uses nothing in this module.
+//! docs/library-upgrading.md lists the released names that are not available.
 
+use std::ffi::OsString;
 use std::ops::{Deref, DerefMut};
+use std::time::Duration;
 
-use super::{Config, ConfigError, DataDir, RecoverArgs, RunArgs, Settings};
+use super::node_args::{self, Purpose};
+use super::{
+    Action, BackupSource, Command, CommandLine, Config, ConfigError, ConvertArgs, DataDir, ExtraRecoverArgs,
+    ExtraSettings, ListenError, ListenSettings, NetworkConfig, NodeConfig, RecoverArgs, RestoreArgs, RunArgs,
+    Settings, SnapshotCommand, Sources, effective,
+};
+use crate::backup::UndoArgs;
 
+/// The parsed command line, and the origins of its settings.
+#[derive(Debug)]
+pub struct Invocation {
+    /// The subcommand with its settings.
+    pub command: Command,
+    /// The further settings of `kvd run` and `kvd config`.
+    pub extra: ExtraSettings,
+    /// The further options of `kvd snapshot`.
+    pub restore: RestoreArgs,
+    /// The options of `kvd snapshot convert`, whose `command` verifies the source.
+    pub convert: Option<ConvertArgs>,
+    /// The options of `kvd snapshot list` and its like, whose `command` verifies the target.
+    #[doc(hidden)]
+    pub listing: ListingArgs,
+    /// The further options of `kvd recover`.
+    pub recover: ExtraRecoverArgs,
+    sources: Sources,
+    memory_warning: Option<String>,
+}
+
+/// What a [`Verify`](super::SnapshotCommand::Verify) does instead of its usual work, or in addition.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ListingArgs {
+    /// Whether the command is `kvd snapshot list`.
+    pub reads_only_names: bool,
+    /// The limit for the age of the newest moment.
+    pub max_age: Option<Duration>,
+    /// The options of `kvd snapshot plan-undo`.
+    pub undo: Option<UndoArgs>,
+}
+
+impl Invocation {
+    /// Parses a command line, which starts with the name of the program. Reads the environment
+    /// variables and the settings file. `kvd etcd`, and a program with the name `etcd`, give [`Command::Run`].
+    ///
+    /// # Errors
+    /// The command line or the file is invalid, or the user has requested help. The error contains
+    /// the text that the program prints for the user.
+    pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
+        CommandLine::parse(words).map(Self::of)
+    }
+
+    /// Spreads an action over the released fields. The subcommands that [`SnapshotCommand`] lacks were released as a
+    /// `Verify` with further options.
+    fn of(CommandLine { action, sources }: CommandLine) -> Self {
+        let extra = action.node().map(|node| node.extra.clone()).unwrap_or_default();
+        let mut restore = RestoreArgs::default();
+        let mut convert = None;
+        let mut listing = ListingArgs::default();
+        let mut recover = ExtraRecoverArgs::default();
+        let mut memory_warning = None;
+        let mut verify = |source: BackupSource| {
+            restore.verify.skip_hash_check = !source.checks_hash;
+            restore.moment = source.moment;
+            Command::Snapshot(SnapshotCommand::Verify { file: source.path })
+        };
+        let command = match action {
+            Action::Run(node) => {
+                memory_warning = node.memory_warning;
+                Command::Run(node.run)
+            }
+            Action::ShowConfig(node) => {
+                memory_warning = node.memory_warning;
+                Command::Config(node.run)
+            }
+            Action::Inspect(command) => Command::Inspect(command),
+            Action::Verify { source, max_age } => {
+                listing.max_age = max_age;
+                verify(source)
+            }
+            Action::ListBackups { target, max_age } => {
+                listing.reads_only_names = true;
+                listing.max_age = max_age;
+                Command::Snapshot(SnapshotCommand::Verify { file: target })
+            }
+            Action::Convert { source, args } => {
+                convert = Some(args);
+                verify(source)
+            }
+            Action::PlanUndo { target, moment, args } => {
+                listing.undo = Some(args);
+                verify(BackupSource { path: target, moment, checks_hash: true })
+            }
+            Action::Restore { source, node, args } => {
+                restore = *args;
+                Command::Snapshot(SnapshotCommand::Restore { file: source.path, args: node.run })
+            }
+            Action::Recover { args, bump_revision, etcd_node } => {
+                recover.bump_revision = bump_revision;
+                recover.etcd_settings = etcd_node.map(|node| node.run.settings);
+                Command::Recover(args)
+            }
+            Action::WriteManual { dir } => Command::Manual { dir },
+        };
+        Self { command, extra, restore, convert, listing, recover, sources, memory_warning }
+    }
+
+    /// Whether the command line has etcd flags, as with `kvd etcd`.
+    #[must_use]
+    pub const fn is_etcd(&self) -> bool {
+        self.sources.is_etcd()
+    }
+
+    /// Validates the settings together, as `kvd` does.
+    ///
+    /// # Errors
+    /// The message for the operator.
+    #[doc(hidden)]
+    pub fn check(&self, settings: Settings) -> Result<Config, String> {
+        let purpose = match self.command {
+            Command::Run(_) => Purpose::Run,
+            Command::Config(_) => Purpose::Show,
+            _ => Purpose::Repair,
+        };
+        node_args::check(settings, &self.extra, purpose, &self.sources)
+    }
+
+    /// Returns the text of an error.
+    #[doc(hidden)]
+    #[must_use]
+    #[deprecated(note = "use `to_string`")]
+    pub fn explain(&self, error: &impl ToString) -> String {
+        error.to_string()
+    }
+
+    /// Returns a warning for each setting whose value is probably a mistake, such as a size without a unit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.sources.warnings();
+        warnings.extend(self.restore.warnings().chain(self.memory_warning.clone()));
+        warnings
+    }
+
+    /// Returns the settings of `kvd run` or `kvd config` as the text of a settings file. A comment
+    /// in each line shows the origin of the value.
+    ///
+    /// `config` is the configuration that results from the settings, or `None` if the settings are invalid.
+    /// An address that the user has not set is derived from other settings, and appears commented out. If the
+    /// user edits the output and uses it as a settings file, the address is derived from the new values.
+    ///
+    /// # Panics
+    /// Panics in debug builds if the subcommand is neither `kvd run` nor `kvd config`.
+    #[must_use]
+    pub fn effective(&self, config: Option<&Config>) -> String {
+        let config = config.map(|config| NodeConfig::resolve(config.clone(), &self.extra));
+        effective::render(&self.sources, &self.extra, config.as_ref())
+    }
+}
+
+impl ListenSettings {
+    /// Checks that each setting can take effect. Reads no file.
+    ///
+    /// # Errors
+    /// [`ListenError`] names the setting that is missing.
+    pub fn check(&self, config: &Config) -> Result<(), ListenError> {
+        NetworkConfig::resolve(config, self).plan().map(drop)
+    }
+}
+
+// Programs for the first release use settings as fields of the arguments, for example `args.name` and `args.dir`.
+// `Deref` leads them to the structs that contain these fields.
 #[doc(hidden)]
 impl Deref for RunArgs {
     type Target = Settings;

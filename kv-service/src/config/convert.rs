@@ -10,29 +10,31 @@ use super::{MomentArgs, VerifyArgs};
 /// The name of the subcommand.
 pub(super) const CONVERT: &str = "convert";
 
-/// Convert a backup, a snapshot of etcd, or the data folder of a stopped node
+/// Convert a backup between the kvd and etcd formats
 ///
-/// The command never changes the source. It needs as much memory as the node. If clients must log in, and
-/// etcd cannot check the password of root, --to etcd asks for a new password. Without a terminal, it reads the
-/// first line of standard input. Exit codes: 0 success, 1 not possible, 2 wrong usage, 8 the source is damaged.
+/// The source is never modified, and converting it takes as much memory as a running node. If authentication is enabled
+/// and etcd cannot verify root's password hash, --to etcd prompts for a new password, or reads it from the first line
+/// of standard input when there is no terminal.
+///
+/// Exit codes: 0 success, 1 conversion failed, 2 usage error, 8 corrupt source.
 #[derive(Debug, Parser)]
 #[command(name = CONVERT, display_order = 2, args = flags_of::<VerifyArgs>(), args = flags_of::<MomentArgs>())]
 pub(super) struct ConvertCommand {
-    /// The backup, the snapshot of etcd, the target of a continuous backup, or the data folder.
+    /// Backup file, etcd snapshot, continuous backup target, or data directory of a stopped node
     pub(super) source: PathBuf,
     #[command(flatten)]
     pub(super) args: ConvertArgs,
 }
 
-/// The options of `kvd snapshot convert`. The command is a [`Verify`](super::SnapshotCommand::Verify) of the source,
-/// followed by the conversion.
+/// The options of `kvd snapshot convert`. [`Invocation`](super::Invocation) reports them beside a
+/// [`Verify`](super::SnapshotCommand::Verify) of the source.
 #[derive(Clone, Debug, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct ConvertArgs {
-    /// The new file. It appears when it is complete, and replaces an older one.
+    /// Output file, which is created or replaced only once the conversion is complete
     pub output: PathBuf,
-    /// The format of the new file.
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub to: BackupFormat,
 }
@@ -41,7 +43,7 @@ pub struct ConvertArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[non_exhaustive]
 pub enum BackupFormat {
-    /// A snapshot that both etcdutl and kvd restore.
+    /// An etcd snapshot, which both etcdutl and kvd can restore
     Etcd,
     /// The format of kvctl snapshot save.
     Kvd,

@@ -1,127 +1,208 @@
-//! The settings that the released type [`Settings`](super::Settings) has no fields for.
+//! Declares the settings that the frozen [`Settings`](super::Settings) has no fields for.
+//!
+//! A new setting is a `pub(super)` field of [`ExtraSettings`] with a `default_value`. Its flag, environment variable, config
+//! file key, line in `kvd config` and row in docs/settings.md all follow from that field. The tables below the struct hold
+//! what an attribute cannot express.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, FromArgMatches};
+use humantime::format_duration;
 
-use super::{Address, ByteSize, ListenSettings, Url};
-use crate::backup::continuous::{self, Location};
-use crate::membership::Profile;
+use super::headings::{AUTH, BACKUP, CLUSTER, ETCD, LIMITS, LOGGING, STORAGE};
+use super::{Address, ByteSize, ListenSettings, RequestLimits};
+use crate::backup::continuous::Location;
+use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
+use crate::limits::{DEFAULT_CALLS_PER_CONNECTION, DEFAULT_PROGRESS_INTERVAL};
 use crate::memory::Limit;
-use crate::service::RequestLimits;
 use crate::store::bcrypt::{LEAST_COST, MOST_COST, nearest_cost};
 
 const MOST_THREADS: u64 = 1024;
 
 /// A mistake on a Friday evening can be undone on Monday.
-const DEFAULT_BACKUP_RETENTION: Duration = Duration::from_hours(72);
+pub(super) const DEFAULT_BACKUP_RETENTION: Duration = Duration::from_hours(72);
 
 /// Further settings of a node. Unlike [`Settings`](super::Settings), this type can get new fields.
-#[derive(Clone, Debug, Default, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct ExtraSettings {
-    /// Number of threads that serve clients [default: one for each core, but beyond two only one per 128MiB of memory;
-    /// with one or two cores, the consensus thread also serves the connections that cause little work]
-    #[arg(long, env = "KV_CLIENT_THREADS", value_name = "COUNT")]
+    /// Number of threads that serve clients [default: one per CPU core, but beyond two threads at most one per 128MiB
+    /// of memory; with one or two cores, the consensus thread also serves lightly loaded connections]
+    #[arg(long, env = "KV_CLIENT_THREADS", value_name = "COUNT", help_heading = LIMITS)]
     pub client_threads: Option<u32>,
-    /// Memory that the node may use. History takes only a share of it. Near it, the node delays clients, and then refuses
-    /// writes [default: the limit of the cgroup, or the memory of the machine]
-    #[arg(long, env = "KV_MEMORY_LIMIT", value_name = "SIZE")]
+    /// Memory limit of the node, of which the history may take only a share. Close to the limit, the node first
+    /// throttles clients and then rejects writes [default: the cgroup limit, or the machine's memory]
+    #[arg(long, env = "KV_MEMORY_LIMIT", value_name = "SIZE", help_heading = LIMITS)]
     pub memory_limit: Option<ByteSize>,
-    /// That limit, or its default. A node that a program embeds shares its process, and has none.
+    /// `memory_limit`, or its default. A node that a program embeds shares its process, and has none.
     #[arg(skip)]
-    pub(crate) memory: Option<Limit>,
+    pub(super) memory: Option<Limit>,
     /// Whether the operator has set `--history-size`.
     #[arg(skip)]
-    pub(crate) has_history_size: bool,
-    /// Maximum size of a write in the etcd API, up to 10MiB [default: the limits of kvctl]
-    #[arg(long, env = "KV_MAX_REQUEST_BYTES", value_name = "SIZE")]
+    pub(super) has_history_size: bool,
+    /// Maximum size of a write request in the etcd API, up to 10MiB [default: the same limits as for kvctl]
+    #[arg(long, env = "KV_MAX_REQUEST_BYTES", value_name = "SIZE", help_heading = LIMITS)]
     pub max_request_bytes: Option<ByteSize>,
-    /// Maximum number of comparisons, and of operations in each branch, of a transaction in the etcd API
-    /// [default: the limits of kvctl]
-    #[arg(long, env = "KV_MAX_TXN_OPS", value_name = "COUNT")]
+    /// Maximum number of comparisons, and of operations per branch, in an etcd API transaction [default: 1024]
+    #[arg(long, env = "KV_MAX_TXN_OPS", value_name = "COUNT", help_heading = LIMITS)]
     pub max_txn_ops: Option<u32>,
-    /// Maximum number of open calls on one connection of the etcd API. The client delays further calls. 0 means the
+    /// Maximum number of concurrent streams per etcd API connection; the client queues further requests. 0 selects the
     /// default [default: 16384]
-    #[arg(long, env = "KV_MAX_CONCURRENT_STREAMS", value_name = "COUNT")]
+    #[arg(long, env = "KV_MAX_CONCURRENT_STREAMS", value_name = "COUNT", help_heading = LIMITS)]
     pub max_concurrent_streams: Option<u32>,
-    /// Number of revisions that the history keeps. The leader removes older ones every 5 minutes
-    /// [default: unlimited]
-    #[arg(long, env = "KV_HISTORY_REVISIONS", value_name = "COUNT")]
+    /// Number of revisions to keep. The leader compacts older revisions every 5 minutes [default: unlimited]
+    #[arg(long, env = "KV_HISTORY_REVISIONS", value_name = "COUNT", help_heading = STORAGE)]
     pub history_revisions: Option<u64>,
-    /// Time without events after which a watch of the etcd API gets a progress notification, if it has
-    /// asked for them [default: 1m]
-    #[arg(long, env = "KV_WATCH_PROGRESS_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
+    /// Interval between progress notifications on an idle etcd watch that has requested them [default: 1m]
+    #[arg(long, env = "KV_WATCH_PROGRESS_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration,
+          help_heading = ETCD)]
     pub watch_progress_interval: Option<Duration>,
-    /// Time above which a request gets a line in the log, with its client, its keys and its stages [default: 500ms]
-    #[arg(long, env = "KV_SLOW_REQUEST", value_name = "TIME", value_parser = humantime::parse_duration)]
+    /// Log requests that take longer than this, with their client, keys and time per stage [default: 500ms]
+    #[arg(long, env = "KV_SLOW_REQUEST", value_name = "TIME", value_parser = humantime::parse_duration,
+          help_heading = LOGGING)]
     pub slow_request: Option<Duration>,
-    /// Outputs of the log: stderr, stdout, or files, to which the node appends [default: stderr]
-    #[arg(long, env = "KV_LOG_TO", value_name = "OUTPUT,..", value_delimiter = ',')]
+    /// Log destinations: stderr, stdout, or files to append to [default: stderr]
+    #[arg(long, env = "KV_LOG_TO", value_name = "OUTPUT,..", value_delimiter = ',', help_heading = LOGGING)]
     pub log_to: Vec<String>,
-    /// Time after which an unused token of a login expires [default: unlimited]
-    #[arg(long, env = "KV_TOKEN_TTL", value_name = "TIME", value_parser = humantime::parse_duration)]
+    /// Idle time after which an authentication token expires [default: unlimited]
+    #[arg(long, env = "KV_TOKEN_TTL", value_name = "TIME", value_parser = humantime::parse_duration,
+          help_heading = AUTH)]
     pub token_ttl: Option<Duration>,
-    /// Count --token-ttl from the login, so that a token also expires while it is in use
-    #[arg(long, env = "KV_TOKEN_TTL_FROM_LOGIN")]
+    /// Measure --token-ttl from login instead of from last use, so that active tokens expire too
+    #[arg(long, env = "KV_TOKEN_TTL_FROM_LOGIN", help_heading = AUTH)]
     pub token_ttl_from_login: bool,
-    /// Folder, or s3://BUCKET/PREFIX, in which the cluster keeps a continuous backup. Use the same value on all nodes
-    #[arg(long, env = "KV_BACKUP_TO", value_name = "TARGET")]
+    /// Enable continuous backup to this directory or s3://BUCKET/PREFIX. Use the same value on all members
+    #[arg(long, env = "KV_BACKUP_TO", value_name = "TARGET", help_heading = BACKUP)]
     pub backup_to: Option<PathBuf>,
-    /// Time for which each moment can be restored from --backup-to [default: 3d]
-    #[arg(long, env = "KV_BACKUP_RETENTION", value_name = "TIME", value_parser = humantime::parse_duration)]
+    /// How far back a point-in-time restore from --backup-to can reach [default: 3d]
+    #[arg(long, env = "KV_BACKUP_RETENTION", value_name = "TIME", value_parser = humantime::parse_duration,
+          help_heading = BACKUP)]
     pub backup_retention: Option<Duration>,
-    /// Hash new passwords of up to 72 bytes with bcrypt at this cost, from 4 to 16, so that they also work in etcd
+    /// Hash new passwords of up to 72 bytes with bcrypt at this cost (4 to 16), so that etcd can verify them too
     /// [default: PBKDF2]
-    #[arg(long, env = "KV_BCRYPT_COST", value_name = "COST")]
+    #[arg(long, env = "KV_BCRYPT_COST", value_name = "COST", help_heading = AUTH)]
     pub bcrypt_cost: Option<u32>,
-    /// Answer etcdctl snapshot save with a file in the format of etcd, from cluster version 4 on
-    #[arg(long, env = "KV_ETCD_SNAPSHOTS")]
+    /// Make etcdctl snapshot save produce etcd's snapshot format. Requires cluster version 4 or later
+    #[arg(long, env = "KV_ETCD_SNAPSHOTS", help_heading = ETCD)]
     pub etcd_snapshots: bool,
     /// The permissions of Unix sockets. Without them, the umask of the process applies.
     #[arg(skip)]
     pub socket_mode: Option<u32>,
-    /// Only nodes with the same token form a new cluster together. The token is no secret
-    #[arg(long, env = "KV_CLUSTER_TOKEN", value_name = "TEXT")]
+    /// Token that all nodes must share to bootstrap a cluster together. It is not a secret
+    #[arg(long, env = "KV_CLUSTER_TOKEN", value_name = "TEXT", help_heading = CLUSTER)]
     pub cluster_token: Option<String>,
-    /// Join a cluster, restart, publish the name and the client URLs, and accept port 0 as etcd does
-    #[arg(long, env = "KV_ETCD_MEMBERSHIP")]
+    /// Follow etcd's rules for joining a cluster, restarting, publishing the node's name and client URLs, and listening
+    /// on port 0
+    #[arg(long, env = "KV_ETCD_MEMBERSHIP", help_heading = ETCD)]
     pub etcd_membership: bool,
-    /// Use the data folder as etcd does: keep new data below the folder member, keep etcd from starting there, and take
-    /// over the data of etcdutl snapshot restore, or of a single etcd
-    #[arg(long, env = "KV_ETCD_FOLDER")]
+    /// Use etcd's data directory layout: store new data in the member subdirectory, prevent etcd from starting there,
+    /// and take over existing data from etcd or etcdutl snapshot restore
+    #[arg(long, env = "KV_ETCD_FOLDER", help_heading = ETCD)]
     pub etcd_folder: bool,
-    /// Folder of etcd's log, for --etcd-folder [default: member/wal in the data folder]
-    #[arg(long, env = "KV_ETCD_WAL_DIR", value_name = "DIR")]
+    /// etcd's WAL directory, for a takeover with --etcd-folder [default: member/wal in the data directory]
+    #[arg(long, env = "KV_ETCD_WAL_DIR", value_name = "DIR", help_heading = ETCD)]
     pub etcd_wal_dir: Option<PathBuf>,
-    /// Without --join and --advertise-peer, form a cluster of one node, which advertises loopback addresses instead of
-    /// 0.0.0.0
-    #[arg(long, env = "KV_ALONE_WITHOUT_JOIN")]
+    /// If neither --join nor --advertise-peer is set, bootstrap a single-node cluster that advertises loopback
+    /// addresses instead of 0.0.0.0
+    #[arg(long, env = "KV_ALONE_WITHOUT_JOIN", help_heading = CLUSTER)]
     pub alone_without_join: bool,
-    /// Let a new node that lists only itself create its cluster at once, even if another cluster expects a member
-    /// at its address
-    #[arg(long, env = "KV_CREATE_AT_ONCE")]
+    /// Bootstrap a new single-node cluster immediately, even if another cluster expects a member at this address
+    #[arg(long, env = "KV_CREATE_AT_ONCE", help_heading = CLUSTER)]
     pub create_at_once: bool,
-    /// Recover this node as kvd recover does, and advance the revision by a billion. The flag then has no effect
-    /// until the node has started once without it
-    #[arg(long, env = "KV_FORCE_NEW_CLUSTER")]
+    /// Recover from quorum loss at startup, as kvd recover does, and advance the revision by one billion. The flag acts
+    /// once, and is then ignored until the node has started without it
+    #[arg(long, env = "KV_FORCE_NEW_CLUSTER", help_heading = BACKUP)]
     pub force_new_cluster: bool,
-    /// Let --force-new-cluster act even if other members answer. The flag then has no effect until the node has
-    /// started once without it
-    #[arg(long, env = "KV_OTHERS_ARE_LOST")]
+    /// Let --force-new-cluster proceed even if other members respond, at the risk of split brain. The flag acts once,
+    /// and is then ignored until the node has started without it
+    #[arg(long, env = "KV_OTHERS_ARE_LOST", help_heading = BACKUP)]
     pub others_are_lost: bool,
-    /// Hold the cluster version and the data format after an upgrade, so that each node can return to the old kvd.
-    /// kvctl upgrade finish ends the trial. Use the same value on all members
-    #[arg(long, env = "KV_UPGRADE_TRIAL")]
+    /// Keep the old cluster version and data format after an upgrade, so that every node can be rolled back until you
+    /// run kvctl upgrade finish. Use the same value on all members
+    #[arg(long, env = "KV_UPGRADE_TRIAL", help_heading = CLUSTER)]
     pub upgrade_trial: bool,
     /// Number of learners at which the etcd API refuses to add another [default: unlimited]
-    #[arg(long, env = "KV_MAX_LEARNERS", value_name = "COUNT")]
+    #[arg(long, env = "KV_MAX_LEARNERS", value_name = "COUNT", help_heading = CLUSTER)]
     pub max_learners: Option<u32>,
     /// The URLs and the certificates of the ports.
     #[command(flatten)]
     pub listen: ListenSettings,
+}
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+
+/// The sizes with their least, usual and largest plausible values, in bytes.
+pub(super) const SIZES: &[(&str, u64, u64, u64)] = &[
+    ("memory_limit", 128 * MIB, 16 * GIB, 16384 * GIB),
+    ("max_request_bytes", KIB, 2 * MIB, 10 * MIB),
+    ("quota", MIB, 8 * GIB, 2048 * GIB),
+    ("request_memory", 4 * MIB, 256 * MIB, 32 * GIB),
+    ("history_size", 64 * KIB, 256 * MIB, 128 * GIB),
+    ("snapshot_bytes", 64 * KIB, 256 * MIB, 32 * GIB),
+    ("log_segment", 64 * KIB, 64 * MIB, 4 * GIB),
+];
+
+/// The times with their least, usual and largest plausible values.
+pub(super) const TIMES: &[(&str, Duration, Duration, Duration)] = &[
+    ("backup_retention", Duration::from_mins(10), Duration::from_hours(72), Duration::MAX),
+    ("token_ttl", Duration::from_secs(1), Duration::from_mins(5), Duration::from_hours(30 * 24)),
+    ("watch_progress_interval", Duration::from_millis(100), Duration::from_mins(1), Duration::from_hours(24)),
+    ("slow_request", Duration::from_millis(1), Duration::from_millis(500), Duration::from_hours(1)),
+    ("election_timeout", Duration::from_millis(20), Duration::from_millis(500), Duration::from_mins(1)),
+    ("heartbeat", Duration::from_millis(2), Duration::from_millis(100), Duration::from_secs(30)),
+    ("request_timeout", Duration::from_millis(100), Duration::from_secs(10), Duration::from_hours(1)),
+    ("history_age", Duration::from_secs(1), Duration::from_hours(1), Duration::MAX),
+];
+
+/// The settings that keep their `KV_…` variables under `kvd etcd`, because no etcd flag expresses them. The other
+/// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
+pub(super) const TUNING: &[&str] = &[
+    "backup-retention",
+    "backup-to",
+    "client-threads",
+    "create-at-once",
+    "history-size",
+    "lease-drift",
+    "log",
+    "log-page-cache",
+    "log-retain",
+    "log-segment",
+    "log-to",
+    "max-clients",
+    "memory-limit",
+    "others-are-lost",
+    "request-memory",
+    "request-timeout",
+    "slow-request",
+    "snapshot-bytes",
+    "snapshot-every",
+    "upgrade-trial",
+];
+
+/// The default of a setting that was released as `None` or empty when unset, and so cannot have a `default_value`.
+pub(super) fn implicit_default(name: &str) -> Option<String> {
+    Some(match name {
+        "backup-retention" => format_duration(DEFAULT_BACKUP_RETENTION).to_string(),
+        "log-to" => "stderr".to_owned(),
+        "max-concurrent-streams" => DEFAULT_CALLS_PER_CONNECTION.to_string(),
+        "max-txn-ops" => RequestLimits::default().txn_ops().to_string(),
+        "slow-request" => format_duration(DEFAULT_SLOW_REQUEST_TIME).to_string(),
+        "tls-max-version" => "TLS1.3".to_owned(),
+        "tls-min-version" => "TLS1.2".to_owned(),
+        "watch-progress-interval" => format_duration(DEFAULT_PROGRESS_INTERVAL).to_string(),
+        _ => return None,
+    })
+}
+
+impl Default for ExtraSettings {
+    /// Returns the default values. Ignores the environment variables.
+    fn default() -> Self {
+        defaults_of()
+    }
 }
 
 impl ExtraSettings {
@@ -130,32 +211,11 @@ impl ExtraSettings {
         flags_of::<Self>()
     }
 
-    pub(crate) fn request_limits(&self) -> RequestLimits {
+    pub(super) fn request_limits(&self) -> RequestLimits {
         let size = |size: ByteSize| usize::try_from(size.bytes()).unwrap_or(usize::MAX);
         RequestLimits {
             max_request_bytes: self.max_request_bytes.map(size),
             max_txn_ops: self.max_txn_ops.map(|count| count as usize),
-        }
-    }
-
-    pub(crate) fn archive(&self, data_folder: &Path) -> Option<continuous::Settings> {
-        Some(continuous::Settings {
-            target: self.backup_to.clone()?,
-            retention: self.backup_retention.unwrap_or(DEFAULT_BACKUP_RETENTION),
-            data_folder: data_folder.to_owned(),
-        })
-    }
-
-    pub(crate) fn profile(&self) -> Profile {
-        Profile {
-            is_like_etcd: self.etcd_membership,
-            creates_at_once: self.create_at_once,
-            has_moved: false,
-            is_on_trial: self.upgrade_trial,
-            token: self.cluster_token.clone(),
-            max_learners: self.max_learners.map(|count| count as usize),
-            peer_urls: self.listen.peer_urls.iter().map(Url::to_string).collect(),
-            client_urls: self.listen.client_urls.iter().map(Url::to_string).collect(),
         }
     }
 
@@ -219,6 +279,13 @@ fn remove_blanks<T>(flag: &str, items: &mut Vec<T>, is_blank: fn(&T) -> bool) ->
     }
     items.retain(|item| !is_blank(item));
     Ok(())
+}
+
+/// Parses an empty command line, so that each default is written only in its declaration.
+pub(super) fn defaults_of<T: Args + FromArgMatches>() -> T {
+    let flags = T::augment_args(clap::Command::new("kvd")).mut_args(|flag| flag.env(None::<&'static str>));
+    let defaults = flags.try_get_matches_from(["kvd"]).expect("each setting is optional");
+    T::from_arg_matches(&defaults).expect("the defaults are valid")
 }
 
 pub(super) fn flags_of<T: Args>() -> Vec<clap::Arg> {

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use raft_net::tls::{Callers, Identity, Servers, TlsOptions, TlsVersion};
 
-use super::Config;
+use super::NetworkConfig;
+use super::headings::{AUTH, CLIENT_TLS, CLUSTER, ETCD, NETWORK, PEER_TLS, TLS};
 use crate::membership::url::{Advertised, Dials, Url, Urls};
 use crate::node::address::Address;
 
@@ -15,108 +16,106 @@ use crate::node::address::Address;
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct ListenSettings {
-    /// URLs on which to listen for clients, instead of --client. The schemes are http and unix, and with
-    /// TLS https and unixs
-    #[arg(long, env = "KV_LISTEN_CLIENT", value_name = "URL,..", value_delimiter = ',')]
+    /// URLs to listen on for client traffic, overriding --client. The schemes are http and unix, or https and unixs for
+    /// TLS
+    #[arg(long, env = "KV_LISTEN_CLIENT", value_name = "URL,..", value_delimiter = ',', help_heading = NETWORK)]
     pub listen_client: Vec<Url>,
-    /// URLs on which to listen for other nodes, instead of --peer
-    #[arg(long, env = "KV_LISTEN_PEER", value_name = "URL,..", value_delimiter = ',')]
+    /// URLs to listen on for peer traffic, overriding --peer
+    #[arg(long, env = "KV_LISTEN_PEER", value_name = "URL,..", value_delimiter = ',', help_heading = NETWORK)]
     pub listen_peer: Vec<Url>,
-    /// URLs that serve only metrics and probes, without a login. With TLS, the rules of the client port
-    /// apply
-    #[arg(long, env = "KV_LISTEN_METRICS", value_name = "URL,..", value_delimiter = ',')]
+    /// Additional URLs that serve only metrics and health probes, without password authentication. TLS URLs use the
+    /// client port's TLS settings
+    #[arg(long, env = "KV_LISTEN_METRICS", value_name = "URL,..", value_delimiter = ',', help_heading = NETWORK)]
     pub listen_metrics: Vec<Url>,
-    /// URLs of the client port in etcd's list of members. One of them has the address of --advertise-client
-    #[arg(long, env = "KV_CLIENT_URLS", value_name = "URL,..", value_delimiter = ',')]
+    /// Client URLs to publish in the etcd member list. One of them must match --advertise-client
+    #[arg(long, env = "KV_CLIENT_URLS", value_name = "URL,..", value_delimiter = ',', help_heading = NETWORK)]
     pub client_urls: Vec<Url>,
-    /// URLs of the peer port in etcd's list of members. One of them has the address of --advertise-peer,
-    /// and its scheme applies to each member whose URL is not known
-    #[arg(long, env = "KV_PEER_URLS", value_name = "URL,..", value_delimiter = ',')]
+    /// Peer URLs to publish in the etcd member list. One of them must match --advertise-peer, and its scheme is assumed
+    /// for members whose URL is unknown
+    #[arg(long, env = "KV_PEER_URLS", value_name = "URL,..", value_delimiter = ',', help_heading = NETWORK)]
     pub peer_urls: Vec<Url>,
-    /// URLs of the addresses in --join that have another scheme than this node. A URL that the cluster has
-    /// recorded takes priority
-    #[arg(long, env = "KV_JOIN_URLS", value_name = "URL,..", value_delimiter = ',')]
+    /// Full URLs for those --join addresses whose scheme differs from this node's. A URL recorded in the cluster takes
+    /// precedence
+    #[arg(long, env = "KV_JOIN_URLS", value_name = "URL,..", value_delimiter = ',', help_heading = CLUSTER)]
     pub join_urls: Vec<Url>,
-    /// Certificate of the client port, as a PEM file, instead of --tls-cert
-    #[arg(long, env = "KV_CLIENT_CERT", value_name = "FILE")]
+    /// Server certificate for the client port (PEM), overriding --tls-cert
+    #[arg(long, env = "KV_CLIENT_CERT", value_name = "FILE", help_heading = CLIENT_TLS)]
     pub client_cert: Option<PathBuf>,
-    /// Private key of --client-cert, as a PEM file
-    #[arg(long, env = "KV_CLIENT_KEY", value_name = "FILE")]
+    /// Private key for --client-cert (PEM)
+    #[arg(long, env = "KV_CLIENT_KEY", value_name = "FILE", help_heading = CLIENT_TLS)]
     pub client_key: Option<PathBuf>,
-    /// Authority of the clients, as a PEM file, instead of --tls-ca. Without any authority, clients need no
-    /// certificate
-    #[arg(long, env = "KV_CLIENT_CA", value_name = "FILE")]
+    /// CA that verifies client certificates (PEM), overriding --tls-ca. Without either CA, clients need no certificate
+    #[arg(long, env = "KV_CLIENT_CA", value_name = "FILE", help_heading = CLIENT_TLS)]
     pub client_ca: Option<PathBuf>,
-    /// Revocation list for the certificates of clients, as a PEM or DER file
-    #[arg(long, env = "KV_CLIENT_CRL", value_name = "FILE")]
+    /// Certificate revocation list (CRL) for client certificates (PEM or DER)
+    #[arg(long, env = "KV_CLIENT_CRL", value_name = "FILE", help_heading = CLIENT_TLS)]
     pub client_crl: Option<PathBuf>,
-    /// Accept only clients whose certificate is valid for one of these host names or IP addresses
-    #[arg(long, env = "KV_CLIENT_ALLOWED_HOST", value_name = "NAME,..", value_delimiter = ',')]
+    /// Accept only client certificates that are valid for one of these hostnames or IP addresses
+    #[arg(long, env = "KV_CLIENT_ALLOWED_HOST", value_name = "NAME,..", value_delimiter = ',',
+          help_heading = CLIENT_TLS)]
     pub client_allowed_host: Vec<String>,
-    /// Create a certificate for the client port at each start, if it has none. Clients cannot verify it
-    #[arg(long, env = "KV_CLIENT_SELF_SIGNED")]
+    /// Generate a self-signed certificate at every startup if the client port has none. Clients cannot verify it
+    #[arg(long, env = "KV_CLIENT_SELF_SIGNED", help_heading = CLIENT_TLS)]
     pub client_self_signed: bool,
-    /// A client that does not log in gets the common name of its certificate as its user name
-    #[arg(long, env = "KV_CLIENT_CERT_USERS")]
+    /// Authenticate a client that does not log in as the user named by its certificate's common name (CN)
+    #[arg(long, env = "KV_CLIENT_CERT_USERS", help_heading = AUTH)]
     pub client_cert_users: bool,
-    /// Certificate of the peer port, as a PEM file, instead of --tls-cert. It must contain the host of the
-    /// peer address, and does not need the name node.kvd
-    #[arg(long, env = "KV_PEER_CERT", value_name = "FILE")]
+    /// Certificate for the peer port (PEM), overriding --tls-cert. It must be valid for the host in the peer address,
+    /// but does not need the name node.kvd
+    #[arg(long, env = "KV_PEER_CERT", value_name = "FILE", help_heading = PEER_TLS)]
     pub peer_cert: Option<PathBuf>,
-    /// Private key of --peer-cert, as a PEM file
-    #[arg(long, env = "KV_PEER_KEY", value_name = "FILE")]
+    /// Private key for --peer-cert (PEM)
+    #[arg(long, env = "KV_PEER_KEY", value_name = "FILE", help_heading = PEER_TLS)]
     pub peer_key: Option<PathBuf>,
-    /// Authority of the nodes, as a PEM file, instead of --tls-ca. Without any authority, the peer port
-    /// accepts all callers
-    #[arg(long, env = "KV_PEER_CA", value_name = "FILE")]
+    /// CA that verifies peer certificates (PEM), overriding --tls-ca. Without either CA, anyone can connect to the peer
+    /// port
+    #[arg(long, env = "KV_PEER_CA", value_name = "FILE", help_heading = PEER_TLS)]
     pub peer_ca: Option<PathBuf>,
-    /// Revocation list for the certificates of nodes, as a PEM or DER file
-    #[arg(long, env = "KV_PEER_CRL", value_name = "FILE")]
+    /// Certificate revocation list (CRL) for peer certificates (PEM or DER)
+    #[arg(long, env = "KV_PEER_CRL", value_name = "FILE", help_heading = PEER_TLS)]
     pub peer_crl: Option<PathBuf>,
-    /// Certificate with which this node connects to other nodes [default: that of the peer port]
-    #[arg(long, env = "KV_PEER_DIAL_CERT", value_name = "FILE")]
+    /// Client certificate for outgoing peer connections [default: the peer port's certificate]
+    #[arg(long, env = "KV_PEER_DIAL_CERT", value_name = "FILE", help_heading = PEER_TLS)]
     pub peer_dial_cert: Option<PathBuf>,
-    /// Private key of --peer-dial-cert, as a PEM file
-    #[arg(long, env = "KV_PEER_DIAL_KEY", value_name = "FILE")]
+    /// Private key for --peer-dial-cert (PEM)
+    #[arg(long, env = "KV_PEER_DIAL_KEY", value_name = "FILE", help_heading = PEER_TLS)]
     pub peer_dial_key: Option<PathBuf>,
-    /// Accept only nodes whose certificate has one of these common names
-    #[arg(long, env = "KV_PEER_ALLOWED_CN", value_name = "NAME,..", value_delimiter = ',')]
+    /// Accept only peer certificates with one of these common names
+    #[arg(long, env = "KV_PEER_ALLOWED_CN", value_name = "NAME,..", value_delimiter = ',', help_heading = PEER_TLS)]
     pub peer_allowed_cn: Vec<String>,
-    /// Accept only nodes whose certificate is valid for one of these host names or IP addresses
-    #[arg(long, env = "KV_PEER_ALLOWED_HOST", value_name = "NAME,..", value_delimiter = ',')]
+    /// Accept only peer certificates that are valid for one of these hostnames or IP addresses
+    #[arg(long, env = "KV_PEER_ALLOWED_HOST", value_name = "NAME,..", value_delimiter = ',', help_heading = PEER_TLS)]
     pub peer_allowed_host: Vec<String>,
-    /// With --peer-cert, also accept a node that connects from an address that its certificate does not
-    /// name
-    #[arg(long, env = "KV_PEER_ANY_ADDRESS")]
+    /// With --peer-cert, do not check a peer's source address against its certificate
+    #[arg(long, env = "KV_PEER_ANY_ADDRESS", help_heading = PEER_TLS)]
     pub peer_any_address: bool,
-    /// Create a certificate for the peer port at each start, if it has none. Nodes then do not verify each
+    /// Generate a self-signed certificate at every startup if the peer port has none. Peers then do not verify each
     /// other
-    #[arg(long, env = "KV_PEER_SELF_SIGNED")]
+    #[arg(long, env = "KV_PEER_SELF_SIGNED", help_heading = PEER_TLS)]
     pub peer_self_signed: bool,
-    /// Connect to other nodes only with TLS, even if their URLs have none. --tls-ca has the same effect
-    #[arg(long, env = "KV_PEER_TLS_ONLY")]
+    /// Always connect to peers over TLS, even if their URLs are plaintext. Implied by --tls-ca
+    #[arg(long, env = "KV_PEER_TLS_ONLY", help_heading = PEER_TLS)]
     pub peer_tls_only: bool,
-    /// Oldest version of TLS on all ports: TLS1.2 or TLS1.3 [default: TLS1.2]
-    #[arg(long, env = "KV_TLS_MIN_VERSION", value_name = "VERSION")]
+    /// Minimum TLS version on all ports: TLS1.2 or TLS1.3 [default: TLS1.2]
+    #[arg(long, env = "KV_TLS_MIN_VERSION", value_name = "VERSION", help_heading = TLS)]
     pub tls_min_version: Option<TlsVersion>,
-    /// Newest version of TLS on all ports [default: TLS1.3]
-    #[arg(long, env = "KV_TLS_MAX_VERSION", value_name = "VERSION")]
+    /// Maximum TLS version on all ports [default: TLS1.3]
+    #[arg(long, env = "KV_TLS_MAX_VERSION", value_name = "VERSION", help_heading = TLS)]
     pub tls_max_version: Option<TlsVersion>,
-    /// Permitted cipher suites of TLS 1.2, by their IANA names [default: all with ECDHE and AES-GCM or
-    /// ChaCha20]
-    #[arg(long, env = "KV_TLS_CIPHERS", value_name = "NAME,..", value_delimiter = ',')]
+    /// Allowed TLS 1.2 cipher suites, by IANA name [default: all ECDHE suites with AES-GCM or ChaCha20]
+    #[arg(long, env = "KV_TLS_CIPHERS", value_name = "NAME,..", value_delimiter = ',', help_heading = TLS)]
     pub tls_ciphers: Vec<String>,
-    /// Host names that HTTP/1 requests without TLS may use, against DNS rebinding [default: all]
-    #[arg(long, env = "KV_ALLOWED_HOSTS", value_name = "NAME,..", value_delimiter = ',')]
+    /// Hostnames allowed in plaintext HTTP/1 requests, to prevent DNS rebinding [default: all]
+    #[arg(long, env = "KV_ALLOWED_HOSTS", value_name = "NAME,..", value_delimiter = ',', help_heading = AUTH)]
     pub allowed_hosts: Vec<String>,
-    /// Origins of the web pages that may call the node (CORS), or * for all [default: none]
-    #[arg(long, env = "KV_ALLOWED_ORIGINS", value_name = "ORIGIN,..", value_delimiter = ',')]
+    /// Origins allowed to make cross-origin (CORS) requests, or * for all [default: none]
+    #[arg(long, env = "KV_ALLOWED_ORIGINS", value_name = "ORIGIN,..", value_delimiter = ',', help_heading = AUTH)]
     pub allowed_origins: Vec<String>,
-    /// Do not serve etcd's calls as JSON
-    #[arg(long, env = "KV_NO_JSON_GATEWAY")]
+    /// Disable the JSON gateway to the etcd API
+    #[arg(long, env = "KV_NO_JSON_GATEWAY", help_heading = ETCD)]
     pub no_json_gateway: bool,
-    /// Serve /metrics on the client port without a login, even if access control is enabled
-    #[arg(long, env = "KV_METRICS_WITHOUT_LOGIN")]
+    /// Serve /metrics on the client port without credentials, even when authentication is enabled
+    #[arg(long, env = "KV_METRICS_WITHOUT_LOGIN", help_heading = AUTH)]
     pub metrics_without_login: bool,
 }
 
@@ -160,37 +159,31 @@ pub(crate) struct Port {
     pub(crate) callers: Callers,
 }
 
-impl ListenSettings {
-    /// Checks that each setting can take effect. Reads no file.
-    ///
-    /// # Errors
-    /// [`ListenError`] names the setting that is missing.
-    pub fn check(&self, config: &Config) -> Result<(), ListenError> {
-        self.plan(config).map(drop)
-    }
-
-    pub(crate) fn plan(&self, config: &Config) -> Result<Plan, ListenError> {
-        let Advertised { peer: Urls(mut own), dials, .. } = self.advertised(config);
-        if let Some((url, needed)) = self.join_urls.iter().find_map(|url| Some(url).zip(dials.lacks(url))) {
+impl NetworkConfig {
+    pub(crate) fn plan(&self) -> Result<Plan, ListenError> {
+        let Advertised { peer: Urls(mut own), dials, .. } = self.advertised();
+        if let Some((url, needed)) =
+            self.listen.join_urls.iter().find_map(|url| Some(url).zip(dials.lacks(url)))
+        {
             return needs(format!("the member at {url}"), needed);
         }
         Ok(Plan {
-            client: self.client_port(config)?,
-            peer: self.peer_port(config)?,
-            metrics: self.listen_metrics.clone(),
+            client: self.client_port()?,
+            peer: self.peer_port()?,
+            metrics: self.listen.listen_metrics.clone(),
             own: own.remove(0),
-            listed: self.join_urls.clone(),
+            listed: self.listen.join_urls.clone(),
             dials,
         })
     }
 
-    pub(crate) fn advertised(&self, config: &Config) -> Advertised {
-        let client = advertised(&self.client_urls, &config.client_address, &self.client_listeners(config));
-        let peer = advertised(&self.peer_urls, &config.peer_address, &self.peer_listeners(config));
+    pub(crate) fn advertised(&self) -> Advertised {
+        let client = advertised(&self.listen.client_urls, &self.client_address, &self.client_listeners());
+        let peer = advertised(&self.listen.peer_urls, &self.peer_address, &self.peer_listeners());
         // A node that advertises a URL without TLS beside --tls-ca belongs to a cluster that has not switched yet.
-        let dials = if self.peer_tls_only || (config.encryption.is_some() && peer.is_encrypted()) {
+        let dials = if self.listen.peer_tls_only || (self.encryption.is_some() && peer.is_encrypted()) {
             Dials::Tls
-        } else if self.has_peer_certificate(config) {
+        } else if self.has_peer_certificate() {
             Dials::Both
         } else {
             Dials::Plain
@@ -198,62 +191,66 @@ impl ListenSettings {
         Advertised { client, peer, dials }
     }
 
-    pub(crate) fn has_certificate_users(&self, config: &Config) -> bool {
-        self.client_cert_users && self.client_listeners(config).iter().any(Url::is_encrypted)
+    pub(crate) fn has_certificate_users(&self) -> bool {
+        self.listen.client_cert_users && self.client_listeners().iter().any(Url::is_encrypted)
     }
 
-    const fn has_peer_certificate(&self, config: &Config) -> bool {
-        config.encryption.is_some() || self.peer_cert.is_some() || self.peer_self_signed
+    const fn has_peer_certificate(&self) -> bool {
+        self.encryption.is_some() || self.listen.peer_cert.is_some() || self.listen.peer_self_signed
     }
 
-    fn client_listeners(&self, config: &Config) -> Vec<Url> {
-        let has_tls = config.encryption.is_some() || self.client_cert.is_some() || self.client_self_signed;
-        listeners(&self.listen_client, Url::new(config.client_listen.clone(), has_tls))
+    fn client_listeners(&self) -> Vec<Url> {
+        let has_tls =
+            self.encryption.is_some() || self.listen.client_cert.is_some() || self.listen.client_self_signed;
+        listeners(&self.listen.listen_client, Url::new(self.client_listen.clone(), has_tls))
     }
 
-    fn peer_listeners(&self, config: &Config) -> Vec<Url> {
-        listeners(&self.listen_peer, Url::new(config.peer_listen.clone(), self.has_peer_certificate(config)))
+    fn peer_listeners(&self) -> Vec<Url> {
+        listeners(&self.listen.listen_peer, Url::new(self.peer_listen.clone(), self.has_peer_certificate()))
     }
 
-    fn client_port(&self, config: &Config) -> Result<Port, ListenError> {
-        check_advertised("client", &self.client_urls, &config.client_address)?;
-        let mut tls = self.shared_tls(config);
-        tls.identity = identity("client", &self.client_cert, &self.client_key)?.or(tls.identity);
-        tls.authority = self.client_ca.clone().or(tls.authority);
-        tls.accepts_simple_certificates = self.client_ca.is_some() || self.client_cert.is_some();
-        tls.revocations.clone_from(&self.client_crl);
-        tls.allowed_hosts.clone_from(&self.client_allowed_host);
-        let callers = match &config.encryption {
+    fn client_port(&self) -> Result<Port, ListenError> {
+        check_advertised("client", &self.listen.client_urls, &self.client_address)?;
+        let mut tls = self.shared_tls();
+        tls.identity =
+            identity("client", &self.listen.client_cert, &self.listen.client_key)?.or(tls.identity);
+        tls.authority = self.listen.client_ca.clone().or(tls.authority);
+        tls.accepts_simple_certificates =
+            self.listen.client_ca.is_some() || self.listen.client_cert.is_some();
+        tls.revocations.clone_from(&self.listen.client_crl);
+        tls.allowed_hosts.clone_from(&self.listen.client_allowed_host);
+        let callers = match &self.encryption {
             Some(encryption) => encryption.clients,
             None if tls.authority.is_some() => Callers::Certified,
             None => Callers::All,
         };
-        if config.encryption.is_some() && callers == Callers::All && !tls.allowed_hosts.is_empty() {
+        if self.encryption.is_some() && callers == Callers::All && !tls.allowed_hosts.is_empty() {
             return needs("--client-allowed-host", "a certificate from each client: remove --tls-any-client");
         }
-        let urls = self.client_listeners(config);
-        let uses_tls = urls.iter().chain(&self.listen_metrics).any(Url::is_encrypted);
-        if uses_tls && self.client_cert_users && tls.authority.is_none() {
+        let urls = self.client_listeners();
+        let uses_tls = urls.iter().chain(&self.listen.listen_metrics).any(Url::is_encrypted);
+        if uses_tls && self.listen.client_cert_users && tls.authority.is_none() {
             return needs("--client-cert-users", "an authority for the client port: add --client-ca");
         }
-        let has_own_urls = !self.listen_client.is_empty();
-        Port { name: "client", urls, has_own_urls, tls, uses_tls, callers }.checked(self.client_self_signed)
+        let has_own_urls = !self.listen.listen_client.is_empty();
+        Port { name: "client", urls, has_own_urls, tls, uses_tls, callers }
+            .checked(self.listen.client_self_signed)
     }
 
-    fn peer_port(&self, config: &Config) -> Result<Port, ListenError> {
-        check_advertised("peer", &self.peer_urls, &config.peer_address)?;
-        let mut tls = self.shared_tls(config);
-        tls.identity = identity("peer", &self.peer_cert, &self.peer_key)?.or(tls.identity);
-        tls.dial_identity = identity("peer-dial", &self.peer_dial_cert, &self.peer_dial_key)?;
-        tls.authority = self.peer_ca.clone().or(tls.authority);
-        tls.revocations.clone_from(&self.peer_crl);
-        tls.allowed_hosts.clone_from(&self.peer_allowed_host);
-        tls.allowed_common_names.clone_from(&self.peer_allowed_cn);
-        if self.peer_cert.is_some() {
+    fn peer_port(&self) -> Result<Port, ListenError> {
+        check_advertised("peer", &self.listen.peer_urls, &self.peer_address)?;
+        let mut tls = self.shared_tls();
+        tls.identity = identity("peer", &self.listen.peer_cert, &self.listen.peer_key)?.or(tls.identity);
+        tls.dial_identity = identity("peer-dial", &self.listen.peer_dial_cert, &self.listen.peer_dial_key)?;
+        tls.authority = self.listen.peer_ca.clone().or(tls.authority);
+        tls.revocations.clone_from(&self.listen.peer_crl);
+        tls.allowed_hosts.clone_from(&self.listen.peer_allowed_host);
+        tls.allowed_common_names.clone_from(&self.listen.peer_allowed_cn);
+        if self.listen.peer_cert.is_some() {
             tls.servers = Servers::Host;
             tls.accepts_simple_certificates = true;
-            tls.checks_caller_address = !self.peer_any_address;
-        } else if tls.identity.is_none() && self.peer_self_signed {
+            tls.checks_caller_address = !self.listen.peer_any_address;
+        } else if tls.identity.is_none() && self.listen.peer_self_signed {
             if tls.authority.is_some() {
                 return needs(
                     "--peer-ca",
@@ -263,19 +260,22 @@ impl ListenSettings {
             tls.servers = Servers::Unverified;
         }
         let callers = if tls.authority.is_some() { Callers::Nodes } else { Callers::All };
-        let (urls, has_own_urls) = (self.peer_listeners(config), !self.listen_peer.is_empty());
-        if self.peer_tls_only && !urls.iter().all(Url::is_encrypted) {
+        let urls = self.peer_listeners();
+        let has_own_urls = !self.listen.listen_peer.is_empty();
+        if self.listen.peer_tls_only && !urls.iter().all(Url::is_encrypted) {
             return needs("--peer-tls-only", "--peer-cert, and only URLs with TLS in --listen-peer");
         }
-        let uses_tls = urls.iter().any(Url::is_encrypted) || self.advertised(config).peer.is_encrypted();
-        Port { name: "peer", urls, has_own_urls, tls, uses_tls, callers }.checked(self.peer_self_signed)
+        let uses_tls = urls.iter().any(Url::is_encrypted) || self.advertised().peer.is_encrypted();
+        Port { name: "peer", urls, has_own_urls, tls, uses_tls, callers }
+            .checked(self.listen.peer_self_signed)
     }
 
-    fn shared_tls(&self, config: &Config) -> TlsOptions {
-        let files = config.encryption.as_ref().map(|encryption| encryption.files.clone());
+    fn shared_tls(&self) -> TlsOptions {
+        let files = self.encryption.as_ref().map(|encryption| encryption.files.clone());
         let mut tls = files.map(TlsOptions::from).unwrap_or_default();
-        (tls.min_version, tls.max_version) = (self.tls_min_version, self.tls_max_version);
-        tls.cipher_suites.clone_from(&self.tls_ciphers);
+        tls.min_version = self.listen.tls_min_version;
+        tls.max_version = self.listen.tls_max_version;
+        tls.cipher_suites.clone_from(&self.listen.tls_ciphers);
         tls
     }
 }

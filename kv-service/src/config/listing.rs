@@ -12,14 +12,17 @@ use crate::backup::UndoArgs;
 pub(super) const LIST: &str = "list";
 pub(super) const PLAN_UNDO: &str = "plan-undo";
 
-/// List the moments that a continuous backup can restore, without reading its full backups
+/// List the points in time that a continuous backup can restore
 ///
-/// The names of the objects show missing ones. Only kvd snapshot verify finds damage. Exit codes: 0 success, 1 the target
-/// cannot be read, 2 wrong usage, 8 an object is missing, 9 the newest moment is older than --max-age, 10 the target cannot tell.
+/// This does not read the full backups. It detects missing objects by name, but only kvd snapshot verify detects
+/// corruption.
+///
+/// Exit codes: 0 success, 1 unreadable target, 2 usage error, 8 missing object, 9 latest restore point older than
+/// --max-age, 10 inconclusive.
 #[derive(Debug, Parser)]
 #[command(name = LIST, display_order = 1, args = flags_of::<AgeArgs>())]
 pub(super) struct ListCommand {
-    /// The target of the continuous backup.
+    /// Continuous backup target, as given to --backup-to
     pub(super) target: PathBuf,
 }
 
@@ -27,29 +30,16 @@ pub(super) struct ListCommand {
 #[derive(Debug, Parser)]
 #[command(name = PLAN_UNDO, hide = true, args = flags_of::<MomentArgs>())]
 pub(super) struct PlanUndoCommand {
-    /// The target of the continuous backup.
+    /// Continuous backup target, as given to --backup-to
     pub(super) target: PathBuf,
     #[command(flatten)]
     pub(super) args: UndoArgs,
 }
 
 #[derive(Debug, Args)]
-#[command(about = None, long_about = None, next_help_heading = "Options for a continuous backup")]
+#[command(about = None, long_about = None, next_help_heading = "Continuous backup options")]
 pub(super) struct AgeArgs {
-    /// Exit with 9 if the newest moment that can be restored is older than this
+    /// Exit with code 9 if the latest restore point is older than this
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(super) max_age: Option<Duration>,
-}
-
-/// What a [`Verify`](super::SnapshotCommand::Verify) does instead of its usual work, or in addition.
-#[doc(hidden)]
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct ListingArgs {
-    /// Whether the command is `kvd snapshot list`.
-    pub reads_only_names: bool,
-    /// The limit for the age of the newest moment.
-    pub max_age: Option<Duration>,
-    /// The options of `kvd snapshot plan-undo`.
-    pub undo: Option<UndoArgs>,
 }

@@ -25,7 +25,7 @@ pub const FATAL: &str = "fatal";
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// Text that people can read.
+    /// Human-readable text.
     Human,
     /// One JSON object per line.
     Json,

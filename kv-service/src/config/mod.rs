@@ -1,24 +1,32 @@
 //! The configuration of a node. The program checks the configuration before it changes any file.
 //!
-//! [`Settings`] defines all settings. The values of the settings come from the command line,
-//! environment variables, a settings file and defaults, see `sources`. [`Config`] contains the
-//! checked options of one node.
+//! [`Settings`], [`ExtraSettings`] and [`ListenSettings`] declare the settings. Their values come from flags,
+//! environment variables, a config file and defaults. [`Config`] is the validated form of [`Settings`].
 //!
 //! All nodes of a cluster can use the same settings, except for the name, the folder and the
 //! addresses.
 
+// Those types are released, so they stop here. The rest of the crate sees an `Action` and a `NodeConfig`. To add a
+// setting, declare it in `extra`, resolve it in `node`, and read it where it takes effect.
+
+mod action;
 mod cli;
 mod compat;
 mod convert;
+mod effective;
 mod etcd;
 mod extra;
 mod file;
+mod headings;
 pub(crate) mod listen;
 mod listing;
 pub(crate) mod logging;
 mod memory;
+mod node;
+mod node_args;
 mod plausibility;
 pub(crate) mod port_zero;
+mod request_limits;
 mod settings;
 mod size;
 mod sources;
@@ -26,7 +34,6 @@ mod sources;
 mod tests;
 mod values;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -44,22 +51,25 @@ pub use cli::{
     Cli, Command, ExtraRecoverArgs, FileArg, InspectArgs, InspectCommand, RecoverArgs, RunArgs,
     SnapshotCommand,
 };
+pub use compat::Invocation;
+#[doc(hidden)]
+pub use compat::ListingArgs;
 pub use convert::{BackupFormat, ConvertArgs};
 pub use etcd::restore::{RestoreArgs, VerifyArgs};
 pub use extra::ExtraSettings;
 pub use file::{FileError, Place};
 pub use listen::{ListenError, ListenSettings};
-#[doc(hidden)]
-pub use listing::ListingArgs;
 pub use logging::LogFormat;
 pub use settings::{DataDir, Settings, TlsSettings};
 pub use size::{ByteSize, ByteSizeError};
-pub use sources::Invocation;
+
+pub(crate) use action::{Action, BackupSource, usage_error};
+pub(crate) use node::{ListenUrls, NetworkConfig, NodeConfig, PolicyConfig, ServiceConfig, ThreadsConfig};
+pub(crate) use node_args::NodeArgs;
+pub(crate) use request_limits::RequestLimits;
+pub(crate) use sources::{CommandLine, Sources};
 
 use crate::limits::MAX_REQUEST_FRAME_BYTES;
-use crate::memory::needed_limit;
-use crate::service::RequestLimits;
-use crate::store::Footprint;
 use crate::tasks::retention::Limits;
 
 /// The checked options of a node.
@@ -118,41 +128,6 @@ impl Config {
             join: join.into_iter().collect(),
             ..Settings::default()
         })
-    }
-
-    /// The settings that must be the same on all members, keyed by the names of their flags.
-    pub(crate) fn shared_settings(&self, extra: &ExtraSettings) -> BTreeMap<String, String> {
-        let time = |time: Duration| humantime::format_duration(time).to_string();
-        let drift =
-            self.raft.lease.map_or_else(|| "none".to_owned(), |lease| lease.max_drift_permille.to_string());
-        let settings = [
-            ("election-timeout", time(self.raft.election_timeout)),
-            ("heartbeat", time(self.raft.heartbeat_interval)),
-            ("lease-drift", drift),
-            ("quota", format!("{} B", self.limits.quota)),
-            ("snapshot-every", self.snapshots.alignment.to_string()),
-            ("snapshot-bytes", format!("{} B", self.snapshots.every_bytes)),
-            ("token-ttl", extra.token_ttl.map_or_else(|| "none".to_owned(), time)),
-            ("token-ttl-from-login", extra.token_ttl_from_login.to_string()),
-            ("upgrade-trial", extra.upgrade_trial.to_string()),
-            (
-                "backup-to",
-                extra.backup_to.as_ref().map_or_else(|| "none".to_owned(), |to| to.display().to_string()),
-            ),
-        ];
-        let retention = extra.archive(&self.dir).map(|archive| ("backup-retention", time(archive.retention)));
-        // Machines of different sizes are no problem while each one has enough memory.
-        let memory = extra.memory.map(|memory| {
-            let full = Footprint { live: self.limits.quota, ..Footprint::default() };
-            let is_enough = needed_limit(full) <= memory.bytes();
-            ("memory-limit", if is_enough { "enough".to_owned() } else { format!("{} B", memory.bytes()) })
-        });
-        settings
-            .into_iter()
-            .chain(retention)
-            .chain(memory)
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect()
     }
 
     fn unchecked(settings: Settings) -> Self {

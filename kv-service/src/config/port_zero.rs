@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::{Address, Config, ExtraSettings, Url};
+use super::{Address, NodeConfig, Url};
 
 /// A socket on which the node listens.
 #[derive(Clone, Debug)]
@@ -22,21 +22,22 @@ pub(super) fn replaced(address: &Address, number: u16) -> Option<Address> {
 }
 
 /// Gives each address with port 0 the port of the socket that fits it best.
-pub(crate) fn resolve(config: &mut Config, extra: &mut ExtraSettings, sockets: &[Socket]) {
-    let listen = &mut extra.listen;
+pub(crate) fn resolve(config: &mut NodeConfig, sockets: &[Socket]) {
+    let network = &mut config.network;
+    let listen = &mut network.listen;
     // The stored address must stay equal to that of its URL, so it takes the scheme of this URL.
     let stored = |port, address: &Address, urls: &[Url]| {
         let url = urls.iter().find(|url| url.address() == address).cloned();
         resolved(sockets, port, &url.unwrap_or_else(|| Url::new(address.clone(), false))).address().clone()
     };
-    let peer = stored("peer", &config.peer_address, &listen.peer_urls);
-    for own in config.join.iter_mut().filter(|address| **address == config.peer_address) {
+    let peer = stored("peer", &network.peer_address, &listen.peer_urls);
+    for own in network.join.iter_mut().filter(|address| **address == network.peer_address) {
         own.clone_from(&peer);
     }
-    config.peer_address = peer;
-    config.peer_listen = stored("peer", &config.peer_listen, &listen.listen_peer);
-    config.client_address = stored("client", &config.client_address, &listen.client_urls);
-    config.client_listen = stored("client", &config.client_listen, &listen.listen_client);
+    network.peer_address = peer;
+    network.peer_listen = stored("peer", &network.peer_listen, &listen.listen_peer);
+    network.client_address = stored("client", &network.client_address, &listen.client_urls);
+    network.client_listen = stored("client", &network.client_listen, &listen.listen_client);
     for (port, urls) in [
         ("client", &mut listen.listen_client),
         ("client", &mut listen.client_urls),
@@ -48,6 +49,8 @@ pub(crate) fn resolve(config: &mut Config, extra: &mut ExtraSettings, sockets: &
             *url = resolved(sockets, port, url);
         }
     }
+    config.membership.peer_urls = listen.peer_urls.iter().map(Url::to_string).collect();
+    config.membership.client_urls = listen.client_urls.iter().map(Url::to_string).collect();
 }
 
 /// Prefers the socket with the same URL, then one with the same scheme, and then one that has asked for port 0.

@@ -7,9 +7,11 @@ use std::env;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, FromArgMatches};
+use clap::Args;
 use kv_client::input::arguments::trim;
 
+use super::extra::defaults_of;
+use super::headings::{CLUSTER, LIMITS, LOGGING, NETWORK, RAFT, STORAGE, TLS};
 use super::logging::{LogFormat, check_filter};
 use super::{Address, ByteSize, ExtraSettings};
 
@@ -22,108 +24,107 @@ const UNLIMITED: &str = "unlimited";
 /// The settings of a node.
 #[derive(Clone, Debug, Args)]
 pub struct Settings {
-    /// Name of the node, unique in its cluster.
+    /// Node name, unique within the cluster
     #[arg(long, env = "KV_NAME", default_value = "n1")]
     pub name: String,
     /// The flag for the data folder.
     #[command(flatten)]
     pub folder: DataDir,
-    /// Address on which to listen for clients.
-    #[arg(long, env = "KV_CLIENT", value_name = "HOST:PORT", default_value = "127.0.0.1:7101")]
+    /// Address to listen on for client traffic
+    #[arg(long, env = "KV_CLIENT", value_name = "HOST:PORT", default_value = "127.0.0.1:7101", help_heading = NETWORK)]
     pub client: Address,
-    /// Address on which to listen for other nodes.
-    #[arg(long, env = "KV_PEER", value_name = "HOST:PORT", default_value = "127.0.0.1:7201")]
+    /// Address to listen on for peer traffic
+    #[arg(long, env = "KV_PEER", value_name = "HOST:PORT", default_value = "127.0.0.1:7201", help_heading = NETWORK)]
     pub peer: Address,
-    /// Peer addresses of all nodes that form a new cluster, including this node. Use the same list
-    /// on all these nodes [default: only this node, if its peer address is a loopback address]
-    #[arg(long, env = "KV_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
+    /// Peer addresses of the initial members of a new cluster, including this node. Use the same list on all of them
+    /// [default: only this node, if its peer address is a loopback address]
+    #[arg(long, env = "KV_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',', help_heading = CLUSTER)]
     pub join: Vec<Address>,
-    /// Join an existing cluster instead of creating a new one. The node waits until it is added
-    /// with kvctl member add or replace. The --join list then contains members of the existing
-    /// cluster, with or without this node.
-    #[arg(long, env = "KV_JOIN_EXISTING")]
+    /// Join an existing cluster instead of bootstrapping a new one. --join then lists existing members, with or without
+    /// this node, and the node waits until you add it with kvctl member add or kvctl member replace
+    #[arg(long, env = "KV_JOIN_EXISTING", help_heading = CLUSTER)]
     pub join_existing: bool,
-    /// Address at which clients reach this node [default: --client].
-    #[arg(long, env = "KV_ADVERTISE_CLIENT", value_name = "HOST:PORT")]
+    /// Address to advertise to clients [default: --client]
+    #[arg(long, env = "KV_ADVERTISE_CLIENT", value_name = "HOST:PORT", help_heading = NETWORK)]
     pub advertise_client: Option<Address>,
-    /// Address at which other nodes reach this node [default: --peer].
-    #[arg(long, env = "KV_ADVERTISE_PEER", value_name = "HOST:PORT")]
+    /// Address to advertise to the other nodes [default: --peer]
+    #[arg(long, env = "KV_ADVERTISE_PEER", value_name = "HOST:PORT", help_heading = NETWORK)]
     pub advertise_peer: Option<Address>,
     /// The certificates.
     #[command(flatten)]
     pub tls: TlsSettings,
-    /// Shortest time without a leader before this node starts an election. Use the same value on
-    /// all members.
+    /// Minimum time without hearing from a leader before this node starts an election. Use the same value on all
+    /// members
     #[arg(long, env = "KV_ELECTION_TIMEOUT", value_name = "TIME", default_value = "500ms",
-          value_parser = humantime::parse_duration)]
+          value_parser = humantime::parse_duration, help_heading = RAFT)]
     pub election_timeout: Duration,
-    /// Interval of the leader's heartbeats, at most half of the election timeout.
+    /// Heartbeat interval of the leader, at most half the election timeout
     #[arg(long, env = "KV_HEARTBEAT", value_name = "TIME", default_value = "100ms",
-          value_parser = humantime::parse_duration)]
+          value_parser = humantime::parse_duration, help_heading = RAFT)]
     pub heartbeat: Duration,
-    /// Allow reads with kvctl get --consistency lease: the leader answers them without a round trip
-    /// to other members. Such reads are correct only if the speeds of the members' clocks differ by
-    /// at most this many thousandths (10 is enough for synchronised clocks). Otherwise, such reads
-    /// can return outdated data without an error. Use the same value on all members. While a member runs
-    /// release 0.1.3 or an older one, also use the same --election-timeout [default: lease reads also need a round trip
-    /// to other members]
-    #[arg(long, env = "KV_LEASE_DRIFT", value_name = "PERMILLE")]
+    /// Enable lease reads (kvctl get --consistency lease), which the leader serves without a round trip to its
+    /// followers. The value is the maximum clock drift between members in parts per thousand; 10 is enough for
+    /// synchronised clocks. If the clocks drift faster, lease reads can silently return stale data. Use the same value
+    /// on all members, and also the same --election-timeout while any member runs 0.1.3 or older [default: off, so
+    /// lease reads take a round trip too]
+    #[arg(long, env = "KV_LEASE_DRIFT", value_name = "PERMILLE", help_heading = RAFT)]
     pub lease_drift: Option<u32>,
-    /// Time limit of a request whose client sets none.
+    /// Timeout for requests whose client does not set one
     #[arg(long, env = "KV_REQUEST_TIMEOUT", value_name = "TIME", default_value = "10s",
-          value_parser = humantime::parse_duration)]
+          value_parser = humantime::parse_duration, help_heading = LIMITS)]
     pub request_timeout: Duration,
-    /// Maximum number of connected clients. The node serves fewer if its limit of open files is too low.
-    #[arg(long, env = "KV_MAX_CLIENTS", value_name = "COUNT", default_value_t = 65536)]
+    /// Maximum number of client connections. The node accepts fewer if its open file limit is too low
+    #[arg(long, env = "KV_MAX_CLIENTS", value_name = "COUNT", default_value_t = 65536, help_heading = LIMITS)]
     pub max_clients: u32,
-    /// Memory for the requests, answers, streams and watches of all clients together. The node adds
-    /// 64 MiB that long requests cannot use.
-    #[arg(long, env = "KV_REQUEST_MEMORY", value_name = "SIZE", default_value = "256MiB")]
+    /// Memory budget shared by the requests, responses, streams and watches of all clients. The node adds a 64 MiB
+    /// reserve that large requests cannot use
+    #[arg(long, env = "KV_REQUEST_MEMORY", value_name = "SIZE", default_value = "256MiB", help_heading = LIMITS)]
     pub request_memory: ByteSize,
-    /// Maximum age of the history, or unlimited. Reads of older revisions fail.
-    #[arg(long, env = "KV_HISTORY_AGE", value_name = "TIME", default_value = UNLIMITED, value_parser = age)]
+    /// How long to keep old revisions, or unlimited. Older revisions are compacted and can no longer be read
+    #[arg(long, env = "KV_HISTORY_AGE", value_name = "TIME", default_value = UNLIMITED, value_parser = age,
+          help_heading = STORAGE)]
     pub history_age: Duration,
-    /// Maximum size of the history. If the history is larger, the node removes the oldest part. Without this setting,
-    /// the values of a large delete stay for an hour in addition.
-    #[arg(long, env = "KV_HISTORY_SIZE", value_name = "SIZE", default_value = "256MiB")]
+    /// Maximum size of the revision history, beyond which the oldest revisions are compacted. Unless you set this
+    /// explicitly, the values removed by a large delete are kept for an hour on top of the limit
+    #[arg(long, env = "KV_HISTORY_SIZE", value_name = "SIZE", default_value = "256MiB", help_heading = STORAGE)]
     pub history_size: ByteSize,
-    /// Maximum size of all keys, values and history. If the size reaches this limit, the cluster
-    /// accepts only deletes. Use the same value on all members.
-    #[arg(long, env = "KV_QUOTA", value_name = "SIZE", default_value = "8GiB")]
+    /// Storage quota for keys, values and history together. Once it is reached, the only writes that the cluster
+    /// accepts are deletes. Use the same value on all members
+    #[arg(long, env = "KV_QUOTA", value_name = "SIZE", default_value = "8GiB", help_heading = STORAGE)]
     pub quota: ByteSize,
-    /// Take a snapshot when the log has grown by this many bytes or by the size of the newest
-    /// snapshot, whichever is larger.
-    #[arg(long, env = "KV_SNAPSHOT_BYTES", value_name = "SIZE", default_value = "256MiB")]
+    /// Take a snapshot when the Raft log has grown by this much or by the size of the latest snapshot, whichever is
+    /// larger
+    #[arg(long, env = "KV_SNAPSHOT_BYTES", value_name = "SIZE", default_value = "256MiB", help_heading = STORAGE)]
     pub snapshot_bytes: ByteSize,
-    /// Take snapshots only at multiples of this log index. Use the same value on all members.
-    #[arg(long, env = "KV_SNAPSHOT_EVERY", value_name = "ENTRIES", default_value_t = 1024)]
+    /// Take snapshots only at log indexes that are multiples of this number. Use the same value on all members
+    #[arg(long, env = "KV_SNAPSHOT_EVERY", value_name = "ENTRIES", default_value_t = 1024, help_heading = STORAGE)]
     pub snapshot_every: u64,
-    /// Number of log entries to keep before the newest snapshot, for members that are slightly
-    /// behind. The node keeps at most about 1 GiB of them.
-    #[arg(long, env = "KV_LOG_RETAIN", value_name = "ENTRIES", default_value_t = 8192)]
+    /// Number of Raft log entries to keep before the latest snapshot, so that slow followers can catch up from the log.
+    /// Capped at about 1 GiB
+    #[arg(long, env = "KV_LOG_RETAIN", value_name = "ENTRIES", default_value_t = 8192, help_heading = STORAGE)]
     pub log_retain: u64,
-    /// Size of one file of the replicated log. On a small disk, the node uses an eighth of the disk instead.
-    #[arg(long, env = "KV_LOG_SEGMENT", value_name = "SIZE", default_value = "64MiB")]
+    /// Size of a Raft log segment file, capped at an eighth of the disk
+    #[arg(long, env = "KV_LOG_SEGMENT", value_name = "SIZE", default_value = "64MiB", help_heading = STORAGE)]
     pub log_segment: ByteSize,
-    /// Write log entries through the page cache. Writes cost more, but a lagging member and a restart
-    /// with a long log cause fewer reads of the disk.
-    #[arg(long, env = "KV_LOG_PAGE_CACHE")]
+    /// Write the Raft log through the page cache. Writes cost more, but catching up a lagging member or restarting with
+    /// a long log takes fewer disk reads
+    #[arg(long, env = "KV_LOG_PAGE_CACHE", help_heading = STORAGE)]
     pub log_page_cache: bool,
-    /// Level of the log messages, or levels per target, as in `info,raft_net=debug`.
+    /// Log level, or a level per target, as in `info,raft_net=debug`
     #[arg(long, env = "KV_LOG", value_name = "FILTER", default_value = "info",
-          value_parser = check_filter)]
+          value_parser = check_filter, help_heading = LOGGING)]
     pub log: String,
-    /// Format of the log messages.
-    #[arg(long, env = "KV_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t = LogFormat::Human)]
+    /// Log format
+    #[arg(long, env = "KV_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t = LogFormat::Human,
+          help_heading = LOGGING)]
     pub log_format: LogFormat,
 }
 
 /// The setting of the data folder, which several commands use.
 #[derive(Clone, Debug, Args)]
 pub struct DataDir {
-    /// Path of the data folder. The folder contains the identity of the node, so never copy it or
-    /// use it for another node [default: kvd in $XDG_DATA_HOME or ~/.local/share; /var/lib/kvd for
-    /// a user without a home folder]
+    /// Data directory. It holds the node's identity, so never copy it or reuse it for another node [default: kvd in
+    /// $XDG_DATA_HOME or ~/.local/share; /var/lib/kvd for a user without a home directory]
     #[arg(long, env = "KV_DIR", value_name = "DIR", default_value_os_t = usual_folder(), hide_default_value = true)]
     pub dir: PathBuf,
 }
@@ -132,19 +133,18 @@ pub struct DataDir {
 /// not encrypted, and everyone who reaches a port can use it.
 #[derive(Clone, Debug, Default, Args)]
 pub struct TlsSettings {
-    /// Certificate of the authority, as a PEM file. Both ports then accept only encrypted
-    /// connections, and only from programs with a certificate of this authority. kvctl cert
-    /// creates all files. New files are used without a restart
-    #[arg(long, env = "KV_TLS_CA", value_name = "FILE")]
+    /// CA certificate (PEM). Enables mutual TLS on both ports, so clients and peers need a certificate signed by this
+    /// CA. kvctl cert generates all the files, and the node reloads them without a restart
+    #[arg(long, env = "KV_TLS_CA", value_name = "FILE", help_heading = TLS)]
     pub tls_ca: Option<PathBuf>,
-    /// Certificate of this node, as a PEM file. It must contain the DNS name node.kvd
-    #[arg(long, env = "KV_TLS_CERT", value_name = "FILE")]
+    /// Node certificate (PEM), which must include the DNS name node.kvd
+    #[arg(long, env = "KV_TLS_CERT", value_name = "FILE", help_heading = TLS)]
     pub tls_cert: Option<PathBuf>,
-    /// Private key of the node's certificate, as a PEM file
-    #[arg(long, env = "KV_TLS_KEY", value_name = "FILE")]
+    /// Private key for --tls-cert (PEM)
+    #[arg(long, env = "KV_TLS_KEY", value_name = "FILE", help_heading = TLS)]
     pub tls_key: Option<PathBuf>,
-    /// Also accept clients without a certificate
-    #[arg(long, env = "KV_TLS_ANY_CLIENT")]
+    /// Do not require a client certificate on the client port
+    #[arg(long, env = "KV_TLS_ANY_CLIENT", help_heading = TLS)]
     pub tls_any_client: bool,
 }
 
@@ -166,9 +166,7 @@ impl Settings {
 impl Default for Settings {
     /// Returns the default values. Ignores the environment variables.
     fn default() -> Self {
-        let definitions = Self::definitions().mut_args(|setting| setting.env(None::<&'static str>));
-        let defaults = definitions.try_get_matches_from(["kvd"]).expect("each setting is optional");
-        Self::from_arg_matches(&defaults).expect("the defaults are valid")
+        defaults_of()
     }
 }
 

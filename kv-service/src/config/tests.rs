@@ -185,3 +185,37 @@ fn sizes_have_units() {
         assert!(bad.parse::<ByteSize>().is_err(), "{bad}");
     }
 }
+
+#[test]
+fn the_released_parser_reports_newer_snapshot_subcommands_as_verify() {
+    let parse = |line: &str| {
+        let parsed = Invocation::parse(format!("kvd snapshot {line}").split(' ').map(Into::into)).unwrap();
+        let Command::Snapshot(SnapshotCommand::Verify { file }) = &parsed.command else { panic!("{line}") };
+        assert_eq!(file, Path::new("b"));
+        parsed
+    };
+    let list = parse("list b --max-age=1s").listing;
+    assert!(list.reads_only_names && list.max_age == Some(Duration::from_secs(1)));
+    let convert = parse("convert b out --to=etcd --skip-hash-check --to-revision=7");
+    assert_eq!(convert.convert.unwrap().to, BackupFormat::Etcd);
+    assert!(convert.restore.verify.skip_hash_check && convert.restore.moment.to_revision == Some(7));
+    let undo = parse("plan-undo b --cluster=c --revision=9 --start=YQ== --end=Yg== --to-revision=7");
+    assert!(undo.listing.undo.is_some() && undo.restore.moment.to_revision == Some(7));
+}
+
+#[test]
+fn released_optional_settings_stay_unset_until_they_are_resolved() {
+    let parsed = Invocation::parse(["kvd", "run", "--backup-to=/b"].map(Into::into)).unwrap();
+    assert_eq!((parsed.extra.slow_request, parsed.extra.backup_retention), (None, None));
+    let config = NodeConfig::resolve(parse(&[]).unwrap(), &parsed.extra);
+    assert_eq!(config.service.slow_request, Duration::from_millis(500));
+    assert_eq!(config.backup.unwrap().retention, Duration::from_hours(72));
+}
+
+#[test]
+fn the_help_lists_etcd_and_groups_the_settings() {
+    assert!(Cli::command().render_help().to_string().contains("\n  etcd "));
+    let definitions = Settings::definitions();
+    let ungrouped = definitions.get_arguments().filter(|setting| setting.get_help_heading().is_none());
+    assert_eq!(ungrouped.filter_map(clap::Arg::get_long).collect::<Vec<_>>(), ["name", "dir"]);
+}

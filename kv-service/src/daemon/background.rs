@@ -11,17 +11,11 @@ use crate::node::bootstrap::{Ended, Newcomer, Note, SurvivorSearch, join_cluster
 use crate::node::data_folder::format::follow_cluster_version;
 use crate::node::disk_space;
 use crate::service::{Parts, Service, Shared, removal, upgrade};
+use crate::tasks::clock;
 use crate::tasks::workers::Workers;
-use crate::tasks::{clock, retention};
 
 /// Runs all tasks. Returns only if the cluster was recovered without this node.
-pub(super) async fn run(
-    service: Arc<Service>,
-    fs: impl Fs,
-    limits: retention::Limits,
-    log_reserve: Reserve,
-    note: Note,
-) -> Ended {
+pub(super) async fn run(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve, note: Note) -> Ended {
     let Parts { local, connector, forwarder, profile, files, shared, .. } = service.parts();
     let search = SurvivorSearch {
         connector: Arc::clone(connector),
@@ -36,18 +30,12 @@ pub(super) async fn run(
     tokio::select! {
         biased;
         ended = search.run() => ended,
-        never = tasks(service, fs, limits, log_reserve, note) => match never {},
+        never = tasks(service, fs, log_reserve, note) => match never {},
     }
 }
 
 /// The tasks take their handles from the parts of the service.
-async fn tasks(
-    service: Arc<Service>,
-    fs: impl Fs,
-    limits: retention::Limits,
-    log_reserve: Reserve,
-    note: Note,
-) -> Infallible {
+async fn tasks(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve, note: Note) -> Infallible {
     let Parts { node, local, connector, dir, shared, election_timeout, budget, profile, forwarder, .. } =
         service.parts();
     let Shared { clock, leases, watches, health, workers, .. } = shared.clone();
@@ -70,7 +58,7 @@ async fn tasks(
         membership,
         upgrade::run(Arc::clone(&service)),
         clock::run(clock.clone(), node.clone(), *election_timeout),
-        service.run_retention(limits),
+        service.run_retention(),
         health.run(node.clone(), watches.clone(), *election_timeout),
         // Each applied batch wakes the notifier. In its own task, that does not poll all the others.
         Workers::default().run(watches.clone().run(node.clone(), workers.clone())),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use raft_net::tls::{Identity, Tls, TlsError};
 
+use crate::config::NetworkConfig;
 use crate::config::listen::{Plan, Port};
-use crate::config::{Config, ExtraSettings};
 use crate::membership::url::Dials;
 
 /// What is wrong with the certificates of a node. Each text names the file and the remedy.
@@ -22,10 +22,9 @@ pub struct CertificateFindings {
 impl CertificateFindings {
     /// Reads the files of all ports with TLS. A file that cannot be read causes only a warning, because the settings
     /// can be meant for another machine or another user.
-    #[must_use]
-    pub fn of(config: &Config, extra: &ExtraSettings) -> Self {
+    pub(crate) fn examine(network: &NetworkConfig) -> Self {
         let mut findings = Self::default();
-        let plan = match extra.listen.plan(config) {
+        let plan = match network.plan() {
             Ok(plan) => plan,
             Err(error) => return Self { errors: vec![error.to_string()], ..findings },
         };

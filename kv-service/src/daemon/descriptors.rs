@@ -3,7 +3,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::config::ListenSettings;
+use crate::config::ListenUrls;
 
 /// The descriptors for the log, the snapshots, the runtimes and the connections to other nodes. A mapped segment needs
 /// no descriptor.
@@ -29,7 +29,7 @@ pub(super) struct Connections {
 
 impl Connections {
     /// Returns the limits for this process, with at most `max_clients` clients.
-    pub(super) fn of_process(max_clients: u32, listen: &ListenSettings) -> Self {
+    pub(super) fn of_process(max_clients: u32, listen: &ListenUrls<'_>) -> Self {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let limits = Self::within(open_files, max_clients, listen);
         if limits.clients < max_clients {
@@ -42,11 +42,11 @@ impl Connections {
         limits
     }
 
-    fn within(open_files: u64, max_clients: u32, listen: &ListenSettings) -> Self {
+    fn within(open_files: u64, max_clients: u32, listen: &ListenUrls<'_>) -> Self {
         let (own, peers) = (OWN.min(open_files / 2), PEERS.min(open_files / 4));
         let turned_away = TURNED_AWAY.min(open_files / 16);
-        let monitors = if listen.listen_metrics.is_empty() { 0 } else { MONITORS.min(open_files / 16) };
-        let sockets = listen.listen_client.len() + listen.listen_peer.len() + listen.listen_metrics.len();
+        let monitors = if listen.metrics.is_empty() { 0 } else { MONITORS.min(open_files / 16) };
+        let sockets = listen.client.len() + listen.peer.len() + listen.metrics.len();
         let clients = open_files
             .saturating_sub(own + peers + turned_away + monitors + sockets as u64)
             .min(max_clients.into());
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn clients_get_the_descriptors_that_remain() {
-        let mut listen = ListenSettings::default();
+        let mut listen = ListenUrls::default();
         let few = Connections { peers: 64, clients: 48, turned_away: 16, monitors: 0 };
         assert_eq!(Connections::within(256, 65_536, &listen), few);
         assert_eq!(Connections::within(65_536, 65_536, &listen).clients, 65_024);
@@ -82,7 +82,8 @@ mod tests {
             Connections::within(u64::MAX, 7, &listen),
             Connections { peers: 256, clients: 7, turned_away: 64, monitors: 0 }
         );
-        listen.listen_metrics.push("http://localhost:2381".parse().unwrap());
+        let metrics = ["http://localhost:2381".parse().unwrap()];
+        listen.metrics = &metrics;
         assert_eq!(
             Connections::within(256, 65_536, &listen),
             Connections { clients: 31, monitors: 16, ..few }

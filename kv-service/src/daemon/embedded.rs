@@ -15,7 +15,7 @@ use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Daemon, Ports, RunError, StartError, threads};
-use crate::config::{Address, Config, ExtraSettings, ListenSettings};
+use crate::config::{Address, Config, ExtraSettings, NodeConfig};
 use crate::node::Os;
 use crate::node::network::Network;
 
@@ -74,13 +74,16 @@ impl Node {
         Self::run(config, true).await
     }
 
-    async fn run(mut config: Config, has_ports: bool) -> Result<Self, StartError> {
-        config.dir = crate::layout::data(&config.dir);
-        let network = Network::new(config.encryption.as_ref())?;
+    async fn run(config: Config, has_ports: bool) -> Result<Self, StartError> {
+        let mut config = NodeConfig::resolve(config, &ExtraSettings::default());
+        config.locate_data();
+        // A node without ports has no callers to wait for.
+        config.membership.creates_at_once = !has_ports;
+        let threads = config.threads;
+        let network = Network::new(config.network.encryption.as_ref())?;
         let connector = network.connector();
-        let plan = ListenSettings::default().plan(&config);
-        let plan = plan.map_err(|error| TlsError::Options { reason: error.to_string() })?;
-        let address = config.client_address.clone();
+        let plan = config.network.plan().map_err(|error| TlsError::Options { reason: error.to_string() })?;
+        let address = config.network.client_address.clone();
         let (clients, arriving) = mpsc::channel(1);
         let (started, is_started) = oneshot::channel();
         let (stop, stopped) = oneshot::channel::<()>();
@@ -95,9 +98,7 @@ impl Node {
                     bound.map_or((None, None), |ports| (Some(ports.client), Some(ports.peer)));
                 let client = Box::new(Entrance { port: client, arriving: Some(arriving) });
                 let peer = Box::new(Entrance { port: peer, arriving: None });
-                // A node without ports has no callers to wait for.
-                let extra = ExtraSettings { create_at_once: !has_ports, ..ExtraSettings::default() };
-                Daemon::start(&Os, config, &extra, Ports { client, peer, network }, None, workers).await
+                Daemon::start(&Os, config, Ports { client, peer, network }, None, workers).await
             };
             match started_daemon.await {
                 Err(error) => drop(started.send(Err(error))),
@@ -112,7 +113,7 @@ impl Node {
             Ok(())
         };
         let thread = thread::Builder::new().name("kv-node".to_owned());
-        thread.spawn(|| threads::block_on(&ExtraSettings::default(), serve)).map_err(StartError::Threads)?;
+        thread.spawn(move || threads::block_on(threads, serve)).map_err(StartError::Threads)?;
         is_started.await.unwrap_or_else(|_| Err(StartError::Runtime(io::ErrorKind::Other.into())))?;
         Ok(Self { address, clients, connector, stop, ended })
     }

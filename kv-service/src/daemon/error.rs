@@ -7,7 +7,6 @@ use tokio::task::JoinError;
 
 use super::recovery::RecoverError;
 use crate::backup::BackupError;
-use crate::config::ExtraSettings;
 use crate::config::ListenError;
 use crate::node::StartError;
 use crate::node::remedies::Words;
@@ -40,11 +39,8 @@ pub enum RunError {
     Ended,
 }
 
-/// Returns the message of an error, with the remedy that works under these settings.
-#[doc(hidden)]
-#[must_use]
-pub fn explain(error: &(dyn Error + 'static), extra: &ExtraSettings) -> String {
-    let words = if extra.etcd_membership { Words::ETCD } else { Words::KVD };
+/// Returns the message of an error, with a remedy that names the commands in `words`.
+pub(crate) fn explain(error: &(dyn Error + 'static), words: &'static Words) -> String {
     if let Some(RunError::Start(start)) = error.downcast_ref()
         && let StartError::Folder(folder) = &**start
     {

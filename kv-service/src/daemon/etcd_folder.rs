@@ -7,8 +7,8 @@ use raft_net::connector::Listener;
 use tokio::sync::watch;
 
 use super::{Ports, StartError};
+use crate::config::NodeConfig;
 use crate::config::listen::Plan;
-use crate::config::{Config, ExtraSettings};
 use crate::layout::{self, Contents};
 use crate::membership::url::Dials;
 use crate::memory::Limit;
@@ -16,16 +16,16 @@ use crate::server::waiting;
 use crate::takeover;
 
 /// A node on trial keeps the flat layout, which the previous release opens.
-fn settings(config: &Config, extra: &ExtraSettings) -> takeover::Settings {
+fn settings(config: &NodeConfig) -> takeover::Settings {
     takeover::Settings {
         dir: config.dir.clone(),
-        wal_dir: extra.etcd_wal_dir.clone().unwrap_or_else(|| takeover::usual_wal_dir(&config.dir)),
+        wal_dir: config.startup.etcd_wal_dir.clone(),
         name: config.name.clone(),
-        client_address: config.client_address.to_string(),
-        quota: config.limits.quota,
-        memory_limit: extra.memory.map(Limit::bytes),
-        nests: !extra.upgrade_trial,
-        is_alone: extra.force_new_cluster,
+        client_address: config.network.client_address.to_string(),
+        quota: config.service.retention.quota,
+        memory_limit: config.memory.limit.map(Limit::bytes),
+        nests: !config.membership.is_on_trial,
+        is_alone: config.startup.force_new_cluster,
     }
 }
 
@@ -34,24 +34,23 @@ fn settings(config: &Config, extra: &ExtraSettings) -> takeover::Settings {
 ///
 /// # Errors
 /// The takeover would be refused.
-#[doc(hidden)]
-pub fn check_takeover(config: &Config, extra: &ExtraSettings) -> Result<Option<String>, String> {
-    if !extra.etcd_folder || Contents::of(&config.dir) != Contents::Etcd {
+pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, String> {
+    if !config.startup.etcd_folder || Contents::of(&config.dir) != Contents::Etcd {
         return Ok(None);
     }
     let dir = config.dir.display();
-    match takeover::preview(&settings(config, extra)) {
+    match takeover::preview(&settings(config)) {
         Ok(checked) => checked.map(|()| Some(format!("{dir}: this member passes the checks of a takeover"))),
         Err(reason) => Ok(Some(format!("warning: {dir}: the data of etcd cannot be checked now: {reason}"))),
     }
 }
 
 /// etcd ignores `--initial-cluster` after its first start, so that list can have `http` for members that use TLS by now.
-pub(super) fn correct_schemes(plan: &mut Plan, config: &Config, extra: &ExtraSettings) {
+pub(super) fn correct_schemes(plan: &mut Plan, config: &NodeConfig) {
     let is_in_doubt = plan.dials == Dials::Both && plan.listed.iter().any(|url| !url.is_encrypted());
-    if extra.etcd_folder
+    if config.startup.etcd_folder
         && is_in_doubt
-        && let Some(recorded) = takeover::recorded_urls(&settings(config, extra))
+        && let Some(recorded) = takeover::recorded_urls(&settings(config))
     {
         plan.listed = recorded;
     }
@@ -59,13 +58,12 @@ pub(super) fn correct_schemes(plan: &mut Plan, config: &Config, extra: &ExtraSet
 
 /// Takes over the data of etcd, or gives a new directory its layout. Answers probes meanwhile.
 pub(super) async fn prepare(
-    config: &Config,
-    extra: &ExtraSettings,
+    config: &NodeConfig,
     ports: &mut Ports,
     metrics: &mut Option<Box<dyn Listener>>,
 ) -> Result<(), StartError> {
-    let settings = settings(config, extra);
-    if takeover::is_due(&config.dir) {
+    let settings = settings(config);
+    if layout::needs_takeover(&config.dir) {
         let note = watch::Sender::new(None);
         let connector = ports.network.connector();
         let monitors = async {

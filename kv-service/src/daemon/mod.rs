@@ -9,6 +9,7 @@
 mod access_file;
 mod background;
 mod certificates;
+mod compat;
 mod descriptors;
 pub(crate) mod embedded;
 mod error;
@@ -20,7 +21,6 @@ mod opening;
 mod ports;
 mod preload;
 pub(crate) mod recovery;
-mod settings;
 mod signals;
 mod threads;
 
@@ -39,19 +39,20 @@ pub use crate::node::StartError;
 pub use crate::node::data_folder::FolderError;
 #[doc(hidden)]
 pub use certificates::CertificateFindings;
-pub use error::{RunError, explain};
-pub use etcd_folder::check_takeover;
+pub use compat::{run, run_with};
+pub use error::RunError;
+pub(crate) use error::explain;
+pub(crate) use etcd_folder::check_takeover;
 
 use crate::backup::continuous::{self, Archiver, BackupHost};
-use crate::config::{Config, ExtraSettings, port_zero};
-use crate::layout;
+use crate::config::{NodeConfig, port_zero};
 use crate::limits::QUIET_START_TIME;
 use crate::memory::{Limit, Memory};
 use crate::node::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
 use crate::node::data_folder::DataFolder;
 use crate::node::wiring::{Connected, Wired, transfer_leadership};
 use crate::node::{Os, calls, places};
-use crate::server::{Server, ServerContext};
+use crate::server::{Monitoring, Policy, Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
 use crate::store::{SharedAccess, Store};
@@ -70,38 +71,27 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum time to wait until the clients have received the last answers.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Runs a node until the process receives SIGTERM or SIGINT. A second signal ends the process
-/// immediately.
-///
-/// # Errors
-/// [`RunError`] if the node could not start, or had to stop.
-pub fn run(config: Config) -> Result<(), RunError> {
-    run_with(config, &ExtraSettings::default())
-}
-
-/// Like [`run`], with further settings.
-///
-/// # Errors
-/// The errors of [`run`].
-pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
-    threads::block_on(extra, async |workers| {
+/// Runs a node until the process receives SIGTERM or SIGINT.
+pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
+    let is_like_etcd = config.membership.is_like_etcd;
+    let has_etcd_folder = config.startup.etcd_folder;
+    threads::block_on(config.threads, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
         descriptors::raise_limit();
-        let mut plan = extra.listen.plan(&config)?;
-        etcd_folder::correct_schemes(&mut plan, &config, extra);
-        let (mut ports, mut metrics, sockets) = Ports::bind(plan, extra.socket_mode).await?;
-        let extra = &mut extra.clone();
-        port_zero::resolve(&mut config, extra, &sockets);
-        if extra.etcd_membership {
+        let mut plan = config.network.plan()?;
+        etcd_folder::correct_schemes(&mut plan, &config);
+        let (mut ports, mut metrics, sockets) = Ports::bind(plan, config.network.socket_mode).await?;
+        port_zero::resolve(&mut config, &sockets);
+        if is_like_etcd {
             etcd_lines::listening(&sockets);
         }
         let dir = config.dir.clone();
         let start = async {
-            if extra.etcd_folder {
-                etcd_folder::prepare(&config, extra, &mut ports, &mut metrics).await?;
+            if has_etcd_folder {
+                etcd_folder::prepare(&config, &mut ports, &mut metrics).await?;
             }
-            config.dir = layout::data(&dir);
-            Daemon::start(&Os, config, extra, ports, metrics, workers).await
+            config.locate_data();
+            Daemon::start(&Os, config, ports, metrics, workers).await
         };
         // A new node can wait for its peers without a time limit.
         let daemon = tokio::select! {
@@ -111,7 +101,7 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
                 return Ok(());
             }
         };
-        if extra.etcd_folder {
+        if has_etcd_folder {
             etcd_folder::mark(&dir);
         }
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
@@ -125,7 +115,7 @@ pub fn run_with(mut config: Config, extra: &ExtraSettings) -> Result<(), RunErro
             tracing::info!("{signal}: stopping; a second signal ends the node at once");
         };
         let supervised = async {
-            if extra.etcd_membership {
+            if is_like_etcd {
                 // As with etcd, a rolling restart continues only after this member has caught up.
                 etcd_lines::until_ready(&service, &sockets).await;
             }
@@ -164,37 +154,37 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
 
 fn shared_state(
     host: &impl BackupHost,
-    config: &Config,
+    config: &NodeConfig,
     journal: Option<&Journal>,
     (access, memory): (SharedAccess, &Memory),
     workers: Workers,
 ) -> Shared {
     let clock = ClusterClock::on(host.clock(), journal.map(|journal| journal.clock().clone()));
-    let quota = Quota::new(config.limits.quota);
+    let quota = Quota::new(config.service.retention.quota);
     let activity = Arc::clone(memory.activity());
     Shared { clock, quota, access, activity, workers, ..Shared::default() }
 }
 
-fn new_journal(host: &impl BackupHost, extra: &ExtraSettings) -> Journal {
+fn new_journal(host: &impl BackupHost, config: &NodeConfig) -> Journal {
     let clock = WallClock::new(host.system_clock(), host.clock());
-    Journal::new(clock).limited_to(Limit::fit(extra.memory, MAX_JOURNAL_BYTES, 8))
+    Journal::new(clock).limited_to(Limit::fit(config.memory.limit, MAX_JOURNAL_BYTES, 8))
 }
 
 /// Starts to measure the memory, which the load of the store already needs.
 fn start_memory(
-    config: &mut Config,
-    extra: &ExtraSettings,
+    config: &mut NodeConfig,
     workers: &Workers,
 ) -> Result<(Arc<Budget>, Arc<Memory>), StartError> {
-    let budget = Budget::new(config.request_memory);
-    let is_on_tmpfs = extra.memory.is_some_and(|limit| limit.includes(&config.dir));
+    let budget = Budget::new(config.memory.request_bytes);
+    let is_on_tmpfs = config.memory.limit.is_some_and(|limit| limit.includes(&config.dir));
     if is_on_tmpfs {
         tracing::info!(
             "the data directory is on tmpfs, so its log and snapshots count towards the memory limit"
         );
-        settings::fit_log(config, extra);
+        config.fit_log();
     }
-    let memory = Memory::new(extra.memory, workers.count(), is_on_tmpfs, Arc::<Budget>::clone(&budget));
+    let memory =
+        Memory::new(config.memory.limit, workers.count(), is_on_tmpfs, Arc::<Budget>::clone(&budget));
     memory.start().map_err(StartError::Threads)?;
     Ok((budget, memory))
 }
@@ -214,21 +204,19 @@ fn start_archiver<H: BackupHost>(
 impl<F: Fs> Daemon<F> {
     pub(crate) async fn start(
         host: &impl BackupHost<Fs = F>,
-        mut config: Config,
-        extra: &ExtraSettings,
+        mut config: NodeConfig,
         mut ports: Ports,
         mut metrics: Option<Box<dyn Listener>>,
         workers: Workers,
     ) -> Result<Self, StartError> {
         let channels = node::channels();
         let (note, noted) = watch::channel(None);
-        let shared_settings = config.shared_settings(extra);
-        let (budget, memory) = start_memory(&mut config, extra, &workers)?;
+        let shared_settings = config.shared_settings();
+        let (budget, memory) = start_memory(&mut config, &workers)?;
         let Opening { folder, opened, local, profile, transport, ancestors, access, preloaded } =
-            Opening::of(host, &config, extra, (&mut ports, &mut metrics), &channels.0, (&note, &memory))
-                .await?;
-        let limits = Connections::of_process(config.max_clients, &extra.listen);
-        let journal = extra.archive(&config.dir).map(|_| new_journal(host, extra));
+            Opening::of(host, &config, (&mut ports, &mut metrics), &channels.0, (&note, &memory)).await?;
+        let limits = Connections::of_process(config.network.max_clients, &config.network.listen_urls());
+        let journal = config.backup.is_some().then(|| new_journal(host, &config));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
         let connected = Connected {
             opened,
@@ -239,46 +227,47 @@ impl<F: Fs> Daemon<F> {
             transport,
             max_incoming: limits.peers,
             channels,
-            raft: settings::of_raft(&config, extra),
-            snapshots: config.snapshots.clone(),
+            raft: config.raft,
+            snapshots: config.snapshots,
         };
         let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(preloaded);
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(host, store, node::ExtraParts::default())?;
-        let archiver = start_archiver(host, &folder, extra.archive(&config.dir).zip(journal), &node, &shared);
+        let archiver = start_archiver(host, &folder, config.backup.zip(journal), &node, &shared);
 
         let (stopping, stop) = watch::channel(false);
         let service = Arc::new(Service::new(service::Parts {
             node: node.clone(),
             local,
             profile,
-            advertised: extra.listen.advertised(&config),
-            settings: settings::of_service(&config, extra),
-            request_limits: extra.request_limits(),
+            advertised: config.network.advertised(),
+            config: config.service,
+            request_limits: config.request_limits,
             election_timeout: forwarder.election_timeout,
             forwarder,
             seed: host.seed(),
             connector: ports.network.connector(),
             log: log_stats,
             traffic,
-            dir: config.dir.clone(),
+            dir: config.dir,
             files: folder.side_files(),
             ancestors,
             note: noted,
             shared,
             budget,
             memory,
-            request_timeout: config.request_timeout,
             shared_settings,
             stopping: stop.clone(),
             tls: ports.network.tls(),
             backup: archiver.as_ref().map(Archiver::health),
         }));
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
-        let server = settings::server(context, ports.client, metrics, limits, extra);
+        let monitoring = metrics.map(|listener| Monitoring::new(listener, limits.monitors));
+        let policy = Policy::new(config.policy);
+        let server =
+            Server::new(context, ports.client, limits.clients, limits.turned_away, policy, monitoring);
         let peers = calls::Server::start(streams, Arc::clone(&service));
-        let tasks = background::run(service.clone(), folder.fs().clone(), config.limits, log_reserve, note);
-        let background = Box::pin(tasks);
+        let background = Box::pin(background::run(service.clone(), folder.fs().clone(), log_reserve, note));
         let mut daemon = Self { node, task, server, stopping, service, background, peers, archiver, folder };
         daemon.await_foundation().await.map(|()| daemon)
     }

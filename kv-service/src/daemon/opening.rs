@@ -15,7 +15,7 @@ use raft_net::connector::{Connector, Listener};
 use super::migration::Migration;
 use super::preload::Preload;
 use super::{Ports, StartError, access_file, recovery};
-use crate::config::{Config, ExtraSettings, Url};
+use crate::config::{NodeConfig, Url};
 use crate::membership::Profile;
 use crate::membership::newcomer::Start;
 use crate::membership::roster::{self, Details};
@@ -44,21 +44,21 @@ impl<F: Fs> Opening<F> {
     /// Can wait for other nodes without a time limit, and answers the probes on all ports meanwhile.
     pub(super) async fn of(
         host: &impl Host<Fs = F>,
-        config: &Config,
-        extra: &ExtraSettings,
+        config: &NodeConfig,
         (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
         sinks: &Sinks,
         (note, memory): (&Note, &Memory),
     ) -> Result<Self, StartError> {
-        let (folder, connector, mut profile) =
-            (host.lock(&config.dir)?, ports.network.connector(), extra.profile());
+        let folder = host.lock(&config.dir)?;
+        let connector = ports.network.connector();
+        let mut profile = config.membership.clone();
         let new_cluster = ClusterId(u128::from(host.seed()) << 64 | u128::from(host.seed()));
-        recovery::force_once(&folder, config, extra, &connector, new_cluster).await?;
+        recovery::force_once(&folder, config, &connector, new_cluster).await?;
         prepare(&folder, config, &profile, (ports, metrics), note).await?;
         let log = &config.log;
         look_ahead(&folder, config, &profile, &connector).await?;
-        let (migration, peers) =
-            (Migration::examine(&folder)?, Peers::among(&config.join, config.peer_address.as_str()));
+        let migration = Migration::examine(&folder)?;
+        let peers = Peers::among(&config.network.join, config.network.peer_address.as_str());
         let is_recovered = !folder.recoveries()?.is_empty();
         let preload = if is_recovered { None } else { Preload::start(&folder, memory) };
         let mut opened = folder.open(log, sinks, peers)?;
@@ -85,11 +85,11 @@ impl<F: Fs> Opening<F> {
             recovery::complete(&folder, log)?;
             opened = folder.open(log, sinks, peers)?;
         }
-        announce(config, extra, &opened, &local);
+        announce(config, &opened, &local);
         promise::outlast_earlier(&folder.side_files(), &config.raft).await;
         profile.has_moved = has_moved(&opened, &local, &profile);
         let mut transport = migration.transport();
-        let is_encrypted = extra.listen.advertised(config).peer.is_encrypted();
+        let is_encrypted = config.network.advertised().peer.is_encrypted();
         warn_of_other_scheme(members.as_ref(), local.node_id, is_encrypted);
         (transport.addresses_need_certificate, transport.connectors) = (is_encrypted, connectors);
         transport.further_addresses = roster::peer_addresses;
@@ -107,7 +107,7 @@ impl<F: Fs> Opening<F> {
 /// Gives a new folder its identity, which can need other nodes.
 async fn prepare(
     folder: &DataFolder<impl Fs>,
-    config: &Config,
+    config: &NodeConfig,
     profile: &Profile,
     (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
     note: &Note,
@@ -129,7 +129,7 @@ async fn prepare(
 /// Refuses a mistyped folder before it is opened.
 async fn look_ahead(
     folder: &DataFolder<impl Fs>,
-    config: &Config,
+    config: &NodeConfig,
     profile: &Profile,
     connector: &Arc<dyn Connector>,
 ) -> Result<(), StartError> {
@@ -168,18 +168,18 @@ fn warn_of_other_scheme(members: Option<&Configuration>, id: NodeId, is_encrypte
     }
 }
 
-fn local(config: &Config, node_id: NodeId, cluster_id: Option<ClusterId>) -> Local {
+fn local(config: &NodeConfig, node_id: NodeId, cluster_id: Option<ClusterId>) -> Local {
     Local {
         node_id,
         name: config.name.clone(),
-        peer_address: config.peer_address.to_string(),
-        client_address: config.client_address.to_string(),
+        peer_address: config.network.peer_address.to_string(),
+        client_address: config.network.client_address.to_string(),
         cluster_id,
-        join: config.join.iter().map(ToString::to_string).collect(),
+        join: config.network.join.iter().map(ToString::to_string).collect(),
     }
 }
 
-fn announce(config: &Config, extra: &ExtraSettings, opened: &Opened<impl Fs>, local: &Local) {
+fn announce(config: &NodeConfig, opened: &Opened<impl Fs>, local: &Local) {
     opened.findings.trace();
     let state = opened.recovered.hard_state;
     let cluster_id =
@@ -193,8 +193,8 @@ fn announce(config: &Config, extra: &ExtraSettings, opened: &Opened<impl Fs>, lo
         name = %local.name,
         node_id = %local.node_id,
         %cluster_id,
-        client = %sockets(&extra.listen.listen_client, config.client_listen.as_str()),
-        peer = %sockets(&extra.listen.listen_peer, config.peer_listen.as_str()),
+        client = %sockets(config.network.listen_urls().client, config.network.client_listen.as_str()),
+        peer = %sockets(config.network.listen_urls().peer, config.network.peer_listen.as_str()),
         fresh = opened.recovered.last == EntryId::ZERO,
         term = %state.current_term,
         last_entry = %opened.recovered.last,
@@ -202,7 +202,7 @@ fn announce(config: &Config, extra: &ExtraSettings, opened: &Opened<impl Fs>, lo
         "node starting, with its data in {}",
         absolute(&config.dir).unwrap_or_else(|_| config.dir.clone()).display()
     );
-    let urls = extra.listen.advertised(config).client.of(&local.client_address);
+    let urls = config.network.advertised().client.of(&local.client_address);
     if let Some(url) = urls.iter().find(|url| url.starts_with("http")) {
         tracing::info!("the dashboard and the key browser are at {url}/ui");
     }

@@ -41,7 +41,6 @@ use error::ConnectionError;
 use handshake::{Caller, Capacity, introduce};
 use native::Connection;
 pub(crate) use rpc::policy::Policy;
-pub(crate) use rpc::tokens::Tokens;
 use rpc::{Api, Scope};
 
 use crate::limits::guards::GUARD_REMINDER;

@@ -14,10 +14,9 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::{Service, Shared};
-use crate::limits::DEFAULT_HISTORY_BYTES;
+use crate::config::ServiceConfig;
 use crate::store::{Alarm, AlarmKind, ExtraCommand, VERSION_3};
-use crate::tasks::deletions::{UNDO_STAY, WATCH_STAY};
-use crate::tasks::retention::{self, Limits, PAUSE};
+use crate::tasks::retention::{self, PAUSE};
 
 /// A lack of room that no replicated alarm reports yet.
 #[derive(Debug, Default)]
@@ -28,12 +27,10 @@ pub(super) struct Unreported {
 
 impl Service {
     /// Keeps the store within its limits, and reports a lack of room. Returns when the node has stopped.
-    pub(crate) async fn run_retention(&self, limits: Limits) {
+    pub(crate) async fn run_retention(&self) {
         let Shared { quota, clock, .. } = self.parts.shared.clone();
-        let revisions = self.parts.settings.history_revisions;
-        // A program that embeds a node sets the limit directly.
-        let is_chosen = self.parts.settings.has_history_size || limits.history_bytes != DEFAULT_HISTORY_BYTES;
-        let deleted_stay = if is_chosen { WATCH_STAY } else { UNDO_STAY };
+        let ServiceConfig { retention: limits, history_revisions: revisions, deleted_stay, .. } =
+            self.parts.config;
         tokio::select! {
             biased;
             () = retention::run(limits, revisions, deleted_stay, (quota, &self.parts.memory), clock, self.parts.node.clone()) => {}

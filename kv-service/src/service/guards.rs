@@ -81,7 +81,7 @@ impl Service {
             names a user here. Start the node with TLS, --client-ca and --client-cert-users (etcd's --trusted-ca-file and \
             --client-cert-auth), and use a certificate with the common name root";
         let is_locked_out =
-            !self.parts.settings.has_certificate_users && self.access().needs_root_certificate();
+            !self.parts.config.has_certificate_users && self.access().needs_root_certificate();
         is_locked_out.then(|| text.to_owned())
     }
 

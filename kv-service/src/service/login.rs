@@ -271,7 +271,7 @@ impl Service {
         let service = Arc::clone(self);
         spawn(async move {
             let is_stored = service.cluster_version() >= Some(VERSION_3);
-            let bcrypt_cost = service.parts.settings.bcrypt_cost.filter(|_| is_stored);
+            let bcrypt_cost = service.parts.config.bcrypt_cost.filter(|_| is_stored);
             let Some(change) = service.logins.hash_password(change, bcrypt_cost).await else {
                 return reply.send(service.refused(Refusal::Busy));
             };

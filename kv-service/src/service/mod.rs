@@ -34,7 +34,6 @@ pub(crate) mod removal;
 mod renewals;
 mod reply;
 mod request;
-mod settings;
 mod status;
 mod top;
 pub(crate) mod upgrade;
@@ -84,8 +83,7 @@ use reads::{Read, Subject};
 pub(crate) use renewals::Renewed;
 pub(crate) use reply::{Answered, CallId, Outlet, Reply};
 use request::Effect;
-pub(crate) use request::{Caller, Request, RequestContext, RequestLimits};
-pub(crate) use settings::Settings;
+pub(crate) use request::{Caller, Request, RequestContext};
 #[cfg(test)]
 pub(crate) use status::Fitness;
 pub(crate) use status::{Told, member_status};
@@ -93,6 +91,7 @@ use top::{LastScan, Load, SlowLog, Stage};
 pub(crate) use top::{Meter, Trace, Watching};
 
 use crate::backup::continuous;
+use crate::config::{RequestLimits, ServiceConfig};
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::membership::Profile;
 use crate::membership::url::Advertised;
@@ -157,10 +156,8 @@ pub(crate) struct Parts {
     pub(crate) shared: Shared,
     pub(crate) budget: Arc<Budget>,
     pub(crate) memory: Arc<Memory>,
-    pub(crate) settings: Settings,
+    pub(crate) config: ServiceConfig,
     pub(crate) request_limits: RequestLimits,
-    /// The time limit for a request whose client sets no time limit.
-    pub(crate) request_timeout: Duration,
     /// See [`NodeStatus::shared_settings`](kv_client::protocol::NodeStatus::shared_settings).
     pub(crate) shared_settings: BTreeMap<String, String>,
     /// The time without a message from a member after which the member counts as unreachable.
@@ -203,7 +200,7 @@ impl Service {
             lease_ids: LeaseIds::new(parts.seed),
             peers: Client::new(&parts.budget, None),
             permits: Permits::of_node(parts.shared.workers.count(), parts.memory.limit()),
-            load: Arc::new(Load::new(SlowLog::new(parts.settings.slow_request, parts.shared.access.clone()))),
+            load: Arc::new(Load::new(SlowLog::new(&parts.config, parts.shared.access.clone()))),
             last_scan: LastScan::default(),
             divergence: divergence::Divergence::load(&parts),
             parts,
@@ -302,7 +299,7 @@ impl Service {
     /// Returns the time limit of a request whose client waits for `millis` milliseconds. If `millis` is 0,
     /// returns the default time limit.
     pub(crate) fn time_limit(&self, millis: u32) -> Duration {
-        let usual = self.parts.request_timeout;
+        let usual = self.parts.config.request_timeout;
         let wait = if millis == 0 { usual } else { Duration::from_millis(millis.into()) };
         wait.min(usual.max(MAX_REQUEST_TIMEOUT))
     }

@@ -8,9 +8,8 @@ use raft_core::fs::{Fs, StdFs};
 
 use super::Settings;
 use super::fence::Fence;
-use super::switch::ASIDE;
 use crate::backup::etcd::folder::{EtcdFolder, Member};
-use crate::layout::{ETCD_LOG, MEMBER};
+use crate::layout::{ASIDE, ETCD_LOG, MEMBER};
 use crate::memory;
 use crate::store::Footprint;
 

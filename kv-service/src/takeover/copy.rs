@@ -5,11 +5,11 @@ use std::io::{self, ErrorKind, Write};
 
 use super::plan::Plan;
 use super::source::reason;
-use super::switch::{PLAN, UNFINISHED};
+use super::switch::PLAN;
 use super::{Settings, checks};
 use crate::backup::etcd::folder::Member;
 use crate::backup::{Backup, NewNode, RestoreOptions, restore_with};
-use crate::layout;
+use crate::layout::{self, UNFINISHED};
 use crate::store::{Loaded, Store};
 
 /// The cluster that the copy belongs to.

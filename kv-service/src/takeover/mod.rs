@@ -32,7 +32,7 @@ use raft_net::connector::{Connector, Listener};
 use tokio::sync::oneshot;
 
 use crate::backup::etcd::folder::{EtcdFolder, Member};
-use crate::layout::{Contents, ETCD_LOG, MEMBER};
+use crate::layout::{MEMBER, UNFINISHED};
 use crate::membership::url::Url;
 use crate::node::bootstrap::Note;
 use copy::NewCluster;
@@ -96,15 +96,6 @@ impl Settings {
     }
 }
 
-pub(crate) fn usual_wal_dir(dir: &Path) -> PathBuf {
-    dir.join(MEMBER).join(ETCD_LOG)
-}
-
-/// Whether [`run`] has work in this directory.
-pub(crate) fn is_due(dir: &Path) -> bool {
-    switch::is_decided(dir) || Contents::of(dir) == Contents::Etcd
-}
-
 /// Takes over the data directory, which can need the other members for an unlimited time. As in etcd, the recorded peer
 /// URLs count, and not those of the settings. Dropping the future is like a crash.
 pub(crate) async fn run(
@@ -128,7 +119,7 @@ pub(crate) async fn run(
         format!(
             "{}: cannot move the files of {} into it: {error}. No data is lost: correct that, and start the node again",
             dir.display(),
-            switch::UNFINISHED
+            UNFINISHED
         )
     })?;
     tracing::warn!(

@@ -17,33 +17,13 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::fence::Fence;
-use crate::layout::{self, ETCD_DATABASE, ETCD_LOG, MEMBER};
+use crate::layout::{self, ETCD_LOG, MEMBER, UNFINISHED, aside, displaced_member};
 
-/// The temporary directory.
-pub(super) const UNFINISHED: &str = "takeover.part";
-
-/// The file in it that states the plan for which its data is complete.
+/// The file in [`UNFINISHED`] that states the plan for which its data is complete.
 pub(super) const PLAN: &str = "plan.json";
-
-/// The name of etcd's directory `member` after the takeover.
-pub(super) const ASIDE: &str = "etcd.old";
 
 pub(super) fn is_decided(dir: &Path) -> bool {
     displaced_member(dir).is_some()
-}
-
-/// The place of etcd's directory `member` within the temporary directory.
-fn displaced_member(dir: &Path) -> Option<PathBuf> {
-    let unfinished = dir.join(UNFINISHED);
-    let exchanged = unfinished.join(MEMBER);
-    if exchanged.join(ETCD_DATABASE).exists() {
-        return Some(exchanged);
-    }
-    [true, false].into_iter().map(|nests| aside(&unfinished, nests)).find(|path| path.exists())
-}
-
-fn aside(dir: &Path, nests: bool) -> PathBuf {
-    if nests { dir.join(MEMBER).join(ASIDE) } else { dir.join(ASIDE) }
 }
 
 /// The point of no return.
@@ -89,7 +69,7 @@ pub(super) fn complete(dir: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::Contents;
+    use crate::layout::{Contents, ETCD_DATABASE};
 
     /// Prepares a directory with the data of etcd, and its copy.
     fn prepared(nests: bool) -> tempfile::TempDir {

@@ -26,7 +26,7 @@ use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
 use crate::backup::{LONG_REVISION_ADVICE, warning_of_clock};
-use crate::config::{Address, Config, Encryption, ExtraSettings};
+use crate::config::{Address, Config, Encryption, ExtraSettings, NetworkConfig, NodeConfig};
 use crate::daemon::Ports;
 use crate::daemon::recovery::Examined;
 pub use crate::daemon::recovery::{Alive, RecoverError};
@@ -98,11 +98,12 @@ impl Survivor {
     /// # Errors
     /// The errors of [`ask_others`](Self::ask_others).
     pub fn ask_others_with(&self, config: &Config, extra: &ExtraSettings) -> Result<(), RecoverError> {
-        let plan =
-            extra.listen.plan(config).map_err(|error| TlsError::Options { reason: error.to_string() })?;
-        let others: Vec<_> =
-            config.join.iter().filter(|listed| **listed != config.peer_address).cloned().collect();
-        self.ask(&Ports::connector(&plan)?, &others)
+        self.ask_others_over(&NodeConfig::resolve(config.clone(), extra).network)
+    }
+
+    pub(crate) fn ask_others_over(&self, network: &NetworkConfig) -> Result<(), RecoverError> {
+        let plan = network.plan().map_err(|error| TlsError::Options { reason: error.to_string() })?;
+        self.ask(&Ports::connector(&plan)?, &network.other_peers())
     }
 
     fn ask(&self, connector: &Arc<dyn Connector>, listed: &[Address]) -> Result<(), RecoverError> {

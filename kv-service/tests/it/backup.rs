@@ -136,6 +136,24 @@ async fn a_restore_warns_if_the_clock_is_behind_the_revisions_of_the_backup() {
 }
 
 #[tokio::test]
+async fn a_restore_accepts_the_flags_that_its_warning_about_long_revisions_names() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    let file = cluster.scratch().join("backup");
+    cluster.kvctl(&["snapshot", "save", file.to_str().unwrap()]).await.succeeds();
+    let restore = |name: &str, flags: &[&str]| {
+        let dir = cluster.scratch().join(name);
+        snapshot("restore", &file, &[&["--dir", dir.to_str().unwrap()], flags].concat()).succeeds().out
+    };
+    let first = restore("first", &[]);
+    let advice = first.lines().find(|line| line.contains("16 digits")).expect(&first);
+    let flags: Vec<_> =
+        advice.split([' ', ',']).filter(|word| word.starts_with("--") || *word == "1000000000").collect();
+    let second = restore("second", &flags);
+    assert!(!second.contains("16 digits"), "{second}");
+}
+
+#[tokio::test]
 async fn a_backup_does_not_replace_a_link() {
     let cluster = Cluster::start(1);
     cluster.leader().await;

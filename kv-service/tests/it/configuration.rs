@@ -142,3 +142,25 @@ fn by_default_only_its_size_limits_the_history() {
     assert_setting(&text, "history-age = \"unlimited\"", "default");
     assert_setting(&text, "history-size = \"256MiB\"", "default");
 }
+
+#[test]
+fn an_unset_setting_shows_its_default_in_a_line_that_can_be_uncommented() {
+    let defaults = [
+        "backup-retention = \"3days\"",
+        "log-to = [\"stderr\"]",
+        "max-concurrent-streams = 16384",
+        "max-txn-ops = 1024",
+        "slow-request = \"500ms\"",
+        "tls-max-version = \"TLS1.3\"",
+        "tls-min-version = \"TLS1.2\"",
+        "watch-progress-interval = \"1m\"",
+    ];
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let (_, text) = config(file.path(), &[], &[]);
+    for setting in defaults {
+        assert_setting(&text, &format!("# {setting}"), "default");
+    }
+    fs::write(&file, defaults.join("\n")).unwrap();
+    let (code, text) = config(file.path(), &[], &[]);
+    assert_eq!(code, Some(0), "{text}");
+}

@@ -52,15 +52,27 @@ fn row(setting: &Arg) -> Option<String> {
 #[test]
 fn the_reference_lists_each_setting() {
     let command = Cli::command();
-    let rows = command.find_subcommand("run").unwrap().get_arguments().map(|setting| {
-        row(setting)
-            .unwrap_or_else(|| panic!("{} needs a flag, a variable and a description", setting.get_id()))
-    });
-    let head = "# Settings\n\n\
-        Each setting of `kvd run` has a flag and an environment variable. The settings file uses the name of the flag\n\
-        without `--`. [Install](install.md#settings) describes the file and the priorities.\n\n\
-        | flag | variable | default | meaning |\n|---|---|---|---|\n";
-    compare("settings.md", &format!("{head}{}", rows.collect::<String>()));
+    let mut groups = Vec::<(&str, String)>::new();
+    for setting in command.find_subcommand("run").unwrap().get_arguments() {
+        let row = row(setting)
+            .unwrap_or_else(|| panic!("{} needs a flag, a variable and a description", setting.get_id()));
+        let heading = setting.get_help_heading().unwrap_or("General");
+        match groups.iter_mut().find(|(known, _)| *known == heading) {
+            Some((_, rows)) => *rows += &row,
+            None => groups.push((heading, row)),
+        }
+    }
+    let mut text = "# Settings\n\n\
+        Every `kvd run` setting can be given as a flag, as an environment variable, or in the\n\
+        [config file](install.md#settings), in that order of precedence. Config file keys are the flag names without `--`.\n\
+        `kvd config` prints the effective values and where each one comes from.\n"
+        .to_owned();
+    for (heading, rows) in groups {
+        text += &format!(
+            "\n## {heading}\n\n| flag | environment variable | default | description |\n|---|---|---|---|\n{rows}"
+        );
+    }
+    compare("settings.md", &text);
 }
 
 #[test]

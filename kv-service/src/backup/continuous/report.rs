@@ -41,7 +41,7 @@ pub struct Findings {
     pub is_recent: bool,
     /// Whether a check has failed, but only in ways that a healthy backup can cause: its first full backup may be in
     /// progress, or its format does not record that the cluster is idle.
-    pub is_inconclusive: bool,
+    pub(crate) is_inconclusive: bool,
 }
 
 /// What can be restored from the chains of a cluster.

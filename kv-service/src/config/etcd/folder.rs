@@ -6,7 +6,6 @@ use raft_core::fs::StdFs;
 
 use crate::layout::{self, Contents};
 use crate::node::data_folder::{DataFolder, LOG, SNAPSHOTS};
-use crate::takeover;
 
 /// Fails for a folder in which a node would start with an empty store beside other data. A node that already keeps its
 /// files beside those of etcd continues to start.
@@ -20,7 +19,7 @@ pub(in crate::config) fn refuse_other_data(dir: &Path) -> Result<(), String> {
 /// Whether the folder has joined a cluster or was restored, so that it knows the members.
 pub(super) fn is_initialised(dir: &Path) -> bool {
     let data = layout::data(dir);
-    takeover::is_due(dir)
+    layout::needs_takeover(dir)
         || matches!(DataFolder::identify(&StdFs, &data), Ok(Some((_, Some(_)))))
         || data.join(SNAPSHOTS).read_dir().is_ok_and(|mut files| files.next().is_some())
 }

@@ -24,36 +24,12 @@ use clap::error::ErrorKind;
 use kv_client::escape::printable;
 
 use super::Settings;
+use super::extra::TUNING;
 use given::Given;
 pub(super) use translation::Translation;
 
 /// The version of etcd that `--version` reports. It equals the version in the API.
 const VERSION: &str = "3.6.0";
-
-/// The settings that keep their variables `KV_…`, because no flag of etcd expresses them. The other
-/// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
-pub(super) const TUNING: [&str; 20] = [
-    "backup-retention",
-    "backup-to",
-    "client-threads",
-    "create-at-once",
-    "history-size",
-    "lease-drift",
-    "log",
-    "log-page-cache",
-    "log-retain",
-    "log-segment",
-    "log-to",
-    "max-clients",
-    "memory-limit",
-    "others-are-lost",
-    "request-memory",
-    "request-timeout",
-    "slow-request",
-    "snapshot-bytes",
-    "snapshot-every",
-    "upgrade-trial",
-];
 
 /// The image of `kvd` sets the variables of these settings, and `kvctl` reads those that start with `tls-`.
 const OF_OTHERS: [&str; 4] = ["alone-without-join", "client", "dir", "peer"];
@@ -66,6 +42,14 @@ pub(super) fn recognise(words: &[OsString]) -> Option<(&'static str, &[OsString]
         [_, first, second, flags @ ..] if first == "config" && second == "etcd" => Some(("config", flags)),
         _ => None,
     }
+}
+
+/// The entry for `kvd etcd` in the help and the man pages. [`recognise`] takes such a command line before `clap` sees it.
+pub(super) fn command() -> clap::Command {
+    clap::Command::new("etcd")
+        .about("Run a node with etcd's flags, environment variables and config file (see kvd etcd --help)")
+        .override_help(table::help())
+        .display_order(1)
 }
 
 /// Explains a flag of etcd or `etcdctl` that a command of `kvd` does not have.

@@ -15,7 +15,7 @@ use crate::config::{MomentArgs, Settings};
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct VerifyArgs {
-    /// Accept a snapshot of etcd without a valid hash, such as a copy of member/snap/db. A backup of kvd always needs its hash
+    /// Accept an etcd snapshot without a valid hash, such as a copy of member/snap/db. A kvd backup is always checked
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
           default_value_t = false, default_missing_value = "true")]
     pub skip_hash_check: bool,
@@ -23,40 +23,41 @@ pub struct VerifyArgs {
 
 /// Further options of [`SnapshotCommand::Restore`](crate::config::SnapshotCommand::Restore).
 #[derive(Clone, Debug, Default, Args)]
-#[command(about = None, long_about = None, next_help_heading = "Options for snapshots of etcd")]
+#[command(about = None, long_about = None, next_help_heading = "Restore options")]
 #[non_exhaustive]
 pub struct RestoreArgs {
     /// How to check the file.
     #[command(flatten)]
     pub verify: VerifyArgs,
-    /// The data folder, instead of --dir. This flag and the flags --initial-… select the defaults of
-    /// etcdutl: the name default, and the folder NAME.etcd
+    /// Data directory, overriding --dir. This flag and the --initial-… flags select etcdutl's defaults: the name
+    /// "default" and the directory NAME.etcd
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// All members of the new cluster. Restore the same file on each of them [default: only this node]
     #[arg(long, value_name = "NAME=URL,…")]
     initial_cluster: Option<String>,
-    /// Only nodes with the same token form a cluster together
+    /// Token that all members of the new cluster must share
     #[arg(long, value_name = "TEXT", default_value = DEFAULT_TOKEN)]
     pub initial_cluster_token: String,
-    /// Peer URLs of this node [default: port 2380 of localhost]
+    /// Peer URLs of this node [default: localhost, port 2380]
     #[arg(long, value_name = "URL,…")]
     initial_advertise_peer_urls: Option<String>,
-    /// Raise the revision by this number, if clients have seen later revisions than the snapshot has
+    /// Advance the revision by this amount, in case clients have seen revisions newer than the backup. Requires
+    /// --mark-compacted
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     pub bump_revision: u64,
-    /// Remove the history before the raised revision. --bump-revision requires this flag
+    /// Compact the history up to the new revision. Requires --bump-revision
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
           default_value_t = false, default_missing_value = "true")]
     mark_compacted: bool,
-    /// Leave out the history before the newest revision, so that the new cluster, and the restore of a file, need less memory
+    /// Restore only the latest revision. The new cluster then needs less memory, as does restoring from a file
     #[arg(long)]
     pub without_history: bool,
-    /// No restored lease expires for this time after the start, unless it is renewed. Use it with kvctl
+    /// Keep restored leases from expiring for this long after startup, or until they are renewed. For use with kvctl
     /// import --keep-revisions
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     pub hold_leases: Duration,
-    /// Ignored: the log is in the data folder
+    /// Ignored: kvd keeps its log in the data directory
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<String>,
     /// Ignored: the store is in memory
@@ -116,7 +117,7 @@ impl RestoreArgs {
         Ok(())
     }
 
-    pub(in crate::config) fn warnings(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
         let log = self.wal_dir.as_ref().map(|_| "ignoring --wal-dir: the log is in the data folder");
         let map = self
             .initial_memory_map_size

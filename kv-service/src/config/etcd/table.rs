@@ -18,7 +18,7 @@ pub(super) enum Treatment {
     IgnoredIfOn(&'static str),
     /// The node does not start, unless the value is `false` or `off`.
     Refused(&'static str),
-    /// The node does not start with an empty data folder. Later, the flag has no effect in etcd either.
+    /// The node does not start with an empty data directory. Later, the flag has no effect in etcd either.
     RefusedAtFirst(&'static str),
 }
 
@@ -30,7 +30,7 @@ impl Treatment {
             Converted(effect) => ("honoured", effect.into()),
             Ignored(reason) | IgnoredIfOn(reason) => ("ignored", reason.into()),
             Refused(reason) => ("refused", reason.into()),
-            RefusedAtFirst(reason) => ("refused with an empty data folder", reason.into()),
+            RefusedAtFirst(reason) => ("refused with an empty data directory", reason.into()),
         }
     }
 }
@@ -59,17 +59,17 @@ pub(super) fn find(name: &str) -> Option<Flag> {
 }
 
 pub(super) fn help() -> String {
-    let mut text = "Runs a node of kvd with the settings of etcd\n\n\
-        Usage: kvd etcd [FLAGS], or etcd [FLAGS] if the program has that name\n\n\
-        Each flag --some-name is also a variable ETCD_SOME_NAME. The flags become settings of kvd run,\n\
-        which kvd config etcd [FLAGS] prints.\n\n"
+    let mut text = "Run a kvd node with etcd's flags, environment variables and config file\n\n\
+        Usage: kvd etcd [FLAGS], or etcd [FLAGS] if the binary is installed under that name\n\n\
+        Every flag --some-name can also be set with the environment variable ETCD_SOME_NAME. The flags are\n\
+        translated into kvd run settings; kvd config etcd [FLAGS] prints the result.\n\n"
         .to_owned();
     for (flags, treatment) in TABLE {
         text.extend(flags.iter().map(|(name, _)| format!("  --{name}\n")));
         let (verdict, detail) = treatment.describe();
         text += &format!("      {verdict}: {detail}\n");
     }
-    text += "\nEach other flag of kvd run works too, and has priority: see kvd run --help.\n";
+    text += "\nAll other kvd run flags are accepted too, and take precedence. See kvd run --help.\n";
     text
 }
 
@@ -79,14 +79,17 @@ const TLS_VERSION: Kind = Choice(&["TLS1.2", "TLS1.3"]);
 type Group = (&'static [(&'static str, Kind)], Treatment);
 
 const TABLE: &[Group] = &[
-    (&[("help", Switch), ("version", Switch)], Converted("prints the text, and exits")),
-    (&[("config-file", Text)], Converted("reads a YAML file, which replaces all flags and variables")),
+    (&[("help", Switch), ("version", Switch)], Converted("prints the help or version and exits")),
+    (
+        &[("config-file", Text)],
+        Converted("reads a YAML config file, which replaces all flags and environment variables"),
+    ),
     (&[("name", Text)], Converted("sets `--name`; default `default`")),
     (&[("data-dir", Text)], Converted("sets `--dir` and `--etcd-folder`; default `NAME.etcd`")),
     (&[("listen-client-urls", Text)], Converted("sets `--listen-client`; default `http://localhost:2379`")),
     (
         &[("listen-client-http-urls", Text)],
-        Converted("adds to `--listen-client`, or without the gateway to `--listen-metrics`"),
+        Converted("adds to `--listen-client`, or to `--listen-metrics` if the JSON gateway is disabled"),
     ),
     (&[("listen-peer-urls", Text)], Converted("sets `--listen-peer`; default `http://localhost:2380`")),
     (&[("listen-metrics-urls", Text)], Converted("sets `--listen-metrics`")),
@@ -98,7 +101,7 @@ const TABLE: &[Group] = &[
     (
         &[("initial-cluster", Text)],
         Converted(
-            "sets `--join` to the first URL of each member, and `--join-urls` to those with another scheme",
+            "sets `--join` to each member's first URL, and `--join-urls` to those whose scheme differs from this node's",
         ),
     ),
     (
@@ -111,7 +114,9 @@ const TABLE: &[Group] = &[
     (&[("election-timeout", Number)], Converted("sets `--election-timeout`; default 1000 ms")),
     (
         &[("quota-backend-bytes", Signed)],
-        Converted("sets `--quota` and `--history-size`, which count memory; default 2 GiB"),
+        Converted(
+            "sets `--quota` and `--history-size`, which measure memory rather than disk space; default 2 GiB",
+        ),
     ),
     (
         &[("auto-compaction-mode", Choice(&["periodic", "revision"])), ("auto-compaction-retention", Text)],
@@ -136,7 +141,7 @@ const TABLE: &[Group] = &[
     (
         &[("peer-client-cert-auth", Switch)],
         Converted(
-            "needs `--peer-trusted-ca-file`, with which each caller needs a certificate; with only `https` listeners, sets `--peer-tls-only`",
+            "requires `--peer-trusted-ca-file`, which enables mutual TLS; sets `--peer-tls-only` if all peer listeners use `https`",
         ),
     ),
     (&[("peer-client-cert-file", Text)], Same("peer-dial-cert")),
@@ -161,7 +166,7 @@ const TABLE: &[Group] = &[
     (
         &[("auth-token", Text), ("auth-token-ttl", Number)],
         Converted(
-            "sets `--token-ttl`; default 300 s. `jwt` sets `--token-ttl-from-login`; its keys are not used",
+            "sets `--token-ttl`; default 300 s. `jwt` sets `--token-ttl-from-login`, but the JWT signing keys are not used",
         ),
     ),
     (
@@ -171,7 +176,7 @@ const TABLE: &[Group] = &[
     (
         &[("log-format", Choice(&["json", "console"]))],
         Converted(
-            "sets `--log-format`; default `json`, with the fields of etcd. Most messages are those of kvd",
+            "sets `--log-format`; default `json`, with etcd's field names but mostly kvd's own messages",
         ),
     ),
     (&[("force-new-cluster", Switch)], Same("force-new-cluster")),
@@ -228,7 +233,9 @@ const TABLE: &[Group] = &[
     ),
     (
         &[("wal-dir", Text)],
-        Converted("sets `--etcd-wal-dir`, for a takeover. The log of kvd is in the data folder"),
+        Converted(
+            "sets `--etcd-wal-dir`, which is used only for a takeover; kvd keeps its own log in the data directory",
+        ),
     ),
     (
         &[
@@ -327,7 +334,7 @@ const TABLE: &[Group] = &[
             ("warning-apply-duration", Time),
             ("experimental-warning-apply-duration", Time),
         ],
-        Converted("the shortest of these times sets `--slow-request`"),
+        Converted("sets `--slow-request` to the shortest of these durations"),
     ),
     (
         &[("metrics", Text)],

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::table::Treatment;
 use super::*;
-use crate::config::{Command, Invocation, Settings, SnapshotCommand};
+use crate::config::{Action, Command, CommandLine, Invocation, Settings, SnapshotCommand};
 
 /// Returns the output of `kvd config etcd` with its warnings. Words that start with `ETCD_` are variables.
 fn config(line: &str) -> Result<String, String> {
@@ -14,12 +14,12 @@ fn config(line: &str) -> Result<String, String> {
     let variables = variables.iter().filter_map(|word| word.split_once('='));
     let variables: Vec<_> = variables.map(|(name, value)| (name.into(), value.into())).collect();
     let flags: Vec<_> = flags.into_iter().map(Into::into).collect();
-    let invocation =
-        translate(&flags, &variables).and_then(|settings| Invocation::translated("config", settings));
-    let invocation = invocation.map_err(|error| error.to_string())?;
-    let Command::Config(args) = &invocation.command else { panic!("another command") };
-    let config = invocation.check(args.settings.clone())?;
-    let text = invocation.effective(Some(&config)) + &invocation.warnings().join("\n");
+    let parsed =
+        translate(&flags, &variables).and_then(|settings| CommandLine::translated("config", settings));
+    let CommandLine { action, sources } = parsed.map_err(|error| error.to_string())?;
+    let Action::ShowConfig(node) = action else { panic!("another command") };
+    let config = node.resolve(&sources)?;
+    let text = node.effective(&sources, Some(&config)) + &node.warnings(&sources).join("\n");
     Ok(text.replace('"', "").split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
 }
 

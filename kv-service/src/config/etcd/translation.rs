@@ -12,8 +12,7 @@ use super::folder;
 use super::given::{Given, is_own_switch};
 use super::syntax::{Kind, boolean, duration};
 use super::table::{self, Treatment};
-use crate::config::Url;
-use crate::service::RequestLimits;
+use crate::config::{RequestLimits, Url};
 use crate::store::bcrypt;
 
 const DEFAULT_CLIENT: &str = "http://localhost:2379";

@@ -14,7 +14,7 @@ use raft_core::types::ClusterId;
 use raft_net::connector::Connector;
 
 use super::{Examined, RecoverError};
-use crate::config::{Config, ExtraSettings};
+use crate::config::NodeConfig;
 use crate::node::StartError;
 use crate::node::data_folder::{DataFolder, Mark};
 use crate::store::LEAST_SKIPPED;
@@ -24,22 +24,22 @@ const LASTING_REFUSAL: &str = "The refusal lasts until this node starts without 
 
 pub(in crate::daemon) async fn force_once<F: Fs>(
     folder: &DataFolder<F>,
-    config: &Config,
-    extra: &ExtraSettings,
+    config: &NodeConfig,
     connector: &Arc<dyn Connector>,
     new_cluster: ClusterId,
 ) -> Result<(), StartError> {
-    let overrides = extra.others_are_lost && !folder.has_mark(Mark::Overridden)?;
-    if extra.others_are_lost && !(overrides && extra.force_new_cluster) {
+    let startup = &config.startup;
+    let overrides = startup.others_are_lost && !folder.has_mark(Mark::Overridden)?;
+    if startup.others_are_lost && !(overrides && startup.force_new_cluster) {
         tracing::warn!(
             "ignoring --others-are-lost, which acts only at its first start, and with --force-new-cluster: remove the flag. \
              To use it again, start once without both flags, and then with both"
         );
     }
-    if !extra.others_are_lost {
+    if !startup.others_are_lost {
         folder.set_mark(Mark::Overridden, false)?;
     }
-    if extra.force_new_cluster {
+    if startup.force_new_cluster {
         if folder.has_mark(Mark::Forced)? {
             tracing::warn!(
                 "ignoring --force-new-cluster, because the last start had it too: remove the flag"
@@ -53,14 +53,14 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
             );
         }
     }
-    folder.set_mark(Mark::Forced, extra.force_new_cluster)?;
-    folder.set_mark(Mark::Overridden, extra.others_are_lost)?;
+    folder.set_mark(Mark::Forced, startup.force_new_cluster)?;
+    folder.set_mark(Mark::Overridden, startup.others_are_lost)?;
     Ok(folder.set_mark(Mark::Refused, false)?)
 }
 
 async fn force<F: Fs>(
     folder: &DataFolder<F>,
-    config: &Config,
+    config: &NodeConfig,
     overrides: bool,
     connector: &Arc<dyn Connector>,
     new_cluster: ClusterId,
@@ -78,8 +78,7 @@ async fn force<F: Fs>(
     };
     let examined = Examined::of(folder, &config.log, new_cluster, true).map_err(failed)?;
     if !overrides {
-        let listed: Vec<_> =
-            config.join.iter().filter(|listed| **listed != config.peer_address).cloned().collect();
+        let listed = config.network.other_peers();
         if let Err(error) = examined.check_others(folder, &listed, connector).await {
             folder.set_mark(Mark::Refused, true)?;
             return Err(StartError::NotForced { reason: format!("{error}. {LASTING_REFUSAL}") });

@@ -18,12 +18,12 @@ use prost::Message;
 
 pub(crate) use range::{range, stream as range_stream};
 
+use crate::config::RequestLimits;
 use crate::server::rpc::call::{Call, Manner, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::responses::Outgoing;
 use crate::server::rpc::status::{Code, Status};
-use crate::service::RequestLimits;
 use crate::store::VERSION_3;
 
 pub(crate) async fn put(mut call: Call, request: PutRequest) -> Result<PutResponse, Status> {

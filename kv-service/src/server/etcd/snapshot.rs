@@ -94,8 +94,7 @@ pub(crate) async fn stream(api: Arc<Api>, mut requests: Requests, answers: Answe
     requests.next::<SnapshotRequest>().await?;
     // As with etcd, the playbook for a lost majority first saves a snapshot at the survivor.
     let download =
-        Download::start(&api, api.service.parts().settings.etcd_snapshots, WithoutLeader::SavesOwnLog)
-            .await?;
+        Download::start(&api, api.service.parts().config.etcd_snapshots, WithoutLeader::SavesOwnLog).await?;
     // etcd does not count the hash, which is the last part.
     let uncounted = if download.has_etcd_format { HASH_BYTES } else { 0 };
     let pass = |part, left: u64| {
@@ -133,7 +132,7 @@ pub(crate) async fn locked_out_users(api: &Api) -> Response<Outgoing> {
     if api.check_operator().await.is_err() {
         return text(StatusCode::FORBIDDEN, "only the role root may list the users\n");
     }
-    let (access, matters) = (api.service.access(), api.service.parts().settings.etcd_snapshots);
+    let (access, matters) = (api.service.access(), api.service.parts().config.etcd_snapshots);
     let names = if matters { access.users_without_bcrypt() } else { Vec::new() };
     Encoding::Json.whole(serde_json::json!(names).to_string().into())
 }

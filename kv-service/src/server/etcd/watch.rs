@@ -29,9 +29,8 @@ use long_revision::LongRevision;
 use watcher::{Found, Watcher};
 
 use crate::limits::{
-    DEFAULT_PROGRESS_INTERVAL, FAILED_STEP_BACKOFF, MAX_EAGER_PROGRESS_WATCHES, MAX_PROGRESS_BACKOFF,
-    MAX_WATCH_READS_PER_TURN, MAX_WATCH_REQUESTS_PER_BATCH, MIN_PROGRESS_BACKOFF, MIN_PROGRESS_INTERVAL,
-    RESTRICTED_CONNECTION_TIMEOUT,
+    FAILED_STEP_BACKOFF, MAX_EAGER_PROGRESS_WATCHES, MAX_PROGRESS_BACKOFF, MAX_WATCH_READS_PER_TURN,
+    MAX_WATCH_REQUESTS_PER_BATCH, MIN_PROGRESS_BACKOFF, RESTRICTED_CONNECTION_TIMEOUT,
 };
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
@@ -85,8 +84,7 @@ struct ProgressRequest {
 
 /// Serves a stream of watches until the client closes the stream.
 pub(crate) async fn serve(api: Arc<Api>, mut requests: Requests, answers: Answers) -> Result<(), Status> {
-    let interval = api.service.parts().settings.watch_progress_interval.unwrap_or(DEFAULT_PROGRESS_INTERVAL);
-    let interval = interval.max(MIN_PROGRESS_INTERVAL);
+    let interval = api.service.parts().config.watch_progress_interval;
     let mut stream =
         Stream { api, answers, inbox: Arc::default(), open: Open::default(), revision: 0, needed_bytes: 0 };
     let (mut waiting, mut is_over, mut report) = (Batch::new(), false, pin!(sleep(interval)));

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use super::http2::{self, Resources};
 use super::routes;
-use crate::limits::{DEFAULT_CALLS_PER_CONNECTION, MAX_HTTP_HEADER_BYTES};
+use crate::limits::MAX_HTTP_HEADER_BYTES;
 use crate::server::error::ConnectionError;
 use crate::server::rpc::Api;
 use crate::server::rpc::body::Incoming;
@@ -43,7 +43,7 @@ pub(crate) async fn serve(
     api: Api,
 ) -> Result<(), ConnectionError> {
     let (stopping, calls) = (api.stopping.clone(), Arc::clone(api.service.grpc_calls()));
-    let max_streams = api.policy.max_streams.map_or(DEFAULT_CALLS_PER_CONNECTION, |most| most.get() as usize);
+    let max_streams = api.service.parts().config.max_streams;
     let (resources, api) =
         (Resources { account: Arc::clone(&api.client.memory), calls, max_streams }, Arc::new(api));
     let answer = move |request| routes::answer(Arc::clone(&api), version, request);

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep_until};
 use super::admission::Admission;
 use super::outbox::{Outbox, View};
 use super::requests;
+use crate::config::RequestLimits;
 use crate::limits::{
     IDLE_READ_BUFFER_BYTES, MAX_IDLE_WRITE_BUFFER_BYTES, MAX_REQUEST_FRAME_BYTES,
     MAX_REQUESTS_PER_CONNECTION, READ_BUFFER_BYTES, REQUEST_ARRIVAL_TIMEOUT, REQUEST_FRAME_LIMITS,
@@ -30,7 +31,7 @@ use crate::limits::{
 use crate::server::ServerContext;
 use crate::server::error::ConnectionError;
 use crate::server::handshake::Introduced;
-use crate::service::{Caller, Client, RequestLimits, Service, Share, Use};
+use crate::service::{Caller, Client, Service, Share, Use};
 
 /// The duration of the timer if no timeout is scheduled.
 const LONG: Duration = Duration::from_secs(3600);

@@ -1,12 +1,11 @@
 //! The operator's rules for the requests of all clients.
 
-use std::num::NonZeroU32;
-
 use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
 use kv_client::browsing::TOOL_HEADER;
 use raft_net::connector::Access;
 
 use super::tokens::Tokens;
+use crate::config::PolicyConfig;
 
 /// The item of a list that allows everything.
 const ANY: &str = "*";
@@ -18,8 +17,6 @@ pub(crate) struct Policy {
     pub(crate) has_certificate_users: bool,
     pub(crate) has_json_gateway: bool,
     pub(crate) has_open_metrics: bool,
-    /// The maximum number of open calls of an HTTP/2 connection, unless it is the default.
-    pub(crate) max_streams: Option<NonZeroU32>,
     /// An empty list allows all hosts.
     pub(crate) hosts: Vec<String>,
     /// An empty list allows no origin.
@@ -27,6 +24,17 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
+    pub(crate) fn new(config: PolicyConfig) -> Self {
+        Self {
+            tokens: Tokens::new(config.token_ttl, config.token_ttl_from_login),
+            has_certificate_users: config.has_certificate_users,
+            has_json_gateway: config.has_json_gateway,
+            has_open_metrics: config.has_open_metrics,
+            hosts: config.hosts,
+            origins: config.origins,
+        }
+    }
+
     /// The name of the user that a connection has without a login.
     pub(crate) fn certificate_user<'a>(&self, connection: &'a Access) -> Option<&'a str> {
         connection.common_name().filter(|_| self.has_certificate_users)

@@ -141,7 +141,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_connections_of_a_client_add_up_for_the_recent_past() {
-        let load = Arc::new(Load::new(SlowLog::new(None, Default::default())));
+        let load = Arc::new(Load::new(SlowLog::new(&Default::default(), Default::default())));
         let connect = |port| Arc::new(Meter::new(&load, Some(([10, 0, 0, 1], port).into())));
         let watch = connect(1).watching();
         for port in 2..10_002 {

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use super::keys::{Touched, quoted};
 use super::meter::Meter;
-use crate::limits::top::{DEFAULT_SLOW_REQUEST_TIME, MAX_SLOW_LINES_PER_BURST, SLOW_LINE_INTERVAL};
+use crate::config::ServiceConfig;
+use crate::limits::top::{MAX_SLOW_LINES_PER_BURST, SLOW_LINE_INTERVAL};
 use crate::service::{Answered, Client, Request};
 use crate::store::SharedAccess;
 
@@ -48,9 +49,9 @@ struct Allowance {
 }
 
 impl SlowLog {
-    pub(in crate::service) fn new(threshold: Option<Duration>, access: SharedAccess) -> Self {
+    pub(in crate::service) fn new(config: &ServiceConfig, access: SharedAccess) -> Self {
         let allowance = Mutex::new(Allowance { used_until: Instant::now(), omitted: 0 });
-        Self { threshold: threshold.unwrap_or(DEFAULT_SLOW_REQUEST_TIME), access, allowance }
+        Self { threshold: config.slow_request, access, allowance }
     }
 
     /// If a line is allowed, returns the number of slow requests without a line since the previous one.
@@ -189,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_flood_gets_a_burst_of_lines_and_then_one_in_each_interval() {
-        let log = SlowLog::new(None, SharedAccess::default());
+        let log = SlowLog::new(&ServiceConfig::default(), SharedAccess::default());
         let start = Instant::now();
         let lines = |now| (0..1000).filter_map(|_| log.allow(now)).collect::<Vec<_>>();
         assert_eq!(lines(start), [0; MAX_SLOW_LINES_PER_BURST as usize]);

@@ -29,7 +29,7 @@ use super::machine::{Machine, TICK};
 use super::network::Network;
 use super::target::{SimClock, SimTarget};
 use crate::backup::continuous::{BackupHost, OpenTarget, Settings};
-use crate::config::{Config, ExtraSettings};
+use crate::config::{Config, ExtraSettings, NodeConfig};
 use crate::daemon::{Daemon, Ports, RunError, StartError};
 use crate::node::Host;
 use crate::node::data_folder::{DataFolder, FolderError, LOG};
@@ -108,10 +108,12 @@ impl Node {
         let disk = NodeId::new(number as u64 + 1).unwrap();
         let (fs, (id, process, is_refused, is_paused, disk_hangs, holds_jobs)) =
             (new_disk(&config, seed, disk), Default::default());
+        let mut extra = ExtraSettings::default();
+        extra.etcd_membership = like_etcd;
         Self {
             number,
             config,
-            extra: ExtraSettings { etcd_membership: like_etcd, ..ExtraSettings::default() },
+            extra,
             is_operated: false,
             is_off: false,
             failure: None,
@@ -214,12 +216,13 @@ impl Node {
         if self.is_off {
             return;
         }
-        let (config, extra, stores) = (self.config.clone(), self.extra.clone(), Stores::default());
+        let config = NodeConfig::resolve(self.config.clone(), &self.extra);
+        let stores = Stores::default();
         let log = raft_log::inspect(&config.dir.join(LOG), self.fs.clone()).unwrap();
         log.entries().flatten().flatten().for_each(|block| stores.disk().record(&block));
         let ports = Ports {
-            client: network.listen(self.number, config.client_listen.to_string()),
-            peer: network.listen(self.number, config.peer_listen.to_string()),
+            client: network.listen(self.number, config.network.client_listen.to_string()),
+            peer: network.listen(self.number, config.network.peer_listen.to_string()),
             network: crate::node::network::Network::over(network.connector(self.number)),
         };
         self.started_at = now;
@@ -234,7 +237,7 @@ impl Node {
         let (handle, stop) = (Rc::<OnceCell<_>>::default(), Rc::<Notify>::default());
         let (started, stops) = (Rc::clone(&handle), Rc::clone(&stop));
         let main = machine.spawn(async move {
-            let daemon = Daemon::start(&host, config, &extra, ports, None, Default::default()).await?;
+            let daemon = Daemon::start(&host, config, ports, None, Default::default()).await?;
             started.get_or_init(|| daemon.node.clone());
             daemon.serve(stops.notified()).await
         });

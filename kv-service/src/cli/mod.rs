@@ -1,0 +1,248 @@
+//! The `kvd` binary: performs the [`Action`] of its command line, and chooses the exit code.
+
+mod snapshot;
+
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::error::Error;
+use std::fmt::Display;
+use std::io::{self, BufWriter, ErrorKind, Write};
+use std::num::NonZero;
+use std::process::ExitCode;
+use std::{env, fs};
+
+use clap::CommandFactory;
+use kv_client::escape::printable;
+use kv_client::input::text::first_line;
+use kv_client::manual;
+use rustix::fs::Mode;
+use rustix::process::umask;
+use tracing::Level;
+
+use crate::backup::BackupError;
+use crate::config::{
+    Action, Cli, CommandLine, InspectCommand, LogFormat, NodeArgs, RecoverArgs, Sources, logging, usage_error,
+};
+use crate::daemon::{self, CertificateFindings};
+use crate::node::remedies::Words;
+use crate::tools::inspect::{self, InspectError};
+use crate::tools::recover::{Outlook, Prospect, Survivor};
+
+/// The target of this module's log lines, which the `--log` filters of operators name.
+const LOG_TARGET: &str = "kvd";
+
+/// The exit code after a panic. The state in memory may be wrong, so the process must not continue.
+const EXIT_BUG: i32 = 101;
+/// The exit code if the operator does not confirm the recovery.
+const EXIT_NOT_CONFIRMED: u8 = 4;
+/// The exit code of an inspection that finds damaged files. `kvctl` uses the same exit code for
+/// damaged data.
+const EXIT_DAMAGED: u8 = 8;
+/// The exit code if the newest moment of a continuous backup is older than `--max-age`.
+const EXIT_TOO_OLD: u8 = 9;
+/// The exit code if the target does not show whether a continuous backup is healthy.
+const EXIT_INCONCLUSIVE: u8 = 10;
+
+type Outcome = Result<ExitCode, Box<dyn Error>>;
+
+/// The `main` function of `kvd`. It owns the process: it sets the panic hook and the umask, and may exit.
+#[must_use]
+pub fn kvd_main() -> ExitCode {
+    end_on_panic();
+    let CommandLine { action, sources } =
+        CommandLine::parse(env::args_os()).unwrap_or_else(|error| error.exit());
+    perform(&action, &sources).unwrap_or_else(|error| {
+        report(&daemon::explain(&*error, action.node().map_or(Words::KVD, NodeArgs::words)));
+        match error.downcast_ref() {
+            Some(
+                BackupError::Damaged { .. } | BackupError::Length { .. } | BackupError::Incomplete { .. },
+            ) => EXIT_DAMAGED.into(),
+            _ => ExitCode::FAILURE,
+        }
+    })
+}
+
+fn perform(action: &Action, sources: &Sources) -> Outcome {
+    // The node's files contain all values and the key that signs tokens, so only their owner may read them.
+    let inherited_umask = umask(Mode::RWXG | Mode::RWXO);
+    if may_load_a_second_store(action) {
+        // If the memory runs out after all, the kernel must kill this command, and not a node beside it.
+        _ = fs::write("/proc/self/oom_score_adj", "1000");
+    }
+    match action {
+        Action::Run(node) => Ok(run(node, sources, inherited_umask)),
+        Action::ShowConfig(node) => show_config(node, sources),
+        Action::Inspect(command) => inspect(command),
+        Action::Verify { source, max_age } => snapshot::verify(source, *max_age),
+        Action::ListBackups { target, max_age } => snapshot::list(target, *max_age),
+        Action::Convert { source, args } => snapshot::convert(source, args),
+        Action::PlanUndo { target, moment, args } => snapshot::plan_undo(target, moment, args),
+        Action::Restore { source, node, args } => snapshot::restore(source, node, args, sources),
+        Action::Recover { args, bump_revision, etcd_node } => {
+            recover(args, *bump_revision, etcd_node.as_deref(), sources)
+        }
+        Action::WriteManual { dir } => {
+            // Man pages are for all users.
+            umask(inherited_umask);
+            manual::write(&Cli::command(), dir)?;
+            Ok(ExitCode::SUCCESS)
+        }
+    }
+}
+
+const fn may_load_a_second_store(action: &Action) -> bool {
+    !matches!(
+        action,
+        Action::Run(_) | Action::ShowConfig(_) | Action::Recover { .. } | Action::WriteManual { .. }
+    )
+}
+
+fn run(node: &NodeArgs, sources: &Sources, inherited_umask: Mode) -> ExitCode {
+    let log = node.logging();
+    let unusable_outputs = logging::write_to(log.outputs);
+    let start_log = if sources.is_etcd() { logging::start_as_etcd } else { logging::start };
+    if let Err(error) = start_log(log.filter, log.format) {
+        usage(&format!("--log: {error}"));
+    }
+    for warning in node.warnings(sources).into_iter().chain(unusable_outputs) {
+        if tracing::enabled!(target: LOG_TARGET, Level::WARN) || log.format == LogFormat::Json {
+            tracing::warn!(target: LOG_TARGET, "{warning}");
+        } else {
+            warn(&warning);
+        }
+    }
+    let mut config = node.resolve(sources).unwrap_or_else(|error| usage(&error));
+    // As in etcd, the inherited mask decides who may connect to a Unix socket.
+    let permitted = (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(inherited_umask);
+    config.network.socket_mode = Some(permitted.bits() as _);
+    let Err(error) = daemon::run_node(config) else { return ExitCode::SUCCESS };
+    let error = daemon::explain(&error, node.words());
+    if tracing::enabled!(target: LOG_TARGET, Level::ERROR) {
+        tracing::error!(name: logging::FATAL, target: LOG_TARGET, "{error}");
+    } else {
+        report(&error);
+    }
+    ExitCode::FAILURE
+}
+
+/// Prints the settings even if they are invalid, so that the operator can see where a bad value comes from.
+fn show_config(node: &NodeArgs, sources: &Sources) -> Outcome {
+    for warning in node.warnings(sources) {
+        warn(&warning);
+    }
+    let config = node.resolve(sources);
+    io::stdout().write_all(node.effective(sources, config.as_ref().ok()).as_bytes())?;
+    let config = config.unwrap_or_else(|error| usage(&error));
+    let findings = CertificateFindings::examine(&config.network);
+    for warning in &findings.warnings {
+        warn(warning);
+    }
+    findings.errors.iter().for_each(report);
+    if let Some(line) = daemon::check_takeover(&config)? {
+        progress(&line);
+    }
+    Ok(if findings.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn inspect(command: &InspectCommand) -> Outcome {
+    let (InspectCommand::Log { args, .. }
+    | InspectCommand::Meta { args }
+    | InspectCommand::Snapshot { args, .. }) = command;
+    let dir = args.dir.as_path();
+    let output = args.output;
+    if inspect::is_in_use(dir)? {
+        _ = writeln!(
+            io::stderr(),
+            "note: a node is using {} now. It changes the files, so the newest data may be missing in this output",
+            printable(&dir.to_string_lossy())
+        );
+    }
+    let mut out = BufWriter::new(io::stdout().lock());
+    let inspected = match command {
+        InspectCommand::Log { entries: true, .. } => inspect::entries(dir, output, &mut out),
+        InspectCommand::Log { .. } => inspect::segments(dir, output, &mut out),
+        InspectCommand::Meta { .. } => inspect::meta(dir, output, &mut out),
+        InspectCommand::Snapshot { keys: true, .. } => inspect::keys(dir, output, &mut out),
+        InspectCommand::Snapshot { .. } => inspect::snapshots(dir, output, &mut out),
+    };
+    match inspected.and_then(|is_intact| Ok(out.flush().map(|()| is_intact)?)) {
+        Ok(true) => Ok(ExitCode::SUCCESS),
+        Ok(false) => Ok(EXIT_DAMAGED.into()),
+        // The reader of the output (`head`, for example) has exited, which is not an error.
+        Err(InspectError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
+        Err(error) if error.is_damage() => {
+            _ = writeln!(io::stderr(), "error: {}", printable(&error.to_string()));
+            Ok(EXIT_DAMAGED.into())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn recover(
+    args: &RecoverArgs,
+    bump_revision: Option<u64>,
+    etcd_node: Option<&NodeArgs>,
+    sources: &Sources,
+) -> Outcome {
+    let etcd_config = etcd_node.map(|node| node.resolve(sources).unwrap_or_else(|error| usage(&error)));
+    let mut survivor = Survivor::examine(&args.folder.dir)?;
+    if let Some(count) = bump_revision.and_then(NonZero::new) {
+        survivor.bump_revision(count);
+    }
+    let mut out = io::stdout();
+    writeln!(out, "{}", Prospect(&survivor))?;
+    if !args.others_are_lost {
+        match &etcd_config {
+            Some(config) => survivor.ask_others_over(&config.network)?,
+            None => survivor.ask_others(args.tls.encryption()?.as_ref())?,
+        }
+    }
+    if !args.yes && !is_confirmed(&mut out)? {
+        writeln!(out, "Not confirmed: nothing was changed.")?;
+        return Ok(EXIT_NOT_CONFIRMED.into());
+    }
+    let report = survivor.go_on()?;
+    match etcd_config {
+        Some(_) => writeln!(out, "{}", Outlook(&report).for_etcd())?,
+        None => writeln!(out, "{}", Outlook(&report))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn is_confirmed(out: &mut impl Write) -> io::Result<bool> {
+    write!(out, "Type yes to continue: ")?;
+    out.flush()?;
+    Ok(first_line(io::stdin().lock())?.trim() == "yes")
+}
+
+fn progress(line: &str) {
+    _ = writeln!(io::stderr(), "{}", printable(line));
+}
+
+fn warn(warning: &str) {
+    logging::write_line(&format!("warning: {}", printable(warning)));
+}
+
+fn report(error: &impl Display) {
+    logging::write_line(&format!("kvd: {}", printable(&error.to_string())));
+}
+
+/// Prints an error about the command line in the format of clap, and ends the process.
+fn usage(message: &str) -> ! {
+    usage_error(message).exit()
+}
+
+/// Ends the process when a task or thread panics. Without this hook, the node would continue
+/// without the task or thread that panicked.
+fn end_on_panic() {
+    std::panic::set_hook(Box::new(|panic| {
+        // The usual report would wait for a blocked output, and the process would never end.
+        let thread = std::thread::current();
+        let mut report = format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>"));
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            report = format!("{report}\nstack backtrace:\n{backtrace}");
+        }
+        logging::write_line(&report);
+        std::process::exit(EXIT_BUG);
+    }));
+}

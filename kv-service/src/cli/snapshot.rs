@@ -1,0 +1,133 @@
+//! The subcommands of `kvd snapshot`.
+
+use std::error::Error;
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use kv_client::command::ROOT;
+use kv_client::input::password;
+
+use super::{EXIT_DAMAGED, EXIT_INCONCLUSIVE, EXIT_TOO_OLD, Outcome, progress, usage, warn};
+use crate::backup::{self, Backup, ContinuousBackup, Conversion, Listing, NewNode, RestoreOptions, UndoArgs};
+use crate::config::{BackupFormat, BackupSource, ConvertArgs, MomentArgs, NodeArgs, RestoreArgs, Sources};
+
+pub(super) fn verify(source: &BackupSource, max_age: Option<Duration>) -> Outcome {
+    if max_age.is_some() {
+        if source.has_moment() {
+            usage("--max-age concerns the newest moment: remove --to-revision and --to-time");
+        }
+        return report(&require_target(&source.path)?, Listing::Contents, max_age);
+    }
+    let summary = match open_source(source)? {
+        Some(target) if !source.has_moment() => return report(&target, Listing::Contents, None),
+        Some(target) => target.read_for(&source.moment, &RestoreOptions::default(), &progress)?.to_string(),
+        None => Backup::verify(&source.path, source.checks_hash)?.to_string(),
+    };
+    writeln!(io::stdout(), "{summary}")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn list(target: &Path, max_age: Option<Duration>) -> Outcome {
+    report(&require_target(target)?, Listing::Names, max_age)
+}
+
+pub(super) fn plan_undo(target: &Path, moment: &MomentArgs, args: &UndoArgs) -> Outcome {
+    require_target(target)?.plan_undo(moment, args, &progress, &mut BufWriter::new(io::stdout().lock()))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn convert(source: &BackupSource, args: &ConvertArgs) -> Outcome {
+    let backup = match open_source(source)? {
+        Some(target) => target.read_for(&source.moment, &RestoreOptions::default(), &progress)?,
+        None if source.checks_hash => Backup::read(&source.path)?,
+        None => Backup::read_without_hash(&source.path)?,
+    };
+    writeln!(io::stdout(), "{backup}")?;
+    let conversion = match args.to {
+        BackupFormat::Etcd if backup.needs_root_password() => {
+            writeln!(
+                io::stderr(),
+                "\netcd cannot check the password of root, so root needs a new one. It applies only in etcd."
+            )?;
+            Conversion::ToEtcd { root_password: Some(password::new(ROOT)?) }
+        }
+        BackupFormat::Etcd => Conversion::ToEtcd { root_password: None },
+        BackupFormat::Kvd => Conversion::ToKvd,
+    };
+    let converted = backup::convert(&backup, &args.output, &conversion)?;
+    writeln!(io::stdout(), "\n{converted}")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn restore(
+    source: &BackupSource,
+    node: &NodeArgs,
+    args: &RestoreArgs,
+    sources: &Sources,
+) -> Outcome {
+    // The settings are checked first, because reading a large backup takes long.
+    for warning in node.warnings(sources).into_iter().chain(args.warnings()) {
+        warn(&warning);
+    }
+    let config = node.resolve(sources).unwrap_or_else(|error| usage(&error));
+    let options = RestoreOptions {
+        initial_cluster: args.members.clone(),
+        token: args.initial_cluster_token.clone(),
+        bump_revision: args.bump_revision,
+        hold_leases: args.hold_leases,
+        nests: args.nests,
+        without_history: args.without_history,
+    };
+    let backup = match open_source(source)? {
+        Some(target) => target.read_for(&source.moment, &options, &progress)?,
+        None => Backup::read_for(&source.path, &options, source.checks_hash)?,
+    };
+    let node = NewNode {
+        peer_address: config.network.peer_address.to_string(),
+        client_address: config.network.client_address.to_string(),
+        name: config.name,
+        dir: config.dir,
+    };
+    let restored = backup::restore_with(backup, &node, &options)?;
+    writeln!(io::stdout(), "{restored}")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns `None` if `path` is not a continuous backup target.
+fn open_target(path: &Path) -> Result<Option<ContinuousBackup>, Box<dyn Error>> {
+    for warning in ContinuousBackup::warnings(path) {
+        progress(&format!("warning: {warning}"));
+    }
+    Ok(ContinuousBackup::open(path)?)
+}
+
+fn require_target(path: &Path) -> Result<ContinuousBackup, Box<dyn Error>> {
+    open_target(path)?.ok_or_else(|| {
+        format!("{} has no continuous backup (expected the value of --backup-to)", path.display()).into()
+    })
+}
+
+/// Like [`open_target`], but refuses a point in time for any other kind of backup.
+fn open_source(source: &BackupSource) -> Result<Option<ContinuousBackup>, Box<dyn Error>> {
+    let target = open_target(&source.path)?;
+    if target.is_none() && source.has_moment() && source.path.exists() {
+        usage("this is no continuous backup, so it has only one moment: remove --to-revision and --to-time");
+    }
+    Ok(target)
+}
+
+fn report(target: &ContinuousBackup, listing: Listing, max_age: Option<Duration>) -> Outcome {
+    let findings = target.report(listing, max_age, &progress)?;
+    writeln!(io::stdout(), "{}", findings.text)?;
+    Ok(if findings.is_inconclusive {
+        EXIT_INCONCLUSIVE.into()
+    } else if !findings.is_intact {
+        EXIT_DAMAGED.into()
+    } else if !findings.is_recent {
+        EXIT_TOO_OLD.into()
+    } else {
+        ExitCode::SUCCESS
+    })
+}

@@ -1,0 +1,183 @@
+//! What a command line asks `kvd` to do.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::error::ErrorKind;
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
+use kv_client::escape::printable;
+use kv_client::input::arguments::innermost;
+
+use super::convert::{CONVERT, ConvertCommand};
+use super::etcd;
+use super::listing::{AgeArgs, LIST, ListCommand, PLAN_UNDO, PlanUndoCommand};
+use super::node_args::{NodeArgs, Purpose};
+use super::sources::Sources;
+use super::{
+    Address, Cli, Command, ConvertArgs, ExtraRecoverArgs, ExtraSettings, InspectCommand, MomentArgs,
+    RecoverArgs, RestoreArgs, RunArgs, SnapshotCommand, VerifyArgs, memory,
+};
+use crate::backup::UndoArgs;
+use crate::backup::time::{self, Time};
+
+/// A subcommand with all of its arguments.
+#[derive(Debug)]
+pub(crate) enum Action {
+    Run(Box<NodeArgs>),
+    ShowConfig(Box<NodeArgs>),
+    Inspect(InspectCommand),
+    Verify {
+        source: BackupSource,
+        max_age: Option<Duration>,
+    },
+    ListBackups {
+        target: PathBuf,
+        max_age: Option<Duration>,
+    },
+    Convert {
+        source: BackupSource,
+        args: ConvertArgs,
+    },
+    PlanUndo {
+        target: PathBuf,
+        moment: MomentArgs,
+        args: UndoArgs,
+    },
+    Restore {
+        source: BackupSource,
+        node: Box<NodeArgs>,
+        args: Box<RestoreArgs>,
+    },
+    Recover {
+        args: RecoverArgs,
+        bump_revision: Option<u64>,
+        /// The surviving node, if the command line describes it with etcd flags.
+        etcd_node: Option<Box<NodeArgs>>,
+    },
+    WriteManual {
+        dir: PathBuf,
+    },
+}
+
+/// The backup that a subcommand reads.
+#[derive(Debug)]
+pub(crate) struct BackupSource {
+    /// A file, a continuous backup target or a data directory.
+    pub(crate) path: PathBuf,
+    pub(crate) moment: MomentArgs,
+    pub(crate) checks_hash: bool,
+}
+
+impl BackupSource {
+    fn parse(path: PathBuf, flags: &ArgMatches) -> Result<Self, clap::Error> {
+        let checks_hash = !VerifyArgs::from_arg_matches(flags)?.skip_hash_check;
+        Ok(Self { path, moment: MomentArgs::from_arg_matches(flags)?, checks_hash })
+    }
+
+    pub(crate) const fn has_moment(&self) -> bool {
+        self.moment.to_revision.is_some() || self.moment.to_time.is_some()
+    }
+}
+
+impl Action {
+    pub(super) fn parse(sources: &Sources) -> Result<Self, clap::Error> {
+        let flags = innermost(&sources.matches);
+        let max_age = || AgeArgs::from_arg_matches(flags).map(|args| args.max_age);
+        // The released `SnapshotCommand` cannot get variants for these.
+        match sources.matches.subcommand_matches("snapshot").and_then(ArgMatches::subcommand_name) {
+            Some(LIST) => {
+                let ListCommand { target } = ListCommand::from_arg_matches(flags)?;
+                return Ok(Self::ListBackups { target, max_age: max_age()? });
+            }
+            Some(CONVERT) => {
+                let ConvertCommand { source, args } = ConvertCommand::from_arg_matches(flags)?;
+                return Ok(Self::Convert { source: BackupSource::parse(source, flags)?, args });
+            }
+            Some(PLAN_UNDO) => {
+                let PlanUndoCommand { target, args } = PlanUndoCommand::from_arg_matches(flags)?;
+                return Ok(Self::PlanUndo { target, moment: MomentArgs::from_arg_matches(flags)?, args });
+            }
+            _ => {}
+        }
+        Ok(match Cli::from_arg_matches(&sources.matches)?.command {
+            Command::Run(args) => Self::Run(node(args, Purpose::Run, sources)?),
+            Command::Config(args) => Self::ShowConfig(node(args, Purpose::Show, sources)?),
+            Command::Inspect(command) => Self::Inspect(command),
+            Command::Snapshot(SnapshotCommand::Verify { file }) => {
+                Self::Verify { source: BackupSource::parse(file, flags)?, max_age: max_age()? }
+            }
+            Command::Snapshot(SnapshotCommand::Restore { file, args }) => restore(file, args, sources)?,
+            Command::Recover(args) => {
+                etcd::folder::refuse_other_data(&args.folder.dir).map_err(usage_error)?;
+                let bump_revision = ExtraRecoverArgs::from_arg_matches(flags)?.bump_revision;
+                Self::Recover { args, bump_revision, etcd_node: None }
+            }
+            Command::Manual { dir } => Self::WriteManual { dir },
+        })
+    }
+
+    /// The settings of the node that the subcommand concerns, if it takes any.
+    pub(crate) fn node(&self) -> Option<&NodeArgs> {
+        match self {
+            Self::Run(node) | Self::ShowConfig(node) | Self::Restore { node, .. } => Some(node),
+            Self::Recover { etcd_node, .. } => etcd_node.as_deref(),
+            _ => None,
+        }
+    }
+}
+
+/// Formats a message about the command line as clap does. The error has the exit code 2.
+pub(crate) fn usage_error(message: impl AsRef<str>) -> clap::Error {
+    Cli::command().error(ErrorKind::ValueValidation, printable(message.as_ref()))
+}
+
+fn node(mut run: Box<RunArgs>, purpose: Purpose, sources: &Sources) -> Result<Box<NodeArgs>, clap::Error> {
+    remove_blank_items(&mut run.settings.join)?;
+    let flags = innermost(&sources.matches);
+    let mut extra = ExtraSettings::from_arg_matches(flags)?.checked().map_err(usage_error)?;
+    if extra.alone_without_join {
+        run.settings.default_to_alone();
+    }
+    extra.has_history_size = sources.is_set("history_size");
+    let memory_warning = memory::find_limit(&mut extra);
+    Ok(Box::new(NodeArgs { run, extra, purpose, memory_warning }))
+}
+
+fn restore(file: PathBuf, mut run: Box<RunArgs>, sources: &Sources) -> Result<Action, clap::Error> {
+    remove_blank_items(&mut run.settings.join)?;
+    let flags = innermost(&sources.matches);
+    let mut args = Box::new(RestoreArgs::from_arg_matches(flags)?);
+    args.apply(&mut run.settings, |id| sources.is_set(id)).map_err(usage_error)?;
+    args.nests &= !flags.get_flag("upgrade_trial");
+    check_shared_time(&args, flags).map_err(usage_error)?;
+    // A restore opens no port and starts no node, so the other settings have no effect.
+    let extra = ExtraSettings::default();
+    let node = Box::new(NodeArgs { run, extra, purpose: Purpose::Repair, memory_warning: None });
+    Ok(Action::Restore { source: BackupSource::parse(file, flags)?, node, args })
+}
+
+/// Removes the empty items of `--join`, which a comma at the end of the list causes.
+fn remove_blank_items(join: &mut Vec<Address>) -> Result<(), clap::Error> {
+    // Without a list, the node could create a cluster of its own.
+    if !join.is_empty() && join.iter().all(|address| *address == Address::BLANK) {
+        return Err(usage_error("--join is empty (expected HOST:PORT)"));
+    }
+    join.retain(|address| *address != Address::BLANK);
+    Ok(())
+}
+
+/// Refuses a time such as "20m ago" for several members, because each would count from its own start.
+fn check_shared_time(restore: &RestoreArgs, flags: &ArgMatches) -> Result<(), String> {
+    let is_relative = flags
+        .get_raw("to_time")
+        .into_iter()
+        .flatten()
+        .any(|text| time::age(&text.to_string_lossy()).is_some());
+    match restore.moment.to_time.filter(|_| is_relative && restore.members.len() > 1) {
+        None => Ok(()),
+        Some(time) => Err(format!(
+            "--to-time counts from now, so each member would restore another moment: use --to-time {} on all members",
+            Time::of(time)
+        )),
+    }
+}

@@ -1,0 +1,60 @@
+//! Renders the output of `kvd config`: a config file in which a comment gives the origin of each value.
+
+use clap::Arg;
+use kv_client::escape::{printable, printable_json};
+use kv_client::input::arguments::innermost;
+
+use super::extra::implicit_default;
+use super::file::Kind;
+use super::sources::Sources;
+use super::{Address, ExtraSettings, NodeConfig, Settings, ThreadsConfig, values};
+use crate::memory::Limit;
+
+/// The column at which the origin starts.
+const ORIGIN_COLUMN: usize = 40;
+
+pub(super) fn render(sources: &Sources, extra: &ExtraSettings, config: Option<&NodeConfig>) -> String {
+    Settings::definitions().get_arguments().map(|setting| line(setting, sources, extra, config)).collect()
+}
+
+/// An unset setting is commented out, so that it stays unset when the output is used as a config file.
+fn line(setting: &Arg, sources: &Sources, extra: &ExtraSettings, config: Option<&NodeConfig>) -> String {
+    let name = setting.get_long().expect("each setting is a flag");
+    let toml = |values| one_line(&Kind::of(setting).toml(values));
+    let with_origin = |text: String, origin: &str| format!("{text:<ORIGIN_COLUMN$}  # {origin}\n");
+    if let ("memory-limit", Some(Limit::OfSystem(bytes))) = (name, extra.memory) {
+        with_origin(format!("# {name} = {bytes}"), "the limit of the cgroup or of the machine")
+    } else if let Some(values) = values::clean(innermost(&sources.matches), setting) {
+        with_origin(format!("{name} = {}", toml(values)), &sources.origin(setting))
+    } else if let Some(values) = config.and_then(|config| derived(name, config)) {
+        with_origin(format!("# {name} = {}", toml(values)), "follows from other settings")
+    } else if let Some(value) = implicit_default(name) {
+        with_origin(format!("# {name} = {}", toml(vec![value])), "default")
+    } else if name == "client-threads" {
+        with_origin(format!("# {name} = {}", ThreadsConfig::resolve(extra).workers), "default")
+    } else {
+        format!("# {name} is not set\n")
+    }
+}
+
+/// Returns the values of an unset setting that follows from other settings.
+fn derived(name: &str, config: &NodeConfig) -> Option<Vec<String>> {
+    let NodeConfig { network, startup, .. } = config;
+    match name {
+        "advertise-client" => Some(vec![network.client_address.to_string()]),
+        "advertise-peer" => Some(vec![network.peer_address.to_string()]),
+        "join" => Some(network.join.iter().map(Address::to_string).collect()),
+        "etcd-wal-dir" if startup.etcd_folder => Some(vec![startup.etcd_wal_dir.display().to_string()]),
+        _ => None,
+    }
+}
+
+/// Formats a value as TOML, on one line and without control characters.
+fn one_line(value: &toml::Value) -> String {
+    let text = value.to_string();
+    if printable(&text) == text {
+        return text;
+    }
+    // The strings and arrays of JSON are valid TOML.
+    printable_json(&serde_json::to_string(value).expect("JSON can represent each setting")).into_owned()
+}

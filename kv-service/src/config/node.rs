@@ -1,0 +1,341 @@
+//! The resolved configuration of a node, which is all that the rest of the crate sees of the settings.
+//!
+//! Each group is named after its consumer and reaches it whole. Defaults are applied here, so `None` means that a
+//! feature is off.
+
+use std::collections::BTreeMap;
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::thread::available_parallelism;
+use std::time::Duration;
+
+use raft_core::driver::SnapshotPolicy;
+use raft_log::LogOptions;
+
+use super::extra::DEFAULT_BACKUP_RETENTION;
+use super::{Address, Config, Encryption, ExtraSettings, ListenSettings, RequestLimits, Url};
+use crate::backup::continuous;
+use crate::layout;
+use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
+use crate::limits::{
+    DEFAULT_CALLS_PER_CONNECTION, DEFAULT_HISTORY_BYTES, DEFAULT_PROGRESS_INTERVAL, MIN_PROGRESS_INTERVAL,
+    affordable_workers,
+};
+use crate::membership::Profile;
+use crate::memory::{Limit, needed_limit};
+use crate::store::{Footprint, bcrypt};
+use crate::tasks::deletions::{UNDO_STAY, WATCH_STAY};
+use crate::tasks::retention::Limits;
+
+/// With at most this many cores, waking a worker costs more than a small request.
+const FEW_CORES: usize = 2;
+
+/// Everything that a node needs to know in order to start.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeConfig {
+    pub(crate) name: String,
+    pub(crate) dir: PathBuf,
+    pub(crate) network: NetworkConfig,
+    pub(crate) membership: Profile,
+    pub(crate) startup: StartupConfig,
+    pub(crate) threads: ThreadsConfig,
+    pub(crate) memory: MemoryConfig,
+    pub(crate) raft: raft_core::Options,
+    pub(crate) snapshots: SnapshotPolicy,
+    pub(crate) log: LogOptions,
+    pub(crate) service: ServiceConfig,
+    pub(crate) request_limits: RequestLimits,
+    pub(crate) policy: PolicyConfig,
+    pub(crate) backup: Option<continuous::Settings>,
+}
+
+impl NodeConfig {
+    pub(crate) fn resolve(config: Config, extra: &ExtraSettings) -> Self {
+        let network = NetworkConfig {
+            socket_mode: extra.socket_mode,
+            ..NetworkConfig::resolve(&config, &extra.listen)
+        };
+        Self {
+            membership: membership(extra),
+            startup: StartupConfig::resolve(&config, extra),
+            threads: ThreadsConfig::resolve(extra),
+            memory: MemoryConfig { limit: extra.memory, request_bytes: config.request_memory },
+            service: ServiceConfig::resolve(&config, extra, &network),
+            request_limits: extra.request_limits(),
+            policy: PolicyConfig::resolve(extra),
+            backup: backup(&config, extra),
+            network,
+            raft: fit_raft(config.raft, extra.memory),
+            snapshots: config.snapshots,
+            log: config.log,
+            name: config.name,
+            dir: config.dir,
+        }
+    }
+
+    /// Points `dir` at the node's own files, which etcd's layout keeps in a subdirectory. A takeover changes the layout,
+    /// so this comes after it.
+    pub(crate) fn locate_data(&mut self) {
+        self.dir = layout::data(&self.dir);
+        if let Some(backup) = &mut self.backup {
+            backup.data_folder.clone_from(&self.dir);
+        }
+    }
+
+    /// Fits the log of a small store into an eighth of the memory, for a data directory on tmpfs.
+    pub(crate) fn fit_log(&mut self) {
+        let limit = self.memory.limit;
+        let fit = |bytes: u64, parts| Limit::fit(limit, bytes as usize, parts) as u64;
+        self.log.segment_bytes = fit(self.log.segment_bytes, 64);
+        self.raft.max_lag_bytes = fit(self.raft.max_lag_bytes, 32);
+        self.snapshots.every_bytes = Limit::fit(limit, self.snapshots.every_bytes, 32);
+        // The entries up to the next aligned index can have any size.
+        self.snapshots.alignment = 1;
+    }
+
+    /// The settings that must be the same on all members, keyed by the names of their flags.
+    pub(crate) fn shared_settings(&self) -> BTreeMap<String, String> {
+        let time = |time: Duration| humantime::format_duration(time).to_string();
+        let or_none = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
+        let quota = self.service.retention.quota;
+        let mut settings = vec![
+            ("election-timeout", time(self.raft.election_timeout)),
+            ("heartbeat", time(self.raft.heartbeat_interval)),
+            ("lease-drift", or_none(self.raft.lease.map(|lease| lease.max_drift_permille.to_string()))),
+            ("quota", format!("{quota} B")),
+            ("snapshot-every", self.snapshots.alignment.to_string()),
+            ("snapshot-bytes", format!("{} B", self.snapshots.every_bytes)),
+            ("token-ttl", or_none(self.policy.token_ttl.map(time))),
+            ("token-ttl-from-login", self.policy.token_ttl_from_login.to_string()),
+            ("upgrade-trial", self.membership.is_on_trial.to_string()),
+            ("backup-to", or_none(self.backup.as_ref().map(|backup| backup.target.display().to_string()))),
+        ];
+        if let Some(backup) = &self.backup {
+            settings.push(("backup-retention", time(backup.retention)));
+        }
+        if let Some(limit) = self.memory.limit.map(Limit::bytes) {
+            // Machines of different sizes are no problem while each one has enough memory.
+            let is_enough = needed_limit(Footprint { live: quota, ..Footprint::default() }) <= limit;
+            settings
+                .push(("memory-limit", if is_enough { "enough".to_owned() } else { format!("{limit} B") }));
+        }
+        settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+}
+
+/// The addresses and certificates of the ports. [`plan`](Self::plan) derives the sockets from them.
+#[derive(Clone, Debug)]
+pub(crate) struct NetworkConfig {
+    pub(crate) client_listen: Address,
+    pub(crate) peer_listen: Address,
+    /// The address that the node advertises to clients.
+    pub(crate) client_address: Address,
+    /// The address that the node advertises to its peers.
+    pub(crate) peer_address: Address,
+    /// Contains this node only if it is to create a cluster.
+    pub(crate) join: Vec<Address>,
+    pub(crate) encryption: Option<Encryption>,
+    pub(crate) max_clients: u32,
+    /// The permissions of Unix sockets. Without them, the umask applies.
+    pub(crate) socket_mode: Option<u32>,
+    pub(super) listen: ListenSettings,
+}
+
+/// The URLs that the operator has given for each port, if any.
+#[derive(Debug, Default)]
+pub(crate) struct ListenUrls<'a> {
+    pub(crate) client: &'a [Url],
+    pub(crate) peer: &'a [Url],
+    pub(crate) metrics: &'a [Url],
+}
+
+impl NetworkConfig {
+    pub(super) fn resolve(config: &Config, listen: &ListenSettings) -> Self {
+        Self {
+            client_listen: config.client_listen.clone(),
+            peer_listen: config.peer_listen.clone(),
+            client_address: config.client_address.clone(),
+            peer_address: config.peer_address.clone(),
+            join: config.join.clone(),
+            encryption: config.encryption.clone(),
+            max_clients: config.max_clients,
+            socket_mode: None,
+            listen: listen.clone(),
+        }
+    }
+
+    pub(crate) fn listen_urls(&self) -> ListenUrls<'_> {
+        let listen = &self.listen;
+        ListenUrls {
+            client: &listen.listen_client,
+            peer: &listen.listen_peer,
+            metrics: &listen.listen_metrics,
+        }
+    }
+
+    /// The `--join` list without this node.
+    pub(crate) fn other_peers(&self) -> Vec<Address> {
+        self.join.iter().filter(|listed| **listed != self.peer_address).cloned().collect()
+    }
+}
+
+/// What the node does to its data directory before it opens the log.
+#[derive(Clone, Debug)]
+pub(crate) struct StartupConfig {
+    /// Whether the node uses etcd's directory layout, and takes over etcd's data.
+    pub(crate) etcd_folder: bool,
+    pub(crate) etcd_wal_dir: PathBuf,
+    pub(crate) force_new_cluster: bool,
+    pub(crate) others_are_lost: bool,
+}
+
+impl StartupConfig {
+    fn resolve(config: &Config, extra: &ExtraSettings) -> Self {
+        Self {
+            etcd_folder: extra.etcd_folder,
+            etcd_wal_dir: extra.etcd_wal_dir.clone().unwrap_or_else(|| layout::usual_wal_dir(&config.dir)),
+            force_new_cluster: extra.force_new_cluster,
+            others_are_lost: extra.others_are_lost,
+        }
+    }
+}
+
+/// The threads that serve clients.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ThreadsConfig {
+    pub(crate) workers: usize,
+    /// Whether idle workers must release their memory, because the limit is too low for so many.
+    pub(crate) trims_idle_workers: bool,
+    /// Whether the consensus thread also serves light connections.
+    pub(crate) shares_consensus_thread: bool,
+}
+
+impl ThreadsConfig {
+    pub(super) fn resolve(extra: &ExtraSettings) -> Self {
+        let cores = available_parallelism().map_or(1, NonZero::get);
+        let affordable = extra.memory.map_or(usize::MAX, |limit| affordable_workers(limit.bytes()));
+        let workers = extra.client_threads.map_or(cores.min(affordable), |count| count.max(1) as usize);
+        Self {
+            workers,
+            trims_idle_workers: workers > affordable,
+            shares_consensus_thread: extra.client_threads.is_none() && cores <= FEW_CORES,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MemoryConfig {
+    /// An embedded node shares its process, and has no limit.
+    pub(crate) limit: Option<Limit>,
+    /// The budget for the requests of all clients together.
+    pub(crate) request_bytes: usize,
+}
+
+/// How the node executes requests. Every handler in `service` and `server` can read it as `parts().config`.
+#[derive(Clone, Debug)]
+pub(crate) struct ServiceConfig {
+    /// The timeout of a request whose client sets none.
+    pub(crate) request_timeout: Duration,
+    /// Requests that take longer than this are logged.
+    pub(crate) slow_request: Duration,
+    /// The interval at which an idle watch reports its progress.
+    pub(crate) watch_progress_interval: Duration,
+    /// The maximum number of open streams on an HTTP/2 connection.
+    pub(crate) max_streams: usize,
+    pub(crate) retention: Limits,
+    /// The number of earlier revisions that periodic compaction keeps.
+    pub(crate) history_revisions: Option<u64>,
+    /// How long the values of a large delete stay in the history.
+    pub(crate) deleted_stay: Duration,
+    /// Whether the `Snapshot` RPC sends etcd's format.
+    pub(crate) etcd_snapshots: bool,
+    /// The bcrypt cost for new passwords. Without it, they use PBKDF2.
+    pub(crate) bcrypt_cost: Option<u8>,
+    /// Whether a client can authenticate with its certificate on some listener.
+    pub(crate) has_certificate_users: bool,
+}
+
+impl ServiceConfig {
+    fn resolve(config: &Config, extra: &ExtraSettings, network: &NetworkConfig) -> Self {
+        // A program that embeds a node sets the size directly.
+        let has_history_size = extra.has_history_size || config.limits.history_bytes != DEFAULT_HISTORY_BYTES;
+        let progress_interval = extra.watch_progress_interval.unwrap_or(DEFAULT_PROGRESS_INTERVAL);
+        Self {
+            request_timeout: config.request_timeout,
+            slow_request: extra.slow_request.unwrap_or(DEFAULT_SLOW_REQUEST_TIME),
+            watch_progress_interval: progress_interval.max(MIN_PROGRESS_INTERVAL),
+            max_streams: match extra.max_concurrent_streams {
+                None | Some(0) => DEFAULT_CALLS_PER_CONNECTION,
+                Some(count) => count as usize,
+            },
+            retention: config.limits,
+            history_revisions: extra.history_revisions,
+            deleted_stay: if has_history_size { WATCH_STAY } else { UNDO_STAY },
+            etcd_snapshots: extra.etcd_snapshots,
+            bcrypt_cost: extra.bcrypt_cost.map(bcrypt::nearest_cost),
+            has_certificate_users: network.has_certificate_users(),
+        }
+    }
+}
+
+#[cfg(test)]
+impl Default for ServiceConfig {
+    fn default() -> Self {
+        NodeConfig::resolve(Config::unchecked(super::Settings::default()), &ExtraSettings::default()).service
+    }
+}
+
+/// Which callers the server admits, and for how long.
+#[derive(Clone, Debug)]
+pub(crate) struct PolicyConfig {
+    pub(crate) token_ttl: Option<Duration>,
+    pub(crate) token_ttl_from_login: bool,
+    pub(crate) has_certificate_users: bool,
+    pub(crate) has_json_gateway: bool,
+    pub(crate) has_open_metrics: bool,
+    pub(crate) hosts: Vec<String>,
+    pub(crate) origins: Vec<String>,
+}
+
+impl PolicyConfig {
+    fn resolve(extra: &ExtraSettings) -> Self {
+        Self {
+            token_ttl: extra.token_ttl,
+            token_ttl_from_login: extra.token_ttl_from_login,
+            has_certificate_users: extra.listen.client_cert_users,
+            has_json_gateway: !extra.listen.no_json_gateway,
+            has_open_metrics: extra.listen.metrics_without_login,
+            hosts: extra.listen.allowed_hosts.clone(),
+            origins: extra.listen.allowed_origins.clone(),
+        }
+    }
+}
+
+fn membership(extra: &ExtraSettings) -> Profile {
+    Profile {
+        is_like_etcd: extra.etcd_membership,
+        creates_at_once: extra.create_at_once,
+        has_moved: false,
+        is_on_trial: extra.upgrade_trial,
+        token: extra.cluster_token.clone(),
+        max_learners: extra.max_learners.map(|count| count as usize),
+        peer_urls: extra.listen.peer_urls.iter().map(Url::to_string).collect(),
+        client_urls: extra.listen.client_urls.iter().map(Url::to_string).collect(),
+    }
+}
+
+fn backup(config: &Config, extra: &ExtraSettings) -> Option<continuous::Settings> {
+    Some(continuous::Settings {
+        target: extra.backup_to.clone()?,
+        retention: extra.backup_retention.unwrap_or(DEFAULT_BACKUP_RETENTION),
+        data_folder: config.dir.clone(),
+    })
+}
+
+/// Fits the buffers of Raft into a small memory.
+fn fit_raft(mut raft: raft_core::Options, limit: Option<Limit>) -> raft_core::Options {
+    raft.cache_bytes = Limit::fit(limit, raft.cache_bytes, 32);
+    raft.max_inflight_bytes = Limit::fit(limit, raft.max_inflight_bytes, 64);
+    raft.max_applying_bytes = Limit::fit(limit, raft.max_applying_bytes, 64);
+    raft
+}

@@ -1,0 +1,103 @@
+//! The settings of a node between parsing and validation. `kvd run` starts its log at this stage, and `kvd config` prints
+//! the settings even if they contradict each other.
+
+use super::sources::Sources;
+use super::{
+    Config, ConfigError, ExtraSettings, LogFormat, NetworkConfig, NodeConfig, RunArgs, Settings, effective,
+    etcd,
+};
+use crate::node::remedies::Words;
+
+/// The smallest quota, in bytes. The store counts this many bytes for each key, in addition to its length.
+const LEAST_QUOTA: u64 = 100;
+
+#[derive(Debug)]
+pub(crate) struct NodeArgs {
+    pub(super) run: Box<RunArgs>,
+    pub(super) extra: ExtraSettings,
+    pub(super) purpose: Purpose,
+    pub(super) memory_warning: Option<String>,
+}
+
+/// Why a subcommand takes the settings of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Run,
+    Show,
+    /// A restore or a recovery.
+    Repair,
+}
+
+pub(crate) struct LoggingConfig<'a> {
+    pub(crate) filter: &'a str,
+    pub(crate) format: LogFormat,
+    pub(crate) outputs: &'a [String],
+}
+
+impl NodeArgs {
+    /// Validates the settings together. The error is the message for the operator.
+    pub(crate) fn resolve(&self, sources: &Sources) -> Result<NodeConfig, String> {
+        let config = check(self.run.settings.clone(), &self.extra, self.purpose, sources)?;
+        Ok(NodeConfig::resolve(config, &self.extra))
+    }
+
+    pub(crate) fn logging(&self) -> LoggingConfig<'_> {
+        let settings = &self.run.settings;
+        LoggingConfig { filter: &settings.log, format: settings.log_format, outputs: &self.extra.log_to }
+    }
+
+    /// The commands that remedies in error messages should name.
+    pub(crate) const fn words(&self) -> &'static Words {
+        if self.extra.etcd_membership { Words::ETCD } else { Words::KVD }
+    }
+
+    pub(crate) fn warnings(&self, sources: &Sources) -> Vec<String> {
+        let mut warnings = sources.warnings();
+        warnings.extend(self.memory_warning.clone());
+        warnings
+    }
+
+    /// The output of `kvd config`. `config` is `None` if the settings are invalid.
+    pub(crate) fn effective(&self, sources: &Sources, config: Option<&NodeConfig>) -> String {
+        effective::render(sources, &self.extra, config)
+    }
+}
+
+pub(super) fn check(
+    settings: Settings,
+    extra: &ExtraSettings,
+    purpose: Purpose,
+    sources: &Sources,
+) -> Result<Config, String> {
+    // Operators run `kvd config` before they stop etcd. A node with `--etcd-folder` examines its directory itself.
+    if purpose != Purpose::Show && !extra.etcd_folder {
+        etcd::folder::refuse_other_data(&settings.folder.dir)?;
+    }
+    combine(settings, extra).map_err(|error| match purpose {
+        Purpose::Run if sources.is_etcd() => {
+            format!("{error}; kvd etcd --help names etcd's flag for each setting")
+        }
+        Purpose::Run => format!("{error}; kvd config shows where each setting comes from"),
+        Purpose::Show | Purpose::Repair => error,
+    })
+}
+
+/// Only the binary refuses a useless quota: a test that embeds a node may want one.
+fn combine(settings: Settings, extra: &ExtraSettings) -> Result<Config, String> {
+    let quota = settings.quota.bytes();
+    if quota < LEAST_QUOTA {
+        let example = if quota == 0 { 8 } else { quota };
+        return Err(format!(
+            "--quota is {quota} bytes, which is too small for one key (expected a size with a unit, such as \
+                 {example}GiB or {example}MiB)"
+        ));
+    }
+    let found = settings.request_memory;
+    let least = extra.request_limits().message_bytes();
+    if extra.max_request_bytes.is_some() && found.bytes() < least as u64 {
+        return Err(ConfigError::RequestMemory { found, least }.to_string());
+    }
+    let config = Config::checked(settings, extra.etcd_membership).map_err(|error| error.to_string())?;
+    NetworkConfig::resolve(&config, &extra.listen).plan().map_err(|error| error.to_string())?;
+    Ok(config)
+}

@@ -1,0 +1,43 @@
+//! The limits on the size of a request.
+
+use kv_client::command::{Limits, MAX_COMMAND_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES};
+
+/// The limits that the operator sets. The node that receives a request from a client checks them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RequestLimits {
+    /// The length of a write of the etcd API. Without it, the limits of the native protocol apply.
+    pub(crate) max_request_bytes: Option<usize>,
+    /// The length of a transaction of the etcd API, as etcd counts it.
+    pub(crate) max_txn_ops: Option<usize>,
+}
+
+impl RequestLimits {
+    pub(crate) const MAX_REQUEST_BYTES: usize = Limits::WIDE.value_bytes;
+    pub(crate) const MAX_TXN_OPS: usize = u16::MAX as usize;
+
+    /// The longest log entry. It does not depend on the settings, so every leader accepts what a follower forwards.
+    pub(crate) const MAX_ENTRY_BYTES: usize = Limits::WIDE.command_bytes + crate::store::MAX_HEAD_BYTES;
+
+    /// etcd reads a message that exceeds its limit by this many bytes.
+    pub(crate) const SLACK_BYTES: usize = 512 << 10;
+
+    /// The longest message that the etcd API reads. Base64 makes a JSON request a third longer.
+    pub(crate) fn message_bytes(self) -> usize {
+        let bytes = self.max_request_bytes.map_or(0, |bytes| bytes + Self::SLACK_BYTES);
+        bytes.max(MAX_COMMAND_BYTES) / 3 * 4 + (64 << 10)
+    }
+
+    pub(crate) fn txn_ops(self) -> usize {
+        self.max_txn_ops.unwrap_or(MAX_OPERATIONS).min(Self::MAX_TXN_OPS)
+    }
+
+    /// The limits of a client's wide transaction.
+    pub(crate) fn wide(self) -> Limits {
+        let mut limits = Limits::WIDE;
+        match self.max_request_bytes {
+            Some(bytes) => limits.value_bytes = bytes.clamp(MAX_VALUE_BYTES, Self::MAX_REQUEST_BYTES),
+            None => (limits.value_bytes, limits.command_bytes) = (MAX_VALUE_BYTES, MAX_COMMAND_BYTES),
+        }
+        limits
+    }
+}
