@@ -55,6 +55,8 @@ mod takeover;
 #[cfg(feature = "server")]
 mod tasks;
 #[cfg(feature = "server")]
+mod time;
+#[cfg(feature = "server")]
 mod tools;
 #[cfg(feature = "server")]
 mod wall_clock;

@@ -8,13 +8,11 @@ pub(crate) mod data_folder;
 pub(crate) mod etcd;
 mod file;
 pub(crate) mod format;
-pub(crate) mod moment;
 mod options;
 mod restore;
 pub(crate) mod sending;
 #[cfg(test)]
 mod tests;
-pub(crate) mod time;
 mod unused;
 
 use std::io;
@@ -24,8 +22,9 @@ use raft_core::storage::StoreError;
 
 use crate::node::data_folder::FolderError;
 
+pub use crate::config::undo::UndoArgs;
 #[doc(hidden)]
-pub use continuous::{ContinuousBackup, Findings, Listing, UndoArgs};
+pub use continuous::{ContinuousBackup, Findings, Listing};
 pub use convert::{Conversion, convert};
 pub use file::Backup;
 pub use options::RestoreOptions;

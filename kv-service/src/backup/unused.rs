@@ -1,8 +1,8 @@
 //! The revisions with which a restored or recovered cluster can start.
 
-use super::time::Time;
 use crate::store::journal::Moment;
 use crate::store::{EARLIEST_MS, LEAST_SKIPPED};
+use crate::time::Time;
 use crate::wall_clock::TOLERANCE_MS;
 
 /// Only the clock keeps the revisions of two restores apart. Warns if it shows a time before `needed_ms`.

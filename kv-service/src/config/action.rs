@@ -13,12 +13,12 @@ use super::etcd;
 use super::listing::{AgeArgs, LIST, ListCommand, PLAN_UNDO, PlanUndoCommand};
 use super::node_args::{NodeArgs, Purpose};
 use super::sources::Sources;
+use super::undo::UndoArgs;
 use super::{
     Address, Cli, Command, ConvertArgs, ExtraRecoverArgs, ExtraSettings, InspectCommand, MomentArgs,
     RecoverArgs, RestoreArgs, RunArgs, SnapshotCommand, VerifyArgs, memory,
 };
-use crate::backup::UndoArgs;
-use crate::backup::time::{self, Time};
+use crate::time::{self, Time};
 
 /// A subcommand with all of its arguments.
 #[derive(Debug)]

@@ -6,12 +6,12 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use super::node_args::{self, Purpose};
+use super::undo::UndoArgs;
 use super::{
     Action, BackupSource, Command, CommandLine, Config, ConfigError, ConvertArgs, DataDir, ExtraRecoverArgs,
     ExtraSettings, ListenError, ListenSettings, NetworkConfig, NodeConfig, RecoverArgs, RestoreArgs, RunArgs,
     Settings, SnapshotCommand, Sources, effective,
 };
-use crate::backup::UndoArgs;
 
 /// The parsed command line, and the origins of its settings.
 #[derive(Debug)]

@@ -11,8 +11,7 @@ use clap::{Args, FromArgMatches};
 use humantime::format_duration;
 
 use super::headings::{AUTH, BACKUP, CLUSTER, ETCD, LIMITS, LOGGING, STORAGE};
-use super::{Address, ByteSize, ListenSettings, RequestLimits};
-use crate::backup::continuous::Location;
+use super::{Address, ByteSize, ListenSettings, Location, RequestLimits};
 use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
 use crate::limits::{DEFAULT_CALLS_PER_CONNECTION, DEFAULT_PROGRESS_INTERVAL};
 use crate::memory::Limit;

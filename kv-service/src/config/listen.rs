@@ -8,7 +8,7 @@ use raft_net::tls::{Callers, Identity, Servers, TlsOptions, TlsVersion};
 
 use super::NetworkConfig;
 use super::headings::{AUTH, CLIENT_TLS, CLUSTER, ETCD, NETWORK, PEER_TLS, TLS};
-use crate::membership::url::{Advertised, Dials, Url, Urls};
+use super::url::{Advertised, Dials, Url, Urls};
 use crate::node::address::Address;
 
 /// The settings for ports with several URLs, or with certificates of their own.

@@ -7,7 +7,7 @@ use clap::{Args, Parser};
 
 use super::MomentArgs;
 use super::extra::flags_of;
-use crate::backup::UndoArgs;
+use super::undo::UndoArgs;
 
 pub(super) const LIST: &str = "list";
 pub(super) const PLAN_UNDO: &str = "plan-undo";

@@ -20,8 +20,10 @@ mod file;
 mod headings;
 pub(crate) mod listen;
 mod listing;
+mod location;
 pub(crate) mod logging;
 mod memory;
+mod moment;
 mod node;
 mod node_args;
 mod plausibility;
@@ -32,6 +34,8 @@ mod size;
 mod sources;
 #[cfg(test)]
 mod tests;
+pub(crate) mod undo;
+pub(crate) mod url;
 mod values;
 
 use std::path::PathBuf;
@@ -43,8 +47,6 @@ use raft_core::{Lease, Options, OptionsError};
 use raft_log::LogOptions;
 use raft_net::tls::{Callers, TlsFiles};
 
-pub use crate::backup::moment::MomentArgs;
-pub use crate::membership::url::{Url, UrlError};
 pub use crate::node::address::{Address, AddressError};
 pub use crate::node::network::Encryption;
 pub use cli::{
@@ -60,11 +62,17 @@ pub use extra::ExtraSettings;
 pub use file::{FileError, Place};
 pub use listen::{ListenError, ListenSettings};
 pub use logging::LogFormat;
+pub use moment::MomentArgs;
 pub use settings::{DataDir, Settings, TlsSettings};
 pub use size::{ByteSize, ByteSizeError};
+pub use url::{Url, UrlError};
 
 pub(crate) use action::{Action, BackupSource, usage_error};
-pub(crate) use node::{ListenUrls, NetworkConfig, NodeConfig, PolicyConfig, ServiceConfig, ThreadsConfig};
+pub(crate) use location::Location;
+pub(crate) use node::{
+    BackupConfig, ListenUrls, NetworkConfig, NodeConfig, PolicyConfig, Profile, ServiceConfig,
+    TakeoverConfig, ThreadsConfig,
+};
 pub(crate) use node_args::NodeArgs;
 pub(crate) use request_limits::RequestLimits;
 pub(crate) use sources::{CommandLine, Sources};

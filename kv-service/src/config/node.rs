@@ -14,14 +14,12 @@ use raft_log::LogOptions;
 
 use super::extra::DEFAULT_BACKUP_RETENTION;
 use super::{Address, Config, Encryption, ExtraSettings, ListenSettings, RequestLimits, Url};
-use crate::backup::continuous;
 use crate::layout;
 use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
 use crate::limits::{
     DEFAULT_CALLS_PER_CONNECTION, DEFAULT_HISTORY_BYTES, DEFAULT_PROGRESS_INTERVAL, MIN_PROGRESS_INTERVAL,
     affordable_workers,
 };
-use crate::membership::Profile;
 use crate::memory::{Limit, needed_limit};
 use crate::store::{Footprint, bcrypt};
 use crate::tasks::deletions::{UNDO_STAY, WATCH_STAY};
@@ -46,7 +44,7 @@ pub(crate) struct NodeConfig {
     pub(crate) service: ServiceConfig,
     pub(crate) request_limits: RequestLimits,
     pub(crate) policy: PolicyConfig,
-    pub(crate) backup: Option<continuous::Settings>,
+    pub(crate) backup: Option<BackupConfig>,
 }
 
 impl NodeConfig {
@@ -91,6 +89,20 @@ impl NodeConfig {
         self.snapshots.every_bytes = Limit::fit(limit, self.snapshots.every_bytes, 32);
         // The entries up to the next aligned index can have any size.
         self.snapshots.alignment = 1;
+    }
+
+    /// A node on trial keeps the flat layout, which the previous release opens.
+    pub(crate) fn takeover(&self) -> TakeoverConfig {
+        TakeoverConfig {
+            dir: self.dir.clone(),
+            wal_dir: self.startup.etcd_wal_dir.clone(),
+            name: self.name.clone(),
+            client_address: self.network.client_address.to_string(),
+            quota: self.service.retention.quota,
+            memory_limit: self.memory.limit.map(Limit::bytes),
+            nests: !self.membership.is_on_trial,
+            is_alone: self.startup.force_new_cluster,
+        }
     }
 
     /// The settings that must be the same on all members, keyed by the names of their flags.
@@ -198,6 +210,20 @@ impl StartupConfig {
             others_are_lost: extra.others_are_lost,
         }
     }
+}
+
+/// What a takeover needs to know about the node.
+#[derive(Clone, Debug)]
+pub(crate) struct TakeoverConfig {
+    pub(crate) dir: PathBuf,
+    pub(crate) wal_dir: PathBuf,
+    pub(crate) name: String,
+    pub(crate) client_address: String,
+    pub(crate) quota: u64,
+    pub(crate) memory_limit: Option<u64>,
+    pub(crate) nests: bool,
+    /// Whether the member leaves out the others, as etcd does with `--force-new-cluster`.
+    pub(crate) is_alone: bool,
 }
 
 /// The threads that serve clients.
@@ -311,6 +337,26 @@ impl PolicyConfig {
     }
 }
 
+/// How a node joins its cluster, and what it publishes there.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Profile {
+    /// Whether the node joins only under a reserved id, and publishes its name and its client address at each start.
+    pub(crate) is_like_etcd: bool,
+    /// Only nodes with the same token create a cluster together.
+    pub(crate) token: Option<String>,
+    /// The advertised URLs, if the settings contain any.
+    pub(crate) peer_urls: Vec<String>,
+    pub(crate) client_urls: Vec<String>,
+    /// The number of learners at which etcd's call `MemberAdd` refuses another one.
+    pub(crate) max_learners: Option<usize>,
+    /// Whether a new node that lists only itself creates its cluster without regard to callers.
+    pub(crate) creates_at_once: bool,
+    /// Whether the data folder has other addresses for this member than its settings.
+    pub(crate) has_moved: bool,
+    /// Whether the node keeps the cluster version from rising.
+    pub(crate) is_on_trial: bool,
+}
+
 fn membership(extra: &ExtraSettings) -> Profile {
     Profile {
         is_like_etcd: extra.etcd_membership,
@@ -324,8 +370,16 @@ fn membership(extra: &ExtraSettings) -> Profile {
     }
 }
 
-fn backup(config: &Config, extra: &ExtraSettings) -> Option<continuous::Settings> {
-    Some(continuous::Settings {
+#[derive(Clone, Debug)]
+pub(crate) struct BackupConfig {
+    /// The value of `--backup-to`.
+    pub(crate) target: PathBuf,
+    pub(crate) retention: Duration,
+    pub(crate) data_folder: PathBuf,
+}
+
+fn backup(config: &Config, extra: &ExtraSettings) -> Option<BackupConfig> {
+    Some(BackupConfig {
         target: extra.backup_to.clone()?,
         retention: extra.backup_retention.unwrap_or(DEFAULT_BACKUP_RETENTION),
         data_folder: config.dir.clone(),

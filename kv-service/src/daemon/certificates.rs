@@ -6,7 +6,7 @@ use raft_net::tls::{Identity, Tls, TlsError};
 
 use crate::config::NetworkConfig;
 use crate::config::listen::{Plan, Port};
-use crate::membership::url::Dials;
+use crate::config::url::Dials;
 
 /// What is wrong with the certificates of a node. Each text names the file and the remedy.
 #[doc(hidden)]

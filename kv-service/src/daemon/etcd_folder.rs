@@ -9,25 +9,10 @@ use tokio::sync::watch;
 use super::{Ports, StartError};
 use crate::config::NodeConfig;
 use crate::config::listen::Plan;
+use crate::config::url::Dials;
 use crate::layout::{self, Contents};
-use crate::membership::url::Dials;
-use crate::memory::Limit;
 use crate::server::waiting;
 use crate::takeover;
-
-/// A node on trial keeps the flat layout, which the previous release opens.
-fn settings(config: &NodeConfig) -> takeover::Settings {
-    takeover::Settings {
-        dir: config.dir.clone(),
-        wal_dir: config.startup.etcd_wal_dir.clone(),
-        name: config.name.clone(),
-        client_address: config.network.client_address.to_string(),
-        quota: config.service.retention.quota,
-        memory_limit: config.memory.limit.map(Limit::bytes),
-        nests: !config.membership.is_on_trial,
-        is_alone: config.startup.force_new_cluster,
-    }
-}
 
 /// Checks whether a node with these settings could take over the data of etcd, which may still run. Returns a line for the
 /// operator, or `None` if there is no such data.
@@ -39,7 +24,7 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, Stri
         return Ok(None);
     }
     let dir = config.dir.display();
-    match takeover::preview(&settings(config)) {
+    match takeover::preview(&config.takeover()) {
         Ok(checked) => checked.map(|()| Some(format!("{dir}: this member passes the checks of a takeover"))),
         Err(reason) => Ok(Some(format!("warning: {dir}: the data of etcd cannot be checked now: {reason}"))),
     }
@@ -50,7 +35,7 @@ pub(super) fn correct_schemes(plan: &mut Plan, config: &NodeConfig) {
     let is_in_doubt = plan.dials == Dials::Both && plan.listed.iter().any(|url| !url.is_encrypted());
     if config.startup.etcd_folder
         && is_in_doubt
-        && let Some(recorded) = takeover::recorded_urls(&settings(config))
+        && let Some(recorded) = takeover::recorded_urls(&config.takeover())
     {
         plan.listed = recorded;
     }
@@ -62,7 +47,7 @@ pub(super) async fn prepare(
     ports: &mut Ports,
     metrics: &mut Option<Box<dyn Listener>>,
 ) -> Result<(), StartError> {
-    let settings = settings(config);
+    let settings = config.takeover();
     if layout::needs_takeover(&config.dir) {
         let note = watch::Sender::new(None);
         let connector = ports.network.connector();

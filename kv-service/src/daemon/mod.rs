@@ -44,8 +44,8 @@ pub use error::RunError;
 pub(crate) use error::explain;
 pub(crate) use etcd_folder::check_takeover;
 
-use crate::backup::continuous::{self, Archiver, BackupHost};
-use crate::config::{NodeConfig, port_zero};
+use crate::backup::continuous::{Archiver, BackupHost};
+use crate::config::{BackupConfig, NodeConfig, port_zero};
 use crate::limits::QUIET_START_TIME;
 use crate::memory::{Limit, Memory};
 use crate::node::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
@@ -192,7 +192,7 @@ fn start_memory(
 fn start_archiver<H: BackupHost>(
     host: &H,
     folder: &DataFolder<H::Fs>,
-    archive: Option<(continuous::Settings, Journal)>,
+    archive: Option<(BackupConfig, Journal)>,
     node: &NodeHandle<Store>,
     Shared { clock, workers, .. }: &Shared,
 ) -> Option<Archiver> {

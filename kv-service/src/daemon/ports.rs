@@ -16,8 +16,8 @@ use super::StartError;
 use super::certificates::{load, warn_of_flaws};
 use crate::config::listen::{Plan, Port};
 use crate::config::port_zero::Socket;
+use crate::config::url::{Dials, Url};
 use crate::membership::schemes::Schemes;
-use crate::membership::url::{Dials, Url};
 use crate::node::address::Address;
 use crate::node::network::Network;
 

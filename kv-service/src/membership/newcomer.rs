@@ -9,9 +9,9 @@ use raft_log::LogOptions;
 use raft_net::connector::{Connector, Listener};
 use raft_net::{Local, answer_greetings};
 
-use super::Profile;
 use super::claim::claim;
 use super::restored::Seed;
+use crate::config::Profile;
 use crate::node::StartError;
 use crate::node::bootstrap::{Contacts, Decision, Facts, Folder, Herald, Introduction, Note, decide};
 use crate::node::data_folder::{DataFolder, Peers, error_sinks};

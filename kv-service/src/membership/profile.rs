@@ -1,34 +1,15 @@
-//! The settings with which a node presents itself to its cluster.
+//! How a node presents itself to its cluster.
 
 use raft_net::Local;
 
 use super::roster::{Applicant, Port};
+use crate::config::Profile;
 use crate::node::bootstrap::{Rules, Statement};
 use crate::node::remedies::Words;
 use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
 
 /// The token of etcd's nodes that have none of their own.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
-
-/// How a node joins its cluster, and what it publishes there.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Profile {
-    /// Whether the node joins only under a reserved id, and publishes its name and its client address at each start.
-    pub(crate) is_like_etcd: bool,
-    /// Only nodes with the same token create a cluster together.
-    pub(crate) token: Option<String>,
-    /// The advertised URLs, if the settings contain any.
-    pub(crate) peer_urls: Vec<String>,
-    pub(crate) client_urls: Vec<String>,
-    /// The number of learners at which etcd's call `MemberAdd` refuses another one.
-    pub(crate) max_learners: Option<usize>,
-    /// Whether a new node that lists only itself creates its cluster without regard to callers.
-    pub(crate) creates_at_once: bool,
-    /// Whether the data folder has other addresses for this member than its settings.
-    pub(crate) has_moved: bool,
-    /// Whether the node keeps the cluster version from rising.
-    pub(crate) is_on_trial: bool,
-}
 
 impl Profile {
     pub(crate) fn applicant(&self, local: &Local) -> Applicant {

@@ -15,7 +15,7 @@ use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::url::Url;
+use crate::config::url::Url;
 
 /// The first cluster version whose configurations contain notes.
 pub(crate) const HAS_NOTES: u32 = 3;

@@ -14,7 +14,7 @@ use raft_net::connector::{BoxStream, Connector, PeerConnector};
 use raft_net::tls::{Tls, TlsConnector};
 
 use super::roster::Details;
-use super::url::Url;
+use crate::config::url::Url;
 
 /// Marks a result of a lookup that the node tries with TLS, after it has tried the same one without.
 const WITH_TLS: &str = "tls+";

@@ -91,10 +91,9 @@ use top::{LastScan, Load, SlowLog, Stage};
 pub(crate) use top::{Meter, Trace, Watching};
 
 use crate::backup::continuous;
-use crate::config::{RequestLimits, ServiceConfig};
+use crate::config::url::Advertised;
+use crate::config::{Profile, RequestLimits, ServiceConfig};
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
-use crate::membership::Profile;
-use crate::membership::url::Advertised;
 use crate::memory::Memory;
 use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;

@@ -13,8 +13,9 @@ use super::copy::{self, NewCluster};
 use super::peers::{self, Server};
 use super::plan::{Action, Answer, Plan, Position, Report, next_action};
 use super::source::Source;
-use super::{Settings, checks, on_own_thread};
+use super::{checks, on_own_thread};
 use crate::backup::etcd::folder::Member;
+use crate::config::TakeoverConfig;
 use crate::node::bootstrap::Note;
 
 /// A member that arrives or takes a step calls the others, so this interval matters only if such a call is lost.
@@ -24,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REMINDER: Duration = Duration::from_secs(30);
 
 struct Agreement<'a> {
-    settings: &'a Arc<Settings>,
+    settings: &'a Arc<TakeoverConfig>,
     source: &'a Arc<Source>,
     connector: &'a dyn Connector,
     note: &'a Note,
@@ -37,7 +38,7 @@ struct Agreement<'a> {
 
 /// `prepared` is the plan of a copy from an earlier process.
 pub(super) async fn reach(
-    settings: &Arc<Settings>,
+    settings: &Arc<TakeoverConfig>,
     source: &Arc<Source>,
     prepared: Option<Plan>,
     (connector, listener): (&dyn Connector, &mut dyn Listener),

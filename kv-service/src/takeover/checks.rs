@@ -6,9 +6,9 @@ use std::path::Path;
 use kv_client::etcd::etcdserverpb::AlarmType;
 use raft_core::fs::{Fs, StdFs};
 
-use super::Settings;
 use super::fence::Fence;
 use crate::backup::etcd::folder::{EtcdFolder, Member};
+use crate::config::TakeoverConfig;
 use crate::layout::{ASIDE, ETCD_LOG, MEMBER};
 use crate::memory;
 use crate::store::Footprint;
@@ -22,7 +22,7 @@ const LOG_BYTES: u64 = 8 * MIB;
 const MOST_BYTES_PER_DATABASE_BYTE: u64 = 8;
 
 /// Returns the members that must take part, if nothing but a lack of resources prevents the takeover.
-pub(super) fn members(folder: &EtcdFolder, settings: &Settings) -> Result<Vec<Member>, String> {
+pub(super) fn members(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<Vec<Member>, String> {
     check_files(folder, settings)?;
     let own = folder.own().ok_or(
         "its database does not list this member. If etcd was killed during its first start, run it once more. After a \
@@ -56,7 +56,7 @@ pub(super) fn check_voters(members: &[Member]) -> Result<(), String> {
     Ok(())
 }
 
-fn check_files(folder: &EtcdFolder, settings: &Settings) -> Result<(), String> {
+fn check_files(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
     let dir = &settings.dir;
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     if device(dir) != device(&dir.join(MEMBER)) {
@@ -81,12 +81,12 @@ fn check_files(folder: &EtcdFolder, settings: &Settings) -> Result<(), String> {
 }
 
 /// Whether any data in this database fits, so that nobody needs to measure it.
-pub(super) fn certainly_fits(folder: &EtcdFolder, settings: &Settings) -> bool {
+pub(super) fn certainly_fits(folder: &EtcdFolder, settings: &TakeoverConfig) -> bool {
     let most = MOST_BYTES_PER_DATABASE_BYTE * folder.database_bytes();
     resources(Footprint { live: most, history: 0, deletion: most }, settings).is_ok()
 }
 
-pub(super) fn resources(store: Footprint, settings: &Settings) -> Result<(), String> {
+pub(super) fn resources(store: Footprint, settings: &TakeoverConfig) -> Result<(), String> {
     if store.live >= settings.quota {
         return Err(format!(
             "the keys count as {} MiB in kvd, but the quota is {} MiB: raise --quota-backend-bytes",

@@ -3,12 +3,13 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 
+use super::checks;
 use super::plan::Plan;
 use super::source::reason;
 use super::switch::PLAN;
-use super::{Settings, checks};
 use crate::backup::etcd::folder::Member;
 use crate::backup::{Backup, NewNode, RestoreOptions, restore_with};
+use crate::config::TakeoverConfig;
 use crate::layout::{self, UNFINISHED};
 use crate::store::{Loaded, Store};
 
@@ -41,7 +42,7 @@ impl NewCluster {
 }
 
 /// Checks that this member can serve the store, and writes it. A failure leaves no file.
-pub(super) fn write(store: Store, cluster: NewCluster, settings: &Settings) -> Result<(), String> {
+pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig) -> Result<(), String> {
     let loaded = Loaded::from(store);
     checks::resources(loaded.summary.footprint, settings)?;
     let NewCluster { mut members, token } = cluster;
@@ -72,7 +73,7 @@ pub(super) fn write(store: Store, cluster: NewCluster, settings: &Settings) -> R
 }
 
 /// Records that the copy is complete.
-pub(super) fn record_plan(plan: &Plan, settings: &Settings) -> io::Result<()> {
+pub(super) fn record_plan(plan: &Plan, settings: &TakeoverConfig) -> io::Result<()> {
     let unfinished = settings.dir.join(UNFINISHED);
     let mut file = File::create(unfinished.join(PLAN))?;
     file.write_all(&serde_json::to_vec(plan)?)?;
@@ -82,12 +83,12 @@ pub(super) fn record_plan(plan: &Plan, settings: &Settings) -> io::Result<()> {
 }
 
 /// The plan of a complete copy that an earlier process has left.
-pub(super) fn recorded_plan(settings: &Settings) -> Option<Plan> {
+pub(super) fn recorded_plan(settings: &TakeoverConfig) -> Option<Plan> {
     serde_json::from_slice(&fs::read(settings.dir.join(UNFINISHED).join(PLAN)).ok()?).ok()
 }
 
 /// Lifts the fence, and removes the copy.
-pub(super) fn abandon(settings: &Settings) -> io::Result<()> {
+pub(super) fn abandon(settings: &TakeoverConfig) -> io::Result<()> {
     settings.fence().lift()?;
     let unfinished = settings.dir.join(UNFINISHED);
     // The plan goes first, so that it never describes a partial copy.

@@ -24,7 +24,7 @@ mod switch;
 mod wire;
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use kv_client::escape::shell_operand;
@@ -32,28 +32,15 @@ use raft_net::connector::{Connector, Listener};
 use tokio::sync::oneshot;
 
 use crate::backup::etcd::folder::{EtcdFolder, Member};
+use crate::config::TakeoverConfig;
+use crate::config::url::Url;
 use crate::layout::{MEMBER, UNFINISHED};
-use crate::membership::url::Url;
 use crate::node::bootstrap::Note;
 use copy::NewCluster;
 use fence::Fence;
 use source::{Source, reason};
 
-/// What a takeover needs to know about the node.
-#[derive(Clone, Debug)]
-pub(crate) struct Settings {
-    pub(crate) dir: PathBuf,
-    pub(crate) wal_dir: PathBuf,
-    pub(crate) name: String,
-    pub(crate) client_address: String,
-    pub(crate) quota: u64,
-    pub(crate) memory_limit: Option<u64>,
-    pub(crate) nests: bool,
-    /// Whether the member leaves out the others, as etcd does with `--force-new-cluster`.
-    pub(crate) is_alone: bool,
-}
-
-impl Settings {
+impl TakeoverConfig {
     fn fence(&self) -> Fence {
         Fence::of(&self.wal_dir)
     }
@@ -99,7 +86,7 @@ impl Settings {
 /// Takes over the data directory, which can need the other members for an unlimited time. As in etcd, the recorded peer
 /// URLs count, and not those of the settings. Dropping the future is like a crash.
 pub(crate) async fn run(
-    settings: &Settings,
+    settings: &TakeoverConfig,
     peers: (&dyn Connector, &mut dyn Listener),
     note: &Note,
 ) -> Result<(), String> {
@@ -133,7 +120,7 @@ pub(crate) async fn run(
 
 /// Stores the copy, and fences etcd. The result holds the lock of etcd's database.
 async fn prepare(
-    settings: &Arc<Settings>,
+    settings: &Arc<TakeoverConfig>,
     peers: (&dyn Connector, &mut dyn Listener),
     note: &Note,
 ) -> Result<Arc<Source>, String> {
@@ -162,7 +149,7 @@ async fn prepare(
 }
 
 /// Locks and checks the data of etcd. Also returns the plan of a copy that is still valid.
-fn examine(settings: &Settings) -> Result<(Source, Option<plan::Plan>), String> {
+fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), String> {
     let folder = EtcdFolder::open(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
     let source = Source::new(folder, settings)?;
     let position = &source.position;
@@ -180,7 +167,7 @@ fn examine(settings: &Settings) -> Result<(Source, Option<plan::Plan>), String> 
 }
 
 /// Makes the checks of a takeover without a lock, so etcd may run. The outer error says that they could not be made.
-pub(crate) fn preview(settings: &Settings) -> Result<Result<(), String>, String> {
+pub(crate) fn preview(settings: &TakeoverConfig) -> Result<Result<(), String>, String> {
     let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
     let has_gap = folder.log.gap().is_some();
     let checked = match Source::new(folder, settings) {
@@ -192,7 +179,7 @@ pub(crate) fn preview(settings: &Settings) -> Result<Result<(), String>, String>
 }
 
 /// Keeps etcd from replaying a separate WAL directory, once kvd has the data. Also covers takeovers by release 0.1.4.
-pub(crate) fn seal_old_wal(settings: &Settings) {
+pub(crate) fn seal_old_wal(settings: &TakeoverConfig) {
     let fence = settings.fence();
     if !settings.has_separate_wal() || !fence.has_segments() || fence.is_sealed() {
         return;
@@ -215,7 +202,7 @@ pub(crate) fn seal_old_wal(settings: &Settings) {
 }
 
 /// The peer URLs that etcd has recorded, if its data is readable.
-pub(crate) fn recorded_urls(settings: &Settings) -> Option<Vec<Url>> {
+pub(crate) fn recorded_urls(settings: &TakeoverConfig) -> Option<Vec<Url>> {
     let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).ok()?;
     folder.members.iter().map(Member::url).collect()
 }

@@ -16,8 +16,9 @@ use tokio::time::{sleep, timeout};
 use super::plan::{Answer, Plan, Position, Report};
 use super::source::Source;
 use super::wire::{self, MOST_FRAME_BYTES, StateStream};
-use super::{Settings, checks, on_own_thread};
+use super::{checks, on_own_thread};
 use crate::backup::etcd::folder::Member;
+use crate::config::TakeoverConfig;
 use crate::membership::token_statement;
 use crate::memory::Allowance;
 use crate::node::bootstrap::Introduction;
@@ -164,7 +165,7 @@ async fn greet(connector: &dyn Connector, address: &str, own: &Report) -> Answer
 pub(super) async fn fetch_state(
     connector: &dyn Connector,
     plan: &Plan,
-    settings: &Settings,
+    settings: &TakeoverConfig,
 ) -> Result<Result<Store, String>, String> {
     let source = plan.source();
     let member = plan.members().iter().find(|member| member.id == source.member_id);

@@ -3,9 +3,10 @@
 use std::sync::{Mutex, PoisonError};
 
 use super::plan::Position;
-use super::{Settings, checks, replay};
+use super::{checks, replay};
 use crate::backup::BackupError;
 use crate::backup::etcd::folder::{EtcdFolder, Unusable};
+use crate::config::TakeoverConfig;
 use crate::store::{Keep, Store};
 
 /// A locked data directory of etcd. All methods block.
@@ -17,14 +18,17 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn new(folder: EtcdFolder, settings: &Settings) -> Result<Self, String> {
+    pub(super) fn new(folder: EtcdFolder, settings: &TakeoverConfig) -> Result<Self, String> {
         let members = checks::members(&folder, settings)?;
         let position = Position::of(&folder, &settings.name, members);
         Ok(Self { folder, position, converted: Mutex::default() })
     }
 
     /// Checks the resources for this member's own data, without holding its values in memory.
-    pub(super) fn check_resources(&self, settings: &Settings) -> Result<Result<(), String>, BackupError> {
+    pub(super) fn check_resources(
+        &self,
+        settings: &TakeoverConfig,
+    ) -> Result<Result<(), String>, BackupError> {
         if checks::certainly_fits(&self.folder, settings) {
             return Ok(Ok(()));
         }

@@ -137,9 +137,9 @@ async fn the_reference_lists_each_metric() {
     })
     .await;
     let (rows, mut text) = (metric_rows(&page), String::new());
-    text += "# Metrics\n\nEach node serves these metrics at `/metrics`. Only the leader has values with the label `peer`, and only a\n\
-        node with TLS has the certificate's expiry. [Monitoring](monitoring.md) describes the dashboard and the alerts.\n";
-    for (title, is_etcd) in [("Metrics of kvd", false), ("Metrics with the names of etcd", true)] {
+    text += "# Metrics\n\nEach node serves these metrics at `/metrics`. Only the leader reports series with a `peer` label, and only a\n\
+        node with TLS reports certificate expiry. [Monitoring](monitoring.md) describes the dashboard and the alerts.\n";
+    for (title, is_etcd) in [("Native metrics", false), ("etcd-compatible metrics", true)] {
         text += &format!("\n## {title}\n\n| name | type | labels | meaning |\n|---|---|---|---|\n");
         text.extend(
             rows.iter()

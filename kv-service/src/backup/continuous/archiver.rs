@@ -9,9 +9,10 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::health::Health;
-use super::host::{BackupHost, Settings};
+use super::host::BackupHost;
 use super::shared::{Shared, locked};
 use super::{keeper, monitor, shipper};
+use crate::config::BackupConfig;
 use crate::store::Store;
 use crate::store::journal::Journal;
 use crate::tasks::clock::ClusterClock;
@@ -35,7 +36,7 @@ impl Archiver {
     pub(crate) fn start<H: BackupHost>(
         host: &H,
         fs: H::Fs,
-        settings: Settings,
+        settings: BackupConfig,
         node: NodeHandle<Store>,
         journal: Journal,
         cluster_clock: ClusterClock,

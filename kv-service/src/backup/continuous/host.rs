@@ -1,21 +1,12 @@
 //! What the continuous backup needs from its machine. The simulation of whole nodes has its own host.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::target::{Location, Target};
+use crate::config::BackupConfig;
 use crate::node::{Host, Os};
 use crate::wall_clock::{SystemClock, system_ms};
-
-#[derive(Clone, Debug)]
-pub(crate) struct Settings {
-    /// The value of `--backup-to`.
-    pub(crate) target: PathBuf,
-    pub(crate) retention: Duration,
-    pub(crate) data_folder: PathBuf,
-}
 
 /// Opens the target. The call can block, and the node repeats it after an error.
 pub(crate) type OpenTarget = Box<dyn Fn() -> io::Result<Arc<dyn Target>> + Send + Sync>;
@@ -23,7 +14,7 @@ pub(crate) type OpenTarget = Box<dyn Fn() -> io::Result<Arc<dyn Target>> + Send 
 pub(crate) trait BackupHost: Host {
     fn system_clock(&self) -> SystemClock;
 
-    fn target(&self, settings: &Settings) -> OpenTarget;
+    fn target(&self, settings: &BackupConfig) -> OpenTarget;
 }
 
 impl BackupHost for Os {
@@ -31,8 +22,8 @@ impl BackupHost for Os {
         Arc::new(system_ms)
     }
 
-    fn target(&self, settings: &Settings) -> OpenTarget {
-        let Settings { target, data_folder, .. } = settings.clone();
+    fn target(&self, settings: &BackupConfig) -> OpenTarget {
+        let BackupConfig { target, data_folder, .. } = settings.clone();
         Box::new(move || {
             let location = Location::parse(&target).map_err(io::Error::other)?;
             location.create_once(&data_folder)?;

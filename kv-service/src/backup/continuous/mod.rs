@@ -46,10 +46,8 @@ mod undo;
 
 pub(crate) use archiver::Archiver;
 pub(crate) use health::{Health, Report};
+pub(crate) use host::BackupHost;
 #[cfg(test)]
 pub(crate) use host::OpenTarget;
-pub(crate) use host::{BackupHost, Settings};
 pub use report::{Findings, Listing};
 pub use source::ContinuousBackup;
-pub(crate) use target::Location;
-pub use undo::UndoArgs;

@@ -18,10 +18,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::entries::Mark;
 use super::health::{Concern, Health};
-use super::host::{OpenTarget, Settings};
+use super::host::OpenTarget;
 use super::names::Folder;
 use super::shipping::Writer;
 use super::target::Target;
+use crate::config::BackupConfig;
 use crate::store::Store;
 use crate::store::journal::Journal;
 use crate::tasks::clock::ClusterClock;
@@ -34,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Shared {
-    pub(super) settings: Settings,
+    pub(super) settings: BackupConfig,
     pub(super) node: NodeHandle<Store>,
     pub(super) journal: Journal,
     pub(super) clock: WallClock,

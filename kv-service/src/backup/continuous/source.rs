@@ -15,12 +15,12 @@ use super::selection::{self, SILENCE_MS, Wanted};
 use super::target::{Location, Target};
 use super::timeline::{Cut, Miss, Timeline};
 use crate::backup::file::Origin;
-use crate::backup::moment::MomentArgs;
-use crate::backup::time::{Time, shown};
 use crate::backup::unused::Unused;
 use crate::backup::{Backup, BackupError, RestoreOptions};
+use crate::config::MomentArgs;
 use crate::memory::{Allowance, Shortage};
 use crate::store::journal::Moment;
+use crate::time::{Time, shown};
 use crate::wall_clock::{SystemClock, system_ms};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,11 +7,11 @@ mod folder;
 mod s3;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::io::{self, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
+pub(crate) use crate::config::Location;
 use folder::Folder;
 
 /// Writes the contents of an object.
@@ -59,46 +59,7 @@ fn child_folder(folder: &str, key: &str) -> Option<String> {
     Some(key[..key.len() - below.len() + below.find('/')?].to_owned())
 }
 
-/// The address of a target.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Location {
-    Folder(PathBuf),
-    /// The prefix has no `/` at its ends, and can be empty.
-    Bucket {
-        name: String,
-        prefix: String,
-    },
-}
-
 impl Location {
-    pub(crate) fn parse(path: &Path) -> Result<Self, String> {
-        let text = path.to_string_lossy();
-        let Some(rest) = text.strip_prefix("s3://") else {
-            return match text.split('/').next() {
-                _ if text.is_empty() => Err("is empty (expected a folder, or s3://BUCKET/PREFIX)".to_owned()),
-                Some(scheme) if scheme.ends_with(':') => {
-                    Err(format!("starts with {scheme} (expected a folder, or s3://BUCKET/PREFIX)"))
-                }
-                _ => Ok(Self::Folder(path.to_owned())),
-            };
-        };
-        let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-        let is_plain =
-            |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._=".contains(&byte));
-        let parts: Vec<_> = prefix.split('/').filter(|part| !part.is_empty()).collect();
-        if name.is_empty()
-            || !parts.iter().chain([&name]).all(|part| is_plain(part) && ![".", ".."].contains(part))
-        {
-            return Err("has an unusable bucket or prefix (expected letters, digits, -, ., _ and =; the endpoint and the \
-                        keys belong in the variables AWS_…)"
-                .to_owned());
-        }
-        if !cfg!(feature = "s3") {
-            return Err("is a bucket, but this program was built without the feature s3".to_owned());
-        }
-        Ok(Self::Bucket { name: name.to_owned(), prefix: parts.join("/") })
-    }
-
     /// The address of a folder in the target.
     pub(super) fn below(&self, folder: &str) -> String {
         if folder.is_empty() { self.to_string() } else { format!("{self}/{folder}") }
@@ -137,16 +98,6 @@ impl Location {
         match self {
             Self::Folder(root) => folder::create_once(root, data_folder),
             Self::Bucket { .. } => Ok(()),
-        }
-    }
-}
-
-impl fmt::Display for Location {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Folder(root) => root.components().as_path().display().fmt(f),
-            Self::Bucket { name, prefix } if prefix.is_empty() => write!(f, "s3://{name}"),
-            Self::Bucket { name, prefix } => write!(f, "s3://{name}/{prefix}"),
         }
     }
 }

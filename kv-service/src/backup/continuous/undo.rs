@@ -3,10 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
-use clap::Args;
 use kv_client::undo::{Action, Plan, Step};
 
 use super::catalog::Chain;
@@ -14,50 +13,16 @@ use super::replay::{Goal, Observer, Reader, Replayed};
 use super::selection::{self, SILENCE_MS, Wanted};
 use super::source::{ContinuousBackup, Found};
 use crate::backup::BackupError;
-use crate::backup::moment::{MomentArgs, parse_time};
-use crate::backup::time::{Time, shown};
+use crate::config::MomentArgs;
+use crate::config::undo::UndoArgs;
 use crate::store::Store;
 use crate::store::export::Record;
+use crate::time::{Time, shown};
 
 /// The time between two lists of a target that lacks the newest revision.
 const PAUSE: Duration = Duration::from_secs(1);
 
 const SILENCE: Duration = Duration::from_millis(SILENCE_MS);
-
-/// The options of `kvd snapshot plan-undo`.
-#[derive(Clone, Debug, Args)]
-#[command(about = None, long_about = None)]
-#[non_exhaustive]
-pub struct UndoArgs {
-    /// The id of the running cluster
-    #[arg(long)]
-    cluster: String,
-    /// Its current revision
-    #[arg(long)]
-    revision: u64,
-    /// The first key, in base64
-    #[arg(long, value_parser = base64)]
-    start: Bytes,
-    /// The key after the last one, in base64; empty for no end
-    #[arg(long, value_parser = base64)]
-    end: Bytes,
-    /// The last revision of the mistake
-    #[arg(long, conflicts_with = "as_of_time")]
-    as_of: Option<u64>,
-    /// The end of the mistake as a time
-    #[arg(long, allow_hyphen_values = true, value_parser = parse_time)]
-    as_of_time: Option<SystemTime>,
-}
-
-fn base64(text: &str) -> Result<Bytes, base64::DecodeError> {
-    base64::Engine::decode(&base64::prelude::BASE64_STANDARD, text).map(Bytes::from)
-}
-
-impl UndoArgs {
-    fn contains(&self, key: &[u8]) -> bool {
-        key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
-    }
-}
 
 /// Collects the keys that a replay changes.
 struct Changes<'a> {

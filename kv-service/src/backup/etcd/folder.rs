@@ -17,8 +17,8 @@ use super::wal::Log;
 use super::{members, read};
 use crate::backup::file::read_error;
 use crate::backup::{Backup, BackupError};
+use crate::config::url::Url;
 use crate::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER};
-use crate::membership::url::Url;
 use crate::store::{Keep, Loaded};
 
 /// A member, as etcd describes it in JSON.

@@ -10,9 +10,9 @@ use raft_core::configuration;
 use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep};
 
+use crate::config::url::{Url, Urls};
 use crate::limits::{MAX_PEER_URLS_BYTES, MEMBER_CHANGE_BACKOFF};
 use crate::membership::roster::{Applicant, Denial, Details, Edit, IdSource, Port, is_learner};
-use crate::membership::url::{Url, Urls};
 use crate::server::rpc::call::Call;
 use crate::server::rpc::errors::{change_in_progress, failed, invalid, refused};
 use crate::server::rpc::status::{Code, Status};

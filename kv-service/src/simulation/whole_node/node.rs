@@ -28,8 +28,8 @@ use super::ledger::{Ledger, require};
 use super::machine::{Machine, TICK};
 use super::network::Network;
 use super::target::{SimClock, SimTarget};
-use crate::backup::continuous::{BackupHost, OpenTarget, Settings};
-use crate::config::{Config, ExtraSettings, NodeConfig};
+use crate::backup::continuous::{BackupHost, OpenTarget};
+use crate::config::{BackupConfig, Config, ExtraSettings, NodeConfig};
 use crate::daemon::{Daemon, Ports, RunError, StartError};
 use crate::node::Host;
 use crate::node::data_folder::{DataFolder, FolderError, LOG};
@@ -391,7 +391,7 @@ impl BackupHost for SimHost {
         Arc::new(move || clock.read())
     }
 
-    fn target(&self, _settings: &Settings) -> OpenTarget {
+    fn target(&self, _settings: &BackupConfig) -> OpenTarget {
         let target = Arc::new(self.target.clone());
         Box::new(move || Ok(target.clone()))
     }

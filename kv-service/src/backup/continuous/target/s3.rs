@@ -21,7 +21,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 use super::{Contents, Target, child_folder};
-use crate::backup::time::Time;
+use crate::time::Time;
 use http::Http;
 use variables::Variables;
 

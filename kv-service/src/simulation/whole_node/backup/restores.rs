@@ -17,11 +17,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use raft_core::testing::dice::Dice;
 
 use super::{RETENTION, Surroundings};
-use crate::backup::continuous::{ContinuousBackup, Listing, Location};
-use crate::backup::moment::MomentArgs;
-use crate::backup::time::Time;
+use crate::backup::continuous::{ContinuousBackup, Listing};
+use crate::config::{Location, MomentArgs};
 use crate::simulation::whole_node::ledger::{Ledger, require};
 use crate::simulation::whole_node::target::{SimTarget, true_ms};
+use crate::time::Time;
 
 /// The error of a clock that counts as no step.
 const DRIFT_MS: u64 = 500;

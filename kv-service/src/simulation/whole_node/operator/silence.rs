@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use super::{Done, Operator};
 use crate::backup::Backup;
-use crate::backup::continuous::{ContinuousBackup, Listing, Location};
-use crate::backup::moment::MomentArgs;
+use crate::backup::continuous::{ContinuousBackup, Listing};
+use crate::config::{Location, MomentArgs};
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::target::{SimTarget, true_ms};
 

@@ -60,7 +60,7 @@ impl Time {
     }
 
     /// Some file servers refuse colons in names.
-    pub(super) fn in_name(&self) -> String {
+    pub(crate) fn in_name(&self) -> String {
         self.to_string().replace(':', "")
     }
 
@@ -70,7 +70,7 @@ impl Time {
     }
 }
 
-pub(super) fn shown(moment: Moment) -> String {
+pub(crate) fn shown(moment: Moment) -> String {
     format!("revision {} at {}", moment.revision, Time(moment.time_ms))
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn age(text: &str) -> Option<Duration> {
 }
 
 /// A time needs its zone, because a guess could restore a state from after the mistake.
-pub(super) fn parse(text: &str, now: SystemTime) -> Result<SystemTime, &'static str> {
+pub(crate) fn parse(text: &str, now: SystemTime) -> Result<SystemTime, &'static str> {
     let time = match age(text) {
         Some(age) => now.checked_sub(age),
         None => since_1970(text.trim()).or_else(|| with_zone(&text.trim().to_ascii_lowercase())),

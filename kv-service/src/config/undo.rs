@@ -1,0 +1,43 @@
+//! The options that `kvctl undo` passes to `kvd`.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use clap::Args;
+
+use super::moment::parse_time;
+
+/// The options of `kvd snapshot plan-undo`.
+#[derive(Clone, Debug, Args)]
+#[command(about = None, long_about = None)]
+#[non_exhaustive]
+pub struct UndoArgs {
+    /// The id of the running cluster
+    #[arg(long)]
+    pub(crate) cluster: String,
+    /// Its current revision
+    #[arg(long)]
+    pub(crate) revision: u64,
+    /// The first key, in base64
+    #[arg(long, value_parser = base64)]
+    pub(crate) start: Bytes,
+    /// The key after the last one, in base64; empty for no end
+    #[arg(long, value_parser = base64)]
+    pub(crate) end: Bytes,
+    /// The last revision of the mistake
+    #[arg(long, conflicts_with = "as_of_time")]
+    pub(crate) as_of: Option<u64>,
+    /// The end of the mistake as a time
+    #[arg(long, allow_hyphen_values = true, value_parser = parse_time)]
+    pub(crate) as_of_time: Option<SystemTime>,
+}
+
+fn base64(text: &str) -> Result<Bytes, base64::DecodeError> {
+    base64::Engine::decode(&base64::prelude::BASE64_STANDARD, text).map(Bytes::from)
+}
+
+impl UndoArgs {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
+    }
+}
