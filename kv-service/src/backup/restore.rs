@@ -102,7 +102,9 @@ pub fn restore_with(
              fencing tokens repeat: then restore into an empty folder with --bump-revision 1000000000 --mark-compacted\n"
         );
     } else if saved_revision < LONG_REVISION && revision >= LONG_REVISION {
-        text += &format!("warning: {LONG_REVISION_ADVICE}, and --mark-compacted\n");
+        text += &format!(
+            "warning: {LONG_REVISION_ADVICE}, and --mark-compacted, in a new restore into an empty directory\n"
+        );
     }
     let next = if options.initial_cluster.len() > 1 {
         let seed = Seed {

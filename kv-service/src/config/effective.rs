@@ -31,7 +31,13 @@ fn line(setting: &Arg, sources: &Sources, extra: &ExtraSettings, config: Option<
     } else if let Some(value) = implicit_default(name) {
         with_origin(format!("# {name} = {}", toml(vec![value])), "default")
     } else if name == "client-threads" {
-        with_origin(format!("# {name} = {}", ThreadsConfig::resolve(extra).workers), "default")
+        let threads = ThreadsConfig::resolve(extra);
+        let origin = if threads.shares_consensus_thread {
+            "default, plus the consensus thread unless you set this"
+        } else {
+            "default"
+        };
+        with_origin(format!("# {name} = {}", threads.workers), origin)
     } else {
         format!("# {name} is not set\n")
     }

@@ -49,6 +49,7 @@ pub(super) fn command() -> clap::Command {
     clap::Command::new("etcd")
         .about("Run a node with etcd's flags, environment variables and config file (see kvd etcd --help)")
         .override_help(table::help())
+        .disable_version_flag(true)
         .display_order(1)
 }
 
