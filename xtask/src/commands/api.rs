@@ -33,7 +33,7 @@ pub(crate) struct Args {
     /// Add the new items to the listings, at a release. Never removes a line
     #[arg(long)]
     record: bool,
-    /// Check the workspace in this folder [default: this workspace]
+    /// Check the workspace in this directory [default: this workspace]
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
 }

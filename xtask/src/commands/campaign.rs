@@ -36,7 +36,7 @@ enum Step {
     Bugs,
     /// The program of docs/library.md
     Library,
-    /// The programs as installed from the .crate files
+    /// The binaries as installed from the .crate files
     Packages,
     /// The upgrade from each release
     Upgrades,
@@ -52,7 +52,7 @@ enum Step {
     Consensus,
     /// Search: the simulations of the store and of whole nodes
     Nodes,
-    /// Search: random input for running programs
+    /// Search: random input for running binaries
     Input,
     /// Search: the comparisons with etcd
     Comparison,

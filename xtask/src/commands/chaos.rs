@@ -10,7 +10,7 @@ use crate::{build, command, help};
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Args {
-    /// Use the programs that cargo xtask test has built
+    /// Use the binaries that cargo xtask test --slow has built
     #[arg(long)]
     tested: bool,
     /// Arguments of the program; --help lists them

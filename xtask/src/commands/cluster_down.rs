@@ -14,7 +14,7 @@ use crate::process::Ending;
 pub(crate) struct Args {
     #[command(flatten)]
     location: Location,
-    /// Also remove the data folders, the logs and the cluster's state file
+    /// Also remove the data directories, the logs and the cluster's state file
     #[arg(long)]
     wipe: bool,
 }

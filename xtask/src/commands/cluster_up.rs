@@ -40,7 +40,7 @@ pub(crate) struct Args {
     /// Build with debug information
     #[arg(long)]
     debug: bool,
-    /// Use the kvd and kvctl in this folder and build nothing
+    /// Use the kvd and kvctl in this directory and build nothing
     #[arg(long, value_name = "DIR", hide = true)]
     bin_dir: Option<PathBuf>,
 }

@@ -10,7 +10,7 @@ use crate::workspace;
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Args {
-    /// Check the workspace in this folder [default: this workspace]
+    /// Check the workspace in this directory [default: this workspace]
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
 }

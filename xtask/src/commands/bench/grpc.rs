@@ -69,7 +69,7 @@ pub(super) struct GrpcArgs {
     /// Skip the measurements beside the noisy client
     #[arg(long, requires = "etcd")]
     no_noise: bool,
-    /// Write the chart of the minimal client to this file [default: etcd.svg in the target folder]
+    /// Write the chart of the minimal client to this file [default: etcd.svg in the target directory]
     #[arg(long, value_name = "FILE", requires = "etcd")]
     svg: Option<PathBuf>,
     /// Count the round trips of kvd and etcd at 150 ms RTT. Needs root, iproute2 and /dev/net/tun; --etcd FILE
@@ -87,7 +87,7 @@ pub(super) struct GrpcArgs {
     /// Events to measure: leader-change, delete, revoke, watches [default: all]
     #[arg(long, value_name = "NAME,…", requires = "turns")]
     events: Option<String>,
-    /// Measure the kvd in this folder instead of building it
+    /// Measure the kvd in this directory instead of building it
     #[arg(long, value_name = "DIR", requires = "own_clusters")]
     bin_dir: Option<PathBuf>,
 }
