@@ -51,8 +51,8 @@ pub(crate) struct Code {
 
 /// Folders that contain no sources.
 const SKIPPED_FOLDERS: [&str; 2] = [".git", ".kv"];
-const SUFFIXES: [&str; 8] = ["rs", "py", "toml", "md", "lock", "sh", "json", "txt"];
-const SCRIPTS: [&str; 4] = [".ci/deny", ".ci/install", ".ci/run", ".ci/skips"];
+const SUFFIXES: [&str; 9] = ["rs", "py", "toml", "md", "lock", "sh", "json", "txt", "yaml"];
+const SCRIPTS: [&str; 5] = [".ci/deny", ".ci/docker", ".ci/install", ".ci/run", ".ci/skips"];
 
 /// Whether a folder contains no sources. Cargo's `target` is beside a manifest; elsewhere, a module can have that name.
 fn is_skipped(folder: &Path) -> bool {
