@@ -76,7 +76,10 @@ async fn the_consensus_thread_lists_no_roles() {
     let (cluster, _) = start(&["--request-timeout=60s"]).await;
     let (grpc, client, pid) = (connect(&cluster.nodes[0]).await, cluster.client(), cluster.nodes[0].pid());
     let roles: Vec<_> = (0..3000).map(|number| AuthRoleAddRequest { name: number.to_string() }).collect();
-    join_all(roles.iter().map(|role| call::<()>(&grpc, "etcdserverpb.Auth/RoleAdd", role))).await;
+    // A request's timeout includes its wait behind the others.
+    for batch in roles.chunks(100) {
+        join_all(batch.iter().map(|role| call::<()>(&grpc, "etcdserverpb.Auth/RoleAdd", role))).await;
+    }
     let (process, main_thread) = (pid.to_string(), format!("{pid}/task/{pid}"));
     let (end, before) = (user_time(&process) + 50, user_time(&main_thread));
     while user_time(&process) < end {
