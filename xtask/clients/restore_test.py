@@ -75,6 +75,14 @@ def events(server, start, last):
         watch.close()
 
 
+def etcd_events(etcd, start, last):
+    """etcd registers a watch before it records `prev_kv`, and a batch that it sends in between lacks all old values."""
+    found = events(etcd, start, last)
+    if isinstance(found, list) and not any("prev_kv" in event for event in found):
+        return events(etcd, start, last)
+    return found
+
+
 def leases(server):
     ids = [lease["ID"] for lease in call(server, "lease/leases", {}).get("leases", [])]
     found = [call(server, "lease/timetolive", {"ID": lease, "keys": True}) for lease in ids]
@@ -87,7 +95,7 @@ def compare(etcd, kvd, revisions, requests):
     assert leases(kvd) == leases(etcd)
     # etcd serves watches of old revisions only ten times a second.
     with ThreadPoolExecutor(32) as pool:
-        watched = list(pool.map(lambda start: events(etcd, start, last), revisions))
+        watched = list(pool.map(lambda start: etcd_events(etcd, start, last), revisions))
     for revision, theirs in zip(revisions, watched, strict=True):
         assert (ours := events(kvd, revision, last)) == theirs, (revision, ours, theirs)
         for keys in ALL_KEYS, requests.keys(), {**requests.keys(), "limit": 1}:

@@ -102,7 +102,7 @@ impl Step {
                 vec![format!("KV_FUZZ_SEED={seed} KV_FUZZ_SECONDS={seconds} {service} --test it fuzz::")]
             }
             Self::Comparison => vec![xtask(&format!(
-                "test clients --only comparison,comparison-grpc,administration,way-back,migration,migration-faults --seed {seed} --seconds {seconds}"
+                "test clients --only comparison,comparison-grpc,administration,restore,restore-3.4,way-back,migration,migration-faults --seed {seed} --seconds {seconds}"
             ))],
             Self::Chaos => ["", " --silent"]
                 .map(|mode| {

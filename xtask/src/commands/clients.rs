@@ -104,7 +104,9 @@ impl ClientArgs {
         let options = match client.name {
             "comparison" => vec![format!("--seconds={}", self.json_seconds())],
             "comparison-grpc" => vec![format!("--seconds={}", self.grpc_seconds()), "--grpc".to_owned()],
-            "administration" | "way-back" | "migration" | "migration-faults" => Vec::new(),
+            "administration" | "restore" | "restore-3.4" | "way-back" | "migration" | "migration-faults" => {
+                Vec::new()
+            }
             "runbooks-etcd" => return vec!["--control".to_owned()],
             _ => return Vec::new(),
         };
