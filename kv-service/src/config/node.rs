@@ -312,14 +312,17 @@ impl Default for ServiceConfig {
 }
 
 /// Which callers the server admits, and for how long.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct PolicyConfig {
     pub(crate) token_ttl: Option<Duration>,
     pub(crate) token_ttl_from_login: bool,
+    /// Whether the common name of a certificate is a user.
     pub(crate) has_certificate_users: bool,
     pub(crate) has_json_gateway: bool,
     pub(crate) has_open_metrics: bool,
+    /// An empty list allows all hosts.
     pub(crate) hosts: Vec<String>,
+    /// An empty list allows no origin.
     pub(crate) origins: Vec<String>,
 }
 

@@ -21,7 +21,7 @@ pub(super) fn refusal(api: &Api, path: &str, headers: &HeaderMap) -> Option<Resp
     if !is_guarded || headers.contains_key(TOOL_HEADER) {
         return None;
     }
-    if is_for_keys && !api.policy.has_json_gateway {
+    if is_for_keys && !api.policy.config.has_json_gateway {
         return Some(text(
             StatusCode::NOT_FOUND,
             "--no-json-gateway turns the key browser off: use kvctl ls\n",

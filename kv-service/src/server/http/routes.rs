@@ -77,9 +77,11 @@ fn select(api: Arc<Api>, request: Request<Incoming>) -> Route {
         }
         _ if health::is_probe(path) => boxed(health::answer(api, request)),
         _ if api.scope == Scope::Monitoring => boxed(pages::answer(api, request)),
-        "/metrics" if api.policy.has_open_metrics => boxed(pages::answer(api.for_monitoring(), request)),
+        "/metrics" if api.policy.config.has_open_metrics => {
+            boxed(pages::answer(api.for_monitoring(), request))
+        }
         _ if path == "/v2" || path.starts_with("/v2/") => answered(no_v2()),
-        _ if is_json && !api.policy.has_json_gateway => not_found(),
+        _ if is_json && !api.policy.config.has_json_gateway => not_found(),
         _ if matches!(*request.method(), Method::GET | Method::HEAD) && !is_json => {
             boxed(pages::answer(api, request))
         }

@@ -83,7 +83,7 @@ impl Api {
             return Ok(Arc::new(Self { arriving: Use::Anonymous, ..Self::clone(&self) }));
         }
         let Some(token) = token(headers) else {
-            let is_certified = self.policy.has_certificate_users && self.connection.has_certificate();
+            let is_certified = self.policy.config.has_certificate_users && self.connection.has_certificate();
             let path = grpc_path.filter(|_| is_certified).ok_or_else(errors::no_user)?;
             return match self.certificate_user().and_then(|name| access.find(name)) {
                 Some((user, _)) => Ok(self.for_user(user)),

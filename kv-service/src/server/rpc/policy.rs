@@ -12,47 +12,34 @@ const ANY: &str = "*";
 
 #[derive(Default)]
 pub(crate) struct Policy {
+    pub(crate) config: PolicyConfig,
     pub(crate) tokens: Tokens,
-    /// Whether the common name of a certificate is a user.
-    pub(crate) has_certificate_users: bool,
-    pub(crate) has_json_gateway: bool,
-    pub(crate) has_open_metrics: bool,
-    /// An empty list allows all hosts.
-    pub(crate) hosts: Vec<String>,
-    /// An empty list allows no origin.
-    pub(crate) origins: Vec<String>,
 }
 
 impl Policy {
     pub(crate) fn new(config: PolicyConfig) -> Self {
-        Self {
-            tokens: Tokens::new(config.token_ttl, config.token_ttl_from_login),
-            has_certificate_users: config.has_certificate_users,
-            has_json_gateway: config.has_json_gateway,
-            has_open_metrics: config.has_open_metrics,
-            hosts: config.hosts,
-            origins: config.origins,
-        }
+        let tokens = Tokens::new(config.token_ttl, config.token_ttl_from_login);
+        Self { config, tokens }
     }
 
     /// The name of the user that a connection has without a login.
     pub(crate) fn certificate_user<'a>(&self, connection: &'a Access) -> Option<&'a str> {
-        connection.common_name().filter(|_| self.has_certificate_users)
+        connection.common_name().filter(|_| self.config.has_certificate_users)
     }
 
     pub(crate) fn allows_host(&self, headers: &HeaderMap) -> bool {
-        self.hosts.is_empty() || self.lists_host(host(headers)) || headers.contains_key(TOOL_HEADER)
+        self.config.hosts.is_empty() || self.lists_host(host(headers)) || headers.contains_key(TOOL_HEADER)
     }
 
     pub(crate) fn lists_host(&self, host: &str) -> bool {
-        is_listed(&self.hosts, host)
+        is_listed(&self.config.hosts, host)
     }
 
     /// The origin of a request from a web page, if that page may call the node.
     pub(crate) fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
         headers
             .get(ORIGIN)
-            .filter(|origin| origin.to_str().is_ok_and(|origin| is_listed(&self.origins, origin)))
+            .filter(|origin| origin.to_str().is_ok_and(|origin| is_listed(&self.config.origins, origin)))
     }
 }
 
