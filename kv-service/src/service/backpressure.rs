@@ -52,7 +52,7 @@ impl Backpressure {
 
     /// Like [`admits`](Self::admits), and keeps the memory from other streams while this one builds its response.
     pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Share> {
-        self.admits(bytes).then(|| self.0.memory.charge(Use::Answers, bytes))
+        self.admits(bytes).then(|| self.0.memory.charge(Use::Encoding, bytes))
     }
 
     /// Waits until [`admits`](Self::admits) is true.

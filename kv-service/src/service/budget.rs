@@ -46,6 +46,8 @@ pub(crate) enum Use {
     Results,
     /// The pages that a call has collected for its answer. They leave memory for the next page.
     Pages,
+    /// An answer that the node is still encoding. Its holder must not wait for the client, because eviction ignores it.
+    Encoding,
     /// An answer that the client has not read.
     Answers,
     /// A stream, a watch or a waiting lock, which can stay open indefinitely.
@@ -79,6 +81,7 @@ impl Counters {
 
 impl Use {
     const REQUESTS: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Expected, Self::Running];
+    const RESPONSES: &[Self] = &[Self::Results, Self::Encoding, Self::Answers];
     const CALLS: &[Self] = &[
         Self::Arriving,
         Self::Anonymous,
@@ -86,6 +89,7 @@ impl Use {
         Self::Running,
         Self::Results,
         Self::Pages,
+        Self::Encoding,
         Self::Answers,
     ];
 }
@@ -216,7 +220,7 @@ impl Account {
             + self.held(match purpose {
                 Use::Open => &[Use::Open],
                 // Requests end only with their answers, so they must not keep these waiting.
-                Use::Results | Use::Answers => &[Use::Results, Use::Answers],
+                Use::Results | Use::Encoding | Use::Answers => Use::RESPONSES,
                 Use::Arriving | Use::Anonymous | Use::Expected | Use::Running | Use::Pages => Use::CALLS,
             });
         if held <= GUARANTEED_CONNECTION_BYTES {
@@ -304,7 +308,7 @@ impl Account {
 
     /// Whether the answers of all clients hold at most a quarter of the budget, so that one can be longer than necessary.
     pub(crate) fn has_spare_memory(&self) -> bool {
-        self.budget.used.sum(&[Use::Answers]) <= self.budget.available() / 4
+        self.budget.used.sum(&[Use::Encoding, Use::Answers]) <= self.budget.available() / 4
     }
 
     pub(super) fn add(&self, purpose: Use, bytes: usize) {

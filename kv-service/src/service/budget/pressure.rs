@@ -41,7 +41,7 @@ impl Clients for Budget {
         // The other uses are reservations, or can stay indefinitely.
         let requests = self.used.sum(&[Use::Arriving, Use::Running]);
         // The encoding of an answer leaves buffers of about its own size.
-        (requests + 2 * self.used.sum(&[Use::Pages, Use::Answers])) as u64
+        (requests + 2 * self.used.sum(&[Use::Pages, Use::Encoding, Use::Answers])) as u64
     }
 
     fn connections(&self) -> u64 {
@@ -102,7 +102,7 @@ impl Account {
             Use::Arriving | Use::Anonymous | Use::Expected | Use::Running => {
                 &[Use::Anonymous, Use::Expected, Use::Running]
             }
-            Use::Results | Use::Answers => &[Use::Results, Use::Answers],
+            Use::Results | Use::Encoding | Use::Answers => Use::RESPONSES,
             Use::Pages => &[Use::Pages],
         };
         let used = self.budget.used.sum(kind);

@@ -19,7 +19,9 @@ fn is_evicted(account: &Account) -> bool {
 
 #[test]
 fn one_connection_gets_at_most_half_and_many_stay_within_the_budget() {
-    for purpose in [Use::Arriving, Use::Running, Use::Results, Use::Pages, Use::Answers, Use::Open] {
+    for purpose in
+        [Use::Arriving, Use::Running, Use::Results, Use::Pages, Use::Encoding, Use::Answers, Use::Open]
+    {
         let budget = Budget::new(64 * MIB);
         let first = greedy(&budget, purpose, 64 << 10);
         assert!((budget.total() / 3..=budget.total() / 2).contains(&budget.used()), "{purpose:?}");
@@ -116,6 +118,28 @@ async fn busy_clients_and_those_that_wait_for_the_node_stay_connected() {
     }
     assert_eq!((budget.evictions(), taking.is_finished()), (0, false));
     assert_eq!(taking.await.unwrap().bytes(), MIB);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_is_not_evicted_while_the_node_encodes_its_response() {
+    use crate::memory::Clients;
+
+    let budget = Budget::new(64 * MIB);
+    budget.limit_to(4 << 20, false);
+    tokio::spawn(Arc::clone(&budget).evict_hoarders());
+    let reader = budget.open_account();
+    let stream = crate::service::Backpressure::new(Arc::clone(&reader));
+    let reserved = stream.try_reserve(2 * MIB).unwrap();
+    let other = budget.open_account();
+    let waiting = tokio::spawn(async move { other.take(Use::Answers, MIB).await });
+    sleep(Duration::from_secs(5)).await;
+    assert!(!waiting.is_finished(), "the reservation uses the memory");
+    assert_eq!(budget.evictions(), 0);
+
+    let _unread = stream.count(vec![0; 2 * MIB]);
+    drop(reserved);
+    sleep(Duration::from_secs(5)).await;
+    assert!(is_evicted(&reader), "the same bytes count once the client can read them");
 }
 
 #[tokio::test(start_paused = true)]

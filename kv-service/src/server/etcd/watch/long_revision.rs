@@ -63,11 +63,11 @@ impl Parts<'_> {
                 + (DECODED_COST_PER_RECORD_BYTE - 1) * records.len().min(MAX_DECODED_PART_BYTES);
             let memory = match self.is_reserved {
                 true => Some(Share::none()),
-                false => account.try_take(Use::Answers, bytes),
+                false => account.try_take(Use::Encoding, bytes),
             };
             let Some(memory) = memory else {
                 drop(records);
-                account.poll_until(|| account.admits(Use::Answers, bytes).then_some(())).await;
+                account.poll_until(|| account.admits(Use::Encoding, bytes).then_some(())).await;
                 continue;
             };
             self.visited = following;
@@ -193,7 +193,7 @@ impl LongRevision {
         // Clients such as etcd3gw need each response in one HTTP chunk. Such a response stays in memory until it is read,
         // so it gets only spare memory. The other watches of the revision must not run out of memory for their parts.
         let memory = &api.client.memory;
-        let whole = memory.has_spare_memory().then(|| memory.try_take(Use::Answers, estimate)).flatten();
+        let whole = memory.has_spare_memory().then(|| memory.try_take(Use::Encoding, estimate)).flatten();
         if whole.is_some() {
             (parts.answers, parts.is_reserved) = (None, true);
             text.reserve_exact(estimate);
