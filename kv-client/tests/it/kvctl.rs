@@ -214,13 +214,14 @@ fn the_exit_code_shows_why_a_command_failed() {
 fn a_command_that_no_node_serves_prints_the_reason_and_a_hint() {
     let bed = Bed::new();
     bed.fake.state().leader = None;
-    let put = || bed.run(&["--timeout", "300ms", "put", "k", "v"]).exits_with(5);
-    let said = put();
+    // A put would rightly exit with 6 if the timeout met a retry in flight. `deadlines` tests it on a simulated clock.
+    let get = || bed.run(&["--timeout", "300ms", "get", "k"]).exits_with(5);
+    let said = get();
     let error = "error: not applied: no answer within 300ms: ";
     assert!(said.stderr.starts_with(error) && said.stderr.lines().count() == 2, "{said:?}");
     said.says("this node knows of no leader").says("hint: enough voters answer, but none leads");
     bed.fake.state().nodes[1].note = Some("its disk is full".to_owned());
-    put().says("hint: n1: its disk is full");
+    get().says("hint: n1: its disk is full");
     for node in 1..3 {
         let gone = refusing_address();
         bed.fake.state().nodes[node].address = gone;
