@@ -212,8 +212,8 @@ impl Server {
         Box::pin(async move {
             let ended = tokio::select! {
                 biased;
-                () = client.memory.evicted() => Err(ConnectionError::Evicted),
                 ended = serve(stream, access, capacity, Arc::clone(&client), context, policy) => ended,
+                () = client.memory.evicted() => Err(ConnectionError::Evicted),
             };
             match ended {
                 Err(error) if error.is_strange() => {

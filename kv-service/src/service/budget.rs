@@ -126,7 +126,7 @@ pub(crate) struct Account {
     delayed_requests: AtomicUsize,
     /// Only one task of a connection polls often for memory, and the others wait here in their order.
     polling: Semaphore,
-    evicted: Notify,
+    may_be_evicted: Notify,
     stalled: Stalled,
 }
 
@@ -185,7 +185,7 @@ impl Budget {
             lacks_for_open: Lack::default(),
             delayed_requests: AtomicUsize::new(0),
             polling: Semaphore::new(1),
-            evicted: Notify::new(),
+            may_be_evicted: Notify::new(),
             stalled: Stalled::default(),
         });
         self.accounts().insert(account.id, Arc::downgrade(&account));

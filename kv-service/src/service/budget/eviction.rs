@@ -5,6 +5,9 @@
 //! streams and watches count only if they fill half of the budget. Arrived bytes do not count while the node itself
 //! delays a request.
 //!
+//! Bytes also wait if the connection's task does not run, because the node is paused or short of CPU time. So that task
+//! carries out the eviction, after it has tried its socket once more. If any byte moves, the connection stays open.
+//!
 //! A proxy puts many clients on one connection. So a connection with streams first ends those that hoard, and closes
 //! only if that releases too little.
 
@@ -15,6 +18,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use super::{Account, Budget, Share, Use};
@@ -46,12 +50,14 @@ impl Default for Lack {
     }
 }
 
-/// Asks a connection to end its stalled streams.
+/// Asks a connection to release what it hoards.
 #[derive(Debug, Default)]
 pub(super) struct Stalled {
     has_streams: AtomicBool,
     /// The hoarded bytes that other connections need, or 0 if only this connection lacks memory.
     hoarded: AtomicUsize,
+    /// The total that the account had transferred at the end of the last interval.
+    transferred: AtomicUsize,
     must_end: Notify,
 }
 
@@ -76,9 +82,13 @@ impl Account {
         arriving + self.held(&[Use::Anonymous, Use::Expected, Use::Answers])
     }
 
-    /// Returns when the connection must close, because it holds memory that others need.
+    /// Returns when the connection must close, because it holds memory that others need. The connection's task must
+    /// poll its socket before it polls this future.
     pub(crate) async fn evicted(&self) {
-        self.evicted.notified().await;
+        while self.budget.accounts().contains_key(&self.id) {
+            self.may_be_evicted.notified().await;
+            self.evict_if_still_stalled();
+        }
     }
 
     /// Returns when the connection must call [`end_stalled_streams`](Self::end_stalled_streams). After the first call
@@ -86,6 +96,8 @@ impl Account {
     pub(crate) async fn memory_is_needed(&self) {
         self.stalled.has_streams.store(true, Relaxed);
         self.stalled.must_end.notified().await;
+        // The caller first reads the window updates that have arrived, and sends what it can.
+        yield_now().await;
     }
 
     /// Calls `end` with the time after which a stream counts as stalled, and the bytes to release. It returns the number of
@@ -97,9 +109,10 @@ impl Account {
             // A stream stalls a little later than its answer begins to count.
             _ => end(EVICTION_INTERVAL / 2, hoarded),
         };
-        if bytes < hoarded / 2 {
-            self.evict();
-        } else if streams > 0 {
+        if bytes < hoarded / 2 && self.evict_if_still_stalled() {
+            return;
+        }
+        if streams > 0 {
             self.budget.evictions.fetch_add(streams as u64, Relaxed);
             tracing::warn!(
                 streams,
@@ -117,13 +130,26 @@ impl Account {
     pub(super) fn evict(&self) {
         if self.budget.accounts().remove(&self.id).is_some() {
             self.budget.evictions.fetch_add(1, Relaxed);
-            self.evicted.notify_one();
+            self.may_be_evicted.notify_one();
         }
+    }
+
+    /// Evicts a hoarder unless it has transferred bytes since the end of the interval. Returns whether it is evicted.
+    fn evict_if_still_stalled(&self) -> bool {
+        let is_stalled = self.transferred.load(Relaxed) == self.stalled.transferred.load(Relaxed);
+        if is_stalled {
+            self.evict();
+        }
+        is_stalled
     }
 
     /// Releases `hoarded` bytes of unread answers and incomplete requests.
     fn release(&self, hoarded: usize) {
-        if self.stalled.has_streams.load(Relaxed) { self.ask_to_end_streams(hoarded) } else { self.evict() }
+        if self.stalled.has_streams.load(Relaxed) {
+            self.ask_to_end_streams(hoarded);
+        } else {
+            self.may_be_evicted.notify_one();
+        }
     }
 }
 
@@ -151,8 +177,9 @@ impl Budget {
             for account in self.open_accounts() {
                 let (held, transferred) = before.get(&account.id).copied().unwrap_or_default();
                 let held = held.min(account.waiting_for_client());
-                let hoarded =
-                    held.saturating_sub(account.transferred.load(Relaxed).wrapping_sub(transferred));
+                let transferred_now = account.transferred.load(Relaxed);
+                account.stalled.transferred.store(transferred_now, Relaxed);
+                let hoarded = held.saturating_sub(transferred_now.wrapping_sub(transferred));
                 let for_open = account.lacks_for_open.take();
                 let lack = account.lacks_for_calls.take().into_iter().chain(for_open).min();
                 if lack.is_some() && held > MAX_SMALL_CONNECTION_BYTES {

@@ -13,6 +13,14 @@ fn greedy(budget: &Arc<Budget>, purpose: Use, piece: usize) -> (Arc<Account>, Ve
     (account, shares)
 }
 
+/// Opens an account with a task that carries out its eviction, as that of a connection does.
+fn connect(budget: &Arc<Budget>) -> Arc<Account> {
+    let account = budget.open_account();
+    let connection = Arc::clone(&account);
+    tokio::spawn(async move { connection.evicted().await });
+    account
+}
+
 fn is_evicted(account: &Account) -> bool {
     account.evicted().now_or_never().is_some()
 }
@@ -46,7 +54,7 @@ async fn the_largest_hoarder_is_closed_for_a_client_that_has_left_after_a_refusa
     for purpose in [Use::Arriving, Use::Answers, Use::Open] {
         let budget = Budget::new(64 * MIB);
         tokio::spawn(Arc::clone(&budget).evict_hoarders());
-        let [large, small] = [(); 2].map(|()| budget.open_account());
+        let [large, small] = [(); 2].map(|()| connect(&budget));
         let _shares = [large.charge(purpose, 120 * MIB), small.charge(purpose, 8 * MIB)];
         assert!(!large.admits(purpose, MIB));
         sleep(Duration::from_secs(5)).await;
@@ -62,7 +70,7 @@ async fn a_connection_at_its_own_limit_gets_no_slow_reader_closed() {
     for purpose in [Use::Running, Use::Results, Use::Open] {
         let budget = Budget::new(256 * MIB);
         tokio::spawn(Arc::clone(&budget).evict_hoarders());
-        let slow = budget.open_account();
+        let slow = connect(&budget);
         let _unread = slow.charge(Use::Answers, 4 * MIB);
         let at_limit = greedy(&budget, purpose, 1 << 10);
         sleep(Duration::from_secs(5)).await;
@@ -78,9 +86,9 @@ async fn a_connection_at_its_own_limit_gets_no_slow_reader_closed() {
 async fn many_small_hoarders_are_closed_for_an_answer_to_a_connection_with_many_watches() {
     let budget = Budget::new(256 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
-    let watching = budget.open_account();
+    let watching = connect(&budget);
     let _watches = watching.charge(Use::Open, 50 * MIB);
-    let _unread: Vec<_> = (0..206).map(|_| budget.open_account().charge(Use::Answers, MIB)).collect();
+    let _unread: Vec<_> = (0..206).map(|_| connect(&budget).charge(Use::Answers, MIB)).collect();
     assert!(!watching.admits(Use::Answers, 3 * MIB));
     sleep(Duration::from_secs(5)).await;
     assert_eq!((is_evicted(&watching), budget.evictions()), (false, 80));
@@ -90,7 +98,7 @@ async fn many_small_hoarders_are_closed_for_an_answer_to_a_connection_with_many_
 async fn hoarders_are_closed_for_one_answer_that_is_longer_than_all_of_theirs() {
     let budget = Budget::new(256 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
-    let _unread: Vec<_> = (0..25).map(|_| budget.open_account().charge(Use::Answers, 4 * MIB)).collect();
+    let _unread: Vec<_> = (0..25).map(|_| connect(&budget).charge(Use::Answers, 4 * MIB)).collect();
     assert!(!budget.open_account().admits(Use::Results, 160 * MIB));
     sleep(Duration::from_secs(5)).await;
     assert_eq!(budget.evictions(), 20);
@@ -108,7 +116,7 @@ fn collected_pages_leave_memory_for_the_next_page() {
 async fn busy_clients_and_those_that_wait_for_the_node_stay_connected() {
     let budget = Budget::new(64 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
-    let [busy, waiting, watching, other] = [(); 4].map(|()| budget.open_account());
+    let [busy, waiting, watching, other] = [(); 4].map(|()| connect(&budget));
     let _shares = [waiting.charge(Use::Running, 50 * MIB), watching.charge(Use::Open, 30 * MIB)];
     let taking = tokio::spawn(async move { other.take(Use::Answers, MIB).await });
     for _ in 0..20 {
@@ -127,7 +135,7 @@ async fn a_client_is_not_evicted_while_the_node_encodes_its_response() {
     let budget = Budget::new(64 * MIB);
     budget.limit_to(4 << 20, false);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
-    let reader = budget.open_account();
+    let reader = connect(&budget);
     let stream = crate::service::Backpressure::new(Arc::clone(&reader));
     let reserved = stream.try_reserve(2 * MIB).unwrap();
     let other = budget.open_account();
@@ -142,6 +150,49 @@ async fn a_client_is_not_evicted_while_the_node_encodes_its_response() {
     assert!(is_evicted(&reader), "the same bytes count once the client can read them");
 }
 
+/// Opens an account, without a task, that holds the memory that another connection waits for.
+fn shortage(purpose: Use) -> (Arc<Budget>, Arc<Account>, Share) {
+    let budget = Budget::new(64 * MIB);
+    tokio::spawn(Arc::clone(&budget).evict_hoarders());
+    let account = budget.open_account();
+    let share = account.charge(purpose, 120 * MIB);
+    let other = budget.open_account();
+    tokio::spawn(async move { other.take(Use::Answers, MIB).await });
+    (budget, account, share)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_is_not_evicted_because_the_node_has_not_run_its_connection() {
+    for purpose in [Use::Arriving, Use::Answers] {
+        let (budget, account, _share) = shortage(purpose);
+        sleep(Duration::from_millis(2500)).await;
+        account.note_transfer(64 << 10);
+        assert!(!is_evicted(&account), "the socket was ready all the time");
+        assert_eq!(budget.evictions(), 0);
+
+        sleep(Duration::from_secs(5)).await;
+        assert!(is_evicted(&account), "the socket is not ready");
+        assert_eq!(budget.evictions(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
+    let (budget, account, _share) = shortage(Use::Answers);
+    let mut needed = Box::pin(account.memory_is_needed());
+    assert!((&mut needed).now_or_never().is_none());
+    sleep(Duration::from_millis(2500)).await;
+    assert!((&mut needed).now_or_never().is_none(), "the connection gets a step first");
+    account.note_transfer(64 << 10);
+    needed.await;
+    account.end_stalled_streams(|_, _| (0, 0));
+    assert_eq!((is_evicted(&account), budget.evictions()), (false, 0));
+
+    account.memory_is_needed().await;
+    account.end_stalled_streams(|_, _| (0, 0));
+    assert_eq!((is_evicted(&account), budget.evictions()), (true, 1));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_request_that_the_node_delays_is_no_hoarder() {
     use crate::memory::Clients;
@@ -149,7 +200,7 @@ async fn a_request_that_the_node_delays_is_no_hoarder() {
     let budget = Budget::new(64 * MIB);
     budget.limit_to(4 << 20, false);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
-    let [running, delayed, other] = [(); 3].map(|()| budget.open_account());
+    let [running, delayed, other] = [(); 3].map(|()| connect(&budget));
     let _shares = [running.charge(Use::Running, 2 * MIB), delayed.charge(Use::Arriving, 2 * MIB)];
     let waiting = Arc::clone(&delayed);
     let waiting = tokio::spawn(async move { waiting.expect(2 * MIB).await });
@@ -165,7 +216,7 @@ async fn a_request_that_the_node_delays_is_no_hoarder() {
 async fn a_long_request_waits_for_its_saturated_connection_and_is_no_hoarder() {
     let budget = Budget::new(64 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
-    let account = budget.open_account();
+    let account = connect(&budget);
     let running = account.charge(Use::Running, 17 * MIB);
     let _arrived = account.charge(Use::Arriving, 30 * MIB);
     let other = budget.open_account();
