@@ -22,10 +22,13 @@ impl Metered {
         self.client.meter.iter().for_each(|meter| meter.count_received(bytes));
     }
 
-    fn count_sent(&self, bytes: usize) -> usize {
-        self.client.memory.note_transfer(bytes);
-        self.client.meter.iter().for_each(|meter| meter.count_sent(bytes));
-        bytes
+    fn count_sent(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.client.memory.set_socket_full(written.is_pending());
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.client.memory.note_transfer(bytes);
+            self.client.meter.iter().for_each(|meter| meter.count_sent(bytes));
+        }
+        written
     }
 }
 
@@ -48,7 +51,8 @@ impl AsyncWrite for Metered {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes).map_ok(|bytes| self.count_sent(bytes))
+        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.count_sent(written)
     }
 
     fn poll_write_vectored(
@@ -56,7 +60,8 @@ impl AsyncWrite for Metered {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts).map_ok(|bytes| self.count_sent(bytes))
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
+        self.count_sent(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -64,7 +69,9 @@ impl AsyncWrite for Metered {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        let flushed = Pin::new(&mut self.stream).poll_flush(context);
+        self.client.memory.set_socket_full(flushed.is_pending());
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -80,7 +80,8 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
             }
             () = &mut needed => {
                 needed.set(account.memory_is_needed());
-                account.end_stalled_streams(|time, bytes| connection.session.end_stalled(time, bytes));
+                let session = &mut connection.session;
+                account.end_stalled_streams(session.waits_for_window(), |time, bytes| session.end_stalled(time, bytes));
             }
             // A step limits its own work. tokio's limit would make the later calls of each step wait without progress.
             step = unconstrained(poll_fn(|context| connection.step(context))) => match step? {

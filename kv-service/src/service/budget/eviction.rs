@@ -5,8 +5,9 @@
 //! streams and watches count only if they fill half of the budget. Arrived bytes do not count while the node itself
 //! delays a request.
 //!
-//! Bytes also wait if the connection's task does not run, because the node is paused or short of CPU time. So that task
-//! carries out the eviction, after it has tried its socket once more. If any byte moves, the connection stays open.
+//! Bytes also wait for the node, if it is paused or short of CPU time. So the connection's own task carries out the
+//! eviction, after it has tried its socket once more. It needs proof that the client is the cause: no byte moves, and
+//! the socket is full, a flow-control window is closed, or a request is incomplete.
 //!
 //! A proxy puts many clients on one connection. So a connection with streams first ends those that hoard, and closes
 //! only if that releases too little.
@@ -58,6 +59,8 @@ pub(super) struct Stalled {
     hoarded: AtomicUsize,
     /// The total that the account had transferred at the end of the last interval.
     transferred: AtomicUsize,
+    /// Whether the socket has refused the last write.
+    is_socket_full: AtomicBool,
     must_end: Notify,
 }
 
@@ -77,9 +80,18 @@ impl Account {
 
     /// The memory that is released only when the client sends or reads.
     fn waiting_for_client(&self) -> usize {
+        self.incomplete_requests() + self.held(&[Use::Answers])
+    }
+
+    fn incomplete_requests(&self) -> usize {
         let is_reading = self.delayed_requests.load(Relaxed) == 0 && !self.is_saturated();
         let arriving = if is_reading { self.held(&[Use::Arriving]) } else { 0 };
-        arriving + self.held(&[Use::Anonymous, Use::Expected, Use::Answers])
+        arriving + self.held(&[Use::Anonymous, Use::Expected])
+    }
+
+    /// Records whether the socket has refused a write.
+    pub(crate) fn set_socket_full(&self, is_full: bool) {
+        self.stalled.is_socket_full.store(is_full, Relaxed);
     }
 
     /// Returns when the connection must close, because it holds memory that others need. The connection's task must
@@ -87,7 +99,9 @@ impl Account {
     pub(crate) async fn evicted(&self) {
         while self.budget.accounts().contains_key(&self.id) {
             self.may_be_evicted.notified().await;
-            self.evict_if_still_stalled();
+            if self.is_stalled_by_client(false) {
+                self.evict();
+            }
         }
     }
 
@@ -102,17 +116,20 @@ impl Account {
 
     /// Calls `end` with the time after which a stream counts as stalled, and the bytes to release. It returns the number of
     /// streams that it has ended, and their unread bytes.
-    pub(crate) fn end_stalled_streams(&self, end: impl FnOnce(Duration, usize) -> (usize, usize)) {
+    pub(crate) fn end_stalled_streams(
+        &self,
+        waits_for_window: bool,
+        end: impl FnOnce(Duration, usize) -> (usize, usize),
+    ) {
         let hoarded = self.stalled.hoarded.swap(0, Relaxed);
         let (streams, bytes) = match hoarded {
             0 => end(STALLED_STREAM_TIME, usize::MAX),
             // A stream stalls a little later than its answer begins to count.
             _ => end(EVICTION_INTERVAL / 2, hoarded),
         };
-        if bytes < hoarded / 2 && self.evict_if_still_stalled() {
-            return;
-        }
-        if streams > 0 {
+        if bytes < hoarded / 2 && self.is_stalled_by_client(waits_for_window) {
+            self.evict();
+        } else if streams > 0 {
             self.budget.evictions.fetch_add(streams as u64, Relaxed);
             tracing::warn!(
                 streams,
@@ -134,13 +151,13 @@ impl Account {
         }
     }
 
-    /// Evicts a hoarder unless it has transferred bytes since the end of the interval. Returns whether it is evicted.
-    fn evict_if_still_stalled(&self) -> bool {
-        let is_stalled = self.transferred.load(Relaxed) == self.stalled.transferred.load(Relaxed);
-        if is_stalled {
-            self.evict();
+    fn is_stalled_by_client(&self, waits_for_window: bool) -> bool {
+        if self.transferred.load(Relaxed) != self.stalled.transferred.load(Relaxed) {
+            return false;
         }
-        is_stalled
+        waits_for_window
+            || self.stalled.is_socket_full.load(Relaxed)
+            || self.incomplete_requests() > GUARANTEED_CONNECTION_BYTES
     }
 
     /// Releases `hoarded` bytes of unread answers and incomplete requests.

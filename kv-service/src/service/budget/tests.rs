@@ -13,9 +13,10 @@ fn greedy(budget: &Arc<Budget>, purpose: Use, piece: usize) -> (Arc<Account>, Ve
     (account, shares)
 }
 
-/// Opens an account with a task that carries out its eviction, as that of a connection does.
+/// Opens an account with a full socket, and with a task that carries out its eviction, as that of a connection does.
 fn connect(budget: &Arc<Budget>) -> Arc<Account> {
     let account = budget.open_account();
+    account.set_socket_full(true);
     let connection = Arc::clone(&account);
     tokio::spawn(async move { connection.evicted().await });
     account
@@ -165,15 +166,27 @@ fn shortage(purpose: Use) -> (Arc<Budget>, Arc<Account>, Share) {
 async fn a_client_is_not_evicted_because_the_node_has_not_run_its_connection() {
     for purpose in [Use::Arriving, Use::Answers] {
         let (budget, account, _share) = shortage(purpose);
+        account.set_socket_full(purpose == Use::Answers);
         sleep(Duration::from_millis(2500)).await;
         account.note_transfer(64 << 10);
-        assert!(!is_evicted(&account), "the socket was ready all the time");
+        assert!(!is_evicted(&account), "the client has sent or read in the meantime");
         assert_eq!(budget.evictions(), 0);
 
         sleep(Duration::from_secs(5)).await;
-        assert!(is_evicted(&account), "the socket is not ready");
+        assert!(is_evicted(&account), "the client has stopped");
         assert_eq!(budget.evictions(), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_is_not_evicted_for_a_result_that_the_node_has_not_tried_to_send() {
+    let (budget, account, _result) = shortage(Use::Answers);
+    sleep(Duration::from_millis(2500)).await;
+    assert!(!is_evicted(&account));
+
+    account.memory_is_needed().await;
+    account.end_stalled_streams(false, |_, _| (0, 0));
+    assert_eq!((is_evicted(&account), budget.evictions()), (false, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,11 +198,11 @@ async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
     assert!((&mut needed).now_or_never().is_none(), "the connection gets a step first");
     account.note_transfer(64 << 10);
     needed.await;
-    account.end_stalled_streams(|_, _| (0, 0));
+    account.end_stalled_streams(true, |_, _| (0, 0));
     assert_eq!((is_evicted(&account), budget.evictions()), (false, 0));
 
     account.memory_is_needed().await;
-    account.end_stalled_streams(|_, _| (0, 0));
+    account.end_stalled_streams(true, |_, _| (0, 0));
     assert_eq!((is_evicted(&account), budget.evictions()), (true, 1));
 }
 

@@ -195,6 +195,12 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         self.streams.values().filter(|stream| stream.is_blocked).for_each(|stream| stream.note_progress());
     }
 
+    /// Whether a response waits until the client opens the window of the connection or of its stream.
+    pub(super) fn waits_for_window(&self) -> bool {
+        self.windows.connection == 0
+            || self.streams.values().any(|stream| stream.stalled_bytes(Duration::ZERO).is_some())
+    }
+
     /// Ends streams that have stalled for `time`, the largest first, until they release `wanted` bytes. Returns their
     /// number and their bytes.
     pub(super) fn end_stalled(&mut self, time: Duration, wanted: usize) -> (usize, usize) {
