@@ -14,8 +14,8 @@ use super::{Accepted, BoxStream, Connector, Listener, UNIX_PREFIX};
 /// connection would stay unusable long after a network partition has ended.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Like `PEER_TIMEOUT`, for a connection between a client and a node. This timeout is longer, because a busy node
-/// may stop reading for a while. The node applies it only to keepalive probes.
+/// Like `PEER_TIMEOUT`, for a connection between a client and a node. This timeout is longer, because either
+/// end may stop reading for a while. Client and node also have their own timeouts for a stalled connection.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of keepalive probes on an idle connection. The probes detect a peer that has failed without
@@ -74,7 +74,6 @@ async fn connect(address: &str, limit: Duration) -> io::Result<BoxStream> {
     }
     let stream = TcpStream::connect(address).await?;
     tune(&stream, limit)?;
-    set_write_timeout(&stream, limit)?;
     Ok(Box::new(stream))
 }
 
@@ -83,7 +82,6 @@ async fn connect(address: &str, limit: Duration) -> io::Result<BoxStream> {
 pub struct TcpListener {
     listener: tokio::net::TcpListener,
     limit: Duration,
-    is_for_peers: bool,
 }
 
 impl TcpListener {
@@ -94,7 +92,7 @@ impl TcpListener {
     pub async fn bind(address: &str) -> io::Result<Self> {
         let listener = tokio::net::TcpListener::bind(address).await?;
         rustix::net::listen(&listener, BACKLOG)?;
-        Ok(Self::for_clients(listener))
+        Ok(Self { listener, limit: CLIENT_TIMEOUT })
     }
 
     /// Like [`bind`](Self::bind), for connections from other nodes. Detects a failed connection sooner.
@@ -120,19 +118,14 @@ impl TcpListener {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 Self::bind(&format!("0.0.0.0:{port}")).await
             }
-            both => Ok(Self::for_clients(both?)),
+            both => Ok(Self { listener: both?, limit: CLIENT_TIMEOUT }),
         }
-    }
-
-    const fn for_clients(listener: tokio::net::TcpListener) -> Self {
-        Self { listener, limit: CLIENT_TIMEOUT, is_for_peers: false }
     }
 
     /// Makes this a listener for other nodes, as [`bind_for_peers`](Self::bind_for_peers) creates it.
     #[must_use]
     pub fn for_peers(mut self) -> Self {
         self.limit = PEER_TIMEOUT;
-        self.is_for_peers = true;
         self
     }
 
@@ -150,10 +143,6 @@ impl Listener for TcpListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let (stream, remote) = self.listener.accept().await?;
         tune(&stream, self.limit)?;
-        // A client may stop reading a stream for any length of time, so the server's protocols decide when to give up.
-        if self.is_for_peers {
-            set_write_timeout(&stream, self.limit)?;
-        }
         // A socket of IPv6 reports a caller of IPv4 as `::ffff:a.b.c.d`.
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
         Ok(Accepted::new(stream, remote.to_string()))
@@ -167,31 +156,21 @@ impl Drop for TcpListener {
     }
 }
 
-/// Sets socket options, so that small messages are sent without delay, and an idle connection closes once the other end
-/// has been unreachable for `limit`.
+/// Sets socket options, so that small messages are sent without delay and unreachable peers are detected.
 fn tune(stream: &TcpStream, limit: Duration) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, PROBE_EVERY)?;
     sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
-    // One lost probe must not close the connection.
-    sockopt::set_tcp_keepcnt(stream, (limit.div_duration_f32(PROBE_EVERY) as u32).max(2))?;
+    #[cfg(target_os = "linux")]
+    sockopt::set_tcp_user_timeout(stream, limit.as_millis() as u32)?;
     // Some sandboxes lack this option, and a connection works without it.
     #[cfg(target_os = "linux")]
     drop(socket2::SockRef::from(stream).set_tcp_notsent_lowat(NOT_SENT_BYTES));
-    Ok(())
-}
-
-/// Closes the connection once the other end has accepted no data for `limit`, even if it is alive and has only stopped
-/// reading. The timeout also replaces the count of keepalive probes.
-#[cfg(target_os = "linux")]
-fn set_write_timeout(stream: &TcpStream, limit: Duration) -> io::Result<()> {
-    Ok(rustix::net::sockopt::set_tcp_user_timeout(stream, limit.as_millis() as u32)?)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn set_write_timeout(_stream: &TcpStream, _limit: Duration) -> io::Result<()> {
+    // Without `TCP_USER_TIMEOUT`, the limit applies only to an idle connection. One lost probe must not close it.
+    #[cfg(not(target_os = "linux"))]
+    sockopt::set_tcp_keepcnt(stream, (limit.div_duration_f32(PROBE_EVERY) as u32).max(2))?;
     Ok(())
 }
 
@@ -213,34 +192,6 @@ mod tests {
         stream.writable().await.expect("an empty buffer");
         let accepted: usize = std::iter::from_fn(|| stream.try_write(&[0; 16 << 10]).ok()).sum();
         assert!(accepted <= 3 * NOT_SENT_BYTES as usize, "{accepted} bytes");
-    }
-
-    #[cfg(target_os = "linux")]
-    #[tokio::test]
-    async fn a_client_may_stop_reading_but_a_peer_may_not() {
-        use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-        const BYTES: usize = 16 << 20;
-
-        async fn send_to_paused_reader(
-            mut listener: TcpListener,
-        ) -> (TcpStream, tokio::task::JoinHandle<io::Result<()>>) {
-            let reader =
-                TcpStream::connect(listener.local_addr().expect("an address")).await.expect("a listener");
-            let mut stream = listener.accept().await.expect("a connection").stream;
-            (reader, tokio::spawn(async move { stream.write_all(&vec![0; BYTES]).await }))
-        }
-
-        let mut for_clients = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        for_clients.limit = PEER_TIMEOUT / 10;
-        let for_peers = TcpListener::bind_for_peers("127.0.0.1:0").await.expect("a free port");
-        let (mut client, to_client) = send_to_paused_reader(for_clients).await;
-        let (_peer, to_peer) = send_to_paused_reader(for_peers).await;
-
-        let error = to_peer.await.expect("no panic").expect_err("the peer reads nothing");
-        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        client.read_exact(&mut vec![0; BYTES]).await.expect("the connection outlasts ten times its limit");
-        to_client.await.expect("no panic").expect("the client has read everything");
     }
 
     #[tokio::test]
