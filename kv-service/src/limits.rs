@@ -67,6 +67,10 @@ pub(crate) const MAX_MEMORY_BACKOFF: Duration = Duration::from_millis(100);
 /// During a shortage, the node can close a connection whose bytes wait for its client for a whole interval.
 pub(crate) const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time after that interval in which a connection can show that its client is ready. After a pause of the process,
+/// timers fire before the runtime has learnt which sockets are ready.
+pub(crate) const EVICTION_GRACE_TIME: Duration = Duration::from_millis(20);
+
 // A short request runs even if the budget is used up.
 const _: () = assert!(GUARANTEED_CONNECTION_BYTES >= MAX_SHORT_RESERVATION_BYTES);
 

@@ -24,7 +24,8 @@ use tokio::time::sleep;
 
 use super::{Account, Budget, Share, Use};
 use crate::limits::{
-    EVICTION_INTERVAL, GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES, STALLED_STREAM_TIME,
+    EVICTION_GRACE_TIME, EVICTION_INTERVAL, GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES,
+    STALLED_STREAM_TIME,
 };
 
 /// The refusals of an account since the last search for hoarders. Each one states how many bytes the hoarders must hold
@@ -189,14 +190,17 @@ impl Budget {
             };
             let before: foldhash::HashMap<_, _> = self.open_accounts().map(sample).collect();
             sleep(EVICTION_INTERVAL).await;
+            for account in self.open_accounts() {
+                account.stalled.transferred.store(account.transferred.load(Relaxed), Relaxed);
+            }
+            sleep(EVICTION_GRACE_TIME).await;
             let (mut calls, mut open, mut at_own_limit) = (Vec::new(), Vec::new(), Vec::new());
             let is_mostly_open = self.used.sum(&[Use::Open]) > self.total() / 5 * 2;
             for account in self.open_accounts() {
                 let (held, transferred) = before.get(&account.id).copied().unwrap_or_default();
                 let held = held.min(account.waiting_for_client());
-                let transferred_now = account.transferred.load(Relaxed);
-                account.stalled.transferred.store(transferred_now, Relaxed);
-                let hoarded = held.saturating_sub(transferred_now.wrapping_sub(transferred));
+                let hoarded =
+                    held.saturating_sub(account.transferred.load(Relaxed).wrapping_sub(transferred));
                 let for_open = account.lacks_for_open.take();
                 let lack = account.lacks_for_calls.take().into_iter().chain(for_open).min();
                 if lack.is_some() && held > MAX_SMALL_CONNECTION_BYTES {

@@ -179,6 +179,17 @@ async fn a_client_is_not_evicted_because_the_node_has_not_run_its_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_socket_that_turns_out_to_be_ready_just_after_the_interval_stays_open() {
+    let (budget, account, _share) = shortage(Use::Answers);
+    account.set_socket_full(true);
+    sleep(crate::limits::EVICTION_INTERVAL + Duration::from_millis(5)).await;
+    assert!(!is_evicted(&account));
+    account.note_transfer(64 << 10);
+    sleep(Duration::from_millis(500)).await;
+    assert_eq!((is_evicted(&account), budget.evictions()), (false, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_is_not_evicted_for_a_result_that_the_node_has_not_tried_to_send() {
     let (budget, account, _result) = shortage(Use::Answers);
     sleep(Duration::from_millis(2500)).await;
@@ -194,7 +205,7 @@ async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
     let (budget, account, _share) = shortage(Use::Answers);
     let mut needed = Box::pin(account.memory_is_needed());
     assert!((&mut needed).now_or_never().is_none());
-    sleep(Duration::from_millis(2500)).await;
+    sleep(Duration::from_millis(1500)).await;
     assert!((&mut needed).now_or_never().is_none(), "the connection gets a step first");
     account.note_transfer(64 << 10);
     needed.await;
