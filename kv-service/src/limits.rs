@@ -20,6 +20,7 @@
 //!
 //! Other modules import a limit from here, and give it no second name.
 
+pub(crate) mod eviction;
 pub(crate) mod guards;
 #[cfg(test)]
 mod tests;
@@ -63,13 +64,6 @@ pub(crate) const INITIAL_MEMORY_BACKOFF: Duration = Duration::from_millis(1);
 
 /// The longest pause of a connection that waits for memory.
 pub(crate) const MAX_MEMORY_BACKOFF: Duration = Duration::from_millis(100);
-
-/// During a shortage, the node can close a connection whose bytes wait for its client for a whole interval.
-pub(crate) const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The time after that interval in which a connection can show that its client is ready. After a pause of the process,
-/// timers fire before the runtime has learnt which sockets are ready.
-pub(crate) const EVICTION_GRACE_TIME: Duration = Duration::from_millis(20);
 
 // A short request runs even if the budget is used up.
 const _: () = assert!(GUARANTEED_CONNECTION_BYTES >= MAX_SHORT_RESERVATION_BYTES);
@@ -147,9 +141,6 @@ pub(crate) const MAX_UNREAD_BYTES: usize = 64 << 10;
 
 /// The time between two checks of the memory that a copy of the store keeps.
 pub(crate) const COPY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// A connection that lacks memory ends those of its own streams that have not read [`MAX_UNREAD_BYTES`] in this time.
-pub(crate) const STALLED_STREAM_TIME: Duration = Duration::from_secs(3);
 
 /// No write that returns values starts while the running ones of its connection expect this many bytes. Their real
 /// results can be longer, so the budget alone would admit too many.

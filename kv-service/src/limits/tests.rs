@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use super::eviction::{EVICTION_INTERVAL, STALLED_STREAM_TIME};
 use super::*;
 
 fn size(bytes: usize) -> String {

@@ -23,10 +23,8 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use super::{Account, Budget, Share, Use};
-use crate::limits::{
-    EVICTION_GRACE_TIME, EVICTION_INTERVAL, GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES,
-    STALLED_STREAM_TIME,
-};
+use crate::limits::eviction::{EVICTION_GRACE_TIME, EVICTION_INTERVAL, STALLED_STREAM_TIME};
+use crate::limits::{GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES};
 
 /// The refusals of an account since the last search for hoarders. Each one states how many bytes the hoarders must hold
 /// together to be its cause: as many as the account lacks, and as many as it holds itself. The smallest number counts.

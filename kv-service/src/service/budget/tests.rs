@@ -3,6 +3,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use super::*;
+use crate::limits::eviction::EVICTION_INTERVAL;
 
 const MIB: usize = 1 << 20;
 
@@ -182,7 +183,7 @@ async fn a_client_is_not_evicted_because_the_node_has_not_run_its_connection() {
 async fn a_socket_that_turns_out_to_be_ready_just_after_the_interval_stays_open() {
     let (budget, account, _share) = shortage(Use::Answers);
     account.set_socket_full(true);
-    sleep(crate::limits::EVICTION_INTERVAL + Duration::from_millis(5)).await;
+    sleep(EVICTION_INTERVAL + Duration::from_millis(5)).await;
     assert!(!is_evicted(&account));
     account.note_transfer(64 << 10);
     sleep(Duration::from_millis(500)).await;

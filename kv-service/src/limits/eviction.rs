@@ -1,0 +1,14 @@
+//! The times after which a node that is short of memory gives up on a client.
+
+use std::time::Duration;
+
+/// During a shortage, the node can close a connection whose bytes wait for its client for a whole interval.
+pub(crate) const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time after that interval in which a connection can show that its client is ready. After a pause of the process,
+/// timers fire before the runtime has learnt which sockets are ready.
+pub(crate) const EVICTION_GRACE_TIME: Duration = Duration::from_millis(20);
+
+/// A connection that lacks memory ends those of its own streams that have not read
+/// [`MAX_UNREAD_BYTES`](super::MAX_UNREAD_BYTES) in this time.
+pub(crate) const STALLED_STREAM_TIME: Duration = Duration::from_secs(3);
