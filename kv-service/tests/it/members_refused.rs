@@ -53,7 +53,7 @@ async fn a_second_change_is_refused_while_the_first_one_is_in_progress() {
             (cluster.nodes[leader].status().await?.log.last_index > before).then_some(())
         })
         .await;
-        cluster.kvctl(&add).await.fails(5, &["another change is in progress"]);
+        cluster.kvctl(&add).await.times_out(&["another change is in progress"]);
         followers.iter().for_each(|&at| cluster.nodes[at].signal(Signal::CONT));
     });
     first.unwrap();

@@ -36,6 +36,15 @@ impl Said {
             assert!(self.err.contains(word), "{word:?} is missing: {self:?}");
         }
     }
+
+    /// Checks that a write was retried until its timeout, and that its error contains these words. The outcome is
+    /// unknown if the timeout met a retry in flight, which real clocks cannot rule out.
+    #[track_caller]
+    pub(crate) fn times_out(self, words: &[&str]) {
+        assert!(self.err.contains("no answer within"), "{self:?}");
+        let code = if self.err.contains("outcome unknown: ") { 6 } else { 5 };
+        self.fails(code, words);
+    }
 }
 
 impl Cluster {

@@ -146,9 +146,10 @@ async fn a_recovery_is_mentioned_only_when_the_node_has_no_leader() {
     through(&cluster, survivor, "status").await.fails(5, &["no leader"]);
     let node = &cluster.nodes[survivor];
     eventually("no leader", async || node.status().await?.leader_id.is_none().then_some(())).await;
-    for line in ["status", "member list", "--timeout 1s put key value"] {
+    for line in ["status", "member list"] {
         through(&cluster, survivor, line).await.fails(5, &["kvd recover --help"]);
     }
+    through(&cluster, survivor, "--timeout 1s put key value").await.times_out(&["kvd recover --help"]);
 }
 
 #[tokio::test]
