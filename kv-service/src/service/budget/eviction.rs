@@ -60,6 +60,8 @@ pub(super) struct Stalled {
     transferred: AtomicUsize,
     /// Whether the socket has refused the last write.
     is_socket_full: AtomicBool,
+    /// Whether the connection has kept its memory when it was last asked, because its client was not the cause.
+    was_spared: AtomicBool,
     must_end: Notify,
 }
 
@@ -83,7 +85,12 @@ impl Account {
     }
 
     fn incomplete_requests(&self) -> usize {
-        let is_reading = self.delayed_requests.load(Relaxed) == 0 && !self.is_saturated();
+        // The node withholds the flow-control window of a saturated connection, so its uploads cannot complete.
+        // Unauthenticated uploads count regardless, because all logins share their memory.
+        if self.is_saturated() {
+            return self.held(&[Use::Anonymous]);
+        }
+        let is_reading = self.delayed_requests.load(Relaxed) == 0;
         let arriving = if is_reading { self.held(&[Use::Arriving]) } else { 0 };
         arriving + self.held(&[Use::Anonymous, Use::Expected])
     }
@@ -98,9 +105,7 @@ impl Account {
     pub(crate) async fn evicted(&self) {
         while self.budget.accounts().contains_key(&self.id) {
             self.may_be_evicted.notified().await;
-            if self.is_stalled_by_client(false) {
-                self.evict();
-            }
+            self.evict_if_stalled(false);
         }
     }
 
@@ -126,9 +131,8 @@ impl Account {
             // A stream stalls a little later than its answer begins to count.
             _ => end(EVICTION_INTERVAL / 2, hoarded),
         };
-        if bytes < hoarded / 2 && self.is_stalled_by_client(waits_for_window) {
-            self.evict();
-        } else if streams > 0 {
+        let is_evicted = bytes < hoarded / 2 && self.evict_if_stalled(waits_for_window);
+        if !is_evicted && streams > 0 {
             self.budget.evictions.fetch_add(streams as u64, Relaxed);
             tracing::warn!(
                 streams,
@@ -148,6 +152,17 @@ impl Account {
             self.budget.evictions.fetch_add(1, Relaxed);
             self.may_be_evicted.notify_one();
         }
+    }
+
+    /// Returns whether the connection is evicted.
+    fn evict_if_stalled(&self, waits_for_window: bool) -> bool {
+        let is_stalled = self.is_stalled_by_client(waits_for_window);
+        if is_stalled {
+            self.evict();
+        } else {
+            self.stalled.was_spared.store(true, Relaxed);
+        }
+        is_stalled
     }
 
     fn is_stalled_by_client(&self, waits_for_window: bool) -> bool {
@@ -241,12 +256,20 @@ impl Budget {
             return;
         }
         all.sort_by_key(|usage| Reverse(usage.hoarded));
-        let (mut connections, mut bytes) = (0, 0);
+        let mut connections = 0;
+        let mut bytes = 0;
+        let mut expected_bytes = 0;
         for Usage { account, hoarded, .. } in all {
-            if bytes < self.total() / 4 {
-                release(&account, hoarded);
-                (connections, bytes) = (connections + 1, bytes + hoarded);
+            if expected_bytes >= self.total() / 4 {
+                break;
             }
+            // A spared connection will probably be spared again. Counting its bytes would shield the smaller hoarders.
+            if !account.stalled.was_spared.swap(false, Relaxed) {
+                expected_bytes += hoarded;
+            }
+            release(&account, hoarded);
+            connections += 1;
+            bytes += hoarded;
         }
         if connections > 0 {
             tracing::warn!(

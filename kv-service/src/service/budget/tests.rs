@@ -219,6 +219,38 @@ async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_spared_connection_does_not_shield_a_smaller_hoarder() {
+    for has_streams in [false, true] {
+        let (budget, spared, _result) = shortage(Use::Answers);
+        tokio::spawn(async move {
+            if !has_streams {
+                return spared.evicted().await;
+            }
+            loop {
+                spared.memory_is_needed().await;
+                spared.end_stalled_streams(false, |_, _| (0, 0));
+            }
+        });
+        let stalled = connect(&budget);
+        let _unread = stalled.charge(Use::Answers, 8 * MIB);
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!((is_evicted(&stalled), budget.evictions()), (true, 1), "streams: {has_streams}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_is_no_hoarder_while_the_node_withholds_its_window() {
+    let (_budget, account, _upload) = shortage(Use::Expected);
+    let running = account.charge(Use::Running, 17 * MIB);
+    sleep(Duration::from_secs(5)).await;
+    assert!(!is_evicted(&account));
+
+    drop(running);
+    sleep(Duration::from_secs(5)).await;
+    assert!(is_evicted(&account), "the same bytes count once the client may send");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_request_that_the_node_delays_is_no_hoarder() {
     use crate::memory::Clients;
 
