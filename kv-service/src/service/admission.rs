@@ -54,6 +54,15 @@ fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> 
     (request.effect == Effect::Copies).then_some((Work::CopyingWrite, 1)).into_iter().chain(long)
 }
 
+/// Repeats `try_reserve` until it succeeds, or until the client no longer waits.
+async fn wait_for_memory<T>(reply: &Reply, try_reserve: impl Fn() -> Option<T>) -> Result<T, Refusal> {
+    let attempt = || match reply.is_awaited() {
+        true => try_reserve().map(Ok),
+        false => Some(Err(Refusal::Busy)),
+    };
+    reply.client().memory.poll_until(attempt).await
+}
+
 impl Service {
     /// Executes a request as soon as the store has memory for its growth. The leader decides that.
     pub(super) fn admit_request(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
@@ -147,19 +156,14 @@ impl Service {
             self.check_deletion(request).await?;
         }
         let (mut admitted, client, caller) = (Admitted::default(), reply.client(), request.context.caller);
-        if self.reserves_results(request, reply) {
-            let reserve = || match reply.is_awaited() {
-                true => client.try_reserve_results().map(Ok),
-                false => Some(Err(Refusal::Busy)),
-            };
-            admitted.results = Some(client.memory.poll_until(reserve).await?);
-        }
         // Such a write may also copy as much as it may return.
         if caller.wants_whole_results && (request.costs.returns_values || request.effect == Effect::Copies) {
-            admitted.permits.push(self.permit_long_results(reply).await);
+            admitted = self.admit_long_results(request, reply).await?;
             if request.effect == Effect::Copies {
                 self.check_copies(&request.command).await?;
             }
+        } else if self.reserves_results(request, reply) {
+            admitted.results = Some(wait_for_memory(reply, || client.try_reserve_results()).await?);
         }
         let scan = match request.costs.reads_ranges {
             true => {
@@ -176,14 +180,27 @@ impl Service {
         Ok(admitted)
     }
 
-    /// Waits until a write with results of any length may start. A client without memory holds no permit.
-    async fn permit_long_results(&self, reply: &Reply) -> Permit {
-        let has_memory = || reply.has_memory(MAX_RESULT_BYTES);
+    /// Waits until a write with results of any length may start.
+    ///
+    /// Invariant (no hold-and-wait): a write that waits for memory holds neither a permit nor a reservation. Otherwise
+    /// the reservations of waiting writes could use up the memory that each of them needs.
+    async fn admit_long_results(&self, request: &Request, reply: &Reply) -> Result<Admitted, Refusal> {
+        let try_reserve = || {
+            if !reply.has_memory(MAX_RESULT_BYTES) {
+                return None;
+            }
+            let mut admitted = Admitted::default();
+            if self.reserves_results(request, reply) {
+                admitted.results = Some(reply.client().try_reserve_results()?);
+            }
+            Some(admitted)
+        };
         loop {
-            reply.client().memory.poll_until(|| has_memory().then_some(())).await;
+            drop(wait_for_memory(reply, try_reserve).await?);
             let permit = self.permit(reply.client(), Work::LongResults).await;
-            if has_memory() {
-                return permit;
+            if let Some(mut admitted) = try_reserve() {
+                admitted.permits.push(permit);
+                return Ok(admitted);
             }
         }
     }

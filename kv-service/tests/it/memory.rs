@@ -4,7 +4,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use kv_client::Client;
-use kv_client::etcd::etcdserverpb::PutResponse;
+use kv_client::etcd::etcdserverpb::request_op::Request;
+use kv_client::etcd::etcdserverpb::{PutResponse, TxnResponse};
 use kv_client::grpc::Grpc;
 use raft_net::connector::TcpConnector;
 
@@ -84,6 +85,26 @@ async fn full_memory_refuses_writes_and_long_answers_until_a_delete_makes_room()
     write(&client, 0..40, 1).await;
     limit(&mut cluster, 0, 160);
     cluster.nodes[0].has_applied("new", b"value").await;
+}
+
+#[tokio::test]
+async fn writes_that_return_ranges_do_not_wait_for_each_others_reservations() {
+    let cluster = Cluster::start_with(1, &["--memory-limit=128MiB", "--request-timeout=30s"]);
+    cluster.led().await;
+    let mut connections = Vec::new();
+    for _ in 0..32 {
+        connections.push(Grpc::connect(&TcpConnector, &cluster.nodes[0].client).await.unwrap());
+    }
+    // The results are small, but the node must reserve their memory before it knows that.
+    let transaction = requests::transaction([
+        Request::RequestPut(requests::put("jobs/1", "value")),
+        Request::RequestRange(requests::list("jobs/")),
+    ]);
+    let callers = connections.iter().cycle().take(256);
+    let calls = callers.map(|grpc| grpc.call::<_, TxnResponse>(requests::TXN, &transaction));
+    for response in futures_util::future::join_all(calls).await {
+        assert_eq!(response.unwrap().responses.len(), 2);
+    }
 }
 
 #[tokio::test]
