@@ -79,6 +79,9 @@ struct Orders<F: Fs> {
     /// Segments to remove, oldest first.
     unneeded: VecDeque<Arc<Segment<F>>>,
     spare: Need,
+    /// Whether the application has set the reserve since the last check of the spare file. Compaction is no reason
+    /// for that check: it coincides with the removal of a snapshot, whose bytes are briefly neither reusable nor free.
+    has_new_reserve: bool,
     /// The error from a failed removal of a segment. The writer picks it up in `check` and reports it.
     failure: Option<IoFailure>,
     is_closed: bool,
@@ -146,7 +149,13 @@ impl<F: Fs> Background<F> {
         sink: Sink<LogEvent>,
         lock: Arc<F::Lock>,
     ) -> Self {
-        let orders = Orders { unneeded: VecDeque::new(), spare: Need::Now, failure: None, is_closed: false };
+        let orders = Orders {
+            unneeded: VecDeque::new(),
+            spare: Need::Now,
+            has_new_reserve: false,
+            failure: None,
+            is_closed: false,
+        };
         Self(Arc::new_cyclic(|shared| Shared {
             folder,
             node_id,
@@ -166,6 +175,7 @@ impl<F: Fs> Background<F> {
     fn new_reserve(shared: Weak<Shared<F>>, stats: Arc<LogStats>) -> Reserve {
         Reserve::new(stats, move || {
             if let Some(shared) = shared.upgrade() {
+                lock(&shared.orders).has_new_reserve = true;
                 Self(shared).order_spare();
             }
         })
@@ -194,8 +204,14 @@ impl<F: Fs> Background<F> {
         if need == Need::Nothing {
             return false;
         }
+        let has_new_reserve = mem::take(&mut lock(&self.0.orders).has_new_reserve);
         let reserve = self.0.reserve.with_margin(self.0.usual);
-        let spare = self.give_back_reserve(files, reserve).and_then(|()| self.extend_spare(files, reserve));
+        let freed = if has_new_reserve {
+            self.give_back_reserve(files, reserve)
+        } else {
+            self.trim_recycled(files, reserve)
+        };
+        let spare = freed.and_then(|()| self.extend_spare(files, reserve));
         let need = spare.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot create the next segment in advance; the log will retry");
             self.0.stats.failed_preparations.add(1);
@@ -258,19 +274,37 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// Frees disk space. First deletes the segment files kept for reuse, one by one, while free space is low.
-    /// If fewer than `reserve` bytes are free after that, truncates the spare file to length 0.
-    fn give_back_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
-        let folder = &self.0.folder;
-        // Keep n recycled files only if the free space is at least `AMPLE * reserve`, and also at least the
-        // size of n - 1 segments.
-        while let Some(others) = files.recycled.len().checked_sub(1)
-            && folder.available()? < reserve.saturating_mul(AMPLE).max(others as u64 * files.wanted)
-        {
-            files.recycled.remove(others).remove(folder)?;
+    /// Whether the `required` bytes are free. `required` gets the part of `reserve` that no reusable file covers.
+    fn has_free_space(&self, reserve: u64, required: impl Fn(u64) -> u64) -> Result<bool, IoFailure> {
+        let free_before = self.0.folder.available()?;
+        if free_before >= required(reserve) {
+            return Ok(true);
         }
+        // A file can grow or disappear during the measurement. With the smaller of the two readings, its bytes
+        // never count as both free and reusable.
+        let reusable = self.0.reserve.measure_reusable();
+        let free = free_before.min(self.0.folder.available()?);
+        Ok(free >= required(reserve.saturating_sub(reusable)))
+    }
+
+    /// Deletes segment files kept for reuse. The log keeps n of them only if the free space is at least
+    /// `AMPLE * reserve`, and also at least the size of n - 1 segments.
+    fn trim_recycled(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
+        while let Some(others) = files.recycled.len().checked_sub(1) {
+            let others_bytes = others as u64 * files.wanted;
+            if self.has_free_space(reserve, |reserve| reserve.saturating_mul(AMPLE).max(others_bytes))? {
+                break;
+            }
+            files.recycled.remove(others).remove(&self.0.folder)?;
+        }
+        Ok(())
+    }
+
+    /// Frees disk space for `reserve`: first that of the recycled files, then that of the spare file.
+    fn give_back_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
+        self.trim_recycled(files, reserve)?;
         match &mut files.spare {
-            Some(spare) if folder.available()? < reserve => spare.shorten(0),
+            Some(spare) if !self.has_free_space(reserve, |reserve| reserve)? => spare.shorten(0),
             _ => Ok(()),
         }
     }
@@ -311,7 +345,8 @@ impl<F: Fs> Background<F> {
         }
         // Write nothing unless the whole spare file fits, because a partial file would only take space that
         // the next snapshot needs.
-        if folder.available()? < (length - spare.length()).saturating_add(reserve) {
+        let missing = length - spare.length();
+        if !self.has_free_space(reserve, |reserve| reserve.saturating_add(missing))? {
             return Err(IoFailure::on(Action::Write, &folder.spare_path())(ErrorKind::StorageFull.into()));
         }
         spare.extend(length)

@@ -1,8 +1,8 @@
 //! The disk space that the log leaves free for the next snapshot.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::stats::LogStats;
 
@@ -28,6 +28,7 @@ struct State {
     stats: Arc<LogStats>,
     permits: AtomicU64,
     has_shortage: AtomicBool,
+    reusable: RwLock<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// Makes the log check the free space again.
     recheck: Box<dyn Fn() + Send + Sync>,
 }
@@ -40,6 +41,7 @@ impl Reserve {
             stats,
             permits: AtomicU64::new(u64::MAX),
             has_shortage: AtomicBool::new(false),
+            reusable: RwLock::new(Box::new(|| 0)),
             recheck: Box::new(recheck),
         }))
     }
@@ -53,6 +55,16 @@ impl Reserve {
         self.0.bytes.store(bytes, Ordering::Relaxed);
         self.0.written.store(self.0.stats.bytes_written.get(), Ordering::Relaxed);
         (self.0.recheck)();
+    }
+
+    /// Sets a function that measures the occupied bytes which the next snapshot can reuse, such as an obsolete
+    /// snapshot or its own partial file. These bytes count towards the reserve. The log calls `measure` on its own
+    /// threads, and only when the free space alone is not enough.
+    ///
+    /// Do not subtract these bytes from the argument of [`set`](Self::set) instead. Once such a file is removed,
+    /// its bytes would count twice until the next call, and the log could take the snapshot's space.
+    pub fn count_reusable(&self, measure: impl Fn() -> u64 + Send + Sync + 'static) {
+        *self.0.reusable.write().unwrap_or_else(PoisonError::into_inner) = Box::new(measure);
     }
 
     /// Sets how many of the next short segments may take reserved space. Initially, all of them may.
@@ -77,6 +89,11 @@ impl Reserve {
     pub(crate) fn bytes(&self) -> u64 {
         let growth = self.0.stats.bytes_written.get().saturating_sub(self.0.written.load(Ordering::Relaxed));
         self.0.bytes.load(Ordering::Relaxed).saturating_add(growth)
+    }
+
+    pub(crate) fn measure_reusable(&self) -> u64 {
+        let measure = self.0.reusable.read().unwrap_or_else(PoisonError::into_inner);
+        measure()
     }
 
     /// The bytes that a segment of `length` bytes must leave free.

@@ -41,6 +41,9 @@ const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 /// Measures the free disk space at intervals, and reports to the node whether space is low. Returns
 /// when the node has stopped.
 pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
+    let snapshot_dir = dir.join(SNAPSHOTS);
+    let snapshot_fs = fs.clone();
+    log.count_reusable(move || raft_snapshot::reusable_bytes(&snapshot_dir, &snapshot_fs));
     let mut space = DiskSpace::default();
     let mut pace = Pace::new(Instant::now());
     let mut poller = Poller::new(&node);
@@ -53,7 +56,7 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
                 let available = free.saturating_add(reusable);
                 log.set(match status.raft.has_lost_snapshot() {
                     true => RESERVE_FOR_REPLACEMENT,
-                    false => status.next_snapshot_bytes.saturating_sub(reusable),
+                    false => status.next_snapshot_bytes,
                 });
                 let sizes = Sizes { newest: status.snapshot_bytes, needed: status.next_snapshot_bytes };
                 if space.is_tight_at_halfway(available, sizes) {

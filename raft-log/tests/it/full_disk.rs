@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
@@ -181,6 +181,89 @@ fn the_log_continues_with_short_segments_and_needs_a_permit_for_the_reserve() {
     assert_eq!((told(&opening.run()), free()), ("D4".into(), reserved - SHORT));
     opening.log.submit(entry(5));
     assert_eq!(told(&opening.run()), "", "the permit is used");
+}
+
+const SEGMENT: u64 = SMALL.segment_bytes;
+const SNAPSHOT: u64 = 10 * SEGMENT;
+
+/// A log that must leave space for a snapshot of [`SNAPSHOT`] bytes.
+struct SharedDisk {
+    opening: Opening<HookFs<SimFs>>,
+    free: Arc<AtomicU64>,
+    reusable: Arc<AtomicU64>,
+}
+
+impl SharedDisk {
+    fn new() -> Self {
+        let fs = HookFs::new(disk(), |_| Ok(()));
+        let opening = open_log(&fs, Path::new(DIR), &SMALL, &SnapshotMeta::NONE).unwrap();
+        let reusable = Arc::new(AtomicU64::new(0));
+        let measured = reusable.clone();
+        let reserve = opening.log.reserve();
+        reserve.count_reusable(move || measured.load(Ordering::SeqCst));
+        reserve.set(SNAPSHOT);
+        reserve.set_permits(0);
+        Self { opening, free: fs.free, reusable }
+    }
+
+    /// Changes the space on the disk, and lets the log work. Returns the log's events.
+    fn run_with(&mut self, free: u64, reusable: u64) -> String {
+        self.free.store(free, Ordering::SeqCst);
+        self.reusable.store(reusable, Ordering::SeqCst);
+        let mut events = self.opening.run();
+        while self.opening.log.prepare() {}
+        events.extend(self.opening.events.take());
+        told(&events)
+    }
+}
+
+#[test]
+fn the_space_of_a_removed_snapshot_stays_reserved_for_the_next_one() {
+    let mut disk = SharedDisk::new();
+    assert_eq!(disk.run_with(0, SNAPSHOT), "full");
+    for (id, expected) in [(1, "D1"), (2, "D2"), (3, "")] {
+        disk.opening.log.submit(entry(id));
+        assert_eq!(disk.run_with(SNAPSHOT, 0), expected);
+    }
+    assert_eq!(disk.run_with(3 * SEGMENT, SNAPSHOT), "room D3");
+}
+
+/// Otherwise the application would accept new data near the end of each snapshot.
+#[test]
+fn the_disk_stays_full_while_a_snapshot_fills_its_reserve() {
+    let mut disk = SharedDisk::new();
+    let too_little = SNAPSHOT + 2 * SEGMENT - 1;
+    assert_eq!(disk.run_with(too_little, 0), "full");
+    for written in [SNAPSHOT / 2, SNAPSHOT - 1, SNAPSHOT] {
+        assert_eq!(disk.run_with(too_little - written, written), "");
+    }
+    assert_eq!(disk.run_with(2 * SEGMENT, SNAPSHOT), "room");
+}
+
+#[test]
+fn a_file_that_grows_or_disappears_during_the_measurement_counts_once() {
+    for (free_before, free_after) in [(SNAPSHOT, 0), (0, SNAPSHOT)] {
+        let mut disk = SharedDisk::new();
+        let free = disk.free.clone();
+        disk.opening.log.reserve().count_reusable(move || {
+            free.store(free_after, Ordering::SeqCst);
+            SNAPSHOT
+        });
+        assert_eq!(disk.run_with(free_before, 0), "full");
+    }
+}
+
+/// The name of a large file disappears before its space is free.
+#[test]
+fn compaction_during_the_removal_of_a_snapshot_reports_no_full_disk() {
+    let mut disk = SharedDisk::new();
+    for id in 1..=3 {
+        disk.opening.log.submit(entry(id));
+        assert_eq!(disk.run_with(3 * SEGMENT, SNAPSHOT), format!("D{id}"));
+    }
+    disk.opening.log.compact(LogIndex(2));
+    assert_eq!(disk.run_with(3 * SEGMENT, 0), "");
+    assert_eq!(disk.opening.log.stats().segments_removed.get(), 1);
 }
 
 /// On some file systems, every write needs new disk space. A write to a sparse or reflinked segment file
