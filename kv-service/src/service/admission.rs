@@ -186,7 +186,7 @@ impl Service {
     /// the reservations of waiting writes could use up the memory that each of them needs.
     async fn admit_long_results(&self, request: &Request, reply: &Reply) -> Result<Admitted, Refusal> {
         let try_reserve = || {
-            if !reply.has_memory(MAX_RESULT_BYTES) {
+            if !reply.is_awaited() || !reply.has_memory(MAX_RESULT_BYTES) {
                 return None;
             }
             let mut admitted = Admitted::default();
