@@ -216,8 +216,8 @@ pub enum TransferError {
         /// Last entry of the snapshot.
         last: EntryId,
     },
-    /// The store closed the file of this transfer to free space on a full disk. The store does so only if the
-    /// transfer has stalled and a newer snapshot exists.
+    /// The store closed the file of this transfer to free space on a full disk. The store does so only if a
+    /// newer snapshot exists.
     #[error(
         "snapshot transfer of entry {last}: the disk is full, so this older snapshot was removed; the next \
          transfer sends the newest one"

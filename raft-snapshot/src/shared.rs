@@ -30,7 +30,7 @@ pub(crate) struct Shared<F: Fs> {
     pub(crate) options: Options,
     latest: Mutex<Option<Arc<Verified<F::File>>>>,
     inbox: Mutex<Inbox<F::File>>,
-    sources: Sources<F::File>,
+    pub(crate) sources: Sources<F::File>,
     sinks: AtomicU64,
 }
 
@@ -101,10 +101,10 @@ impl<F: Fs> Shared<F> {
     }
 
     /// Frees space on a full disk: removes damaged snapshots and all snapshots except the newest. Also ends
-    /// the stalled transfers of older snapshots, because a transfer keeps its file open. Returns whether it
+    /// transfers of older snapshots, which keep their files open, see [`Sources`]. Returns whether it
     /// removed a snapshot or ended a transfer.
     pub(crate) fn make_room(&self) -> Result<bool, FsError> {
-        let has_freed = self.sources.close_stalled(self.last()) | self.remove_spare_snapshots()?;
+        let has_freed = self.sources.close_older(self.last()) | self.remove_spare_snapshots()?;
         // Journaling file systems reuse the space of a removed file only after the removal is durable.
         self.folder.sync()?;
         Ok(has_freed)

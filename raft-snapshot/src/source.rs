@@ -1,7 +1,7 @@
 //! Sends a published snapshot.
 
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::{io, mem};
 
@@ -19,7 +19,7 @@ use crate::scan::Verified;
 struct Slot<F> {
     /// The open file, or `None` after the store has closed it.
     snapshot: Option<Arc<Verified<F>>>,
-    /// Whether the source was created or read after the last call of [`Sources::close_stalled`].
+    /// Whether the source was created or read after the last call of [`Sources::close_older`].
     was_used: bool,
 }
 
@@ -33,33 +33,38 @@ pub(crate) struct FileSource<F> {
 
 /// Tracks every `FileSource` of a store. An unlinked file occupies disk space while a source has it open, and
 /// a transfer has no time limit. So on a full disk, the store closes the stalled sources of older snapshots.
-/// The store does not interrupt a transfer that makes progress. If each new snapshot restarted the transfer,
-/// the transfer might never finish.
-pub(crate) struct Sources<F>(Mutex<Vec<Weak<Mutex<Slot<F>>>>>);
+pub(crate) struct Sources<F> {
+    slots: Mutex<Vec<Weak<Mutex<Slot<F>>>>>,
+    /// Whether the store also closes sources that make progress. A slow transfer then finishes only when
+    /// snapshots become less frequent.
+    pub(crate) closes_active: AtomicBool,
+}
 
 impl<F: File> Sources<F> {
     pub(crate) const fn new() -> Self {
-        Self(Mutex::new(Vec::new()))
+        Self { slots: Mutex::new(Vec::new()), closes_active: AtomicBool::new(false) }
     }
 
     /// Creates a source for the snapshot at `path`.
     pub(crate) fn open(&self, path: PathBuf, snapshot: Arc<Verified<F>>) -> FileSource<F> {
         let last = snapshot.info.meta.last;
         let slot = Arc::new(Mutex::new(Slot { snapshot: Some(snapshot), was_used: true }));
-        let mut slots = lock(&self.0);
+        let mut slots = lock(&self.slots);
         slots.retain(|slot| slot.strong_count() > 0);
         slots.push(Arc::downgrade(&slot));
         FileSource { path, last, slot }
     }
 
-    /// Closes each source that was not used since the previous call, and whose snapshot ends before `newest`.
-    /// Returns whether there was such a source.
-    pub(crate) fn close_stalled(&self, newest: EntryId) -> bool {
-        let slots: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
+    /// Closes the sources of snapshots that end before `newest`. Unless `closes_active` is set, spares those that
+    /// were used since the previous call. Returns whether it closed a source.
+    pub(crate) fn close_older(&self, newest: EntryId) -> bool {
+        let closes_active = self.closes_active.load(Ordering::Relaxed);
+        let slots: Vec<_> = lock(&self.slots).iter().filter_map(Weak::upgrade).collect();
         let take = |slot: &Arc<Mutex<Slot<F>>>| {
             let mut slot = lock(slot);
             let is_stalled = !mem::take(&mut slot.was_used);
-            slot.snapshot.take_if(|snapshot| is_stalled && snapshot.info.meta.last < newest)
+            slot.snapshot
+                .take_if(|snapshot| (is_stalled || closes_active) && snapshot.info.meta.last < newest)
         };
         // Closing a large unlinked file can be slow. So `take` only moves the file out of its slot, and
         // `count` drops the file after the slot is unlocked.

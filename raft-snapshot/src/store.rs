@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::io::Read;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_core::fs::Fs;
 use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
@@ -49,6 +49,15 @@ impl<F: Fs> SnapshotFiles<F> {
     /// restore. The files and their durability stay the same.
     pub const fn disable_throttling(&mut self) {
         self.worker.is_throttled = false;
+    }
+
+    /// When a new snapshot does not fit, aborts all transfers of older snapshots instead of only the stalled ones.
+    /// Transfers of the newest snapshot continue.
+    ///
+    /// Use this if the log shares the disk. A transfer keeps its file open, so snapshots would fail until it ends,
+    /// and the log could fill the disk for good in the meantime.
+    pub fn abort_old_transfers_when_full(&mut self) {
+        self.shared.sources.closes_active.store(true, Ordering::Relaxed);
     }
 
     /// Runs the oldest queued job and reports its result. Returns `false` if the queue is empty.

@@ -238,6 +238,9 @@ impl<F: Fs> DataFolder<F> {
         };
         let lost_through = recovered.starts_after(newest.last).then_some(recovered.base);
         let (snapshots, found) = looked.repair(sinks.snapshots.clone());
+        let snapshot_dir = self.path.join(SNAPSHOTS);
+        let fs = self.fs.clone();
+        log.reserve().count_reusable(move || raft_snapshot::reusable_bytes(&snapshot_dir, &fs));
         let findings = Findings { log: report, snapshots: found, lost_through };
         Ok(Opened { node_id, recovered, findings, newest_snapshot: newest, log, snapshots })
     }
@@ -288,10 +291,13 @@ impl<F: Fs> Opened<F> {
         &self.newest_snapshot
     }
 
+    fn snapshot_bytes(&self) -> u64 {
+        self.findings.snapshots.latest.as_ref().map_or(0, |info| info.length)
+    }
+
     /// The size of the newest snapshot and of the log after it.
     pub(crate) fn replay_bytes(&self) -> u64 {
-        let snapshot = self.findings.snapshots.latest.as_ref().map_or(0, |info| info.length);
-        snapshot + self.log.stats().bytes_recovered.get()
+        self.snapshot_bytes() + self.log.stats().bytes_recovered.get()
     }
 
     /// Performs one write to the log on this thread, and closes the log and the snapshots. If the write
@@ -310,8 +316,13 @@ impl<F: Fs> Opened<F> {
         while self.snapshots.step() {}
     }
 
-    /// Returns the parts with which a node starts.
-    pub(crate) fn into_stores(self) -> (Recovered, SegmentedLog<F>, SnapshotFiles<F>) {
+    /// Returns the parts with which a node starts. The log can write before `disk_space::run` first sets its
+    /// reserve, so the space of the next snapshot is reserved here.
+    pub(crate) fn into_stores(mut self) -> (Recovered, SegmentedLog<F>, SnapshotFiles<F>) {
+        let reserve = self.log.reserve();
+        reserve.set(self.snapshot_bytes());
+        reserve.set_permits(0);
+        self.snapshots.abort_old_transfers_when_full();
         (self.recovered, self.log, self.snapshots)
     }
 }

@@ -41,9 +41,6 @@ const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 /// Measures the free disk space at intervals, and reports to the node whether space is low. Returns
 /// when the node has stopped.
 pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
-    let snapshot_dir = dir.join(SNAPSHOTS);
-    let snapshot_fs = fs.clone();
-    log.count_reusable(move || raft_snapshot::reusable_bytes(&snapshot_dir, &snapshot_fs));
     let mut space = DiskSpace::default();
     let mut pace = Pace::new(Instant::now());
     let mut poller = Poller::new(&node);

@@ -2,6 +2,7 @@ use std::iter::once_with;
 
 use raft_core::testing::SimFs;
 use raft_core::testing::sim_fs::PowerLoss;
+use raft_core::types::{LogIndex, Term};
 
 use super::*;
 
@@ -81,4 +82,62 @@ fn after_a_crash_during_an_adoption_the_log_has_the_ticket_or_the_reserved_id() 
             return assert!(operations > 10);
         }
     }
+}
+
+const SEGMENT_BYTES: usize = 128 << 10;
+const STATE_BYTES: usize = 8 * SEGMENT_BYTES;
+
+struct State;
+
+impl SnapshotView for State {
+    fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
+        out.write_all(&vec![7; STATE_BYTES])
+    }
+}
+
+/// Returns the stores of a starting node, and the events of its log.
+fn start_stores(fs: &SimFs) -> (SegmentedLog<SimFs>, SnapshotFiles<SimFs>, Receiver<LogEvent>) {
+    let (sender, events) = channel();
+    let sinks = Sinks { log: Arc::new(move |event| _ = sender.send(event)), ..error_sinks().0 };
+    let options = LogOptions { segment_bytes: SEGMENT_BYTES as u64, ..LogOptions::default() };
+    let folder = DataFolder::lock_on(fs.clone(), Path::new("/data")).unwrap();
+    let (_, log, mut snapshots) = folder.open(&options, &sinks, Peers::Listed).unwrap().into_stores();
+    snapshots.disable_throttling();
+    (log, snapshots, events)
+}
+
+fn take_snapshot(snapshots: &mut SnapshotFiles<SimFs>, index: u64) {
+    let meta = SnapshotMeta { last: EntryId::new(Term(0), LogIndex(index)), ..SnapshotMeta::NONE };
+    snapshots.create(meta, Box::new(State));
+    while snapshots.step() {}
+}
+
+#[test]
+fn a_starting_log_leaves_space_for_a_snapshot_unless_an_obsolete_one_holds_it() {
+    for (stored, is_full) in [(1, true), (2, false)] {
+        let fs = SimFs::new(1);
+        let (_, mut snapshots, _) = start_stores(&fs);
+        (1..=stored).for_each(|index| take_snapshot(&mut snapshots, index));
+        drop(snapshots);
+        fs.set_capacity(Some(stored as usize * STATE_BYTES + 6 * SEGMENT_BYTES));
+        let (mut log, _snapshots, events) = start_stores(&fs);
+        while log.prepare() {}
+        assert_eq!(events.try_iter().any(|event| matches!(event, LogEvent::Full(true))), is_full);
+    }
+}
+
+#[test]
+fn a_snapshot_that_does_not_fit_aborts_active_transfers_of_older_ones() {
+    let fs = SimFs::new(1);
+    let (_log, mut snapshots, _) = start_stores(&fs);
+    let [mut older, mut newest] = [1, 2].map(|index| {
+        take_snapshot(&mut snapshots, index);
+        snapshots.source().unwrap().1
+    });
+    older.read_chunk(0).unwrap();
+    fs.set_capacity(Some(0));
+    take_snapshot(&mut snapshots, 3);
+    let error = older.read_chunk(1).unwrap_err().to_string();
+    assert!(error.contains("the disk is full"), "{error}");
+    newest.read_chunk(0).unwrap();
 }
