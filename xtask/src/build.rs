@@ -1,7 +1,8 @@
 //! The builds of this workspace.
 //!
 //! Cargo resolves features for the selected crates, so another selection compiles shared dependencies again.
-//! Each build here therefore selects the whole workspace, and names its targets.
+//! Each build here therefore selects the whole workspace, and names its targets. The exception is a quick test of
+//! the Raft crates alone, whose few dependencies compile much faster than the server.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -42,7 +43,10 @@ pub(crate) fn static_programs() -> Result<PathBuf> {
     Ok(workspace::target()?.join(host).join("release"))
 }
 
-/// A build with all features, including those that dev-dependencies enable.
+/// With the defaults, these are all features except `kv-service/slow-tests`.
+const QUICK_FEATURES: &str = "kv-service/testing";
+
+/// A build with all product features, including those that dev-dependencies enable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TestBuild {
     /// Compiles fastest. `cluster-up` and `test` share it.
@@ -55,13 +59,26 @@ impl TestBuild {
     /// Creates a cargo command. The caller must select a test or an example, because cargo otherwise omits the
     /// features of dev-dependencies.
     pub(crate) fn cargo(self, subcommand: &str) -> Command {
-        let mut cargo = workspace::cargo([subcommand, "--workspace", "--all-features", "--profile"]);
+        let mut cargo = workspace::cargo([subcommand, "--workspace"]);
         match self {
-            Self::Quick => cargo.arg("quick"),
-            Self::Optimised => {
-                cargo.arg("test").env("RUSTC_WORKSPACE_WRAPPER", workspace::root().join("xtask/opt-level.sh"))
-            }
+            Self::Quick => cargo.args(["--features", QUICK_FEATURES, "--profile", "quick"]),
+            Self::Optimised => cargo
+                .args(["--all-features", "--profile", "test"])
+                .env("RUSTC_WORKSPACE_WRAPPER", workspace::root().join("xtask/opt-level.sh")),
         };
+        cargo
+    }
+
+    /// Creates the `cargo test` command for a build that contains these crates, or all if there are none.
+    pub(crate) fn cargo_test(self, crates: &[String]) -> Command {
+        let is_raft_only = !crates.is_empty() && crates.iter().all(|name| name.starts_with("raft-"));
+        if !is_raft_only || matches!(self, Self::Optimised) {
+            return self.cargo("test");
+        }
+        let mut cargo = workspace::cargo(["test", "--all-features", "--profile", "quick"]);
+        for name in crates {
+            cargo.args(["-p", name]);
+        }
         cargo
     }
 

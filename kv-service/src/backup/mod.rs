@@ -29,7 +29,7 @@ pub use convert::{Conversion, convert};
 pub use file::Backup;
 pub use options::RestoreOptions;
 pub(crate) use restore::LONG_REVISION_ADVICE;
-#[cfg(all(test, tokio_unstable))]
+#[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
 pub(crate) use restore::restored_state;
 pub use restore::{NewNode, Restored, restore, restore_with};
 pub(crate) use unused::warning_of_clock;

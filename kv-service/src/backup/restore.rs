@@ -177,7 +177,7 @@ fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
 }
 
 /// Returns the state that [`restore_with`] writes.
-#[cfg(all(test, tokio_unstable))]
+#[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
 pub(crate) fn restored_state(backup: Backup, options: &RestoreOptions) -> Store {
     let options = after_used_revisions(&backup, options);
     prepare(backup, &options)

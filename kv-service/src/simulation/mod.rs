@@ -1,10 +1,10 @@
 //! Tests in simulated clusters.
 
 mod store;
-#[cfg(tokio_unstable)]
+#[cfg(all(tokio_unstable, feature = "slow-tests"))]
 mod whole_node;
 
-#[cfg(tokio_unstable)]
+#[cfg(all(tokio_unstable, feature = "slow-tests"))]
 #[path = "../../testkit"]
 #[allow(dead_code, reason = "the simulation uses only a part of the kit")]
 mod testkit {

@@ -110,7 +110,7 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     if args.has("--list") {
         tests.drain(..).for_each(|test| println!("{}: test", test.name));
     }
-    if args.crates.is_empty() && args.arguments.is_empty() {
+    if args.slow && args.crates.is_empty() && args.arguments.is_empty() {
         slow::check_list(&tests.iter().map(Test::title).collect::<Vec<_>>())?;
     }
     if !args.slow {
@@ -148,7 +148,7 @@ fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, Path
     if !args.needs_programs() {
         return Ok(Vec::new());
     }
-    command::run(args.build().cargo("test").arg("--no-run"))?;
+    command::run(args.build().cargo_test(&args.crates).arg("--no-run"))?;
     let mut variables = vec![("KVD", bin_dir.join("kvd")), ("KVCTL", bin_dir.join("kvctl"))];
     if args.crates.is_empty() && package::is_possible() {
         variables.push(("KVD_PACKAGE", package::for_tests(bin_dir)?));
@@ -158,8 +158,8 @@ fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, Path
     Ok(variables)
 }
 
-/// Creates the command that selects the tests of these crates, or of all if there are none. Cargo's own `-p` would
-/// change the features of the build, so a script ignores the other crates.
+/// Creates the command that selects the tests of these crates, or of all if there are none. A script ignores the
+/// other crates of the build.
 fn cargo_test(build: TestBuild, packages: &[String]) -> Result<Command> {
     let known: Vec<_> =
         workspace::metadata(workspace::root())?.packages.into_iter().map(|package| package.name).collect();
@@ -168,7 +168,7 @@ fn cargo_test(build: TestBuild, packages: &[String]) -> Result<Command> {
     }
     let selected = if packages.is_empty() { &known } else { packages };
     let script = workspace::root().join("xtask/test-programs.sh");
-    let mut test = build.cargo("test");
+    let mut test = build.cargo_test(packages);
     test.args(["--no-fail-fast", "--config"]);
     test.arg(format!("target.\"cfg(all())\".runner=[{}]", serde_json::to_string(&script)?));
     test.env("RUSTDOC", script).env("SELECTED_CRATES", selected.join(" "));
@@ -209,13 +209,15 @@ mod tests {
     }
 
     #[test]
-    fn selected_crates_use_the_build_of_the_whole_workspace() {
+    fn only_the_raft_crates_are_built_without_the_rest_of_the_workspace() {
         let line =
             |packages: &[String]| cargo_test(TestBuild::Quick, packages).map(|test| command::typed(&test));
-        let (all, one) = (line(&[]).unwrap(), line(&["raft-core".to_owned()]).unwrap());
-        assert!(one.contains("SELECTED_CRATES=raft-core ") && all.contains("kv-service"), "{one}");
+        let (all, one) = (line(&[]).unwrap(), line(&["kv-client".to_owned()]).unwrap());
+        assert!(one.contains("SELECTED_CRATES=kv-client ") && all.contains("kv-service"), "{one}");
         let (_, build) = all.split_once(" cargo ").unwrap();
         assert!(one.contains(build) && !one.contains(" -p "), "{one}");
+        let raft = line(&["raft-log".to_owned()]).unwrap();
+        assert!(raft.contains(" -p raft-log ") && !raft.contains("--workspace"), "{raft}");
         assert!(line(&["raft".to_owned()]).unwrap_err().to_string().contains("choose from raft-core"));
     }
 

@@ -47,7 +47,7 @@ mod undo;
 pub(crate) use archiver::Archiver;
 pub(crate) use health::{Health, Report};
 pub(crate) use host::BackupHost;
-#[cfg(test)]
+#[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
 pub(crate) use host::OpenTarget;
 pub use report::{Findings, Listing};
 pub use source::ContinuousBackup;
