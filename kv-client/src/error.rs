@@ -280,16 +280,11 @@ impl Problem {
         )
     }
 
+    /// TLS and `read_exact` report a connection that the node has closed as an early end of the stream.
     pub(crate) fn broken(error: io::Error) -> Self {
-        Self::Broken(Arc::new(error))
-    }
-
-    /// Converts an error of `read_exact`. An early end of the stream means that the node closed the
-    /// connection.
-    pub(crate) fn ended(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::Closed,
-            _ => Self::broken(error),
+            _ => Self::Broken(Arc::new(error)),
         }
     }
 }

@@ -5,8 +5,8 @@
 //! head length u32 | tail length u32 | CRC-32 u32 | head | tail
 //! ```
 //! All numbers are little-endian. The CRC (IEEE) covers both lengths and the head. The head contains the
-//! message header and the metadata of any entries. The tail contains payload bytes. Payloads have their own
-//! checksums, which are computed where the payload is created.
+//! message header and the metadata of any entries. The tail contains payload bytes, which the CRC does not
+//! cover. Log entries already have checksums, and other payloads need one in the head.
 //!
 //! [`WriteBuffer`] collects frames for vectored writes. [`FrameDecoder`] splits a read buffer into [`Frame`]s
 //! that share its memory.

@@ -19,6 +19,7 @@ mod framed_stream;
 mod greeting;
 pub mod handshake;
 mod incoming;
+mod keepalive;
 mod lane_queue;
 mod lineage;
 mod link;

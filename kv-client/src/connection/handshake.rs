@@ -26,7 +26,7 @@ pub(super) async fn greet(
     stream.flush().await.map_err(Problem::broken)?;
 
     let mut preamble = [0; PREAMBLE_BYTES];
-    stream.read_exact(&mut preamble).await.map_err(Problem::ended)?;
+    stream.read_exact(&mut preamble).await.map_err(Problem::broken)?;
     // These bytes start a TLS alert, which a TLS server sends to a plaintext client. `[RFC 8446 §5.1]`
     if let [0x15, 0x03, ..] = preamble {
         return Err(Problem::NeedsTls);

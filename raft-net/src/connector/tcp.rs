@@ -14,6 +14,10 @@ use super::{Accepted, BoxStream, Connector, Listener, UNIX_PREFIX};
 /// connection would stay unusable long after a network partition has ended.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Like `PEER_TIMEOUT`, for the accepting side. The acknowledgements of its keepalives queue behind the caller's bulk
+/// data, so they can be seconds late on a healthy link.
+const ACCEPTED_PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Like `PEER_TIMEOUT`, for a connection between a client and a node. This timeout is longer, because either
 /// end may stop reading for a while. Client and node also have their own timeouts for a stalled connection.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -125,7 +129,7 @@ impl TcpListener {
     /// Makes this a listener for other nodes, as [`bind_for_peers`](Self::bind_for_peers) creates it.
     #[must_use]
     pub fn for_peers(mut self) -> Self {
-        self.limit = PEER_TIMEOUT;
+        self.limit = ACCEPTED_PEER_TIMEOUT;
         self
     }
 

@@ -71,13 +71,24 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Whether the peer closed an established connection. This includes the case that the peer's process has
-    /// ended and its operating system closed the connection.
+    /// Whether the peer closed the connection, or its operating system did because the process has ended. TLS reports
+    /// the latter as `UnexpectedEof`, and as a failure to connect if it happens during the TLS handshake.
     pub(crate) fn is_closed_by_peer(&self) -> bool {
-        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
+        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         match self {
-            Self::Closed => true,
-            Self::Io(error) => matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset),
+            Self::Closed | Self::Frame(FrameError::Truncated { .. }) => true,
+            Self::Io(error) | Self::Connect { source: error, .. } => {
+                matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether this node or its kernel has given up waiting for the peer.
+    pub(crate) fn is_timeout(&self) -> bool {
+        match self {
+            Self::HandshakeTimeout(_) | Self::Stalled(_) => true,
+            Self::Io(error) | Self::Connect { source: error, .. } => error.kind() == io::ErrorKind::TimedOut,
             _ => false,
         }
     }

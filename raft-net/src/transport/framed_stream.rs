@@ -25,6 +25,7 @@ pub(crate) struct FramedStream {
     outbox: WriteBuffer,
     encoder: Encoder,
     stall_timeout: Duration,
+    bytes_sent: u64,
 }
 
 impl FramedStream {
@@ -38,6 +39,7 @@ impl FramedStream {
             outbox: WriteBuffer::new(limits),
             encoder: Encoder::default(),
             stall_timeout,
+            bytes_sent: 0,
         }
     }
 
@@ -74,12 +76,29 @@ impl FramedStream {
         let bytes = self.outbox.remaining();
         while self.outbox.has_remaining() {
             let write = self.stream.write_buf(&mut self.outbox);
-            if with_timeout(self.stall_timeout, write).await? == 0 {
+            let written = with_timeout(self.stall_timeout, write).await?;
+            if written == 0 {
                 return Err(io::Error::from(io::ErrorKind::WriteZero).into());
             }
+            self.bytes_sent += written as u64;
         }
         with_timeout(self.stall_timeout, self.stream.flush()).await?;
         Ok(bytes)
+    }
+
+    /// Whether the byte stream has accepted everything that was queued.
+    pub(crate) fn is_flushed(&self) -> bool {
+        !self.outbox.has_remaining()
+    }
+
+    /// The bytes that the byte stream has accepted, including the preamble.
+    pub(crate) const fn bytes_sent(&self) -> u64 {
+        self.bytes_sent
+    }
+
+    /// The bytes that have arrived, including the preamble.
+    pub(crate) fn bytes_received(&self) -> u64 {
+        self.decoder.offset() + self.inbox.len() as u64
     }
 
     /// Reads the preamble and checks it.

@@ -6,7 +6,7 @@ use std::fmt;
 use std::future::ready;
 
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::connector::Listener;
 use crate::transport::error::ConnectionError;
@@ -14,6 +14,7 @@ use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::exchange::{Call, Dialed, Purpose, Welcome, answer};
 use crate::transport::handshake::{Hello, Lane, Local, Refusal, Refused};
 use crate::transport::incoming::ACCEPT_PAUSE;
+use crate::transport::keepalive::{KeepaliveMonitor, KeepaliveSender};
 use crate::transport::options::Options;
 use crate::transport::pending_handshakes::PendingHandshakes;
 
@@ -28,6 +29,7 @@ pub struct Greeting {
     /// messages, or if neither node has a cluster yet.
     pub objection: Option<Refused>,
     connection: FramedStream,
+    monitor: KeepaliveMonitor,
 }
 
 /// Answers greetings for a node that has no cluster and has not started its transport yet. Refuses all other
@@ -50,7 +52,11 @@ pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Inf
                 ready(is_greeting.then_some(welcome).ok_or(Refusal::NoCluster))
             };
             let error = match answer(accepted.stream, local.opening(), timeouts, judge).await {
-                Ok(mut answered) => answered.stream.ended().await,
+                Ok(answered) => {
+                    KeepaliveSender::new(answered.stream, answered.minor_version, Instant::now())
+                        .ended()
+                        .await
+                }
                 Err(error) => error,
             };
             tracing::debug!(%error, "incoming connection ended");
@@ -60,13 +66,18 @@ pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Inf
 }
 
 impl Greeting {
-    pub(super) fn of(Dialed { stream: connection, answer: hello, objection, .. }: Dialed) -> Self {
-        Self { hello, objection, connection }
+    pub(super) fn of(dialed: Dialed) -> Self {
+        Self {
+            hello: dialed.answer,
+            objection: dialed.objection,
+            connection: dialed.stream,
+            monitor: KeepaliveMonitor::new(dialed.minor_version, Options::default().stall_timeout),
+        }
     }
 
-    /// Waits until the connection ends, and returns the reason. Cancel-safe.
+    /// Waits until the connection ends or its keepalives stop, and returns the reason. Cancel-safe.
     pub async fn ended(&mut self) -> ConnectionError {
-        self.connection.ended().await
+        self.monitor.ended(&mut self.connection).await
     }
 }
 

@@ -9,7 +9,8 @@
 //! nodes have no common version, the error can still name both nodes. The layout of the body depends on the
 //! protocol version. A greeting with the byte 1 after its body asks for a stream of the application.
 //! A transport always sends that byte, as 0 or 1, and then a random number that identifies its process. That number
-//! also follows the body of its welcome. Older programs ignore it.
+//! also follows the body of its welcome. Older programs ignore it. The last byte of a hello or a welcome states the
+//! [minor version](crate::PeerStream::minor_version). [`Hello::encode`] and [`Answer::encode`] omit it, which means 0.
 //!
 //! The *caller*, which opened the connection, sends a [`Hello`]. The receiver replies with an [`Answer`],
 //! which contains the receiver's own hello or a [`Refusal`]. The module `rules` decides whether the receiver

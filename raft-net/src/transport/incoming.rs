@@ -1,6 +1,6 @@
 //! Accepts incoming connections and delivers their messages.
 //!
-//! This node only receives on an incoming connection. To send messages to the same peer, this node opens its
+//! This node sends only keepalives on an incoming connection. To send messages to the same peer, it opens its
 //! own connection. So each connection has one sender, and the sender alone decides when to reconnect.
 //!
 //! Connections without a completed handshake have a separate limit (`pending_handshakes`). So they never use
@@ -26,6 +26,7 @@ use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::exchange::{Answered, answer};
 use crate::transport::handshake::{Hello, Lane, Refused};
+use crate::transport::keepalive::KeepaliveSender;
 use crate::transport::peer_stream::PeerStream;
 use crate::transport::pending_handshakes::{PendingHandshake, PendingHandshakes};
 use crate::transport::shared::{IncomingConnection, Shared, greetings_of};
@@ -67,14 +68,14 @@ async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHa
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };
     let answered = handshake.run(answering).await.unwrap_or(Err(too_many));
     drop(handshake);
-    let Answered { stream, caller, admitted: connection, objection } = match answered {
+    let Answered { stream, caller, minor_version, admitted: connection, objection } = match answered {
         Ok(answered) => answered,
         Err(error) => return log_refusal(&shared, &remote, &error),
     };
     let Some(connection) = connection else {
         if let (Some(streams), Ok(stream)) = (&shared.extra.streams, stream.into_stream()) {
             // If the application does not take the stream, dropping it closes the connection.
-            drop(streams.try_send(PeerStream { peer: caller, stream }));
+            drop(streams.try_send(PeerStream { peer: caller, stream, minor_version }));
         }
         return;
     };
@@ -82,7 +83,7 @@ async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHa
         log_objection(&shared, &remote, &objection);
     }
     let (peer, lane) = (&caller.opening.node, caller.body.lane);
-    let Err(error) = run_lane(&shared, stream, &caller, connection).await else { return };
+    let Err(error) = run_lane(&shared, stream, &caller, minor_version, connection).await else { return };
     match error {
         ConnectionError::Frame(_) | ConnectionError::Codec(_) | ConnectionError::Unexpected { .. } => {
             tracing::warn!(%peer, %lane, %remote, %error, "incoming connection dropped");
@@ -97,18 +98,20 @@ async fn run_lane(
     shared: &Arc<Shared>,
     mut stream: FramedStream,
     caller: &Hello,
+    minor_version: u8,
     mut connection: IncomingConnection,
 ) -> Result<(), ConnectionError> {
     if let Some(cluster_id) = connection.greeted {
         shared.report(TransportEvent::Greeted { cluster_id }).await?;
     }
     let from = caller.opening.node.id;
+    let with_keepalives = |stream| KeepaliveSender::new(stream, minor_version, shared.started_at);
     let ended = match caller.body.lane {
-        Lane::Greeting => connection.cancel.run_until_cancelled(stream.ended()).await,
+        Lane::Greeting => connection.cancel.run_until_cancelled(with_keepalives(stream).ended()).await,
         Lane::Control | Lane::Append => {
             stream.set_limits(shared.options.limits);
-            let read = connection.cancel.run_until_cancelled(read_messages(shared, from, &mut stream)).await;
-            read.map(|Err(error)| error)
+            let reading = read_messages(shared, from, with_keepalives(stream));
+            connection.cancel.run_until_cancelled(reading).await.map(|Err(error)| error)
         }
         Lane::Snapshot => {
             stream.set_limits(shared.options.limits);
@@ -124,7 +127,7 @@ async fn run_lane(
 async fn read_messages(
     shared: &Shared,
     from: NodeId,
-    stream: &mut FramedStream,
+    mut stream: KeepaliveSender,
 ) -> Result<Infallible, ConnectionError> {
     let statistics = &shared.statistics;
     loop {
@@ -132,7 +135,7 @@ async fn read_messages(
         statistics.bytes_received.add(frame.encoded_len() as u64);
         let message = decode_message(frame)?;
         statistics.messages_received.add(1);
-        shared.report(TransportEvent::Message { from, message }).await?;
+        stream.while_busy(shared.report(TransportEvent::Message { from, message })).await?;
     }
 }
 
@@ -143,6 +146,10 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     let subject = match error {
         // The listener has refused a certificate, and has logged that.
         ConnectionError::Io(error) if error.kind() == io::ErrorKind::PermissionDenied => return,
+        // A load balancer or a TCP probe closes its connection without a handshake.
+        ConnectionError::Closed | ConnectionError::Io(_) if error.is_closed_by_peer() => {
+            return tracing::debug!(%remote, %error, "incoming connection closed before its handshake");
+        }
         ConnectionError::Refused(refused) => refused.sender.id.to_string(),
         // Omit the port, because it changes with each attempt and would make a repeated error look new.
         _ => remote.rsplit_once(':').map_or(remote, |(host, _port)| host).to_owned(),

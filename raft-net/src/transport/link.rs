@@ -38,6 +38,7 @@ use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::Lane;
 use crate::transport::handshake::exchange::{Dialed, Purpose};
+use crate::transport::keepalive::KeepaliveMonitor;
 use crate::transport::lane_queue::{LaneQueue, Rejected};
 use crate::transport::shared::Shared;
 use crate::transport::statistics::PeerStatistics;
@@ -136,10 +137,10 @@ impl Outgoing {
         let mut prompt_dials = 0;
         loop {
             let error = match self.connect().await {
-                Ok(mut stream) => {
+                Ok((stream, monitor)) => {
                     let connected_at = Instant::now();
                     self.signals.is_connected.store(true, Ordering::Relaxed);
-                    let Err(error) = self.write_messages(&mut stream).await;
+                    let Err(error) = self.write_messages(stream, monitor).await;
                     self.signals.is_connected.store(false, Ordering::Relaxed);
                     was_closed = error.is_closed_by_peer();
                     // Skip the quick retries after a short-lived connection. Otherwise a peer that closes
@@ -192,8 +193,8 @@ impl Outgoing {
         }
     }
 
-    async fn connect(&mut self) -> Result<FramedStream, ConnectionError> {
-        let (address, Dialed { mut stream, answer, .. }) =
+    async fn connect(&mut self) -> Result<(FramedStream, KeepaliveMonitor), ConnectionError> {
+        let (address, Dialed { mut stream, answer, minor_version, .. }) =
             self.shared.dial(self.peer, self.lane, Purpose::Lane).await?;
         stream.set_limits(self.shared.options.limits);
         self.shared.statistics.connects.add(1);
@@ -205,17 +206,21 @@ impl Outgoing {
             Lane::Control => tracing::info!(%peer, %address, "connected"),
             _ => tracing::debug!(%peer, %address, %lane, "connected"),
         }
-        Ok(stream)
+        Ok((stream, KeepaliveMonitor::new(minor_version, self.shared.options.stall_timeout)))
     }
 
     /// Sends the queued messages until the connection ends. Writes as many as possible with one system call.
-    async fn write_messages(&self, stream: &mut FramedStream) -> Result<Infallible, ConnectionError> {
+    async fn write_messages(
+        &self,
+        mut stream: FramedStream,
+        mut monitor: KeepaliveMonitor,
+    ) -> Result<Infallible, ConnectionError> {
         let statistics = &self.shared.statistics;
         let mut batch = Vec::new();
         loop {
             tokio::select! {
                 biased;
-                error = stream.ended() => return Err(error),
+                error = monitor.ended(&mut stream) => return Err(error),
                 () = self.queue.take(&mut batch) => {}
             }
             let messages = batch.len();
@@ -231,23 +236,29 @@ impl Outgoing {
     }
 
     /// Reports the end of a connection or a failed attempt. The node gets `Unreachable` if the queue was
-    /// still open. The error is logged if it differs from the last one.
+    /// still open, or if only the append lane fails, which heartbeats cannot reveal. The error is logged if it differs
+    /// from the last one.
     async fn disconnected(&mut self, error: &ConnectionError) {
         let closed = self.queue.close();
         let dropped = closed.unwrap_or(0);
         self.shared.statistics.messages_dropped.add(dropped as u64);
         self.statistics.send_failures.add(dropped.max(1) as u64);
         let (peer, lane) = (self.peer, self.lane);
+        let fails_alone = lane == Lane::Append && self.shared.state().is_connected(peer);
         let text = error.to_string();
         if self.last_error.as_ref() != Some(&text) {
             let address = self.shared.state().directory.addresses(peer).join(",");
             match lane {
                 Lane::Control => tracing::warn!(%peer, %address, %error, dropped, "peer unreachable"),
+                _ if fails_alone && error.is_timeout() => tracing::warn!(
+                    %peer, %address, %error, dropped,
+                    "the connection for log entries failed; if this repeats, check the network path to the peer and its MTU"
+                ),
                 _ => tracing::debug!(%peer, %address, %lane, %error, dropped, "peer unreachable"),
             }
             self.last_error = Some(text);
         }
-        if closed.is_some()
+        if (closed.is_some() || fails_alone)
             && let Err(error) = self.shared.report(TransportEvent::Unreachable { peer }).await
         {
             tracing::debug!(%error, "event dropped");

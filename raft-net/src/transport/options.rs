@@ -32,7 +32,8 @@ pub struct Options {
     /// Time limit for connecting to one address, and again for the handshake. The lookup of a name can take 30 s.
     pub handshake_timeout: Duration,
     /// A connection fails after this time without progress in a write or a snapshot transfer. After a
-    /// snapshot transfer is interrupted, the sender also tries to reconnect for this long.
+    /// snapshot transfer is interrupted, the sender also tries to reconnect for this long. A connection on which the
+    /// peer's keepalives stop fails after half of this time, but no sooner than after 5 s.
     pub stall_timeout: Duration,
     /// Pauses between attempts to connect.
     pub backoff: BackoffBounds,

@@ -11,21 +11,27 @@ use crate::transport::handshake::{HAS_STREAMS, Hello};
 /// A byte stream to the application of another node. The node that has opened the stream sends first.
 ///
 /// As with a [greeting](crate::greet), the other node can belong to any cluster. Check that before you trust it.
+/// The stream carries only the application's bytes, so the application's protocol needs its own checksums and pings.
 #[non_exhaustive]
 pub struct PeerStream {
     /// The identity and the addresses of the other node.
     pub peer: Hello,
     /// The stream.
     pub stream: BoxStream,
+    /// The newest minor version of the peer protocol that both nodes support: 0 up to release 0.1.5, and 1 since.
+    /// Version 1 adds keepalives to the transport's own connections, and checksums to kv-service's requests.
+    pub minor_version: u8,
 }
 
 impl PeerStream {
     /// Returns `None` if the program of the other node is too old for streams.
-    pub(super) fn of(Dialed { stream, answer: peer, .. }: Dialed) -> Result<Option<Self>, ConnectionError> {
+    pub(super) fn of(
+        Dialed { stream, answer: peer, minor_version, .. }: Dialed,
+    ) -> Result<Option<Self>, ConnectionError> {
         if peer.opening.protocol.newest < HAS_STREAMS {
             return Ok(None);
         }
-        Ok(Some(Self { peer, stream: stream.into_stream()? }))
+        Ok(Some(Self { peer, stream: stream.into_stream()?, minor_version }))
     }
 }
 

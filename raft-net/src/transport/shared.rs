@@ -47,6 +47,7 @@ pub(crate) struct Shared {
     /// Signals that some peer has a new address.
     new_address: Notify,
     pub runtime: Handle,
+    pub started_at: Instant,
     incarnation: Incarnation,
     events: mpsc::Sender<TransportEvent>,
     state: Mutex<State>,
@@ -140,6 +141,7 @@ impl Shared {
             peers,
             new_address: Notify::new(),
             runtime,
+            started_at: Instant::now(),
             incarnation: Incarnation::random(),
             events,
             state: Mutex::new(state),

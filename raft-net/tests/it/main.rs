@@ -11,6 +11,7 @@ mod compat;
 mod conformance;
 mod example;
 mod greetings;
+mod keepalives;
 mod lanes;
 mod members;
 mod refusals;

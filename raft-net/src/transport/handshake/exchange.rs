@@ -43,12 +43,30 @@ impl Process {
     }
 }
 
+/// See [`PeerStream::minor_version`](crate::PeerStream::minor_version).
+const MINOR_VERSION: u8 = 1;
+
+/// This bit makes the minor version an incomplete varint, which no release can mistake for an [`Incarnation`].
+const MINOR_FLAG: u8 = 0x80;
+const MINOR_BYTE: u8 = MINOR_FLAG | MINOR_VERSION;
+
+/// The newest minor version that both sides support. The peer's version follows a `T` and an optional [`Process`].
+fn minor_version_after<T: DeserializeOwned>(body: &[u8]) -> u8 {
+    let Ok((_, rest)) = postcard::take_from_bytes::<T>(body) else { return 0 };
+    let process = postcard::take_from_bytes::<(Incarnation, Option<Descent>)>(rest);
+    match process.map_or(rest, |(_, rest)| rest) {
+        [byte] => byte.saturating_sub(MINOR_FLAG).min(MINOR_VERSION),
+        _ => 0,
+    }
+}
+
 /// A connection that this node opened and the peer accepted.
 pub(crate) struct Dialed {
     /// The connection.
     pub stream: FramedStream,
     /// The peer's hello.
     pub answer: Hello,
+    pub minor_version: u8,
     pub process: Option<Process>,
     /// The result of the lookup at which the peer has answered.
     pub resolved: String,
@@ -99,17 +117,17 @@ pub(crate) async fn introduce(
     resolved: &str,
 ) -> Result<Dialed, ConnectionError> {
     stream.push_preamble(Preamble::Peer);
-    stream.push(|_, out| match (purpose, process) {
-        (Purpose::Lane, None) => hello.encode(out),
-        (Purpose::Stream, None) => encode(&hello.opening, &(&hello.body, STREAM), out),
-        (Purpose::Lane, Some(own)) => encode(&hello.opening, &(&hello.body, 0_u8, own), out),
-        (Purpose::Stream, Some(own)) => encode(&hello.opening, &(&hello.body, STREAM, own), out),
+    let purpose = if purpose == Purpose::Stream { STREAM } else { 0 };
+    stream.push(|_, out| match process {
+        None => encode(&hello.opening, &(&hello.body, purpose, MINOR_BYTE), out),
+        Some(own) => encode(&hello.opening, &(&hello.body, purpose, own, MINOR_BYTE), out),
     })?;
     stream.flush().await?;
     stream.read_preamble(Preamble::Peer).await?;
     let frame = stream.next_frame().await?;
     let (opening, body) = Opening::decode(&frame.head)?;
     let process = Process::after::<AnswerBody>(body);
+    let minor_version = minor_version_after::<AnswerBody>(body);
     let judged = match check_protocol(&hello.opening, &opening) {
         Err(refusal) => Err(refusal),
         Ok(()) => match decode_body(body)? {
@@ -125,6 +143,7 @@ pub(crate) async fn introduce(
         Ok((body, objection)) => Ok(Dialed {
             stream,
             answer: Hello { opening, body },
+            minor_version,
             process,
             resolved: resolved.to_owned(),
             objection: objection.map(refused),
@@ -150,6 +169,7 @@ pub(crate) struct Answered<T> {
     pub stream: FramedStream,
     /// The peer's hello.
     pub caller: Hello,
+    pub minor_version: u8,
     /// This node's state for the connection, from [`Welcome::admitted`].
     pub admitted: T,
     /// Only on `Lane::Greeting`: why this node would refuse Raft messages from the caller.
@@ -185,6 +205,7 @@ async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     }
     let frame = stream.next_frame().await?;
     let (opening, body) = Opening::decode(&frame.head)?;
+    let minor_version = minor_version_after::<(HelloBody, u8)>(body);
     let (sender, receiver) = (opening.node.clone(), own.node.clone());
     let refused = |refusal| Refused { sender, receiver, refusal };
     let judged = match check_protocol(&opening, &own) {
@@ -205,13 +226,14 @@ async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     };
     stream.push_preamble(Preamble::Peer);
     stream.push(|_, out| match &judged {
-        Ok((_, Welcome { process: Some(process), .. })) => encode(&own, &(body, process), out),
-        _ => Answer { opening: own, body }.encode(out),
+        Ok((_, Welcome { process: Some(process), .. })) => encode(&own, &(body, process, MINOR_BYTE), out),
+        Ok(_) => encode(&own, &(body, MINOR_BYTE), out),
+        Err(_) => Answer { opening: own, body }.encode(out),
     })?;
     stream.flush().await?;
     match judged {
         Ok((caller, Welcome { admitted, objection, .. })) => {
-            Ok(Answered { stream, caller, admitted, objection: objection.map(refused) })
+            Ok(Answered { stream, caller, minor_version, admitted, objection: objection.map(refused) })
         }
         Err(refusal) => Err(Box::new(refused(refusal)).into()),
     }
@@ -237,5 +259,27 @@ fn check_answer(hello: &HelloBody, answering: NodeId, answer: &HelloBody) -> Res
             Err(Refusal::WrongCluster { sender, receiver })
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_minor_version_and_a_process_are_never_mistaken_for_each_other() {
+        let cases: [(&[u8], Option<u64>, u8); 7] = [
+            (&[], None, 0),
+            (&[0x01], Some(1), 0),
+            (&[0x81, 0x01], Some(129), 0),
+            (&[0x81, 0x01, 0], Some(129), 0),
+            (&[0x81], None, 1),
+            (&[0x81, 0x01, 0, 0x81], Some(129), 1),
+            (&[0x85], None, 1),
+        ];
+        for (bytes, incarnation, minor_version) in cases {
+            assert_eq!(Process::after::<()>(bytes).map(|process| process.incarnation.0), incarnation);
+            assert_eq!(minor_version_after::<()>(bytes), minor_version, "{bytes:?}");
+        }
     }
 }

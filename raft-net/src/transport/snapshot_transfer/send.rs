@@ -36,6 +36,10 @@ pub(crate) async fn send_snapshot(
     let sent = sender.sent;
     drop(sender);
     let (last, bytes, complete) = (offer.info.meta.last, offer.info.length, outcome.is_ok());
+    // `SnapshotSent` does not say whether the network or the receiver has ended the transfer.
+    if matches!(&outcome, Err(TransferError::Connection(error)) if error.is_timeout()) {
+        shared.report_soon(TransportEvent::Unreachable { peer: to });
+    }
     match outcome {
         Ok(()) => tracing::info!(peer = %to, snapshot = %last, bytes, sent, "snapshot sent"),
         Err(error) => tracing::warn!(peer = %to, snapshot = %last, bytes, %error, "snapshot not sent"),

@@ -1,0 +1,197 @@
+//! Detects a dead connection end to end. Socket options cannot, because they see only the nearest proxy, and an
+//! application's own connector may set none.
+//!
+//! The side that accepted a control, append or greeting connection sends a [`Keepalive`] every second, which also
+//! keeps the flow in the table of a NAT. The caller closes the connection if the keepalives stop, or if they show that
+//! its own bytes have stopped arriving. Neither proves that the peer's process has ended, so the caller only reconnects.
+//! Snapshot transfers have their own keepalive.
+
+use std::future::pending;
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sleep, timeout};
+
+use crate::frame::Frame;
+use crate::transport::codec::CodecError;
+use crate::transport::error::ConnectionError;
+use crate::transport::framed_stream::FramedStream;
+
+/// The first minor version of the peer protocol with keepalives.
+const HAS_KEEPALIVES: u8 = 1;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The peer's interval is fixed, so a shorter stall timeout must not apply to keepalives.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// With more bytes in flight, the caller tolerates silence for a whole stall timeout instead of half of it. Its own
+/// burst may be delaying the keepalives, and a reconnect would send that burst again.
+const BURST_BYTES: u64 = 256 << 10;
+
+/// The head of a keepalive frame.
+#[derive(Serialize, Deserialize)]
+struct Keepalive {
+    /// The bytes received on this connection, including those of an incomplete frame.
+    received: u64,
+    /// Whether the receiver has stopped reading until its node takes the last message.
+    is_busy: bool,
+}
+
+const fn invalid(source: postcard::Error) -> CodecError {
+    CodecError::Header { what: "keepalive", source }
+}
+
+/// Reads an accepted connection, and sends keepalives if the caller supports them.
+pub(crate) struct KeepaliveSender {
+    stream: FramedStream,
+    ticks: Option<Interval>,
+}
+
+impl KeepaliveSender {
+    /// Connections with the same `epoch` send together, so an idle node wakes once for all of them.
+    pub(crate) fn new(stream: FramedStream, minor_version: u8, epoch: Instant) -> Self {
+        let mut ticks = interval_at(epoch, INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        Self { stream, ticks: (minor_version >= HAS_KEEPALIVES).then_some(ticks) }
+    }
+
+    pub(crate) async fn next_frame(&mut self) -> Result<Frame, ConnectionError> {
+        loop {
+            tokio::select! {
+                biased;
+                () = tick(&mut self.ticks) => self.send(false).await,
+                frame = self.stream.next_frame() => return frame,
+            }
+        }
+    }
+
+    /// Waits for the end of a connection on which the caller must send nothing.
+    pub(crate) async fn ended(&mut self) -> ConnectionError {
+        loop {
+            tokio::select! {
+                biased;
+                error = self.stream.ended() => return error,
+                () = tick(&mut self.ticks) => self.send(false).await,
+            }
+        }
+    }
+
+    /// Waits for `work` without reading.
+    pub(crate) async fn while_busy<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                result = &mut work => return result,
+                () = tick(&mut self.ticks) => self.send(true).await,
+            }
+        }
+    }
+
+    /// Ignores a failed write, because the next read reports the failure after the messages that have already arrived.
+    async fn send(&mut self, is_busy: bool) {
+        if self.stream.is_flushed() {
+            let keepalive = Keepalive { received: self.stream.bytes_received(), is_busy };
+            drop(self.stream.push(|_, out| {
+                let head = postcard::to_stdvec(&keepalive).map_err(invalid)?;
+                Ok(out.push(&head, [])?)
+            }));
+        }
+        drop(timeout(INTERVAL / 2, self.stream.flush()).await);
+    }
+}
+
+async fn tick(ticks: &mut Option<Interval>) {
+    match ticks {
+        Some(ticks) => drop(ticks.tick().await),
+        None => pending().await,
+    }
+}
+
+/// Checks the keepalives on a connection that this node has opened.
+pub(crate) struct KeepaliveMonitor {
+    is_enabled: bool,
+    stall_timeout: Duration,
+    /// The bytes that the peer has reported as received.
+    acknowledged: u64,
+    /// For how long the peer has been waiting for bytes that this node has sent, counted in keepalives.
+    stalled_for: Duration,
+    /// The silence that the next expiry of `timer` completes. It grows in steps instead of following the clock, so a
+    /// process that was suspended first reads what has arrived.
+    silent_for: Duration,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl KeepaliveMonitor {
+    /// Long enough that the timer of a healthy connection never expires.
+    const FIRST_STEP: Duration = Duration::from_secs(3);
+
+    pub(crate) fn new(minor_version: u8, stall_timeout: Duration) -> Self {
+        Self {
+            is_enabled: minor_version >= HAS_KEEPALIVES,
+            stall_timeout: stall_timeout.max(MIN_STALL_TIMEOUT),
+            acknowledged: 0,
+            stalled_for: Duration::ZERO,
+            silent_for: Self::FIRST_STEP,
+            timer: Box::pin(sleep(Self::FIRST_STEP)),
+        }
+    }
+
+    /// Waits until the connection has ended or is dead. Cancel-safe.
+    pub(crate) async fn ended(&mut self, stream: &mut FramedStream) -> ConnectionError {
+        if !self.is_enabled {
+            return stream.ended().await;
+        }
+        let sent = stream.bytes_sent();
+        loop {
+            let checked = tokio::select! {
+                biased;
+                frame = stream.next_frame() => frame.and_then(|frame| self.on_keepalive(&frame, sent)),
+                () = &mut self.timer => self.on_silence(sent),
+            };
+            if let Err(error) = checked {
+                return error;
+            }
+        }
+    }
+
+    fn on_keepalive(&mut self, frame: &Frame, sent: u64) -> Result<(), ConnectionError> {
+        let Keepalive { received, is_busy } = postcard::from_bytes(&frame.head).map_err(invalid)?;
+        if is_busy || received > self.acknowledged || received >= sent {
+            self.stalled_for = Duration::ZERO;
+        } else {
+            self.stalled_for += INTERVAL;
+        }
+        if self.stalled_for >= self.stall_timeout {
+            return Err(ConnectionError::Stalled(self.stalled_for));
+        }
+        self.acknowledged = received;
+        self.silent_for = Self::FIRST_STEP;
+        self.timer.as_mut().reset(Instant::now() + Self::FIRST_STEP);
+        Ok(())
+    }
+
+    fn on_silence(&mut self, sent: u64) -> Result<(), ConnectionError> {
+        let is_burst = sent.saturating_sub(self.acknowledged) > BURST_BYTES;
+        let limit = if is_burst { self.stall_timeout } else { self.stall_timeout / 2 };
+        if self.silent_for >= limit {
+            return Err(ConnectionError::Stalled(self.silent_for));
+        }
+        self.silent_for += INTERVAL;
+        self.timer.as_mut().reset(Instant::now() + INTERVAL);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_of_a_keepalive_is_fixed() {
+        let keepalive = Keepalive { received: 300, is_busy: true };
+        assert_eq!(postcard::to_stdvec(&keepalive).unwrap(), [0xac, 0x02, 1]);
+    }
+}
