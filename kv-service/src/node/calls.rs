@@ -4,9 +4,12 @@
 //! request  head: id | cluster of the caller (postcard) | head of the application    tail: of the application
 //! answer   head: id | `Verdict` (postcard) | head of the application                tail: of the application
 //! ```
+//! From minor version 1 of the peer protocol on, each head ends with the CRC-32 of its tail (little-endian).
+//!
 //! Calls to a peer share a main stream. While it has a backlog, calls without a payload use a bypass stream. The
 //! transport finds the peer and checks its id. The call id 0 is a ping, with which the caller detects a dead connection.
-//! A ping can wait behind a large request, so the receiver sends [`PROGRESS`] while bytes keep arriving.
+//! A ping can wait behind a large request, so the receiver sends [`PROGRESS`] while bytes keep arriving, and while it
+//! is too busy to read. An idle stream gets pings too, so that it is replaced before a write needs it.
 //!
 //! A node that stops ends each stream with a [`GOODBYE`]. Its head is the id of the last request that the node has
 //! started (8 bytes, little-endian), so the caller can repeat all later requests at another node.

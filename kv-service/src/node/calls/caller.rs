@@ -17,14 +17,17 @@ use raft_net::{PeerStream, Peers};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 
-use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire};
+use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire, log_failure};
 use super::{Answer, AnswerStart, GOODBYE, MAIN_STREAM_BYTES, Message, PING, PROGRESS};
 
 /// The interval at which a stream checks that the other node sends bytes.
 const CHECK: Duration = Duration::from_millis(500);
 
-/// A stream fails after this many checks without a byte, while calls wait.
+/// A stream fails after this many checks without a byte, while a call or a ping is unanswered.
 const MOST_SILENT: u32 = 6;
+
+/// A stream without calls sends a ping once in this many checks.
+const CHECKS_PER_IDLE_PING: u32 = 4;
 
 /// A stream without calls ends after this many checks.
 const MOST_IDLE: u32 = 1200;
@@ -151,7 +154,7 @@ impl Calls {
 
 /// Sends one request to a node that need not be a peer, and waits for its answer for at most `limit`.
 pub(crate) async fn call_once(stream: PeerStream, request: &Message, limit: Duration) -> Option<Message> {
-    let mut wire = Wire::new(stream.stream, ANSWER_LIMITS, REQUEST_LIMITS);
+    let mut wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
     wire.push(&(PING + 1, None::<ClusterId>), request).ok()?;
     let deadline = Instant::now() + limit;
     loop {
@@ -170,7 +173,7 @@ async fn run(
     needs_bypass: Arc<AtomicBool>,
 ) {
     match peers.open_stream(to).await {
-        Ok(Some(PeerStream { stream, .. })) => {
+        Ok(Some(stream)) => {
             let wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
             let mut link = Link {
                 wire,
@@ -189,7 +192,7 @@ async fn run(
                     drop(link);
                     refuse(&mut requests, CallError::NotSent, STOPPED_FOR).await;
                 }
-                Err(error) => tracing::debug!(%to, %error, "the stream for calls to a peer failed"),
+                Err(error) => log_failure(to, &error),
             }
         }
         Ok(None) => refuse(&mut requests, CallError::OldPeer, OLD_FOR).await,
@@ -228,29 +231,35 @@ impl Link {
     async fn run(&mut self, requests: &mut mpsc::UnboundedReceiver<Request>) -> io::Result<End> {
         let mut checks = interval_at(Instant::now() + CHECK, CHECK);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The checks since the last bytes arrived, and those among them at which the peer owed an answer.
-        let (mut idle, mut silent) = (0, 0);
+        // The checks since the last call.
+        let mut idle = 0;
+        // The checks at which the peer has owed an answer since its last bytes arrived.
+        let mut silent = 0;
         while idle < MOST_IDLE {
             let has_backlog = self.unanswered_bytes > MAIN_STREAM_BYTES || self.wire.is_full();
             self.needs_bypass.store(has_backlog && self.accepts_bypass, Ordering::Relaxed);
             tokio::select! {
                 biased;
                 request = requests.recv(), if !self.wire.is_full() => match request {
-                    Some(request) => self.send(request)?,
+                    Some(request) => {
+                        idle = 0;
+                        self.send(request)?;
+                    }
                     None => break,
                 },
                 transferred = self.wire.transfer() => {
                     if transferred? == Transferred::Drained {
                         continue;
                     }
-                    (idle, silent) = (0, 0);
+                    silent = 0;
                     if let Some(end) = self.answer_callers()? {
                         return Ok(end);
                     }
                 }
                 _ = checks.tick() => {
-                    idle += 1;
-                    if silent > 0 || !self.waiting.is_empty() || self.wire.is_full() {
+                    let has_calls = !self.waiting.is_empty() || self.wire.is_full();
+                    idle = if has_calls { 0 } else { idle + 1 };
+                    if silent > 0 || has_calls || idle % CHECKS_PER_IDLE_PING == 0 {
                         silent += 1;
                         self.wire.push(&(PING, None::<ClusterId>), &Message::default())?;
                     }

@@ -1,6 +1,7 @@
 //! Serves the calls of other nodes.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,9 +12,9 @@ use raft_core::types::{ClusterId, NodeId};
 use raft_net::PeerStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire};
+use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire, log_failure};
 use super::{AnswerStart, GOODBYE, Message, PING, PROGRESS, RequestStart, Verdict};
 
 /// The maximum number of streams. At the limit, a new stream replaces the oldest one.
@@ -114,8 +115,8 @@ async fn serve(
         };
         while tasks.try_join_next().is_some() {}
         callers.retain(|(_, task)| !task.is_finished());
-        let caller = stream.peer.opening.node.clone();
-        let key = (caller.id, stream.peer.body.receiver);
+        let caller = stream.peer.opening.node.id;
+        let key = (caller, stream.peer.body.receiver);
         let replaced = if callers.iter().filter(|(other, _)| *other == key).count() >= MOST_STREAMS_PER_CALLER
         {
             callers.iter().position(|(other, _)| *other == key)
@@ -129,7 +130,7 @@ async fn serve(
         let closing = closing.clone();
         let task = tasks.spawn(async move {
             if let Err(error) = serve_stream(stream, &handler, closing).await {
-                tracing::debug!(%caller, %error, "the stream of a peer's calls ended");
+                log_failure(caller, &error);
             }
         });
         callers.push_back((key, task));
@@ -137,14 +138,14 @@ async fn serve(
 }
 
 async fn serve_stream(
-    PeerStream { peer, stream, .. }: PeerStream,
+    stream: PeerStream,
     handler: &Arc<impl Handler>,
     mut closing: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let mut wire = Wire::new(stream, REQUEST_LIMITS, ANSWER_LIMITS);
-    let node = peer.opening.node.id;
+    let node = stream.peer.opening.node.id;
     // A stream addressed to any node belongs to `call_once`, which takes the first frame for its response.
-    let reports_progress = peer.body.receiver.is_some();
+    let reports_progress = stream.peer.body.receiver.is_some();
+    let mut wire = Wire::new(stream, REQUEST_LIMITS, ANSWER_LIMITS);
     // The first report is due with the first bytes of the caller, whose handshake fails if a frame arrives earlier.
     let mut report_at = Some(Instant::now());
     let (sender, mut answers) = mpsc::unbounded_channel();
@@ -174,7 +175,13 @@ async fn serve_stream(
             match sender.clone().filter(|_| id != PING) {
                 Some(answers) => {
                     last_started = id;
-                    handler.call(Origin { node, cluster }, request, Responder { id, answers }).await;
+                    let submitted =
+                        handler.call(Origin { node, cluster }, request, Responder { id, answers });
+                    tokio::select! {
+                        biased;
+                        () = submitted => {}
+                        Err(error) = report_busy(&mut wire), if reports_progress => return Err(error),
+                    }
                 }
                 None => wire.push(&(id, Verdict::Retry), &Message::default())?,
             }
@@ -182,4 +189,13 @@ async fn serve_stream(
     }
     wire.push(&GOODBYE, &Message { head: last_started.to_le_bytes().to_vec().into(), ..Message::default() })?;
     wire.finish().await
+}
+
+/// Keeps the caller from taking backpressure for a dead connection.
+async fn report_busy(wire: &mut Wire) -> io::Result<Infallible> {
+    loop {
+        sleep(PROGRESS_INTERVAL).await;
+        wire.push(&PROGRESS, &Message::default())?;
+        wire.flush().await?;
+    }
 }

@@ -1,3 +1,4 @@
+mod checksums;
 mod narrow_links;
 
 use std::future::pending;
@@ -129,7 +130,7 @@ async fn a_server_that_closes_answers_the_running_calls_and_starts_no_others() {
 async fn a_request_that_crosses_the_goodbye_has_no_effect() {
     let (_transport, mut streams, calls) = connect();
     let stopping = async {
-        let stream = streams.recv().await.unwrap().stream;
+        let stream = streams.recv().await.unwrap();
         let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::ANSWER_LIMITS);
         wire.transfer().await.unwrap();
         wire.push(&GOODBYE, &Message { head: vec![0; 8].into(), ..Message::default() }).unwrap();

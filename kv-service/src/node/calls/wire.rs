@@ -1,8 +1,11 @@
 //! Sends and receives the frames of calls on one stream, in both directions at once.
 
+use std::error::Error;
 use std::io;
 
 use bytes::{Buf, BytesMut};
+use raft_core::types::NodeId;
+use raft_net::PeerStream;
 use raft_net::connector::{BoxStream, write_some};
 use raft_net::frame::{FrameDecoder, FrameLimits, WriteBuffer};
 use serde::Serialize;
@@ -14,6 +17,9 @@ use super::Message;
 /// A request has room for the longest entry, and an answer for the longest results.
 pub(super) const REQUEST_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 64 << 20 };
 pub(super) const ANSWER_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 512 << 20 };
+
+/// The first minor version of the peer protocol in which a tail has a checksum.
+const HAS_CHECKSUMS: u8 = 1;
 
 /// The buffer for reads has at least this many free bytes.
 const READ_BYTES: usize = 16 << 10;
@@ -37,19 +43,24 @@ pub(super) struct Wire {
     inbox: BytesMut,
     outbox: WriteBuffer,
     is_writing: bool,
+    has_checksums: bool,
 }
 
 impl Wire {
-    pub(super) fn new(stream: BoxStream, incoming: FrameLimits, outgoing: FrameLimits) -> Self {
-        let (reader, writer) = tokio::io::split(stream);
+    pub(super) fn new(stream: PeerStream, incoming: FrameLimits, outgoing: FrameLimits) -> Self {
+        let has_checksums = stream.minor_version >= HAS_CHECKSUMS;
+        let (reader, writer) = tokio::io::split(stream.stream);
         let (decoder, outbox) = (FrameDecoder::new(incoming), WriteBuffer::new(outgoing));
-        Self { reader, writer, decoder, inbox: BytesMut::new(), outbox, is_writing: false }
+        Self { reader, writer, decoder, inbox: BytesMut::new(), outbox, is_writing: false, has_checksums }
     }
 
     /// Queues a frame, which [`transfer`](Self::transfer) sends.
     pub(super) fn push(&mut self, start: &impl Serialize, message: &Message) -> io::Result<()> {
         let mut head = postcard::to_stdvec(start).map_err(io::Error::other)?;
         head.extend_from_slice(&message.head);
+        if self.has_checksums {
+            head.extend_from_slice(&crc32fast::hash(&message.tail).to_le_bytes());
+        }
         self.is_writing = true;
         self.outbox.push(&head, [&message.tail]).map_err(io::Error::other)
     }
@@ -82,24 +93,52 @@ impl Wire {
         }
     }
 
+    /// Sends the queued frames without reading. Cancel-safe.
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        while write_some(&mut self.writer, &mut self.outbox).await? {}
+        Ok(())
+    }
+
     /// Sends the queued frames, and waits until the other node closes the stream. A close with unread bytes would reset
     /// the connection, and could lose those frames.
     pub(super) async fn finish(mut self) -> io::Result<()> {
-        while write_some(&mut self.writer, &mut self.outbox).await? {}
+        self.flush().await?;
         self.writer.shutdown().await?;
         tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await.map(drop)
     }
 
     /// Returns the next frame that has arrived completely.
     pub(super) fn pop<S: DeserializeOwned>(&mut self) -> io::Result<Option<(S, Message)>> {
-        let Some(frame) = self.decoder.decode(&mut self.inbox).map_err(io::Error::other)? else {
+        let Some(frame) = self.decoder.decode(&mut self.inbox).map_err(corrupt)? else {
             return Ok(None);
         };
         if self.inbox.is_empty() && frame.tail.len() > READ_BYTES {
             // The buffer would otherwise keep the allocation of the long frame.
             self.inbox = BytesMut::new();
         }
-        let (start, head) = postcard::take_from_bytes(&frame.head).map_err(io::Error::other)?;
+        let head = if self.has_checksums { strip_checksum(&frame.head, &frame.tail)? } else { &frame.head };
+        let (start, head) = postcard::take_from_bytes(head).map_err(io::Error::other)?;
         Ok(Some((start, Message { head: frame.head.slice_ref(head), tail: frame.tail })))
+    }
+}
+
+/// Verifies the checksum at the end of `head`, and returns the bytes before it.
+fn strip_checksum<'a>(head: &'a [u8], tail: &[u8]) -> io::Result<&'a [u8]> {
+    match head.split_last_chunk() {
+        Some((rest, checksum)) if u32::from_le_bytes(*checksum) == crc32fast::hash(tail) => Ok(rest),
+        _ => Err(corrupt("a payload does not match its checksum")),
+    }
+}
+
+fn corrupt(error: impl Into<Box<dyn Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+/// Logs why a stream has failed. Only corruption is a warning, because the transport reports unreachable peers.
+pub(super) fn log_failure(peer: NodeId, error: &io::Error) {
+    if error.kind() == io::ErrorKind::InvalidData {
+        tracing::warn!(%peer, %error, "discarded corrupt data from a peer; check the network between the members");
+    } else {
+        tracing::debug!(%peer, %error, "a peer request stream ended");
     }
 }

@@ -137,7 +137,7 @@ async fn a_node_that_dies_during_a_request_is_noticed_although_a_proxy_still_acc
 async fn a_node_that_reports_no_progress_gets_all_requests_on_one_stream() {
     let (_transports, mut streams, calls) = connect();
     tokio::spawn(async move {
-        let stream = streams.recv().await.unwrap().stream;
+        let stream = streams.recv().await.unwrap();
         let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::ANSWER_LIMITS);
         while wire.transfer().await.is_ok() {
             while let Some(((id, _), _)) = wire.pop::<RequestStart>().unwrap() {
@@ -151,6 +151,25 @@ async fn a_node_that_reports_no_progress_gets_all_requests_on_one_stream() {
         calls.call(N2, None, payload(0), pending()).await
     };
     tokio::try_join!(calls.call(N2, None, payload(LARGE_BYTES), pending()), renewal).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_stream_that_dies_is_replaced_before_the_next_call() {
+    let (_transports, mut accepted, calls) = connect();
+    let (sender, streams) = mpsc::channel(4);
+    let _server = Server::start(streams, Arc::<Echo>::default());
+    let proxy = Arc::<Proxy>::default();
+    let mut next_proxy = Arc::clone(&proxy);
+    tokio::spawn(async move {
+        while let Some(mut opened) = accepted.recv().await {
+            opened.stream = std::mem::take(&mut next_proxy).insert(opened.stream, 1 << 20);
+            drop(sender.send(opened).await);
+        }
+    });
+    calls.call(N2, None, payload(1), pending()).await.unwrap();
+    proxy.is_cut.store(true, Relaxed);
+    sleep(6 * SECOND).await;
+    assert_eq!(calls.call(N2, None, payload(1), pending()).await.unwrap().message, payload(1));
 }
 
 #[test]
