@@ -87,6 +87,7 @@ impl Raft {
             Input::Applied(index) => self.server.applying.applied(index),
             Input::Unreachable(peer) => {
                 if let Role::Leader(leader) = &mut self.role {
+                    leader.on_connection_failure(&self.server, peer);
                     leader.on_unreachable(&self.server, peer);
                 }
             }
@@ -111,6 +112,14 @@ impl Raft {
             }
         }
         Indexes::of(&self.server).assert_follow(before);
+    }
+
+    /// Like [`Input::Unreachable`], for a message that the transport has refused. That is no evidence of a failed
+    /// connection, because a slow link also fills the transport's queue.
+    pub(crate) fn on_send_refused(&mut self, now: Time, peer: NodeId) {
+        if let (true, Role::Leader(leader)) = (self.advance_to(now), &mut self.role) {
+            leader.on_unreachable(&self.server, peer);
+        }
     }
 
     /// Sets the current time. Returns false if the node has halted.

@@ -38,7 +38,8 @@ pub enum TransportEvent {
         /// The message.
         message: Message,
     },
-    /// Messages to this peer may be lost, because its connection has broken or could not be opened.
+    /// Messages to this peer may be lost, because its connection has broken or could not be opened. Report
+    /// each such failure: a leader [steps down](crate::Input::Unreachable) if they keep it from replicating.
     Unreachable {
         /// The peer whose connection is broken.
         peer: NodeId,

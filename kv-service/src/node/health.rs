@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use raft_core::types::LogIndex;
+use raft_core::configuration::Configuration;
+use raft_core::types::{LogIndex, NodeId};
 
 /// Entries are stalled after this time without progress, or after five election timeouts if they are longer. A client
 /// with the default timeout has then given up.
@@ -26,6 +27,7 @@ pub(crate) enum ProblemKind {
     Diverged,
     MemoryTooSmall,
     WritesStalled,
+    PeerNetwork,
     SecondCluster,
     Backup,
     RecoveredLearner,
@@ -57,6 +59,7 @@ impl ProblemKind {
             Self::Diverged => "diverged",
             Self::MemoryTooSmall => "memory_too_small",
             Self::WritesStalled => "writes_stalled",
+            Self::PeerNetwork => "peer_network",
             Self::SecondCluster => "second_cluster",
             Self::Backup => "backup",
             Self::RecoveredLearner => "recovered_learner",
@@ -75,6 +78,43 @@ impl ProblemKind {
 
 pub(crate) fn stall_timeout(election_timeout: Duration) -> Duration {
     STALL_TIME.max(5 * election_timeout)
+}
+
+/// Evidence that the network passes heartbeats but not log entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NetworkFault {
+    SteppedDown,
+    ConnectionFails(NodeId),
+}
+
+impl NetworkFault {
+    /// One failed connection is worth a report only if writes are stalled.
+    pub(crate) fn of(raft: &raft_core::Status, is_stalled: bool) -> Option<Self> {
+        if raft.failed_to_replicate {
+            return Some(Self::SteppedDown);
+        }
+        let threshold = if is_stalled { Duration::ZERO } else { STALL_TIME };
+        let peer = raft.peers.iter().find(|peer| peer.connection_fails_for >= Some(threshold))?;
+        Some(Self::ConnectionFails(peer.id))
+    }
+
+    pub(crate) fn describe(self, members: Option<&Configuration>) -> String {
+        match self {
+            Self::SteppedDown => {
+                "this node stepped down because its connections for log entries kept failing, and has \
+                                  received no entry since: check this host's network and its MTU"
+                    .to_owned()
+            }
+            Self::ConnectionFails(peer) => {
+                let member = members.and_then(|members| members.member(peer));
+                let name = member.map_or_else(|| peer.to_string(), |member| member.name.clone());
+                format!(
+                    "heartbeats reach member {name}, but the connection for log entries fails: check the network \
+                     between the two hosts, and their MTU"
+                )
+            }
+        }
+    }
 }
 
 /// Notices that a position in the log stands still while entries wait behind it.

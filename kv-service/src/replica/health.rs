@@ -14,7 +14,7 @@ use super::versions::Versions;
 use super::{Difference, ReadError, Replica, lock};
 use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
-use crate::node::health::{Problem, ProblemKind, StallDetector, stall_timeout};
+use crate::node::health::{NetworkFault, Problem, ProblemKind, StallDetector, stall_timeout};
 
 const CHECK: Duration = Duration::from_millis(500);
 
@@ -113,6 +113,8 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
         ProblemKind::DiskStuck.with(
             "this replica has too little disk space for its log and its next snapshot: free some, or enlarge the disk",
         )
+    } else if raft.failed_to_replicate {
+        ProblemKind::PeerNetwork.with(NetworkFault::SteppedDown.describe(None))
     } else if is_applying_stuck {
         ProblemKind::WritesStalled.with(format!(
             "this replica has not got past entry {} for seconds: `apply`, `restore` or a background read is slow, or hangs",
@@ -127,6 +129,9 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
 /// Describes a leader whose entries do not commit.
 fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
     let raft = &status.raft;
+    if let Some(fault) = NetworkFault::of(raft, true) {
+        return format!("no command commits, because {}", fault.describe(Some(members)));
+    }
     let peers = raft.peers.iter().map(|peer| (peer.id, peer.match_index));
     let lacking = peers.chain([(raft.id, raft.durable_index)]);
     let lacking =

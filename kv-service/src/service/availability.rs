@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
 use crate::limits::{APPLY_CHECK_INTERVAL, NO_LEADER_TIMEOUT};
-use crate::node::health::{StallDetector, stall_timeout};
+use crate::node::health::{NetworkFault, StallDetector, stall_timeout};
 use crate::store::Store;
 use crate::tasks::notifier::Notifier;
 
@@ -30,6 +30,7 @@ pub(crate) struct Condition {
     pub(crate) has_diverged: bool,
     /// The last applied entry, if the entries after it have been pending for too long.
     pub(crate) stalled_at: Option<LogIndex>,
+    pub(crate) network_fault: Option<NetworkFault>,
 }
 
 /// The condition of the node. Clones share the same data.
@@ -68,7 +69,10 @@ impl Health {
         while let Some(status) = node.status().await {
             let applied = status.applied.index;
             let is_stalled = detector.check(applied, status.raft.last.index);
-            self.update(|condition| condition.stalled_at = is_stalled.then_some(applied));
+            self.update(|condition| {
+                condition.stalled_at = is_stalled.then_some(applied);
+                condition.network_fault = NetworkFault::of(&status.raft, is_stalled);
+            });
             sleep(APPLY_CHECK_INTERVAL).await;
         }
     }

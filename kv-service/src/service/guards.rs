@@ -28,6 +28,7 @@ impl Service {
             (ProblemKind::Diverged, self.own_divergence()),
             (ProblemKind::MemoryTooSmall, shortage),
             (ProblemKind::WritesStalled, stall),
+            (ProblemKind::PeerNetwork, self.network_fault()),
             (ProblemKind::SecondCluster, self.foreign_callers()),
             (ProblemKind::Backup, self.parts.backup.as_ref().and_then(|backup| backup.report().note())),
             (ProblemKind::RecoveredLearner, self.parts.shared.recovered_learner.report()),
@@ -86,13 +87,22 @@ impl Service {
     }
 
     fn stall(&self) -> Option<String> {
-        self.health().now().stalled_at.map(|_| {
+        let condition = self.health().now();
+        let suspect = match condition.network_fault {
+            Some(_) => "the network between the voters",
+            None => "the disks of the voters, the network between them, and that a majority of them runs",
+        };
+        condition.stalled_at.map(|_| {
             format!(
-                "writes do not complete: the node has applied none of its pending entries for {:?}. Check the disks of \
-                 the voters, and that a majority of them runs",
+                "writes do not complete: the node has applied none of its pending entries for {:?}. Check {suspect}",
                 self.stall_timeout()
             )
         })
+    }
+
+    fn network_fault(&self) -> Option<String> {
+        let fault = self.health().now().network_fault?;
+        Some(fault.describe(self.observed.borrow().configuration.as_deref()))
     }
 
     /// Whether another cluster expects one of its members at the address of this node. Either this node has lost its

@@ -42,6 +42,7 @@ const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
         ProblemKind::Diverged => (Error, "members-have-different-data"),
         ProblemKind::MemoryTooSmall => (Error, "a-node-has-too-little-memory"),
         ProblemKind::SecondCluster => (Error, "a-copy-or-a-second-cluster-runs"),
+        ProblemKind::PeerNetwork => (Warning, "the-network-drops-log-entries"),
         ProblemKind::Backup => (Warning, "the-backup-fails"),
         ProblemKind::RecoveredLearner | ProblemKind::CopyRefused => {
             (Warning, "a-copy-or-a-second-cluster-runs")

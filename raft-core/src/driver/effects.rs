@@ -122,7 +122,7 @@ where
         // other messages with its timers.
         let entries = matches!(message, Message::AppendEntries(_));
         if self.transport.send(to, message).is_err() && entries {
-            self.raft.step(now, Input::Unreachable(to));
+            self.raft.on_send_refused(now, to);
             self.has_new_input = true;
         }
     }

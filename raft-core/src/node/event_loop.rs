@@ -431,6 +431,12 @@ where
         self.observed.send_if_modified(|current| {
             let changed = *current != observation;
             if changed {
+                if current.role == RoleName::Leader && self.driver.raft().failed_to_replicate() {
+                    tracing::warn!(
+                        "stepping down, because the connections for log entries keep failing although heartbeats \
+                         arrive; check this host's network and its MTU"
+                    );
+                }
                 log_change(current, &observation);
                 let leader = |seen: &Observation| (seen.leader, seen.term);
                 let is_new = observation.leader.is_some() && leader(current) != leader(&observation);

@@ -82,6 +82,7 @@ impl Raft {
             refuses_votes_until,
             outcomes_expire_at: _,
             transfers: _,
+            last_step_down: _,
             effects: _,
             halted,
         } = &self.server;

@@ -47,7 +47,8 @@ pub enum Input {
     },
     /// The state machine has applied all entries through this index.
     Applied(LogIndex),
-    /// Messages to this peer may have been lost.
+    /// Messages to this peer may have been lost, because a connection has failed. A leader steps down if these reports
+    /// continue for 5 s without replication progress, for so many peers that no entry can commit.
     Unreachable(NodeId),
     /// The process of this peer seems to have ended, see
     /// [`TransportEvent::Gone`](crate::transport::TransportEvent::Gone).

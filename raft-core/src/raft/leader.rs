@@ -9,6 +9,7 @@
 #![doc = include_str!("../../docs/figure-8.svg")]
 
 mod admission;
+mod connectivity;
 mod latency;
 mod lost_snapshot;
 pub(super) mod progress;
@@ -227,8 +228,8 @@ impl Leader {
         [self.announce_at, read_round_at].into_iter().flatten().fold(self.heartbeat_at, Time::min)
     }
 
-    /// Sends heartbeats and commit indexes that are due. Returns false if the leader has lost its quorum and
-    /// must step down.
+    /// Sends heartbeats and commit indexes that are due. Returns false if the leader has lost its quorum or
+    /// cannot replicate to it, and must step down.
     pub(super) fn tick(&mut self, server: &mut Server) -> bool {
         let now = server.now;
         if now < self.heartbeat_at {
@@ -241,6 +242,11 @@ impl Leader {
         self.probe_stalled(now, server.options.election_timeout);
         self.skip_own_holes(server);
         if self.has_lost_its_quorum(server) {
+            return false;
+        }
+        self.excuse_connection_failures(server);
+        if self.cannot_replicate(server) {
+            server.record_step_down();
             return false;
         }
         self.send_heartbeats(server);

@@ -7,6 +7,7 @@ pub(super) mod held;
 pub(super) mod reader;
 mod readiness;
 pub(super) mod snapshots;
+mod step_down;
 pub(super) mod timer;
 pub(super) mod transfers;
 
@@ -30,6 +31,7 @@ use crate::raft::server::apply::Applying;
 use crate::raft::server::fetch::Fetch;
 use crate::raft::server::held::Held;
 use crate::raft::server::snapshots::Installing;
+use crate::raft::server::step_down::StepDown;
 use crate::raft::server::timer::ElectionTimer;
 use crate::raft::server::transfers::Transfers;
 use crate::rng::Rng;
@@ -87,6 +89,7 @@ pub(super) struct Server {
     /// `None` if the node leads, or has not led since it started.
     pub(super) outcomes_expire_at: Option<Time>,
     pub(super) transfers: Transfers,
+    pub(super) last_step_down: Option<StepDown>,
     pub(super) effects: Vec<Effect>,
     pub(super) halted: bool,
 }
@@ -170,9 +173,10 @@ impl Server {
         self.election_timer = ElectionTimer::started(start, spread, &self.options, &mut self.rng);
     }
 
-    /// How much later than others this node campaigns, so that a node with a better disk can win first.
+    /// How much later than others this node campaigns, so that a node with a better disk or network can win first.
+    /// The node must still campaign, because it may have the only electable log.
     pub(super) fn campaign_delay(&self) -> Duration {
-        if self.disk_is_full {
+        if self.disk_is_full || self.failed_to_replicate() {
             self.options.election_timeout * 2
         } else if self.transfers.was_slow(self.now) || self.disk_is_slow() {
             // Within this time, the other followers have sent their requests and repeated them once.

@@ -91,6 +91,7 @@ impl Raft {
             refuses_votes_until,
             outcomes_expire_at: None,
             transfers: Transfers::default(),
+            last_step_down: None,
             effects: Vec::new(),
             halted: false,
             options,

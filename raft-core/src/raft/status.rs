@@ -49,6 +49,9 @@ pub struct Status {
     /// Whether the disk hangs: it has completed no write for an election timeout, although one was pending. A
     /// node with such a disk does not campaign. A leader with such a disk transfers leadership.
     pub disk_hangs: bool,
+    /// Whether the node has stepped down because its connections kept failing, and has no entry of a later term yet.
+    /// Such a node campaigns later than other nodes.
+    pub failed_to_replicate: bool,
     #[doc(hidden)]
     #[deprecated(note = "use `disk_is_full || disk_hangs`")]
     pub disk_is_stuck: bool,
@@ -92,6 +95,9 @@ pub struct PeerStatus {
     pub was_heard: bool,
     /// The round-trip time of the last heartbeat that the peer has answered.
     pub round_trip: Option<Duration>,
+    /// The time between the first and the last connection failure since the peer's match index advanced. `None` if
+    /// there was no failure, or if the peer is silent or its disk hangs.
+    pub connection_fails_for: Option<Duration>,
 }
 
 impl Raft {
@@ -127,6 +133,12 @@ impl Raft {
         matches!(&self.role, Role::Leader(leader) if leader.lacks_room(&self.server))
     }
 
+    /// See [`Status::failed_to_replicate`].
+    #[cfg(feature = "node")]
+    pub(crate) fn failed_to_replicate(&self) -> bool {
+        self.server.failed_to_replicate()
+    }
+
     /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> Status {
@@ -148,6 +160,7 @@ impl Raft {
             may_vote: server.damage.floor_above(last).is_some(),
             disk_is_full: server.disk_is_full,
             disk_hangs: server.disk_hangs(),
+            failed_to_replicate: server.failed_to_replicate(),
             #[expect(deprecated, reason = "old programs read the field")]
             disk_is_stuck: server.disk_is_full || server.disk_hangs(),
             peers: self.peers(),
@@ -172,6 +185,7 @@ impl Raft {
             silent_for: self.server.now.saturating_since(progress.heard_at),
             was_heard: progress.was_heard,
             round_trip: progress.round_trip,
+            connection_fails_for: progress.connection_failures.map(|failures| failures.duration()),
         };
         leader.progress.iter().map(peer).collect()
     }

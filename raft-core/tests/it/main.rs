@@ -9,6 +9,7 @@
 mod applications;
 mod cache;
 mod compat;
+mod connectivity;
 mod damage;
 mod distance;
 mod driver;

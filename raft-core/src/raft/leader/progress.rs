@@ -11,6 +11,7 @@ mod fingerprint;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::raft::leader::connectivity::ConnectionFailures;
 use crate::raft::leader::latency::{Advantage, Latency};
 use crate::raft::log::damage::Damage;
 use crate::raft::server::Server;
@@ -80,6 +81,7 @@ pub(in crate::raft) struct Progress {
     /// How long the peer takes to acknowledge an entry.
     pub(in crate::raft) latency: Latency,
     pub(in crate::raft) advantage: Advantage,
+    pub(in crate::raft) connection_failures: Option<ConnectionFailures>,
     /// Measures whether a `Promotable` learner has caught up and can become a voter. `None` for other peers.
     pub(in crate::raft) catch_up: Option<CatchUp>,
     /// If the peer has lost entries that it had acknowledged, its match index from before the loss. `None` if
@@ -176,6 +178,7 @@ impl Progress {
             round_trip: None,
             latency: Latency::UNKNOWN,
             advantage: Advantage::NONE,
+            connection_failures: None,
             has_hole: false,
             was_heard: false,
             can_lead: true,
@@ -341,6 +344,7 @@ impl Progress {
     /// Restarts the acknowledgement timeout, because the peer has made progress. Otherwise, on a slow link,
     /// messages that are queued behind others would time out although none is lost.
     pub(super) fn advanced(&mut self, now: Time) {
+        self.connection_failures = None;
         if let ProgressState::Replicate(inflights) = &mut self.state
             && let Some(next) = inflights.sent.front_mut()
         {

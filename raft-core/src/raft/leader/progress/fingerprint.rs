@@ -16,6 +16,7 @@ impl Progress {
             round_trip: _,
             latency: _,
             advantage: _,
+            connection_failures: _,
             catch_up,
             lost_through,
             has_hole,
