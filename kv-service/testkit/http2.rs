@@ -9,6 +9,7 @@ use std::io::{Error, Result};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use foldhash::HashMap;
+use kv_client::{Connector, TcpConnector};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -90,14 +91,19 @@ struct Flow {
 }
 
 impl<T: Copy> Connection<T> {
-    /// Opens a connection for a benchmark.
+    /// Opens a plaintext connection for a benchmark.
     pub(crate) async fn open(address: &str) -> Result<Self> {
-        Self::start(Socket::connect(address).await?, Mode::Fast).await
+        Self::open_with(&TcpConnector, address).await
+    }
+
+    /// Like [`Self::open`], over the streams of `connector`.
+    pub(crate) async fn open_with(connector: &dyn Connector, address: &str) -> Result<Self> {
+        Self::start(Socket::connect(connector, address).await?, Mode::Fast).await
     }
 
     /// Opens a connection that many clients share, as a proxy does.
     pub(crate) async fn shared(address: &str) -> Result<Self> {
-        Self::start(Socket::connect(address).await?, Mode::Proxy).await
+        Self::start(Socket::connect(&TcpConnector, address).await?, Mode::Proxy).await
     }
 
     /// The number of open calls that the node allows.
@@ -169,7 +175,8 @@ impl<T: Copy> Connection<T> {
 
     /// Sends the queued requests that fit into the windows. Reads only while the socket is full.
     pub(crate) async fn flush(&mut self) -> Result<()> {
-        self.advance_until(|this| this.output.is_empty()).await
+        self.advance_until(|this| this.output.is_empty()).await?;
+        self.socket.flush().await
     }
 
     fn begin(&mut self, tag: T, path: &'static str, unary: bool) -> u32 {
@@ -283,7 +290,7 @@ impl<T: Copy> Connection<T> {
         tokio::select! {
             biased;
             result = read => result?,
-            ready = self.socket.writable(), if !self.output.is_empty() => ready?,
+            written = self.socket.write(&self.output), if !self.output.is_empty() => self.output.advance(written?),
         }
         while let Some(head) = self.input.first_chunk().map(Head::decode)
             && self.input.len() >= HEAD_BYTES + head.length

@@ -1,12 +1,15 @@
-//! A TCP connection with several owners. It stays open after a time limit has cancelled its writer.
+//! A TCP or TLS connection with several owners. It stays open after a timeout has cancelled its writer.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::BytesMut;
-use tokio::io::Interest;
+use bytes::{BufMut, BytesMut};
+use kv_client::{BoxStream, Connector};
+use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::yield_now;
 use tokio::time::timeout;
@@ -15,73 +18,81 @@ use tokio::time::timeout;
 pub(super) const STALL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
-pub(super) struct Socket(Arc<TcpStream>);
+pub(super) struct Socket(Arc<Mutex<BoxStream>>);
 
 impl Socket {
-    pub(super) async fn connect(address: &str) -> io::Result<Self> {
-        let explain = |error| io::Error::other(format!("cannot connect to {address}: {error}"));
-        let stream = TcpStream::connect(address).await.map_err(explain)?;
-        stream.set_nodelay(true)?;
-        Ok(Self(Arc::new(stream)))
+    pub(super) async fn connect(connector: &dyn Connector, address: &str) -> io::Result<Self> {
+        let stream = connector.connect(address).await.map_err(|error| cannot_connect(address, &error))?;
+        Ok(Self(Arc::new(Mutex::new(stream))))
     }
 
     /// Opens a connection that ends with a reset. Thousands of connections in TIME_WAIT would use up the ports.
     pub(super) async fn without_linger(address: &str) -> io::Result<Self> {
-        let socket = Self::connect(address).await?;
-        socket.0.set_zero_linger()?;
-        Ok(socket)
+        let stream = TcpStream::connect(address).await.map_err(|error| cannot_connect(address, &error))?;
+        stream.set_nodelay(true)?;
+        stream.set_zero_linger()?;
+        Ok(Self(Arc::new(Mutex::new(Box::new(stream)))))
     }
 
     /// Reads at least 1 byte into the spare capacity of `buffer`. The end of the connection is an error.
     pub(super) async fn read_into(&self, buffer: &mut BytesMut) -> io::Result<()> {
-        let before = buffer.len();
-        while buffer.len() == before {
-            poll_fn(|context| self.0.poll_read_ready(context)).await?;
-            let read = self.0.try_io(Interest::READABLE, || match self.0.try_read_buf(buffer)? {
-                0 => Err(io::Error::other("the node has closed the connection")),
-                // A short read empties the socket. This error tells tokio so, which saves a system call.
-                _ if buffer.len() < buffer.capacity() => Err(ErrorKind::WouldBlock.into()),
-                length => Ok(length),
-            });
-            zero_if_blocked(read)?;
-        }
-        Ok(())
+        poll_fn(|context| self.poll_read(context, buffer)).await
     }
 
     /// Reads between 1 and `most` bytes. The end of the connection is an error.
     pub(super) async fn read(&self, most: usize) -> io::Result<Vec<u8>> {
-        // A connection that always has data must not starve the others, or its own time limit.
+        // A connection that always has data must not starve the others, or its own timeout.
         yield_now().await;
-        loop {
-            self.0.readable().await?;
+        poll_fn(|context| {
+            // An idle connection holds no buffer.
             let mut bytes = Vec::with_capacity(most);
-            match self.0.try_read_buf(&mut bytes) {
-                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                result => return result.map(|_| bytes),
-            }
-        }
+            self.poll_read(context, &mut bytes).map_ok(|()| bytes)
+        })
+        .await
     }
 
-    pub(super) async fn writable(&self) -> io::Result<()> {
-        self.0.writable().await
+    /// Writes at least 1 byte, and returns the number. TLS may buffer the bytes until the next read or flush.
+    pub(super) async fn write(&self, bytes: &[u8]) -> io::Result<usize> {
+        poll_fn(|context| Pin::new(&mut *self.stream()).poll_write(context, bytes)).await
     }
 
-    /// Writes the bytes that the socket accepts without waiting, and returns their number.
+    /// Like [`Self::write`], but returns 0 instead of waiting.
     pub(super) fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
-        zero_if_blocked(self.0.try_write(bytes))
+        match pin!(self.write(bytes)).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(written) => written,
+            Poll::Pending => Ok(0),
+        }
     }
 
     /// Writes all bytes. Fails if the node accepts none for [`STALL`].
     pub(super) async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            timeout(STALL, self.writable()).await??;
-            bytes = &bytes[self.try_write(bytes)?..];
+            let length = timeout(STALL, self.write(bytes)).await??;
+            bytes = &bytes[length..];
         }
-        Ok(())
+        timeout(STALL, self.flush()).await?
+    }
+
+    pub(super) async fn flush(&self) -> io::Result<()> {
+        poll_fn(|context| Pin::new(&mut *self.stream()).poll_flush(context)).await
+    }
+
+    fn poll_read(&self, context: &mut Context<'_>, buffer: &mut impl BufMut) -> Poll<io::Result<()>> {
+        let mut stream = self.stream();
+        // The node cannot respond to a request that TLS still buffers.
+        _ = Pin::new(&mut *stream).poll_flush(context)?;
+        if ready!(pin!(stream.read_buf(buffer)).poll(context))? == 0 {
+            let closed = io::Error::new(ErrorKind::UnexpectedEof, "the node has closed the connection");
+            return Poll::Ready(Err(closed));
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn stream(&self) -> MutexGuard<'_, BoxStream> {
+        self.0.lock().expect("no code panics with this lock")
     }
 }
 
-fn zero_if_blocked(result: io::Result<usize>) -> io::Result<usize> {
-    result.or_else(|error| if error.kind() == ErrorKind::WouldBlock { Ok(0) } else { Err(error) })
+fn cannot_connect(address: &str, error: &io::Error) -> io::Error {
+    io::Error::other(format!("cannot connect to {address}: {error}"))
 }
