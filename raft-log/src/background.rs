@@ -337,7 +337,7 @@ impl<F: Fs> Background<F> {
         let spare = match (recycled, files.spare.take()) {
             (Some(recycled), _) => recycled.promote(folder)?,
             (None, Some(spare)) => spare,
-            (None, None) => Spare::open(folder)?,
+            (None, None) => Spare::open(folder, files.wanted)?,
         };
         let spare = files.spare.insert(spare);
         if spare.length() >= length {

@@ -68,7 +68,7 @@ pub fn create<F: Fs>(dir: &Path, fs: F, options: &LogOptions, node_id: NodeId) -
 }
 
 fn create_files<F: Fs>(folder: &Folder<F>, node_id: NodeId, length: u64) -> Result<(), IoFailure> {
-    let mut spare = Spare::open(folder)?;
+    let mut spare = Spare::open(folder, length)?;
     while spare.length() < length {
         spare.extend(length)?;
     }

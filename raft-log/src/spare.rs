@@ -35,11 +35,12 @@ pub(crate) struct Spare<F: Fs> {
 }
 
 impl<F: Fs> Spare<F> {
-    /// Opens the spare file if it exists, or creates an empty one.
-    pub(crate) fn open(folder: &Folder<F>) -> Result<Self, IoFailure> {
+    /// Opens the spare file if it exists, or creates an empty one. Shortens the file to `max_length`, because an
+    /// earlier process may have used larger segments, and on tmpfs the excess takes memory.
+    pub(crate) fn open(folder: &Folder<F>, max_length: u64) -> Result<Self, IoFailure> {
         let file = folder.open_or_create(folder.spare_path())?;
         let found = file.len()?;
-        let mut spare = Self { file, length: found / PAGE as u64 * PAGE as u64 };
+        let mut spare = Self { file, length: found.min(max_length) / PAGE as u64 * PAGE as u64 };
         if spare.length != found {
             spare.shorten(spare.length)?;
         }

@@ -13,7 +13,7 @@ use raft_core::storage::{LogEvent, LogStore, Write};
 use raft_core::testing::SimFs;
 use raft_core::testing::sim_fs::PowerLoss;
 use raft_core::{EntryId, HardState, LogIndex, Term, WriteId};
-use raft_log::{LogThread, create, identify, open};
+use raft_log::{LogOptions, LogThread, create, identify, open};
 
 use crate::hook_fs::{Call, HookFs};
 use crate::support::{DIR, Opening, SMALL, node_id, open_log};
@@ -107,6 +107,28 @@ fn compaction_gives_room_for_the_writes_that_wait() {
     assert_eq!(told(&opening.run()), "");
     while opening.log.prepare() {}
     assert_eq!(told(&opening.run()), "room D5");
+}
+
+#[test]
+fn a_smaller_segment_size_shortens_the_existing_spare_file() {
+    let fs = disk();
+    let spare_bytes = || fs.image(DIR).unwrap()["spare"].len() as u64;
+    let large = LogOptions { segment_bytes: 8 * SEGMENT, ..SMALL };
+    let mut earlier = open_log(&fs, Path::new(DIR), &large, &SnapshotMeta::NONE).unwrap();
+    while earlier.log.prepare() {}
+    drop(earlier);
+    assert_eq!(spare_bytes(), large.segment_bytes);
+
+    let mut opening = log(&fs);
+    while opening.log.prepare() {}
+    assert_eq!(spare_bytes(), SEGMENT);
+    // The third entry turns the shortened file into a segment.
+    for id in 1..=3 {
+        opening.log.submit(entry(id));
+        assert_eq!(told(&opening.run()), format!("D{id}"));
+    }
+    drop(opening);
+    assert_eq!(log(&fs).opened.recovered.last.index, LogIndex(3));
 }
 
 /// Like many in-memory file systems, `/proc` reports a total capacity of zero bytes.
