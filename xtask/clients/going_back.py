@@ -8,7 +8,7 @@ from switching import Variables, manual
 
 
 class Host(Protocol):
-    """The machine of a member. All hosts share their working directory, so no file needs a copy."""
+    """The machine of a member. All hosts share their working directory."""
 
     settings: Variables
 
@@ -29,11 +29,12 @@ def go_back(hosts: Sequence[Host], absent: int = 0) -> None:
         return
 
     def converted(host: Host) -> tuple[int, int]:
-        printed = host.run(f"rm -f back.db; {convert} 2>&1")
+        printed = host.run(f"{convert} 2>&1")
         position = re.search(r"entry (\d+) of term (\d+)", printed)
         return (int(position[2]), int(position[1])) if position else (0, 0)
 
     converted(max(switched, key=converted))
     for host in hosts:
+        host.run("ln converted.db back.db")
         for command in restore + (replace_wal if "ETCD_WAL_DIR" in host.settings else []):
             host.run(command)

@@ -55,7 +55,7 @@ def own_image(scratch):
     run(f"docker rm --force {OWN}; docker volume rm {OWN}")
 
     # Any user can run the image, and flags need no subcommand.
-    run(private("docker run -d --name kvd --user 4321 kvd:0.1.5 --name other"))
+    run(private("docker run -d --name kvd --user 4321 kvd:0.1.6 --name other"))
     soon(f"docker exec {OWN} kvctl put a 1")
     assert "other" in run(f"docker exec {OWN} kvctl member list")
     run(f"docker rm --force --volumes {OWN}")
@@ -129,7 +129,8 @@ class Container:
             command = "\n".join([*manual("etcd.md", "Go back to etcd")[-1], command])
         else:
             variables = " ".join(f"-e {name}" for name in self.settings)
-            root = private(f"docker run --rm {variables} -v {self.scratch}:{self.scratch} {OWN}-tools")
+            directory = f"-v {self.scratch}:{self.scratch} -w {self.scratch}"
+            root = private(f"docker run --rm {variables} {directory} {OWN}-tools")
             command = f"{root} sh -c {shlex.quote(command)}"
         return run(command, self.scratch, **self.settings)
 
@@ -144,7 +145,7 @@ def fixed_addresses():
 def change_of_the_image(scratch, stack):
     [[build]] = manual("etcd.md", "Change the image")
     run(build)
-    etcd, stand_in = f"{OWN}-original", private("kvd-etcd:0.1.5")
+    etcd, stand_in = f"{OWN}-original", private("kvd-etcd:0.1.6")
     run(private("docker run -d --name kvd --user 4321 ") + stand_in)
     soon(f"docker exec {OWN} etcdctl put a 1")
     run(f"docker rm --force {OWN}")

@@ -1,13 +1,14 @@
 """Runs the commands of docs/etcd.md that replace etcd on three members, and those that go back."""
 
 import os
+import re
 import shutil
 import subprocess
 
 from etcd_cluster import answers
 from etcd_json import Server, until
 from going_back import go_back
-from switching import ALL_KEYS, Site, address, manual
+from switching import ALL_KEYS, Site, address, blocks, manual
 
 
 def keys(server):
@@ -41,21 +42,35 @@ class Machine:
             )
         return ""
 
+    def paste(self, block):
+        """Runs a chain of commands, and returns whether it reached the end."""
+        try:
+            for part in re.split(r" &&\n(systemctl [^&]*etcd)(?: &&\n)?", block):
+                self.run(part)
+        except subprocess.CalledProcessError:
+            return False
+        return True
+
 
 def in_place(_site, _client, machines):
-    [check], [on_each] = manual("Migrate in place", "##")[0], manual("Replace the binary")
+    [check] = blocks("Migrate in place", "##")
+    [on_each] = blocks("Replace the binary")
     for machine in machines:
-        for command in check, *on_each:
-            machine.run(command)
+        machine.run(check)
+        assert machine.paste(on_each)
+        assert machine.paste(on_each)
+        assert machine.paste('test ! "$(command -v etcd).old" -ef "$(command -v kvd)"'), "etcd is lost"
 
 
 def from_a_snapshot(site, client, machines):
-    before, on_each, [after] = manual("Restore a snapshot")
+    before, _, [after] = manual("Restore a snapshot")
+    on_each = blocks("Restore a snapshot")[1]
+    assert not machines[0].paste(on_each), "there is no snapshot yet"
     for command in before:
         site.run(command, client)
     for machine in machines:
-        for command in on_each:
-            machine.run(command)
+        assert machine.paste(on_each)
+        assert not machine.paste(on_each), "a second run replaces the data"
     until("kvd answers", lambda: all(answers(address(machine.settings)) for machine in machines))
     site.run(after, client)
 
@@ -89,6 +104,7 @@ def switch_and_return(site, switch):
     until("etcd answers again", lambda: all(map(answers, servers)))
     assert len(written) == 3 and all(keys(server) == written for server in servers)
     site.run("etcdctl put d back", client)
+    assert not machines[0].paste(blocks("Go back to etcd")[2]), "a second run replaces the data"
     assert [Server(server).revision() for server in servers] == [6, 6, 6]
 
     written = keys(servers[0])

@@ -25,10 +25,15 @@ BBOLT_MAGIC = 0xED0CDAED.to_bytes(4, "little")
 Variables = dict[str, str]
 
 
+def blocks(heading: str, level: str = "###") -> list[str]:
+    """Returns the code blocks in a section."""
+    section = MANUAL.read_text().split(f"\n{level} {heading}\n")[1].split("\n##")[0]
+    return re.findall(r"(?s)```sh\n(.*?)\n```", section)
+
+
 def manual(heading: str, level: str = "###") -> list[list[str]]:
     """Returns the commands of each code block in a section."""
-    section = MANUAL.read_text().split(f"\n{level} {heading}\n")[1].split("\n##")[0]
-    return [block.replace("\\\n", "").splitlines() for block in re.findall(r"(?s)```sh\n(.*?)```", section)]
+    return [block.replace("\\\n", "").replace(" &&\n", "\n").splitlines() for block in blocks(heading, level)]
 
 
 def address(member: Variables) -> str:

@@ -10,6 +10,7 @@ mod links;
 mod purity;
 mod seeded_bugs;
 mod shape;
+mod shell_blocks;
 mod tokens;
 mod tree;
 mod words;
@@ -61,4 +62,5 @@ pub(crate) const RULES: &[Rule] = &[
     Rule { name: "documents", check: documents::documents },
     Rule { name: "architecture", check: documents::architecture },
     Rule { name: "links", check: links::links },
+    Rule { name: "shell-blocks", check: shell_blocks::shell_blocks },
 ];

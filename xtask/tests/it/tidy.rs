@@ -328,6 +328,11 @@ const VIOLATIONS: &[Violation] = &[
         at: "kv-service/deploy/alerts.yaml:1",
         edit: |files| append(files, "kv-service/deploy/alerts.yaml", "runbook: adr/README.md#gone\n"),
     },
+    Violation {
+        rule: "shell-blocks",
+        at: "README.md:3",
+        edit: |files| append(files, "README.md", "```sh\nmv \"$WAL\"/* old\n```\n"),
+    },
 ];
 
 /// Runs tidy over a workspace with these files.

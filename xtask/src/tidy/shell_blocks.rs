@@ -1,0 +1,103 @@
+//! The rule about shell blocks in documents: a block that moves, deletes or overwrites files is safe to paste.
+//!
+//! An interactive shell continues after a failed command, and expands an unset variable to nothing. `set -eu` would close
+//! the reader's terminal, so such a block must be one `&&` chain, and check each variable with `${NAME:?}`. The rule
+//! cannot tell whether a second run is harmless.
+
+use super::{Finding, Tree};
+
+const DESTRUCTIVE: [&str; 8] = ["chown", "cp", "dd", "delete", "-delete", "ln", "mv", "rm"];
+
+/// A line of a shell block, without its comment.
+struct Line<'a> {
+    number: usize,
+    code: &'a str,
+}
+
+pub(crate) fn shell_blocks(tree: &Tree) -> Vec<Finding> {
+    let documents = tree.files.iter().filter(|file| file.path.ends_with(".md"));
+    documents.flat_map(|file| check(&file.path, &file.text)).collect()
+}
+
+fn check(path: &str, text: &str) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for block in blocks(text) {
+        if !block.iter().any(|line| is_destructive(line.code)) {
+            continue;
+        }
+        for line in &block[..block.len() - 1] {
+            if !line.code.ends_with("&&") && !line.code.ends_with('\\') {
+                let what = "this block changes files, and continues if this line fails; end the line with &&";
+                findings.push(Finding::new(path, line.number, what));
+            }
+        }
+        let mut seen = String::new();
+        for line in &block {
+            seen = format!("{seen} {}", line.code);
+            for name in variables(line.code) {
+                if !seen.contains(&format!("${{{name}:?")) && !seen.contains(&format!(" {name}=")) {
+                    let what =
+                        format!("this block changes files, and {name} may be unset; write ${{{name}:?}}");
+                    findings.push(Finding::new(path, line.number, what));
+                }
+            }
+        }
+    }
+    findings
+}
+
+fn blocks(text: &str) -> Vec<Vec<Line<'_>>> {
+    let mut lines = (1..).zip(text.lines().map(str::trim));
+    let mut blocks = Vec::new();
+    while lines.any(|(_, line)| matches!(line, "```sh" | "```bash" | "```shell")) {
+        let mut block = Vec::new();
+        for (number, line) in lines.by_ref().take_while(|(_, line)| *line != "```") {
+            let code = line.split_once("# ").map_or(line, |(code, _)| code.trim_end());
+            if !code.is_empty() {
+                block.push(Line { number, code });
+            }
+        }
+        blocks.push(block);
+    }
+    blocks
+}
+
+fn is_destructive(code: &str) -> bool {
+    // Elsewhere, `install` is a subcommand of a package manager.
+    let installs = code.starts_with("install ") || code.contains("sudo install ");
+    installs || code.split([' ', '(', '\'', '"']).any(|word| DESTRUCTIVE.contains(&word))
+}
+
+/// The variables that `code` expands without a default.
+fn variables(code: &str) -> impl Iterator<Item = &str> {
+    code.split('$').skip(1).filter_map(|expansion| {
+        let expansion = expansion.trim_start_matches('{');
+        let rest = expansion.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
+        let name = expansion.strip_suffix(rest)?;
+        (!name.is_empty() && !rest.starts_with(":-")).then_some(name)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_destructive_block_must_stop_at_failures_and_unset_variables() {
+        for (block, is_safe) in [
+            ("kvctl get $KEY # do not delete it\ncargo install kvd", true),
+            ("restore \\\n new && # a comment\nmv new data", true),
+            ("restore new\nmv new data", false),
+            ("sudo install a b\nsystemctl start kvd", false),
+            ("mv \"${DIR%/}\"/* old", false),
+            ("test -d ${DIR:?} &&\nrm $DIR/a", true),
+            ("rm $DIR/a &&\ntest -d ${DIR:?}", false),
+            ("old=$(mktemp -d) &&\nmv a $old", true),
+            ("find ${WAL:-$DIR/wal} -delete", false),
+            ("find ${WAL:-${DIR:?}/wal} -delete", true),
+        ] {
+            let findings = check("a.md", &format!("   ```sh\n{block}\n   ```\nrm $PROSE\n"));
+            assert_eq!(findings.is_empty(), is_safe, "{block}");
+        }
+    }
+}
