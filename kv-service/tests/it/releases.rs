@@ -91,9 +91,9 @@ impl Fixture {
         command
     }
 
-    /// Whether `kvd etcd` has created the data directories.
+    /// Whether `kvd etcd` has created the data directories, or has begun to take them over.
     fn is_etcd(&self) -> bool {
-        self.name.ends_with("-kvd-etcd.tar.gz")
+        self.name.ends_with("-kvd-etcd.tar.gz") || self.name.ends_with("-takeover.tar.gz")
     }
 
     fn has_format(&self, format: u32) -> bool {
@@ -197,7 +197,7 @@ fn archives() -> Vec<String> {
     let files = fs::read_dir(fixtures()).expect("the folder exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 31, "{names:?}");
+    assert!(names.len() >= 40, "{names:?}");
     names
 }
 

@@ -17,9 +17,11 @@ pub(crate) enum Release {
     V0_1_2,
     #[value(name = "0.1.3")]
     V0_1_3,
-    #[default]
     #[value(name = "0.1.4")]
     V0_1_4,
+    #[default]
+    #[value(name = "0.1.5")]
+    V0_1_5,
 }
 
 impl Release {
@@ -39,6 +41,7 @@ impl Release {
             Self::V0_1_2 => "d58f4f50",
             Self::V0_1_3 => "f6d7e4df",
             Self::V0_1_4 => "f00a2b5b",
+            Self::V0_1_5 => "ffbb4232",
         }
     }
 }
