@@ -1,4 +1,6 @@
 //! Loads the store on its own threads, while the node verifies its snapshot and its log.
+//!
+//! The load checks each page's checksum, and leaves the digest of the whole file to that verification.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -32,7 +34,7 @@ impl Preload {
         memory.limit()?;
         let dir = folder.path().join(SNAPSHOTS);
         let (last, mut reader) =
-            raft_snapshot::preview(&dir, folder.fs(), raft_snapshot::Options::default())?;
+            raft_snapshot::preview_pages(&dir, folder.fs(), raft_snapshot::Options::default())?;
         let (done, state) = oneshot::channel();
         let activity = Arc::clone(memory.activity());
         let load = move || drop(done.send(Preloaded::read(&mut *reader, &activity)));

@@ -62,6 +62,27 @@ fn every_flipped_bit_is_found() {
 }
 
 #[test]
+fn a_preview_never_returns_a_corrupt_page() {
+    let (fs, path) = two_snapshots();
+    let whole = fs.contents(&path).unwrap();
+    for preview in [raft_snapshot::preview::<SimFs>, raft_snapshot::preview_pages::<SimFs>] {
+        let read = |contents: Vec<u8>| {
+            fs.set_contents(&path, contents).unwrap();
+            let (_, mut reader) = preview(DIR.as_ref(), &fs, SMALL)?;
+            let mut body = Vec::new();
+            reader.read_to_end(&mut body).ok()?;
+            Some(body)
+        };
+        assert_eq!(read(whole.clone()), Some(state_at(20)));
+        for offset in 0..whole.len() {
+            let mut corrupt = whole.clone();
+            corrupt[offset] ^= 1;
+            assert!(read(corrupt).is_none_or(|body| body == state_at(20)), "offset {offset}");
+        }
+    }
+}
+
+#[test]
 fn a_truncated_or_extended_file_is_found() {
     let (fs, path) = two_snapshots();
     let whole = fs.contents(&path).unwrap();
