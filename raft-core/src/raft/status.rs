@@ -95,8 +95,8 @@ pub struct PeerStatus {
     pub was_heard: bool,
     /// The round-trip time of the last heartbeat that the peer has answered.
     pub round_trip: Option<Duration>,
-    /// The time between the first and the last connection failure since the peer's match index advanced. `None` if
-    /// there was no failure, or if the peer is silent or its disk hangs.
+    /// For how long connections have kept failing since the peer's match index advanced: zero until the third
+    /// failure. `None` without a recent failure, or if the peer is silent or its disk hangs.
     pub connection_fails_for: Option<Duration>,
 }
 

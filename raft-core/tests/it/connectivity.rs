@@ -63,10 +63,12 @@ fn the_old_leader_still_campaigns_if_it_has_the_only_electable_log() {
 }
 
 #[test]
-fn a_long_stall_after_one_failure_keeps_the_leader() {
+fn a_long_stall_with_isolated_failures_keeps_the_leader() {
     let mut net = with_pending_entry(3);
-    assert_eq!(blackhole(&mut net, &[2, 3], SECOND), None);
-    assert_eq!(blackhole(&mut net, &[], MINUTE), None);
+    for quiet in [10 * SECOND, MINUTE, 10 * SECOND, MINUTE] {
+        assert_eq!(blackhole(&mut net, &[2, 2, 3, 3], SECOND), None);
+        assert_eq!(blackhole(&mut net, &[], quiet), None);
+    }
 }
 
 #[test]

@@ -23,12 +23,8 @@ const HAS_KEEPALIVES: u8 = 1;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The peer's interval is fixed, so a shorter stall timeout must not apply to keepalives.
-const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// With more bytes in flight, the caller tolerates silence for a whole stall timeout instead of half of it. Its own
-/// burst may be delaying the keepalives, and a reconnect would send that burst again.
-const BURST_BYTES: u64 = 256 << 10;
+/// On a congested link with a 2 s queue, the retransmission of one lost segment leaves a gap of up to 7 s.
+const MIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The head of a keepalive frame.
 #[derive(Serialize, Deserialize)]
@@ -113,7 +109,7 @@ async fn tick(ticks: &mut Option<Interval>) {
 /// Checks the keepalives on a connection that this node has opened.
 pub(crate) struct KeepaliveMonitor {
     is_enabled: bool,
-    stall_timeout: Duration,
+    timeout: Duration,
     /// The bytes that the peer has reported as received.
     acknowledged: u64,
     /// For how long the peer has been waiting for bytes that this node has sent, counted in keepalives.
@@ -131,7 +127,7 @@ impl KeepaliveMonitor {
     pub(crate) fn new(minor_version: u8, stall_timeout: Duration) -> Self {
         Self {
             is_enabled: minor_version >= HAS_KEEPALIVES,
-            stall_timeout: stall_timeout.max(MIN_STALL_TIMEOUT),
+            timeout: MIN_TIMEOUT.max(stall_timeout / 2),
             acknowledged: 0,
             stalled_for: Duration::ZERO,
             silent_for: Self::FIRST_STEP,
@@ -149,7 +145,7 @@ impl KeepaliveMonitor {
             let checked = tokio::select! {
                 biased;
                 frame = stream.next_frame() => frame.and_then(|frame| self.on_keepalive(&frame, sent)),
-                () = &mut self.timer => self.on_silence(sent),
+                () = &mut self.timer => self.on_silence(),
             };
             if let Err(error) = checked {
                 return error;
@@ -164,7 +160,7 @@ impl KeepaliveMonitor {
         } else {
             self.stalled_for += INTERVAL;
         }
-        if self.stalled_for >= self.stall_timeout {
+        if self.stalled_for >= self.timeout {
             return Err(ConnectionError::Stalled(self.stalled_for));
         }
         self.acknowledged = received;
@@ -173,10 +169,8 @@ impl KeepaliveMonitor {
         Ok(())
     }
 
-    fn on_silence(&mut self, sent: u64) -> Result<(), ConnectionError> {
-        let is_burst = sent.saturating_sub(self.acknowledged) > BURST_BYTES;
-        let limit = if is_burst { self.stall_timeout } else { self.stall_timeout / 2 };
-        if self.silent_for >= limit {
+    fn on_silence(&mut self) -> Result<(), ConnectionError> {
+        if self.silent_for >= self.timeout {
             return Err(ConnectionError::Stalled(self.silent_for));
         }
         self.silent_for += INTERVAL;

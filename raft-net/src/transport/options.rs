@@ -33,7 +33,7 @@ pub struct Options {
     pub handshake_timeout: Duration,
     /// A connection fails after this time without progress in a write or a snapshot transfer. After a
     /// snapshot transfer is interrupted, the sender also tries to reconnect for this long. A connection on which the
-    /// peer's keepalives stop fails after half of this time, but no sooner than after 5 s.
+    /// peer's keepalives stop fails after half of this time, but no sooner than after 8 s.
     pub stall_timeout: Duration,
     /// Pauses between attempts to connect.
     pub backoff: BackoffBounds,

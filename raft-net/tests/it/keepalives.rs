@@ -70,7 +70,7 @@ async fn forgotten_idle_connections_are_replaced_and_the_peer_is_not_reported_as
     proxy.wires.freeze("n2:1");
     sleep(SECOND).await;
     proxy.wires.repair("n2:1");
-    sleep(4 * SECOND).await;
+    sleep(7 * SECOND).await;
     for message in [heartbeat(1), append(1, b"entry")] {
         one.send(2, message.clone());
         assert_eq!(two.message().await, (1, message));
@@ -88,7 +88,7 @@ async fn a_connection_that_passes_only_keepalives_fails_and_so_does_each_attempt
     let began = Instant::now();
     one.send(2, append(1, &[0; 5000]));
     one.unreachable(2).await;
-    assert!((9 * SECOND..11 * SECOND).contains(&began.elapsed()), "{:?}", began.elapsed());
+    assert!((7 * SECOND..9 * SECOND).contains(&began.elapsed()), "{:?}", began.elapsed());
     for _ in 0..5 {
         one.unreachable(2).await;
     }
@@ -117,7 +117,7 @@ async fn a_forgotten_greeting_ends() {
     sleep(PATIENCE).await;
     assert!(timeout(PATIENCE, greeting.ended()).await.is_err());
     wires.freeze("n2:1");
-    let error = timeout(6 * SECOND, greeting.ended()).await.unwrap();
+    let error = timeout(9 * SECOND, greeting.ended()).await.unwrap();
     assert!(matches!(error, ConnectionError::Stalled(_)), "{error}");
 }
 

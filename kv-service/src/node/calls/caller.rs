@@ -238,9 +238,11 @@ impl Link {
         while idle < MOST_IDLE {
             let has_backlog = self.unanswered_bytes > MAIN_STREAM_BYTES || self.wire.is_full();
             self.needs_bypass.store(has_backlog && self.accepts_bypass, Ordering::Relaxed);
+            // A request that waits for an overdue ping stays unsent if the stream is dead, so it can be retried.
+            let awaits_ping = self.waiting.is_empty() && silent > 1;
             tokio::select! {
                 biased;
-                request = requests.recv(), if !self.wire.is_full() => match request {
+                request = requests.recv(), if !self.wire.is_full() && !awaits_ping => match request {
                     Some(request) => {
                         idle = 0;
                         self.send(request)?;

@@ -11,32 +11,54 @@ use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::NodeId;
 
-/// The first and the last connection failure since a peer's match index advanced.
+/// Fewer failures can be a coincidence during one slow transfer.
+const MIN_FAILURES: u32 = 3;
+
+/// Reports within this time describe one failure, for example of several connections.
+const SAME_FAILURE: Duration = Duration::from_secs(1);
+
+/// A connection that has held for this long works. Transports detect a dead one sooner.
+const RECOVERY_TIME: Duration = Duration::from_secs(30);
+
+/// The connection failures since a peer's match index advanced.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct ConnectionFailures {
     first: Time,
     last: Time,
+    count: u32,
 }
 
 impl ConnectionFailures {
+    /// For how long the connection has kept failing.
     pub(in crate::raft) fn duration(self) -> Duration {
-        self.last.saturating_since(self.first)
+        if self.count < MIN_FAILURES { Duration::ZERO } else { self.last.saturating_since(self.first) }
     }
 }
 
 impl Leader {
     pub(in crate::raft) fn on_connection_failure(&mut self, server: &Server, peer: NodeId) {
         let Some(progress) = self.progress.get_mut(peer) else { return };
-        if progress.match_index < server.terms.last().index {
-            let first = progress.connection_failures.map_or(server.now, |failures| failures.first);
-            progress.connection_failures = Some(ConnectionFailures { first, last: server.now });
+        if progress.match_index >= server.terms.last().index {
+            return;
+        }
+        let now = server.now;
+        let failures = progress.connection_failures.get_or_insert(ConnectionFailures {
+            first: now,
+            last: now,
+            count: 1,
+        });
+        if now >= failures.last + SAME_FAILURE {
+            failures.last = now;
+            failures.count += 1;
         }
     }
 
-    /// Forgets the failures of peers that are silent or whose disks hang, because no leader would do better.
+    /// Forgets old failures, and those of peers that are silent or whose disks hang, where no leader would do better.
     pub(super) fn excuse_connection_failures(&mut self, server: &Server) {
         for (_, peer) in self.progress.iter_mut() {
-            if !peer.is_heard(server) || peer.votes_from.is_none() {
+            let has_recovered =
+                peer.connection_failures.is_some_and(|failures| server.now >= failures.last + RECOVERY_TIME);
+            if has_recovered || !peer.is_heard(server) || peer.votes_from.is_none() {
                 peer.connection_failures = None;
             }
         }
