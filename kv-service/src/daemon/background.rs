@@ -4,6 +4,9 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use raft_core::fs::Fs;
 use raft_log::Reserve;
 
@@ -54,24 +57,30 @@ async fn tasks(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve, note: N
         }
         removal::run(node.clone(), Arc::clone(&service), note, *election_timeout).await;
     };
-    tokio::join!(
-        membership,
-        upgrade::run(Arc::clone(&service)),
-        clock::run(clock.clone(), node.clone(), *election_timeout),
-        service.run_retention(),
-        health.run(node.clone(), watches.clone(), *election_timeout),
-        // Each applied batch wakes the notifier. In its own task, that does not poll all the others.
-        Workers::default().run(watches.clone().run(node.clone(), workers.clone())),
-        workers.run(Arc::clone(budget).evict_hoarders()),
-        leases.run(node.clone(), clock),
-        follow_cluster_version(fs.clone(), dir.clone(), node.observe()),
-        disk_space::run(fs, dir.clone(), node.clone(), log_reserve),
-        service.publish_profile(),
-        service.measure_round_trips(),
-        service.detect_divergence(),
-        service.follow_memory(),
-        service.log_guards(),
-        service.run_access_saving(),
-    );
+    // Unlike `join!`, this set polls only the loops that were woken.
+    let mut loops = FuturesUnordered::from_iter([
+        boxed(membership),
+        boxed(upgrade::run(Arc::clone(&service))),
+        boxed(clock::run(clock.clone(), node.clone(), *election_timeout)),
+        boxed(service.run_retention()),
+        boxed(health.run(node.clone(), watches.clone(), *election_timeout)),
+        // Each applied batch wakes the notifier. In its own task, that does not poll this future's callers.
+        boxed(Workers::default().run(watches.clone().run(node.clone(), workers.clone()))),
+        boxed(workers.run(Arc::clone(budget).evict_hoarders())),
+        boxed(leases.run(node.clone(), clock)),
+        boxed(follow_cluster_version(fs.clone(), dir.clone(), node.observe())),
+        boxed(disk_space::run(fs, dir.clone(), node.clone(), log_reserve)),
+        boxed(service.publish_profile()),
+        boxed(service.measure_round_trips()),
+        boxed(service.detect_divergence()),
+        boxed(service.follow_memory()),
+        boxed(service.log_guards()),
+        boxed(service.run_access_saving()),
+    ]);
+    while loops.next().await.is_some() {}
     pending().await
+}
+
+fn boxed<'a>(task: impl Future + Send + 'a) -> BoxFuture<'a, ()> {
+    task.map(drop).boxed()
 }

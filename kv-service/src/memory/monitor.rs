@@ -49,8 +49,9 @@ impl Memory {
         let thread = thread::Builder::new().name("kv-memory".into()).spawn(move || {
             while let Some(pause) = memory.upgrade().map(|memory| monitor.step(&memory)) {
                 // A waiting write ends the pause early.
-                sleep(SHORTEST_PAUSE);
-                thread::park_timeout(pause.saturating_sub(SHORTEST_PAUSE));
+                let parked_at = Instant::now();
+                thread::park_timeout(pause);
+                sleep(SHORTEST_PAUSE.saturating_sub(parked_at.elapsed()));
             }
         })?;
         self.monitor.get_or_init(|| thread.thread().clone());
@@ -69,7 +70,7 @@ impl Monitor {
             measured = memory.read();
             measured.map_or(0, |reading| reading.for_writes(memory.of_members.load(Relaxed)))
         });
-        // The process can be out of descriptors. The earlier figures then stay.
+        // If the measurement fails, the earlier figures stay.
         let Some(reading) = measured else { return LONGEST_PAUSE / 10 };
         let copies = &memory.activity.copies;
         copies.set_available(reading.for_copies(copies.kept()));
@@ -103,7 +104,7 @@ impl Monitor {
         self.limit_read_at = Instant::now();
         self.cgroup = Cgroup::find();
         if matches!(memory.source, Some(Limit::OfSystem(_)))
-            && let Some(limit) = system::limit()
+            && let Some(limit) = system::limit_in(self.cgroup.as_ref())
             && memory.limit.swap(limit, Relaxed) != limit
         {
             tracing::info!("the limit of the memory is now {} MiB", limit >> 20);

@@ -72,10 +72,7 @@ impl Memory {
         };
         let mut poller = Poller::new(node);
         loop {
-            if let Some(reading) = self.read() {
-                rounds.free(self, node, &reading).await;
-            }
-            if let Some(reading) = self.read() {
+            if let Some(reading) = rounds.free(self, node).await {
                 rounds.publish(self, &reading);
                 if rounds.has_shrunk(&reading) {
                     node.trigger_snapshot().await;
@@ -141,32 +138,39 @@ async fn collect(node: &NodeHandle<Store>) {
 }
 
 impl Rounds {
-    async fn free(&mut self, memory: &Memory, node: &NodeHandle<Store>, reading: &Reading) {
+    /// Frees memory if that is due, and returns a measurement from afterwards.
+    async fn free(&mut self, memory: &Memory, node: &NodeHandle<Store>) -> Option<Reading> {
+        let mut reading = memory.read()?;
         let copies = &memory.activity.copies;
         if memory.activity.is_restoring.load(Relaxed) {
-            return;
+            return Some(reading);
         }
         if reading.is_under_pressure() {
             release_compacted(node).await;
             collect(node).await;
-        } else if self.is_quiet_after_change(copies.freed(), reading) {
+            reading = memory.read()?;
+        } else if self.is_quiet_after_change(copies.freed(), &reading) {
+            let resident_before = reading.resident;
             collect(node).await;
+            reading = memory.read()?;
             // A copy of the store can still have the freed data.
-            if copies.kept() == 0 && memory.used() + MIB > reading.resident {
+            if copies.kept() == 0 && reading.resident + MIB > resident_before {
                 self.collected_freed = self.checked_freed;
-                self.collected_resident = reading.resident;
+                self.collected_resident = resident_before;
             }
         }
         // A moved value would exist twice while a copy has it.
         if copies.is_empty()
-            && let Some(least_gain) = memory.read().and_then(|now| self.least_gain(copies.freed(), &now))
+            && let Some(least_gain) = self.least_gain(copies.freed(), &reading)
         {
             let began = Instant::now();
             self.defragmented_freed = copies.freed();
             memory.move_values(node, least_gain).await;
             self.defragmentation_time = began.elapsed();
             self.defragmented_at = Instant::now();
+            reading = memory.read()?;
         }
+        Some(reading)
     }
 
     fn is_quiet_after_change(&mut self, freed: u64, reading: &Reading) -> bool {

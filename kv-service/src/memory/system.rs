@@ -1,7 +1,10 @@
 //! Asks the kernel for the limit and the use of the memory of this process.
 
-use std::fs;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 const MIB: u64 = 1 << 20;
 
@@ -10,12 +13,17 @@ pub(super) const HUGE_PAGE_BYTES: u64 = 512 * MIB;
 
 /// Returns the lowest limit of the cgroups of this process and of the machine.
 pub(crate) fn limit() -> Option<u64> {
-    limit_below("/".as_ref())
+    limit_in(Cgroup::find().as_ref())
+}
+
+/// Like [`limit`], for a caller that has the result of [`Cgroup::find`].
+pub(super) fn limit_in(cgroup: Option<&Cgroup>) -> Option<u64> {
+    limit_below("/".as_ref(), cgroup)
 }
 
 /// `root` contains the directories `proc` and `sys`.
-fn limit_below(root: &Path) -> Option<u64> {
-    match Cgroup::below(root) {
+fn limit_below(root: &Path, cgroup: Option<&Cgroup>) -> Option<u64> {
+    match cgroup {
         Some(cgroup) => Some(cgroup.limit),
         None => machine_bytes(&read(root.join("proc/meminfo"))),
     }
@@ -114,7 +122,12 @@ pub(super) fn is_on_tmpfs(path: &Path) -> bool {
 
 /// The memory of this process that the kernel cannot reclaim. The page cache is not part of it.
 pub(super) fn resident() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
+    // The file stays open, so that a process without free descriptors can still measure.
+    static STATUS: OnceLock<File> = OnceLock::new();
+    if STATUS.get().is_none() {
+        _ = STATUS.set(File::open("/proc/self/status").ok()?);
+    }
+    let status = read_at_once(STATUS.get()?).ok()?;
     Some(kibibytes(&status, "RssAnon:")? + kibibytes(&status, "VmPTE:").unwrap_or(0))
 }
 
@@ -127,7 +140,20 @@ pub(super) fn disable_huge_pages() {
 }
 
 fn read(path: PathBuf) -> String {
-    fs::read_to_string(path).unwrap_or_default()
+    File::open(path).and_then(|file| read_at_once(&file)).unwrap_or_default()
+}
+
+/// Reads a file that the kernel generates as one record for each read at offset 0. Such a file reports no size, so
+/// `read_to_string` would need up to ten system calls.
+fn read_at_once(file: &File) -> io::Result<String> {
+    let mut buffer = vec![0; 4096];
+    loop {
+        let length = file.read_at(&mut buffer, 0)?;
+        if length < buffer.len() {
+            return Ok(String::from_utf8_lossy(&buffer[..length]).into_owned());
+        }
+        buffer.resize(2 * length, 0);
+    }
 }
 
 fn number(text: &str, name: &str) -> Option<u64> {
@@ -140,7 +166,18 @@ fn kibibytes(text: &str, name: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+
+    #[test]
+    fn a_long_file_is_read_to_its_end() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for length in [0, 4096, 20_000] {
+            fs::write(&file, "x".repeat(length)).unwrap();
+            assert_eq!(read(file.path().to_owned()).len(), length);
+        }
+    }
 
     #[test]
     fn the_lowest_limit_of_all_groups_and_of_the_machine_counts() {
@@ -148,7 +185,7 @@ mod tests {
         let write = |path: &str, text: &str| {
             fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
             fs::write(root.path().join(path), text).unwrap();
-            limit_below(root.path()).map(|bytes| bytes / MIB)
+            limit_below(root.path(), Cgroup::below(root.path()).as_ref()).map(|bytes| bytes / MIB)
         };
         assert_eq!(write("proc/self/cgroup", "0::/pods/one\n4:cpu,memory:/hidden\n"), None);
         assert_eq!(write("proc/meminfo", "MemTotal:  8140000 kB\nMemFree: 1 kB\n"), Some(7936));

@@ -27,6 +27,12 @@ use super::poller::Poller;
 /// The time between two measurements of a busy node.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// The time between two measurements while space [is ample](is_ample).
+const AMPLE_PAUSE: Duration = Duration::from_millis(500);
+
+/// More than a node writes in [`AMPLE_PAUSE`].
+const AMPLE_BYTES: u64 = 4 << 30;
+
 /// The time between two snapshots that are taken to free space, unless the log needs the space sooner.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 
@@ -42,12 +48,17 @@ const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 /// when the node has stopped.
 pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
     let mut space = DiskSpace::default();
+    let mut gauge = Gauge::default();
     let mut pace = Pace::new(Instant::now());
     let mut poller = Poller::new(&node);
     while let Some(status) = node.status().await {
         let was_low = space.is_low();
         let mut fits = false;
-        match measure(fs.clone(), dir.clone()).await {
+        if status.raft.disk_is_full || status.failed_snapshots > 0 {
+            // Another process may have filled the disk.
+            gauge.expire();
+        }
+        match gauge.read(&fs, &dir, status.next_snapshot_bytes).await {
             Ok(Space { free, reusable }) => {
                 // A file system without a size limit has the largest possible free space.
                 let available = free.saturating_add(reusable);
@@ -163,10 +174,42 @@ impl Pace {
 }
 
 /// The disk space that the next snapshot can use, in bytes.
+#[derive(Clone, Copy)]
 struct Space {
     free: u64,
     /// See [`raft_snapshot::reusable_bytes`].
     reusable: u64,
+}
+
+/// Whether the node's own writes cannot bring the free space near any threshold within [`AMPLE_PAUSE`].
+const fn is_ample(free: u64, needed: u64) -> bool {
+    free.saturating_sub(AMPLE_BYTES) / 4 > needed
+}
+
+/// Reuses a recent measurement while space is ample.
+#[derive(Default)]
+struct Gauge {
+    last: Option<(Instant, Space)>,
+}
+
+impl Gauge {
+    const fn expire(&mut self) {
+        self.last = None;
+    }
+
+    /// `needed` is the expected size of the next snapshot.
+    async fn read(&mut self, fs: &impl Fs, dir: &Path, needed: u64) -> io::Result<Space> {
+        let now = Instant::now();
+        if let Some((measured_at, space)) = self.last
+            && now < measured_at + AMPLE_PAUSE
+            && is_ample(space.free, needed)
+        {
+            return Ok(space);
+        }
+        let space = measure(fs.clone(), dir.to_owned()).await?;
+        self.last = Some((now, space));
+        Ok(space)
+    }
 }
 
 /// Measures the disk space on another thread, because a slow disk must not delay heartbeats.
@@ -245,7 +288,21 @@ fn report(dir: &Path, is_low: bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Demand, DiskSpace, Duration, Instant, Pace, Sizes};
+    use super::{Demand, DiskSpace, Duration, Gauge, Instant, Pace, Sizes, Space};
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_recent_measurement_of_ample_space_is_reused() {
+        let dir = tempfile::tempdir().unwrap();
+        let is_reused = async |free: u64, needed: u64, age_ms: u64| {
+            let mut gauge = Gauge { last: Some((Instant::now(), Space { free, reusable: 7 })) };
+            tokio::time::advance(Duration::from_millis(age_ms)).await;
+            gauge.read(&raft_core::fs::StdFs, dir.path(), needed).await.unwrap().reusable == 7
+        };
+        assert!(is_reused(9 << 30, 1 << 30, 400).await);
+        assert!(!is_reused(9 << 30, 1 << 30, 500).await);
+        assert!(!is_reused(9 << 30, 2 << 30, 0).await);
+        assert!(!is_reused(3 << 30, 0, 0).await);
+    }
 
     /// Returns the seconds of the first two snapshots. `demand` gets the second.
     fn snapshots(demand: impl Fn(u64) -> Demand) -> Vec<u64> {

@@ -6,7 +6,7 @@ use raft_core::node::{NodeHandle, Observation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogIndex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 /// The interval of an idle node. Some changes have no event, such as another process that fills the disk.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,26 +16,36 @@ pub(crate) struct Poller<M: StateMachine> {
     node: NodeHandle<M>,
     observed: watch::Receiver<Observation>,
     applied: LogIndex,
+    /// A node's loops start together, so a fixed schedule lets them share one wake-up.
+    idle_check_at: Instant,
 }
 
 impl<M: StateMachine> Poller<M> {
     pub(crate) fn new(node: &NodeHandle<M>) -> Self {
-        Self { node: node.clone(), observed: node.observe(), applied: node.applied_index() }
+        Self {
+            node: node.clone(),
+            observed: node.observe(),
+            applied: node.applied_index(),
+            idle_check_at: Instant::now(),
+        }
     }
 
     /// Waits for `interval`. Unless the loop `has_work`, also waits until the node has applied an entry or changed its
     /// role since the last check, but at most for [`IDLE_INTERVAL`].
     pub(crate) async fn wait(&mut self, interval: Duration, has_work: bool) {
-        let earliest = Instant::now() + interval;
+        let now = Instant::now();
+        while self.idle_check_at <= now {
+            self.idle_check_at += IDLE_INTERVAL;
+        }
         if !has_work {
             tokio::select! {
                 biased;
                 _ = self.node.wait_applied(self.applied.next()) => {}
                 _ = self.observed.changed() => {}
-                () = sleep(IDLE_INTERVAL) => {}
+                () = sleep_until(self.idle_check_at) => {}
             }
         }
-        sleep_until(earliest).await;
+        sleep_until(now + interval).await;
         self.observed.mark_unchanged();
         self.applied = self.node.applied_index();
     }
