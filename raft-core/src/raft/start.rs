@@ -62,7 +62,7 @@ impl Raft {
         let may_have_promised = hard_state.current_term > Term(0);
         let refuses_votes_until = if may_have_promised { now + options.election_timeout } else { Time::ZERO };
         let mut rng = Rng::new(Rng::new(seed).next_u64() ^ id.get());
-        let mut server = Server {
+        let server = Server {
             id,
             // Enforces invariant `request-once`: a random first `ReadIndex` id avoids reuse after a restart.
             next_request: rng.next_u64(),
@@ -96,6 +96,10 @@ impl Raft {
             halted: false,
             options,
         };
+        Self::start_as_follower(server)
+    }
+
+    fn start_as_follower(mut server: Server) -> Result<Self, StartError> {
         if server.damage.last_hole_through(server.snapshot.last.index).is_some() {
             server.compact(None);
         }
