@@ -15,7 +15,7 @@ use crate::page::PageFault;
 ///
 /// Restoring an older copy of the folder is unsafe. A node that has lost its vote may vote twice in one term.
 /// If a node has lost acknowledged entries, the cluster may lose committed entries.
-const ADVICE: &str = "restore this folder exactly as it last was, never an older copy: an older copy lacks votes and \
+pub(crate) const ADVICE: &str = "restore this folder exactly as it last was, never an older copy: an older copy lacks votes and \
     acknowledged entries. If that is impossible, replace this node by a new one with an empty folder and a new id, \
     through a membership change";
 

@@ -8,6 +8,8 @@
 //! Invariant (look only): an inspection changes no file, and takes no lock. It does not map files into
 //! memory, because another process may change them.
 
+pub(crate) mod salvage;
+
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::iter;
@@ -32,6 +34,7 @@ use crate::recovery::Recovery;
 use crate::report::TornTail;
 use crate::scan::Window;
 use crate::segment::{FIRST_BATCH, Segment};
+use crate::span::Span;
 
 /// The size limit of each item that [`Inspection::entries`] yields, in bytes.
 const ANSWER_BYTES: usize = 1 << 20;
@@ -86,8 +89,9 @@ pub struct DamagedEntries {
 
 /// A contiguous range of entries, found by one recovery pass.
 struct Part<F: Fs> {
-    first: LogIndex,
-    last: LogIndex,
+    span: Span,
+    /// Whether the pass has found the end of the log, instead of stopping at corruption.
+    reaches_end: bool,
     reader: LogReader<ReadOnly<F>>,
 }
 
@@ -151,6 +155,17 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
             if listing.metadata { OpenError::NoSegment { dir } } else { OpenError::NotInitialised { dir } };
         return Err(refusals.into_iter().next().unwrap_or(none));
     };
+    read_segments(&folder, node_id, &segments, sequences.last().copied(), refusals)
+}
+
+/// `newest` is the sequence number of the last file in the directory, which `segments` may lack.
+fn read_segments<F: Fs>(
+    folder: &Folder<ReadOnly<F>>,
+    node_id: NodeId,
+    segments: &[Arc<Segment<ReadOnly<F>>>],
+    newest: Option<u64>,
+    refusals: Vec<OpenError>,
+) -> Result<Inspection<F>, OpenError> {
     let contents = |segment: &Arc<Segment<_>>| SegmentContents {
         path: segment.path.clone(),
         length: segment.capacity,
@@ -167,8 +182,8 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
         parts: Vec::new(),
     };
     for contiguous in segments.chunk_by(|before, segment| before.sequence + 1 == segment.sequence) {
-        let is_end = contiguous.last().map(|segment| segment.sequence) == sequences.last().copied();
-        inspection.read(&folder, contiguous.iter().cloned().collect(), is_end)?;
+        let is_end = contiguous.last().map(|segment| segment.sequence) == newest;
+        inspection.read(folder, contiguous.iter().cloned().collect(), is_end)?;
     }
     Ok(inspection)
 }
@@ -185,7 +200,7 @@ impl<F: Fs> Inspection<F> {
         while !segments.is_empty() {
             let mut recovery = Recovery::new(Verify::All, segments.clone(), offset);
             let refusal = recovery.walk(folder).err();
-            self.add(recovery);
+            self.add(recovery, is_end && refusal.is_none());
             offset = skip_damage(&mut segments, refusal.as_ref())?;
             let is_new = |refusal: &OpenError| match refusal {
                 // `inspect` has already reported the segments that are missing between two others. If the
@@ -199,7 +214,7 @@ impl<F: Fs> Inspection<F> {
     }
 
     /// Adds the results of one recovery pass to the inspection.
-    fn add(&mut self, mut recovery: Recovery<ReadOnly<F>>) {
+    fn add(&mut self, mut recovery: Recovery<ReadOnly<F>>, reaches_end: bool) {
         for segment in &mut self.segments {
             if let Some((first, last)) = recovery.index.entries_in(segment.sequence) {
                 let ids = recovery.span.entry(first).zip(recovery.span.entry(last));
@@ -213,11 +228,10 @@ impl<F: Fs> Inspection<F> {
         }
         self.torn_tail = recovery.report.torn_tail.take().or(self.torn_tail.take());
         let damaged = damaged_ranges(&recovery);
-        let (first, last) = (recovery.span.base().index.next(), recovery.span.last().index);
         let durable = Arc::new(Durable::new(recovery.index, recovery.segments));
         let reader = LogReader::new(durable, Arc::default());
-        let part = Part { first, last, reader };
-        self.damage.extend(damaged.into_iter().filter_map(|(first, last)| match part.read(first) {
+        let part = Part { span: recovery.span, reaches_end, reader };
+        self.damage.extend(damaged.into_iter().filter_map(|(first, last)| match part.read(first, last) {
             Err(ReadFailure::Damaged { reason, .. }) => Some(DamagedEntries { first, last, reason }),
             _ => None,
         }));
@@ -227,25 +241,31 @@ impl<F: Fs> Inspection<F> {
     /// Reads all entries, in the order of the segments. Each item contains contiguous blocks, or names a
     /// damaged entry. The next item continues after these blocks or after the damaged entry.
     pub fn entries(&self) -> impl Iterator<Item = Result<Vec<Block>, ReadFailure>> {
-        self.parts.iter().flat_map(|part| {
-            let mut next = part.first;
-            iter::from_fn(move || {
-                let answer = (next <= part.last).then(|| part.read(next))?;
-                let read_through = match &answer {
-                    Ok(blocks) => blocks.last().map(Block::last_index),
-                    Err(ReadFailure::Damaged { index, .. }) => Some(*index),
-                    Err(_) => None,
-                };
-                next = read_through.unwrap_or(part.last).next();
-                Some(answer)
-            })
-        })
+        self.parts.iter().flat_map(|part| part.entries(part.span.base().index.next(), part.span.last().index))
     }
 }
 
 impl<F: Fs> Part<F> {
-    fn read(&self, from: LogIndex) -> Result<Vec<Block>, ReadFailure> {
-        self.reader.read(ReadRequest { id: 0, from, through: self.last, max_bytes: ANSWER_BYTES })
+    fn read(&self, from: LogIndex, through: LogIndex) -> Result<Vec<Block>, ReadFailure> {
+        self.reader.read(ReadRequest { id: 0, from, through, max_bytes: ANSWER_BYTES })
+    }
+
+    fn entries(
+        &self,
+        from: LogIndex,
+        through: LogIndex,
+    ) -> impl Iterator<Item = Result<Vec<Block>, ReadFailure>> {
+        let mut next = from;
+        iter::from_fn(move || {
+            let answer = (next <= through).then(|| self.read(next, through))?;
+            let read_through = match &answer {
+                Ok(blocks) => blocks.last().map(Block::last_index),
+                Err(ReadFailure::Damaged { index, .. }) => Some(*index),
+                Err(_) => None,
+            };
+            next = read_through.unwrap_or(through).next();
+            Some(answer)
+        })
     }
 }
 

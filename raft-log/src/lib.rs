@@ -45,6 +45,8 @@ mod writer;
 
 pub use batch::{BatchFault, BatchKind};
 pub use error::{Action, Damage, IoFailure, OpenError, ReadError, WriteError};
+#[doc(hidden)]
+pub use inspect::salvage::{Salvage, salvage};
 pub use inspect::{DamagedEntries, Inspection, MetadataContents, SegmentContents, inspect, inspect_metadata};
 pub use log::SegmentedLog;
 pub use map::release_free_memory;

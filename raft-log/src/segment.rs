@@ -37,7 +37,7 @@ const MAGIC: Magic = Magic(*b"RAFTSEGM");
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// The error number with which the operating system reports an unreadable sector.
-const EIO: i32 = 5;
+pub(crate) const EIO: i32 = 5;
 
 /// Offset of the first batch.
 pub(crate) const FIRST_BATCH: u64 = PAGE as u64;

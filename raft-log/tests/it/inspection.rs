@@ -2,8 +2,10 @@
 
 use std::path::Path;
 
+use raft_core::EntryId;
+use raft_core::fs::{File, Fs};
 use raft_core::testing::SimFs;
-use raft_log::{OpenError, inspect, inspect_metadata};
+use raft_log::{OpenError, inspect, inspect_metadata, salvage};
 
 use crate::support::{DIR, node_id};
 use crate::world::{Step, World, entries_of};
@@ -93,4 +95,30 @@ fn a_damaged_copy_of_the_vote_is_named_and_the_other_one_is_used() {
 fn a_folder_without_a_log_is_an_error() {
     let fs = SimFs::new(9);
     assert!(matches!(inspect(Path::new(DIR), fs), Err(OpenError::NotInitialised { .. })));
+}
+
+#[test]
+fn a_salvage_after_a_flipped_bit_in_any_page_keeps_a_prefix_and_reports_the_rest() {
+    let mut world = world();
+    world.close();
+    let dir = Path::new(DIR);
+    let written = world.recovered().entries.clone();
+    let last = world.recovered().last();
+    for name in world.fs.read_dir(dir).unwrap() {
+        let path = dir.join(&name);
+        let pages = world.fs.open(&path, false).unwrap().len().unwrap() as usize / 4096;
+        for offset in (0..pages).flat_map(|page| [0, 24, 40, 80, 200].map(|byte| page * 4096 + byte)) {
+            let flip = || world.fs.flip_bit(&path, offset * 8).unwrap();
+            flip();
+            let log = salvage(dir, world.fs.clone()).unwrap();
+            let kept = entries_of(&log.continuation(EntryId::ZERO).collect::<Vec<_>>());
+            assert!(written.starts_with(&kept), "{name}, offset {offset}");
+            assert!(log.last() == last || log.has_lost_end, "{name}, offset {offset}");
+            if kept != written {
+                assert!(offset >= 4096, "the header of {name} has cost entries");
+                assert!(!log.problems.is_empty(), "{name}, offset {offset}");
+            }
+            flip();
+        }
+    }
 }

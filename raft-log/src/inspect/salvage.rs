@@ -1,0 +1,193 @@
+//! Finds the entries of a corrupt log that continue a snapshot. Like an inspection, a salvage changes no file.
+//!
+//! Invariant (one history): the entries come from one recovery pass, and end before the first corrupt entry. The
+//! batches between two passes are lost, and may have truncated the log, so joining passes could mix two histories.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_core::block::Block;
+use raft_core::configuration::Configuration;
+use raft_core::fs::{File, Fs};
+use raft_core::{EntryId, LogIndex, NodeId};
+
+use super::{Inspection, Part, inspect_metadata, read_segments};
+use crate::batch::{BatchFault, BatchHeader};
+use crate::error::{ADVICE, Action, IoFailure, OpenError};
+use crate::folder::Folder;
+use crate::page::{PAGE, PageFault};
+use crate::read_only::ReadOnly;
+use crate::scan::Window;
+use crate::segment::{EIO, FIRST_BATCH, Header, Segment};
+
+/// Stands in for a lost node id. See [`open_without_header`].
+const ANY_NODE: NodeId = NodeId::new(1).expect("not zero");
+
+/// The readable part of a log.
+pub struct Salvage<F: Fs> {
+    /// The node that has written the log, if any file still names it.
+    pub node_id: Option<NodeId>,
+    /// Describes each corrupt or missing part of the files, even if it has cost no entry.
+    pub problems: Vec<String>,
+    /// Whether the log may have continued after [`last`](Self::last).
+    pub has_lost_end: bool,
+    log: Inspection<F>,
+}
+
+/// Reads what is left of the log in `dir`, which no process may be writing.
+///
+/// # Errors
+/// The operator can avoid the loss: a file is inaccessible, has a newer format, or belongs to another node.
+pub fn salvage<F: Fs>(dir: &Path, fs: F) -> Result<Salvage<F>, OpenError> {
+    let folder = Folder::new(ReadOnly(fs.clone()), dir);
+    let listing = folder.list()?.unwrap_or_default();
+    let mut refusals = Vec::new();
+    let mut node_id = None;
+    if listing.metadata {
+        match inspect_metadata(dir, fs).and_then(|metadata| metadata.newest) {
+            Ok((id, _)) => node_id = Some(id),
+            Err(refusal) => refusals.push(refusal),
+        }
+    } else {
+        refusals.push(OpenError::MetadataMissing { dir: dir.to_owned(), segments: listing.segments.len() });
+    }
+    if listing.segments.is_empty() {
+        refusals.push(OpenError::NoSegment { dir: dir.to_owned() });
+    }
+    for pair in listing.segments.windows(2).filter(|pair| pair[0] + 1 != pair[1]) {
+        refusals.push(OpenError::MissingSegment { path: folder.segment_path(pair[0] + 1) });
+    }
+    let mut segments = Vec::new();
+    let mut is_truncated = false;
+    for &sequence in &listing.segments {
+        let opened = Segment::open(&folder, node_id, sequence, false);
+        is_truncated = matches!(opened, Err(OpenError::FileLength { .. }));
+        match opened {
+            Ok(segment) => {
+                node_id = Some(segment.owner);
+                segments.push(Arc::new(segment));
+            }
+            // The header is intact, and names another segment.
+            Err(refusal @ OpenError::SegmentHeader { fault: PageFault::Field { .. }, .. }) => {
+                refusals.push(refusal)
+            }
+            Err(refusal) => {
+                refusals.push(refusal);
+                segments.extend(open_without_header(&folder, sequence, &segments)?.map(Arc::new));
+            }
+        }
+    }
+    segments.iter().for_each(|segment| segment.publish(segment.capacity));
+    let newest = listing.segments.last().copied();
+    let mut log = read_segments(&folder, node_id.unwrap_or(ANY_NODE), &segments, newest, refusals)?;
+    let reaches_end = log.parts.last().is_some_and(|part| part.reaches_end);
+    let has_lost_end = !reaches_end || is_truncated || log.torn_tail.is_some();
+    log.parts.retain(|part| part.span.last() != EntryId::ZERO);
+    Ok(Salvage { node_id, problems: take_problems(&mut log)?, has_lost_end, log })
+}
+
+impl<F: Fs> Salvage<F> {
+    /// The newest entry of which the files have a trace.
+    pub fn last(&self) -> EntryId {
+        self.log.parts.last().map_or(EntryId::ZERO, |part| part.span.last())
+    }
+
+    /// The newest readable configuration.
+    pub fn configuration(&self) -> Option<&Configuration> {
+        self.log.configuration.as_ref().map(|(_, configuration)| configuration)
+    }
+
+    /// The contiguous, intact entries that follow `snapshot`.
+    pub fn continuation(&self, snapshot: EntryId) -> impl Iterator<Item = Block> {
+        let parts = &self.log.parts;
+        let found = parts.iter().rposition(|part| part.span.entry(snapshot.index) == Some(snapshot));
+        let reads = found.into_iter().flat_map(move |at| {
+            let limits = parts[at + 1..].iter().map(|later| parts[at].last_not_replaced_by(later));
+            let through = limits.fold(parts[at].span.last().index, LogIndex::min);
+            parts[at].entries(snapshot.index.next(), through)
+        });
+        reads.map_while(Result::ok).flatten()
+    }
+
+    /// All intact entries after `index`, with gaps.
+    pub fn readable_after(&self, index: LogIndex) -> impl Iterator<Item = Block> {
+        let reads = self.log.parts.iter().flat_map(move |part| {
+            part.entries(index.max(part.span.base().index).next(), part.span.last().index)
+        });
+        reads.flatten().flatten()
+    }
+}
+
+impl<F: Fs> Part<F> {
+    /// A later part that starts within this one proves a truncation.
+    fn last_not_replaced_by(&self, later: &Self) -> LogIndex {
+        let base = later.span.base();
+        if self.span.entry(base.index).is_some_and(|own| own != base) {
+            base.index.prev()
+        } else {
+            base.index
+        }
+    }
+}
+
+/// Opens a segment whose header is corrupt or whose length has changed.
+///
+/// The salt and the node id change all batch checksums of a segment by the same bits, because a CRC is linear. So the first
+/// batch reveals a salt that works with [`ANY_NODE`], and the checksum of the second batch confirms it.
+fn open_without_header<F: Fs>(
+    folder: &Folder<F>,
+    sequence: u64,
+    earlier: &[Arc<Segment<F>>],
+) -> Result<Option<Segment<F>>, IoFailure> {
+    let path = folder.segment_path(sequence);
+    let open = |salt| {
+        let file = folder.open(&path)?;
+        let length = file.len().map_err(IoFailure::on(Action::Read, &path))?;
+        let header = Header { sequence, owner: ANY_NODE, capacity: length - length % PAGE as u64, salt };
+        Ok::<_, IoFailure>(Segment::new(header, path.clone(), file))
+    };
+    let salt = match Window::new(&open(0)?).header(FIRST_BATCH)? {
+        Err(BatchFault::HeaderChecksum { found, expected }) => found ^ expected,
+        _ => 0,
+    };
+    let segment = open(salt)?;
+    let Some(first) = header_at(&segment, FIRST_BATCH)? else { return Ok(None) };
+    let second = header_at(&segment, FIRST_BATCH + first.disk_bytes())?;
+    if second.is_none_or(|second| second.check_link(first.next_link()).is_err()) {
+        return Ok(None);
+    }
+    // An unused segment in a recycled file has the batches of an old segment, which pass the same test.
+    for other in earlier {
+        if header_at(other, FIRST_BATCH)?.is_some_and(|header| header.sequence >= first.sequence) {
+            return Ok(None);
+        }
+    }
+    Ok(Some(segment))
+}
+
+fn header_at<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<Option<BatchHeader>, IoFailure> {
+    Ok(Window::new(segment).header(offset)?.ok())
+}
+
+/// Fails for a refusal that is not due to corruption.
+fn take_problems<F: Fs>(log: &mut Inspection<F>) -> Result<Vec<String>, OpenError> {
+    let mut problems = Vec::new();
+    for refusal in log.refusals.drain(..) {
+        match &refusal {
+            OpenError::Io(failure) if failure.source.raw_os_error() != Some(EIO) => return Err(refusal),
+            OpenError::NewerFormat { .. } | OpenError::Configuration { .. } | OpenError::Foreign { .. } => {
+                return Err(refusal);
+            }
+            _ => problems.push(refusal.to_string().replace(&format!("; {ADVICE}"), "")),
+        }
+    }
+    problems.extend(log.damage.iter().map(|damage| damage.reason.to_string()));
+    if let Some(torn) = &log.torn_tail {
+        let path = torn.path.display();
+        problems.push(format!(
+            "{path}, offset {}: the last write is incomplete or corrupt: {}",
+            torn.offset, torn.fault
+        ));
+    }
+    Ok(problems)
+}
