@@ -130,6 +130,7 @@ pub fn recover_alone(
 ) -> Result<Recovery, RecoveryError> {
     let newest = configurations(recovered, snapshot).next();
     if !recovered.starts_after(snapshot.last)
+        && recovered.damaged.iter().all(|index| *index <= snapshot.last.index)
         && newest.is_some_and(|(_, newest)| newest.quorum().voters() == [id])
     {
         return Err(RecoveryError::Alone { id });

@@ -139,8 +139,14 @@ fn nodes_that_cannot_continue_alone_are_refused() {
     assert_eq!(not_member, Err(RecoveryError::NoMember { id: id(4), index: LogIndex(1) }));
     let single = Configuration::new(1, vec![member(1, MemberRole::Voter), member(2, MemberRole::Learner)]);
     let configurations = vec![(LogIndex(1), single.unwrap())];
-    let refused = alone(&Recovered { configurations, ..recovered() });
-    assert_eq!(refused, Err(RecoveryError::Alone { id: id(1) }));
+    let mut only_voter = Recovered { configurations, ..recovered() };
+    assert_eq!(alone(&only_voter), Err(RecoveryError::Alone { id: id(1) }));
+    only_voter.damaged = vec![LogIndex(4)];
+    assert_eq!(
+        alone(&only_voter),
+        Err(RecoveryError::Damaged { index: LogIndex(4) }),
+        "it cannot just start"
+    );
     let damaged = Recovered { damaged: vec![LogIndex(4), LogIndex(6)], ..recovered() };
     assert_eq!(alone(&damaged), Err(RecoveryError::Damaged { index: LogIndex(4) }));
     let without_snapshot = Recovered { base: entry(1, 2), configurations: Vec::new(), ..recovered() };
