@@ -117,7 +117,10 @@ pub(crate) async fn file(api: &Api, query: Option<&str>) -> Response<Outgoing> {
     let length = download.length;
     let mut response = Encoding::Json.stream(&api.client.memory, |answers| {
         in_task(api.service.workers(), async move {
-            download.pass_on(&answers, |part, _left| answers.send_part(part)).await
+            answers.begin_message();
+            download.pass_on(&answers, |part, _left| answers.send_part(part)).await?;
+            answers.end_message();
+            Ok(())
         })
     });
     let headers = response.headers_mut();

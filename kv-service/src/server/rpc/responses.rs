@@ -1,6 +1,8 @@
 //! The body of an HTTP response: a complete answer, or a stream to which a handler adds answers.
+//!
+//! Invariant (whole messages): a response never ends inside a message. Clients would take that for a malformed message,
+//! so the body fails instead, which resets an HTTP/2 stream and closes an HTTP/1 connection.
 
-use std::convert::Infallible;
 use std::mem;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,6 +35,11 @@ pub(crate) enum Outgoing {
     Stream(Box<Stream>),
 }
 
+/// A handler has failed with this code after it had sent a part of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the response has failed in the middle of a message: {0:?}")]
+pub(crate) struct Interrupted(pub(crate) Code);
+
 /// A future that produces the answers of a stream. The connection polls the future only while it
 /// sends the response. If the client cancels the call, the connection drops both the response and
 /// the handler.
@@ -42,8 +49,8 @@ pub(crate) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send
 pub(crate) struct Stream {
     handler: Option<Handler>,
     answers: Answers,
-    /// The gRPC trailers, which follow the last answer. `None` until the handler has ended.
-    trailers: Option<HeaderMap>,
+    /// The gRPC trailers or the interruption, which follow the last answer. `None` until the handler has ended.
+    ending: Option<Result<HeaderMap, Interrupted>>,
     /// The HTTP status of a JSON stream that has failed with no answer waiting.
     failure: Option<StatusCode>,
     _memory: Share,
@@ -67,6 +74,7 @@ struct State {
     ready: Bytes,
     /// Whether the answers are lines of JSON.
     has_lines: bool,
+    is_inside_message: bool,
     /// Grows while the client reads.
     progress: u64,
     reader: Option<Waker>,
@@ -134,7 +142,17 @@ impl Answers {
         });
     }
 
-    /// Adds encoded messages, or a part of one, to the stream.
+    /// Announces a message in several parts. If the handler ends before [`end_message`](Self::end_message), the response is
+    /// [`Interrupted`].
+    pub(crate) fn begin_message(&self) {
+        self.state().is_inside_message = true;
+    }
+
+    pub(crate) fn end_message(&self) {
+        self.state().is_inside_message = false;
+    }
+
+    /// Adds encoded messages to the stream or, after [`begin_message`](Self::begin_message), a part of one.
     pub(crate) fn send_part(&self, part: impl Into<Vec<u8>>) {
         let mut part = part.into();
         self.add(
@@ -217,7 +235,7 @@ impl Drop for Buffer {
 
 impl Stream {
     pub(crate) fn new(handler: Handler, answers: Answers, _memory: Share) -> Self {
-        Self { handler: Some(handler), answers, trailers: None, failure: None, _memory }
+        Self { handler: Some(handler), answers, ending: None, failure: None, _memory }
     }
 
     /// Runs the handler until it has added an answer, or has ended.
@@ -249,19 +267,25 @@ impl Stream {
         self.answers.backpressure().unread()
     }
 
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Interrupted>>> {
         ready!(self.poll_answer(context));
-        Poll::Ready(
-            self.answers.take().map(Frame::data).or_else(|| self.trailers.take().map(Frame::trailers)),
-        )
+        Poll::Ready(match self.answers.take() {
+            Some(data) => Some(Ok(Frame::data(data))),
+            None => self.ending.take().map(|ending| ending.map(Frame::trailers)),
+        })
     }
 
     fn end(&mut self, result: Result<(), Status>) {
+        let is_inside_message = self.answers.state().is_inside_message;
         match (self.answers.0.encoding, result) {
+            (_, result) if is_inside_message => {
+                self.ending =
+                    Some(Err(Interrupted(result.err().map_or(Code::Internal, |status| status.code))));
+            }
             (Encoding::Grpc, result) => {
                 let mut trailers = HeaderMap::with_capacity(2);
                 add_result(&mut trailers, result.as_ref().copied());
-                self.trailers = Some(trailers);
+                self.ending = Some(Ok(trailers));
             }
             (Encoding::Json, Err(status)) => {
                 self.failure = (self.unread() == 0).then(|| status.http());
@@ -274,12 +298,12 @@ impl Stream {
 
 impl Body for Outgoing {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = Interrupted;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, Interrupted>>> {
         let frame = match &mut *self {
             Self::Text(text) if text.is_empty() => None,
             Self::Text(text) => Some(Frame::data(mem::take(text))),
@@ -294,10 +318,7 @@ impl Body for Outgoing {
                 add_result(&mut trailers, Ok(()));
                 Some(Frame::trailers(trailers))
             }
-            Self::Stream(stream) => match stream.poll(context) {
-                Poll::Ready(frame) => frame,
-                Poll::Pending => return Poll::Pending,
-            },
+            Self::Stream(stream) => return stream.poll(context),
         };
         Poll::Ready(frame.map(Ok))
     }

@@ -229,9 +229,12 @@ impl Long {
         }
         // The head and the pages can be encoded separately, because Protobuf decodes concatenated
         // messages as one merged message.
+        answers.begin_message();
         answers.send_part(prefix(length));
         answers.send_part(head.encode_to_vec());
-        pages.send(&answers, |kvs, _end| part(kvs).encode_to_vec()).await
+        pages.send(&answers, |kvs, _end| part(kvs).encode_to_vec()).await?;
+        answers.end_message();
+        Ok(())
     }
 }
 
@@ -254,8 +257,10 @@ async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Res
         }
         mem::take(&mut text)
     };
+    answers.begin_message();
     pages.send(answers, encode).await?;
     answers.send_part("]}");
+    answers.end_message();
     Ok(())
 }
 

@@ -169,6 +169,7 @@ impl LongRevision {
         head: &WatchResponse,
         length: usize,
     ) -> Result<(), Status> {
+        answers.begin_message();
         // Protobuf decodes concatenated messages as one merged message.
         answers.send_part(prefix(head.encoded_len() + length));
         answers.send_part(head.encode_to_vec());
@@ -176,6 +177,7 @@ impl LongRevision {
         while let Some(events) = parts.next().await? {
             answers.send_part(WatchResponse { events, ..Default::default() }.encode_to_vec());
         }
+        answers.end_message();
         Ok(())
     }
 
@@ -207,6 +209,7 @@ impl LongRevision {
                 // The comma remains, because the end of the response replaces the last one.
                 let comma = text.split_off(text.len() - 1);
                 text.shrink_to_fit();
+                answers.begin_message();
                 answers.send_part(mem::replace(&mut text, comma));
             }
         }
@@ -214,6 +217,7 @@ impl LongRevision {
         text.extend_from_slice(b"]}}\n");
         text.shrink_to_fit();
         answers.send_part(text);
+        answers.end_message();
         Ok(())
     }
 }

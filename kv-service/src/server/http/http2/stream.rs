@@ -15,8 +15,8 @@ use super::wakers::{StreamWaker, Woken};
 use crate::limits::{HTTP2_CALL_COST_BYTES, MAX_HTTP2_OUTPUT_BYTES, MAX_UNREAD_BYTES};
 use crate::server::http::calls::running_use;
 use crate::server::rpc::body::{Incoming, Pipe};
-use crate::server::rpc::responses::Outgoing;
-use crate::server::rpc::status::{self, Status, add_result, result_code};
+use crate::server::rpc::responses::{Interrupted, Outgoing};
+use crate::server::rpc::status::{self, result_code};
 use crate::service::{Account, GrpcCall, Share, Use};
 
 pub(super) struct Stream<F> {
@@ -165,20 +165,21 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         })
     }
 
-    /// Ends a stalled response.
+    /// Ends a stalled response, whose window can have closed anywhere in a message.
     pub(super) fn abort(&mut self, out: &mut Output) {
-        if self.counted.is_some() {
-            let text =
-                "the node has executed the call, but has dropped the unread answer because memory is short";
-            let mut trailers = HeaderMap::new();
-            add_result(&mut trailers, Err(&Status::new(status::Code::Unavailable, text)));
-            out.headers(self.id, None, &trailers, true);
-            self.end(&trailers);
-        } else {
-            // JSON has no trailers, so only a reset shows that the response is incomplete.
-            out.reset(self.id, Code::Internal);
-            self.has_whole_request = true;
+        self.reset(status::Code::Unavailable, out);
+    }
+
+    /// gRPC clients report `CANCEL` after their deadline as a timeout, and etcd's client resumes its watches after
+    /// `INTERNAL_ERROR`. `REFUSED_STREAM` would claim that the request had no effect.
+    fn reset(&mut self, result: status::Code, out: &mut Output) -> Progress {
+        let code = if result == status::Code::DeadlineExceeded { Code::Cancel } else { Code::Internal };
+        out.reset(self.id, code);
+        self.has_whole_request = true;
+        if let Some(call) = self.counted.take() {
+            call.end(result as usize);
         }
+        Progress::Done
     }
 
     /// Counts the result, which is in the last headers of the response.
@@ -235,9 +236,13 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                         self.waiting = None;
                         return Progress::Waits;
                     };
-                    let Some(Ok(frame)) = frame else {
-                        out.frame(DATA, END_STREAM, self.id, &[]);
-                        return Progress::Done;
+                    let frame = match frame {
+                        Some(Ok(frame)) => frame,
+                        Some(Err(Interrupted(result))) => return self.reset(result, out),
+                        None => {
+                            out.frame(DATA, END_STREAM, self.id, &[]);
+                            return Progress::Done;
+                        }
                     };
                     if let Some(trailers) = frame.trailers_ref() {
                         out.headers(self.id, None, trailers, true);

@@ -8,6 +8,8 @@ use super::*;
 use crate::limits::windows::{STREAM_WINDOW_BYTES, WINDOW_GROWTH_BYTES};
 use crate::limits::{MAX_DISCARDED_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEOUT};
 use crate::memory::Clients;
+use crate::server::rpc::framing::Encoding;
+use crate::server::rpc::status::{self, Status};
 use crate::service::Budget;
 
 type Answer = Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
@@ -141,6 +143,50 @@ fn a_mistake_in_one_call_ends_only_that_call() {
     assert_eq!(peer.take(HEADERS), b"\x08\x03400");
     peer.send(HEADERS, END_HEADERS, 5, &[POST, &[0x93; 1000]].concat());
     assert_eq!((peer.take(HEADERS), peer.budget.used()), (b"\x08\x03431".to_vec(), 0));
+}
+
+#[test]
+fn a_response_that_fails_inside_a_message_is_reset() {
+    for (encoding, is_whole, result, expected) in [
+        (Encoding::Grpc, false, status::Code::DeadlineExceeded, Some(Code::Cancel)),
+        (Encoding::Grpc, false, status::Code::Unavailable, Some(Code::Internal)),
+        (Encoding::Json, false, status::Code::Unavailable, Some(Code::Internal)),
+        (Encoding::Grpc, true, status::Code::Unavailable, None),
+    ] {
+        let account = Budget::new(8 << 20).open_account();
+        let answer = |_| {
+            std::future::ready(encoding.stream(&account, |answers| async move {
+                answers.begin_message();
+                answers.send_part("part");
+                if is_whole {
+                    answers.end_message();
+                }
+                Err(Status::new(result, "failed"))
+            }))
+        };
+        let mut session = Session::new(Resources::of(Arc::clone(&account)), answer);
+        let mut request = Output::default();
+        request.frame(HEADERS, END_HEADERS | END_STREAM, 1, POST);
+        session.receive(&mut &[PREFACE, &request.bytes].concat()[..]).unwrap();
+        session.run_calls();
+        let mut rest = &session.out.bytes[..];
+        let last = std::iter::from_fn(|| Frame::split(&mut rest).unwrap()).last().unwrap();
+        match expected {
+            Some(code) => assert_eq!((last.kind, last.payload[3]), (RST_STREAM, code as u8)),
+            None => assert_eq!(last.kind, HEADERS),
+        }
+    }
+}
+
+#[test]
+fn a_stalled_grpc_response_is_reset() {
+    let mut peer = Peer::new();
+    peer.send(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 10]);
+    peer.send(HEADERS, END_HEADERS, 1, b"\x83\x86\x04\x14/etcdserverpb.KV/Put");
+    peer.send(DATA, END_STREAM, 1, &[0; 100]);
+    assert_eq!(peer.take(DATA).len(), 10);
+    peer.session.end_stalled(std::time::Duration::ZERO, 1);
+    assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::Internal as u8]);
 }
 
 const GROWN_WINDOW: usize = STREAM_WINDOW_BYTES + WINDOW_GROWTH_BYTES;
