@@ -172,8 +172,7 @@ const _: () = assert!(MIN_RESULT_RESERVATION_BYTES <= MAX_RESULT_RESERVATION_BYT
 /// The pause before the next `accept` after one has failed, for example because of too many open files.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A node without memory for connections still accepts this many clients. It closes connections down to half as many, so that an
-/// operator can still delete keys.
+/// A node without memory for connections still accepts this many clients. It closes connections down to half as many.
 pub(crate) const MIN_CONNECTIONS_WITHOUT_MEMORY: u32 = 128;
 
 /// The maximum lifetime of a connection that is restricted to health checks. The number of connections is

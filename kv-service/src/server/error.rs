@@ -49,6 +49,8 @@ pub(crate) enum ConnectionError {
         "the client holds memory that other clients need, in unread answers, incomplete requests or open streams"
     )]
     Evicted,
+    #[error("the node has no memory for the watch of another connection")]
+    NoMemory,
     #[error(transparent)]
     Http(#[from] hyper::Error),
     #[error(transparent)]
@@ -61,6 +63,10 @@ impl ConnectionError {
         match self {
             // A truncated frame is normal when a client crashes, so it needs no warning.
             Self::Frame(FrameError::Truncated { .. }) => false,
+            // After an unanswered hello, current clients try protocol 0 to find out whether the node is that old.
+            Self::Refused(HelloRefusal::Protocol { client, .. }) if client.newest == 0 => false,
+            // The server warns about all of these connections together.
+            Self::NoMemory => false,
             // The listener logs a refused certificate.
             Self::Io(_) => false,
             Self::NoHello(_) | Self::Left | Self::Stalled(_) | Self::TooSlow(_) | Self::Http(_) => false,

@@ -60,6 +60,8 @@ pub(crate) enum Caller {
 pub(crate) enum Capacity {
     /// The connection is accepted.
     Free,
+    /// The node lacks memory for another client, but briefly serves the requests with which an operator frees some.
+    NoMemory,
     /// The connection is refused. An HTTP client can still check the health of the node.
     Full { most: u32 },
     /// The connection belongs to the port for metrics and probes, which has its own limit.

@@ -29,6 +29,8 @@ use std::future::pending;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use raft_net::connector::{Accepted, Access, BoxStream, Listener};
@@ -43,6 +45,7 @@ use native::Connection;
 pub(crate) use rpc::policy::Policy;
 use rpc::{Api, Scope};
 
+use crate::limits::eviction::OPERATOR_CONNECTION_TIMEOUT;
 use crate::limits::guards::GUARD_REMINDER;
 use crate::limits::{ACCEPT_BACKOFF, MIN_CONNECTIONS_WITHOUT_MEMORY, RESTRICTED_CONNECTION_TIMEOUT};
 use crate::service::{Client, Service};
@@ -86,12 +89,18 @@ impl Monitoring {
 }
 
 /// Above the limit, a new connection replaces the oldest one. So idle connections cannot make a probe fail.
+/// Refused clients go first, because they reconnect at once, and would displace an operator who is still logging in.
 #[derive(Default)]
 struct NewestConnections {
     most: usize,
     tasks: JoinSet<()>,
     /// The tasks that are not aborted, from the oldest to the newest.
-    order: VecDeque<AbortHandle>,
+    order: VecDeque<Restricted>,
+}
+
+struct Restricted {
+    task: AbortHandle,
+    was_refused: Arc<AtomicBool>,
 }
 
 impl NewestConnections {
@@ -102,13 +111,14 @@ impl NewestConnections {
         }
     }
 
-    fn admit(&mut self, connection: impl Future<Output = ()> + Send + 'static) {
-        self.order.retain(|task| !task.is_finished());
-        self.order.push_back(self.tasks.spawn(connection));
+    fn admit(&mut self, connection: impl Future<Output = ()> + Send + 'static, was_refused: Arc<AtomicBool>) {
+        self.order.retain(|open| !open.task.is_finished());
+        let refused = self.order.iter().position(|open| open.was_refused.load(Relaxed));
+        self.order.push_back(Restricted { task: self.tasks.spawn(connection), was_refused });
         if self.order.len() > self.most
-            && let Some(oldest) = self.order.pop_front()
+            && let Some(replaced) = self.order.remove(refused.unwrap_or(0))
         {
-            oldest.abort();
+            replaced.task.abort();
         }
     }
 }
@@ -117,7 +127,7 @@ impl NewestConnections {
 #[derive(Default)]
 pub(crate) struct Clients {
     connections: JoinSet<()>,
-    /// The connections beyond the limit, which get only probes and refusals.
+    /// The connections beyond the limit, which serve only probes and operators.
     turned_away: NewestConnections,
 }
 
@@ -162,11 +172,13 @@ impl Server {
         }
     }
 
-    /// Without memory for further connections, those that the node has are its limit.
-    fn connection_limit(&mut self) -> u32 {
+    fn capacity(&mut self) -> Capacity {
         let open = self.clients.connections.len() as u32;
+        if open >= self.max_clients {
+            return Capacity::Full { most: self.max_clients };
+        }
         if open < MIN_CONNECTIONS_WITHOUT_MEMORY || self.context.service.parts().memory.admits_connections() {
-            return self.max_clients;
+            return Capacity::Free;
         }
         if self.warned_at.is_none_or(|at| at.elapsed() >= GUARD_REMINDER) {
             self.warned_at = Some(Instant::now());
@@ -175,28 +187,29 @@ impl Server {
                 "refusing new connections for lack of memory: close some, or give the node more memory"
             );
         }
-        open
+        Capacity::NoMemory
     }
 
     fn admit(&mut self, accepted: Accepted, shared: Option<&Handle>) {
-        let most = self.connection_limit();
-        if self.clients.connections.len() < most as usize {
-            let connection = self.connection(accepted, Capacity::Free);
+        let capacity = self.capacity();
+        let was_refused = Arc::default();
+        let connection = self.connection(accepted, capacity, Arc::clone(&was_refused));
+        if capacity == Capacity::Free {
             let (tasks, workers) = (&mut self.clients.connections, self.context.service.workers());
             match shared {
                 Some(thread) => tasks.spawn_on(placement::share_thread(workers.clone(), connection), thread),
                 None => tasks.spawn(connection),
             };
         } else {
-            let connection = self.connection(accepted, Capacity::Full { most });
-            self.clients.turned_away.admit(connection);
+            self.clients.turned_away.admit(connection, was_refused);
         }
     }
 
     fn admit_monitor(&mut self, accepted: Accepted) {
-        let connection = self.connection(accepted, Capacity::Monitoring);
+        let was_refused = Arc::default();
+        let connection = self.connection(accepted, Capacity::Monitoring, Arc::clone(&was_refused));
         if let Some(monitoring) = &mut self.monitoring {
-            monitoring.connections.admit(connection);
+            monitoring.connections.admit(connection, was_refused);
         }
     }
 
@@ -205,14 +218,19 @@ impl Server {
         &self,
         accepted: Accepted,
         capacity: Capacity,
+        was_refused: Arc<AtomicBool>,
     ) -> Pin<Box<impl Future<Output = ()> + use<>>> {
         let Accepted { stream, remote, access } = accepted;
         let (context, policy) = (self.context.clone(), Arc::clone(&self.policy));
         let client = context.service.connect(remote.parse().ok());
+        if capacity != Capacity::Free {
+            client.memory.mark_restricted();
+        }
         Box::pin(async move {
             let ended = tokio::select! {
                 biased;
-                ended = serve(stream, access, capacity, Arc::clone(&client), context, policy) => ended,
+                ended = serve(stream, access, capacity, &was_refused, Arc::clone(&client), context, policy) => ended,
+                () = operator_timeout(&was_refused), if capacity == Capacity::NoMemory => Ok(()),
                 () = client.memory.evicted() => Err(ConnectionError::Evicted),
             };
             match ended {
@@ -223,6 +241,17 @@ impl Server {
                 Ok(()) => {}
             }
         })
+    }
+}
+
+/// Ends early for a refused client, which gets full service only by connecting again.
+async fn operator_timeout(was_refused: &AtomicBool) {
+    let began = Instant::now();
+    loop {
+        sleep(RESTRICTED_CONNECTION_TIMEOUT).await;
+        if was_refused.load(Relaxed) || began.elapsed() >= OPERATOR_CONNECTION_TIMEOUT {
+            return;
+        }
     }
 }
 
@@ -246,6 +275,7 @@ async fn serve(
     stream: BoxStream,
     access: Access,
     capacity: Capacity,
+    was_refused: &Arc<AtomicBool>,
     client: Arc<Client>,
     context: ServerContext,
     policy: Arc<Policy>,
@@ -260,6 +290,7 @@ async fn serve(
             let scope = match capacity {
                 _ if !access.is_granted() => Scope::NoCertificate,
                 Capacity::Full { .. } => Scope::Full,
+                Capacity::NoMemory => Scope::NoMemory,
                 Capacity::Free => Scope::All,
                 Capacity::Monitoring => Scope::Monitoring,
             };
@@ -267,12 +298,29 @@ async fn serve(
                 stream,
                 first,
                 version,
-                Api::new(service, client, scope, policy, access, stopping),
+                Api::new(service, client, scope, Arc::clone(was_refused), policy, access, stopping),
             );
             match scope {
-                Scope::All | Scope::Monitoring => served.await,
+                Scope::All | Scope::Monitoring | Scope::NoMemory => served.await,
                 _ => timeout(RESTRICTED_CONNECTION_TIMEOUT, served).await.unwrap_or(Ok(())),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn refused_clients_that_reconnect_do_not_displace_an_operator() {
+        let mut connections = NewestConnections { most: 4, ..NewestConnections::default() };
+        connections.admit(pending(), Arc::default());
+        let operator = connections.order[0].task.id();
+        for _ in 0..10 {
+            connections.admit(pending(), Arc::new(true.into()));
+        }
+        assert_eq!(connections.order.len(), 4);
+        assert_eq!(connections.order[0].task.id(), operator);
     }
 }

@@ -47,17 +47,23 @@ pub(crate) enum Scope {
     /// Only requests for the health and the metrics of the node, because the node already serves the maximum
     /// number of clients.
     Full,
+    /// Also the requests with which an operator frees memory, because the node has none for another client.
+    NoMemory,
     /// Only requests for the health, the version and the metrics, which need no login.
     Monitoring,
 }
 
 impl Scope {
     /// Whether a connection may request this path.
-    pub(super) fn check(self, path: &str) -> Result<(), Status> {
+    pub(super) fn check(self, path: &str, is_for_operators: impl FnOnce(&str) -> bool) -> Result<(), Status> {
         match (self, path) {
-            (Self::All, _) | (Self::Full, "/metrics") => Ok(()),
-            (Self::Monitoring, "/metrics" | "/health" | "/version") => Ok(()),
-            _ if framing::is_probe(path) && path != "/health" => Ok(()),
+            (Self::All, _) => Ok(()),
+            (Self::NoCertificate, "/health") => Err(login::no_certificate()),
+            _ if framing::is_probe(path) => Ok(()),
+            (Self::Full | Self::NoMemory | Self::Monitoring, "/metrics" | "/version") => Ok(()),
+            (Self::Full | Self::NoMemory, "/grpc.health.v1.Health/Check") => Ok(()),
+            (Self::NoMemory, _) if is_for_operators(path) => Ok(()),
+            (Self::NoMemory, _) => Err(errors::no_memory_for_clients()),
             (Self::Monitoring, _) => {
                 Err(Status::new(Code::NotFound, "this port serves only metrics and probes"))
             }
@@ -74,6 +80,8 @@ pub(crate) struct Api {
     /// The user whose permissions apply to the call.
     pub(super) user: UserId,
     pub(super) scope: Scope,
+    /// Whether the connection has sent a request outside its scope.
+    pub(super) was_refused: Arc<AtomicBool>,
     pub(super) policy: Arc<Policy>,
     /// What TLS has established about the client.
     pub(super) connection: Access,
@@ -99,6 +107,7 @@ impl Api {
         service: Arc<Service>,
         client: Arc<Client>,
         scope: Scope,
+        was_refused: Arc<AtomicBool>,
         policy: Arc<Policy>,
         connection: Access,
         stopping: watch::Receiver<bool>,
@@ -107,6 +116,7 @@ impl Api {
             service,
             user: UserId::NONE,
             scope,
+            was_refused,
             policy,
             connection,
             is_guest: false,

@@ -15,7 +15,7 @@ mod windows;
 use std::collections::BTreeMap;
 use std::ops::Index;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
@@ -128,6 +128,8 @@ pub(crate) struct Account {
     polling: Semaphore,
     may_be_evicted: Notify,
     stalled: Stalled,
+    /// See [`mark_restricted`](Self::mark_restricted).
+    is_restricted: AtomicBool,
 }
 
 /// Memory of an [`Account`]. Dropping the share releases it.
@@ -187,6 +189,7 @@ impl Budget {
             polling: Semaphore::new(1),
             may_be_evicted: Notify::new(),
             stalled: Stalled::default(),
+            is_restricted: AtomicBool::new(false),
         });
         self.accounts().insert(account.id, Arc::downgrade(&account));
         account

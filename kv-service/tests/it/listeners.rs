@@ -179,6 +179,14 @@ async fn only_the_allowed_hosts_and_origins_are_served() {
             "{host}"
         );
     }
+    for path in ["/livez", "/readyz", "/health"] {
+        let probe = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n");
+        assert_eq!(
+            &exchange(&TcpConnector, address, probe.as_bytes(), PATIENCE).await[9..12],
+            "200",
+            "{path}"
+        );
+    }
     for method in ["OPTIONS", "POST"] {
         for (origin, code) in [("https://app.test", "200"), ("https://other.test", "403")] {
             let request =

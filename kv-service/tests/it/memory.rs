@@ -10,6 +10,8 @@ use kv_client::grpc::Grpc;
 use raft_net::connector::TcpConnector;
 
 use crate::cluster::{Cluster, eventually, kvd};
+use crate::http;
+use crate::testkit::noise::raise_descriptor_limit;
 use crate::testkit::requests;
 
 /// Returns the settings and the warnings of `kvd config` with a limit of 512 MiB.
@@ -85,6 +87,33 @@ async fn full_memory_refuses_writes_and_long_answers_until_a_delete_makes_room()
     write(&client, 0..40, 1).await;
     limit(&mut cluster, 0, 160);
     cluster.nodes[0].has_applied("new", b"value").await;
+}
+
+#[tokio::test]
+async fn probes_and_operators_are_served_while_clients_are_refused_for_memory() {
+    raise_descriptor_limit().unwrap();
+    let cluster = Cluster::start_with(1, &["--memory-limit=96MiB"]);
+    cluster.led().await;
+    let address = &cluster.nodes[0].client;
+    let client = cluster.client();
+    write(&client, 0..16, 0).await;
+    client.put("a", "").await.unwrap();
+    client.put("b", "").await.unwrap();
+    let watch = http::request("POST", "/v3/watch", b"", br#"{"create_request": {"key": "aw=="}}"#);
+    let mut watchers = Vec::new();
+    let mut status = [0; 12];
+    while &status != b"HTTP/1.1 503" {
+        assert!(watchers.len() < 10_000, "the node refuses no client");
+        let mut watcher = TcpStream::connect(address).unwrap();
+        watcher.write_all(&watch).unwrap();
+        watcher.read_exact(&mut status).unwrap();
+        watchers.push(watcher);
+    }
+    for path in ["/livez", "/readyz", "/health?exclude=NOSPACE", "/metrics"] {
+        assert!(page(address, path).starts_with("HTTP/1.0 200 "), "{path}");
+    }
+    assert!(post(address, "/v3/kv/deleterange", r#"{"key": "YQ=="}"#).contains(r#""deleted":"1""#));
+    cluster.kvctl(&["del", "b"]).await.succeeds();
 }
 
 #[tokio::test]

@@ -16,33 +16,33 @@ use crate::service::{GrpcCall, GrpcCalls, Use};
 #[rustfmt::skip]
 static CALLS: &[Row] = &[
     row("/etcdserverpb.KV/Put", &["kv/put"], Route::Put),
-    row("/etcdserverpb.KV/Range", &["kv/range"], Route::Range),
+    row("/etcdserverpb.KV/Range", &["kv/range"], Route::Range).for_operators(),
     row("/etcdserverpb.KV/Txn", &["kv/txn"], Route::Transaction),
-    row("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call| boxed(call.unary(kv::delete))),
-    row("/etcdserverpb.KV/Compact", &["kv/compaction"], |call| boxed(call.unary(kv::compact))),
+    row("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call| boxed(call.unary(kv::delete))).for_operators(),
+    row("/etcdserverpb.KV/Compact", &["kv/compaction"], |call| boxed(call.unary(kv::compact))).for_operators(),
     row("/etcdserverpb.Watch/Watch", &["watch"], |call| boxed(call.confirmed_stream(true, watch::serve))).bidi_stream(),
     row("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], |call| boxed(call.unary(lease::grant))),
-    row("/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"], |call| boxed(call.unary(lease::revoke))),
+    row("/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"], |call| boxed(call.unary(lease::revoke))).for_operators(),
     row("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], |call| boxed(call.confirmed_stream(false, lease::keep_alive))).bidi_stream(),
     row("/etcdserverpb.Lease/LeaseTimeToLive", &["lease/timetolive", "kv/lease/timetolive"], |call| boxed(call.unary(lease::time_to_live))),
     row("/etcdserverpb.Lease/LeaseLeases", &["lease/leases", "kv/lease/leases"], |call| boxed(call.unary(lease::leases))),
-    row("/etcdserverpb.Cluster/MemberList", &["cluster/member/list"], |call| boxed(call.unary(cluster::list))),
+    row("/etcdserverpb.Cluster/MemberList", &["cluster/member/list"], |call| boxed(call.unary(cluster::list))).for_operators(),
     row("/etcdserverpb.Cluster/MemberAdd", &["cluster/member/add"], |call| boxed(call.unary(cluster::add))),
     row("/etcdserverpb.Cluster/MemberRemove", &["cluster/member/remove"], |call| boxed(call.unary(cluster::remove))),
     row("/etcdserverpb.Cluster/MemberUpdate", &["cluster/member/update"], |call| boxed(call.unary(cluster::update))),
     row("/etcdserverpb.Cluster/MemberPromote", &["cluster/member/promote"], |call| boxed(call.unary(cluster::promote))),
-    row("/etcdserverpb.Maintenance/Status", &["maintenance/status"], |call| boxed(call.unary(maintenance::status))),
-    row("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], |call| boxed(call.unary(maintenance::alarm))),
-    row("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |call| boxed(call.unary(maintenance::defragment))),
+    row("/etcdserverpb.Maintenance/Status", &["maintenance/status"], |call| boxed(call.unary(maintenance::status))).for_operators(),
+    row("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], |call| boxed(call.unary(maintenance::alarm))).for_operators(),
+    row("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |call| boxed(call.unary(maintenance::defragment))).for_operators(),
     row("/etcdserverpb.Maintenance/Hash", &["maintenance/hash"], |call| boxed(call.unary(maintenance::hash))),
     row("/etcdserverpb.Maintenance/HashKV", &["maintenance/hashkv"], |call| boxed(call.unary(maintenance::hash_kv))),
     row("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |call| answered(call.stream(false, snapshot::stream))).server_stream(),
     row("/etcdserverpb.Maintenance/MoveLeader", &["maintenance/transfer-leadership"], |call| boxed(call.unary(maintenance::move_leader))),
     row("/etcdserverpb.Maintenance/Downgrade", &["maintenance/downgrade"], |call| boxed(call.unary(maintenance::downgrade))),
-    row("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call| boxed(call.unary(auth::status))),
+    row("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call| boxed(call.unary(auth::status))).for_operators(),
     row("/etcdserverpb.Auth/AuthEnable", &["auth/enable"], |call| boxed(call.unary(auth::enable))),
     row("/etcdserverpb.Auth/AuthDisable", &["auth/disable"], |call| boxed(call.unary(auth::disable))),
-    row("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], |call| boxed(call.unary(auth::authenticate))).without_login(),
+    row("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], |call| boxed(call.unary(auth::authenticate))).without_login().for_operators(),
     row("/etcdserverpb.Auth/UserAdd", &["auth/user/add"], |call| boxed(call.unary(auth::add_user))),
     row("/etcdserverpb.Auth/UserGet", &["auth/user/get"], |call| boxed(call.unary(auth::user))),
     row("/etcdserverpb.Auth/UserList", &["auth/user/list"], |call| boxed(call.unary(auth::users))),
@@ -78,6 +78,7 @@ pub(super) struct Row {
     /// The label `grpc_type` of the metrics.
     kind: &'static str,
     pub(super) needs_login: bool,
+    is_for_operators: bool,
     /// How the memory of the call counts between its request and its response.
     running: Use,
     pub(super) handler: fn(Exchange) -> Route,
@@ -88,7 +89,15 @@ const fn row(
     json_paths: &'static [&'static str],
     handler: fn(Exchange) -> Route,
 ) -> Row {
-    Row { grpc_path, json_paths, kind: "unary", needs_login: true, running: Use::Running, handler }
+    Row {
+        grpc_path,
+        json_paths,
+        kind: "unary",
+        needs_login: true,
+        is_for_operators: false,
+        running: Use::Running,
+        handler,
+    }
 }
 
 const fn grpc_only(grpc_path: &'static str, handler: fn(Exchange) -> Route) -> Row {
@@ -119,7 +128,17 @@ pub(super) fn running_use(path: &str) -> Use {
     json_call(path).map_or_else(|| Row::of_grpc(path), Row::of_json).map_or(Use::Running, |row| row.running)
 }
 
+/// Whether an operator needs `path` to find and delete keys.
+pub(super) fn is_for_operators(path: &str) -> bool {
+    let row = json_call(path).map_or_else(|| Row::of_grpc(path), Row::of_json);
+    row.is_some_and(|row| row.is_for_operators) || path == "/top" || path == "/ui" || path.starts_with("/ui/")
+}
+
 impl Row {
+    const fn for_operators(self) -> Self {
+        Self { is_for_operators: true, ..self }
+    }
+
     /// Marks a call that can wait indefinitely, and so must not delay the further requests of its connection.
     const fn waiting(self) -> Self {
         Self { running: Use::Open, ..self }

@@ -1,6 +1,7 @@
 //! Selects the handler of an HTTP request: a page, or a call of the etcd API.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue,
@@ -11,7 +12,7 @@ use kv_client::command::UserId;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::calls::{Route, Row, WATCH, answered, boxed, json_call, unknown};
+use super::calls::{Route, Row, WATCH, answered, boxed, is_for_operators, json_call, unknown};
 use super::{Version, health, pages};
 use crate::server::etcd::{lock, watch};
 use crate::server::rpc::body::Incoming;
@@ -27,9 +28,11 @@ pub(super) fn answer(
     version: Version,
     request: Request<Incoming>,
 ) -> impl Future<Output = Response<Outgoing>> {
-    // DNS rebinding needs a browser, which uses HTTP/2 only with TLS.
-    let checks_host =
-        version == Version::Http1 && !api.connection.is_encrypted() && api.scope != Scope::Monitoring;
+    // DNS rebinding needs a browser, which uses HTTP/2 only with TLS. Probes reveal no data, and use any address.
+    let checks_host = version == Version::Http1
+        && !api.connection.is_encrypted()
+        && api.scope != Scope::Monitoring
+        && !health::is_probe(request.uri().path());
     let route = if checks_host && !api.policy.allows_host(request.headers()) {
         answered(text(
             StatusCode::MISDIRECTED_REQUEST,
@@ -69,7 +72,8 @@ fn select(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
     let is_json = json_call(path).is_some();
     match path {
-        _ if let Err(status) = api.scope.check(path) => {
+        _ if let Err(status) = api.scope.check(path, is_for_operators) => {
+            api.was_refused.store(true, Relaxed);
             if api.scope == Scope::NoCertificate {
                 api.connection.log_missing_certificate();
             }

@@ -18,7 +18,7 @@ use crate::service::{Caller, Outlet, Reply, Request, RequestContext, Service, Sh
 ///
 /// # Errors
 /// Fails if the frame does not contain the id of a request, because the node cannot answer such a
-/// frame.
+/// frame. Also fails for a watch on a restricted connection.
 pub(super) async fn take(
     service: &Arc<Service>,
     mut caller: Caller,
@@ -34,6 +34,10 @@ pub(super) async fn take(
             return Ok(());
         }
     };
+    // Watches would occupy the few connections that remain for operators. The client continues on another node.
+    if matches!(body, protocol::Body::Watch(_)) && outbox.client().memory.is_restricted() {
+        return Err(ConnectionError::NoMemory);
+    }
     // Only another node (`UserId::CLUSTER`) may act on behalf of a user. That node has
     // authenticated the user before forwarding the request.
     if caller.user == UserId::CLUSTER {

@@ -198,17 +198,15 @@ impl Node {
     /// Opens a connection. Returns the client's side, and the task that serves it.
     fn dial(&self) -> (DuplexStream, JoinHandle<Result<(), ConnectionError>>) {
         let (client, server) = duplex(STREAM_BYTES);
-        (
-            client,
-            tokio::spawn(serve(
-                Box::new(server),
-                Access::default(),
-                Capacity::Free,
-                Client::new(&self.context.service.parts().budget, None),
-                self.context.clone(),
-                Arc::default(),
-            )),
-        )
+        let context = self.context.clone();
+        let resources = Client::new(&context.service.parts().budget, None);
+        let served = tokio::spawn(async move {
+            let stream = Box::new(server);
+            let was_refused = Arc::default();
+            let policy = Arc::default();
+            serve(stream, Access::default(), Capacity::Free, &was_refused, resources, context, policy).await
+        });
+        (client, served)
     }
 
     /// Opens a connection and performs the handshake.

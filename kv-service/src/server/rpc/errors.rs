@@ -43,6 +43,14 @@ pub(crate) fn too_many_clients() -> Status {
     Status::new(Code::Unavailable, "the node serves its maximum number of clients: use another node")
 }
 
+/// The error for a new connection when the node needs its memory for the keys.
+pub(crate) fn no_memory_for_clients() -> Status {
+    Status::new(
+        Code::Unavailable,
+        "the node serves its maximum number of clients for its memory: use another node, or delete keys",
+    )
+}
+
 /// The error for a call that ends because the node stops.
 pub(crate) fn stopped() -> Status {
     Status::new(Code::Unavailable, "etcdserver: server stopped")

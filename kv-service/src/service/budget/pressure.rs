@@ -53,13 +53,14 @@ impl Clients for Budget {
     }
 
     fn close_some(&self) {
+        let size = |account: &Account| {
+            (account.held(Use::CALLS) + account.held(&[Use::Open])) / MAX_SMALL_CONNECTION_BYTES
+        };
         let mut all: Vec<_> = self.open_accounts().collect();
+        all.retain(|account| !account.is_restricted() || size(account) > 0);
         let count = all.len().saturating_sub(MIN_CONNECTIONS_WITHOUT_MEMORY as usize / 2).div_ceil(8);
         // Of the small connections, the newest ones go first, even if an older one has a request in progress.
-        all.sort_by_cached_key(|account| {
-            let held = account.held(Use::CALLS) + account.held(&[Use::Open]);
-            Reverse((held / MAX_SMALL_CONNECTION_BYTES, account.id))
-        });
+        all.sort_by_cached_key(|account| Reverse((size(account), account.id)));
         all.iter().take(count).for_each(|account| account.evict());
         if count > 0 {
             tracing::warn!(
@@ -83,6 +84,15 @@ impl Clients for Budget {
 }
 
 impl Account {
+    /// Marks one of the few connections for probes and operators, which stay open for as long as they hold little memory.
+    pub(crate) fn mark_restricted(&self) {
+        self.is_restricted.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.is_restricted.load(Relaxed)
+    }
+
     /// Whether the memory of the node is less than the budget.
     pub(crate) fn is_under_pressure(&self) -> bool {
         self.budget.available() < self.budget.total()

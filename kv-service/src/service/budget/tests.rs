@@ -300,3 +300,12 @@ async fn a_suspended_waiter_does_not_block_its_connection() {
     drop(shares);
     assert!(timeout(Duration::from_secs(5), other).await.is_ok());
 }
+
+#[tokio::test]
+async fn the_newest_connections_are_closed_for_memory_except_those_of_probes_and_operators() {
+    let budget = Budget::new(64 * MIB);
+    let accounts: Vec<_> = (0..200).map(|_| budget.open_account()).collect();
+    accounts[199].mark_restricted();
+    crate::memory::Clients::close_some(&*budget);
+    assert!(is_evicted(&accounts[198]) && !is_evicted(&accounts[199]));
+}
