@@ -129,6 +129,12 @@ pub(crate) fn data(dir: &Path) -> PathBuf {
     if is_nested(&member) && !is_flat(dir) { member.join(NESTED) } else { dir.to_owned() }
 }
 
+/// The inverse of [`data`]: the directory that the operator names.
+pub(crate) fn root(data: &Path) -> &Path {
+    let above = data.ancestors().nth(2).filter(|dir| self::data(dir) == data);
+    above.unwrap_or(data)
+}
+
 /// Gives a folder without data the nested layout. Locking the data makes the new folders durable.
 pub(crate) fn nest(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER);

@@ -16,8 +16,10 @@ use raft_core::state_machine::StateMachine;
 use raft_core::storage::ReadFailure;
 use raft_core::types::EntryId;
 use raft_log::{Inspection, OpenError};
+use raft_snapshot::FileError;
 
 use super::BackupError;
+use crate::layout::Contents;
 use crate::memory::Allowance;
 use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
 use crate::store::Store;
@@ -27,6 +29,9 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
     let _lock = lock(dir)?;
     stated_formats(&StdFs, dir)?;
     let log = raft_log::inspect(&dir.join(LOG), StdFs).map_err(|error| match error {
+        OpenError::NotInitialised { .. } if Contents::of(dir) == Contents::Flat && stored_bytes(dir) > 0 => {
+            damaged(dir, "the log is missing")
+        }
         OpenError::NotInitialised { .. } => unusable(dir, "contains no log of kvd", NAME_A_SOURCE),
         OpenError::Io(failure) => unusable(dir, failure, CHECK_ACCESS),
         error => damaged(dir, error),
@@ -41,7 +46,7 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
 }
 
 /// An upper bound of what a load reads: one snapshot, and the log.
-fn stored_bytes(dir: &Path) -> u64 {
+pub(super) fn stored_bytes(dir: &Path) -> u64 {
     let lengths = |name| {
         let files = dir.join(name).read_dir().into_iter().flatten();
         files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
@@ -58,7 +63,7 @@ fn load(
     let last =
         replay(&mut store, snapshot.last, log, Some(allowance)).map_err(|reason| damaged(dir, reason))?;
     // Only a log that continues the older snapshot shows that the damaged one is not needed.
-    if let Some(reason) = newer_damage.filter(|_| last == snapshot.last) {
+    if let Some(reason) = newer_damage.first().filter(|_| last == snapshot.last) {
         return Err(damaged(dir, reason));
     }
     if last == EntryId::ZERO {
@@ -95,9 +100,9 @@ pub(crate) fn continue_with_log(
 }
 
 const NAME_A_SOURCE: &str = "name a backup, a snapshot of etcd, a target that has a backup, or the data folder of a stopped node of kvd";
-const CHECK_ACCESS: &str = "check that this user can read the folder";
+pub(super) const CHECK_ACCESS: &str = "check that this user can read the folder";
 
-fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
+pub(super) fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
     let path = dir.join(LOCK);
     lock_shared(&path).map_err(|error| match error {
         TryLockError::WouldBlock => {
@@ -107,13 +112,14 @@ fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
     })
 }
 
-/// Returns the state and the metadata of the newest intact snapshot, and the damage of a newer one.
-fn newest_snapshot(
+/// Returns the state and the metadata of the newest intact snapshot, and the errors of newer ones.
+pub(super) fn newest_snapshot(
     dir: &Path,
     allowance: &Allowance,
-) -> Result<(Store, SnapshotMeta, Option<String>), BackupError> {
+) -> Result<(Store, SnapshotMeta, Vec<FileError>), BackupError> {
     let snapshots = raft_snapshot::inspect(&dir.join(SNAPSHOTS), &StdFs, raft_snapshot::Options::default());
-    let (mut store, mut damage) = (Store::new(), None);
+    let mut store = Store::new();
+    let mut damage = Vec::new();
     for snapshot in snapshots.map_err(|error| unusable(dir, error, CHECK_ACCESS))?.into_iter().rev() {
         match snapshot.contents {
             Ok((info, state)) => {
@@ -121,7 +127,7 @@ fn newest_snapshot(
                 store.restore(&mut allowance.meter(state)).map_err(failed)?;
                 return Ok((store, info.meta, damage));
             }
-            Err(error) => damage = Some(error.to_string()),
+            Err(error) => damage.push(error),
         }
     }
     Ok((store, SnapshotMeta::NONE, damage))
@@ -170,11 +176,11 @@ fn replay(
     Ok(last)
 }
 
-fn damaged(dir: &Path, reason: impl Display) -> BackupError {
+pub(super) fn damaged(dir: &Path, reason: impl Display) -> BackupError {
     BackupError::Damaged { path: dir.to_owned(), reason: reason.to_string() }
 }
 
-fn unusable(dir: &Path, problem: impl Display, advice: &str) -> BackupError {
+pub(super) fn unusable(dir: &Path, problem: impl Display, advice: &str) -> BackupError {
     BackupError::Read { path: dir.to_owned(), source: io::Error::other(format!("{problem}; {advice}")) }
 }
 

@@ -10,6 +10,7 @@ mod file;
 pub(crate) mod format;
 mod options;
 mod restore;
+pub(crate) mod salvage;
 pub(crate) mod sending;
 #[cfg(test)]
 mod tests;

@@ -21,10 +21,11 @@ use crate::store::{LEAST_SKIPPED, Stats, Store, VERSION_5};
 use crate::tasks::retention::used_bytes;
 use crate::wall_clock::system_ms;
 
-const OLD_CLUSTER: &str = "Make sure that no node of the old cluster runs. Its clients would still find it.";
+pub(super) const OLD_CLUSTER: &str =
+    "Make sure that no node of the old cluster runs. Its clients would still find it.";
 
 /// Lua prints numbers with 14 digits.
-const LONG_REVISION: u64 = 10_u64.pow(14);
+pub(super) const LONG_REVISION: u64 = 10_u64.pow(14);
 
 /// `kvd recover` takes the flag alone, whereas a restore also needs `--mark-compacted`.
 pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which clients in Lua corrupt. For \
@@ -196,13 +197,13 @@ fn log_options() -> LogOptions {
 }
 
 /// Refuses a directory on tmpfs if its snapshot and its log would not fit beside the store.
-fn reserve_memory(store: &Store, dir: &Path) -> Result<(), BackupError> {
+pub(super) fn reserve_memory(store: &Store, dir: &Path) -> Result<(), BackupError> {
     let bytes = used_bytes(&store.stats()) + 2 * log_options().segment_bytes;
     Allowance::reserve_files(dir, bytes).map_err(|source| BackupError::Read { path: dir.to_owned(), source })
 }
 
 /// Creates the data folder `dir`. `write` gets this folder, and the temporary one for the log and the snapshot.
-fn create<T>(
+pub(super) fn create<T>(
     dir: &Path,
     nests: bool,
     write: impl FnOnce(&DataFolder, &Path) -> Result<T, BackupError>,
@@ -223,7 +224,7 @@ fn create<T>(
     Ok(restored)
 }
 
-fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
+pub(super) fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let stats = store.stats();
     let member = |id| Member {
         id,

@@ -7,6 +7,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::num::NonZero;
+use std::path::Path;
 use std::process::ExitCode;
 use std::{env, fs};
 
@@ -14,11 +15,12 @@ use clap::CommandFactory;
 use kv_client::escape::printable;
 use kv_client::input::text::first_line;
 use kv_client::manual;
+use raft_log::OpenError;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tracing::Level;
 
-use crate::backup::BackupError;
+use crate::backup::{BackupError, salvage};
 use crate::config::{
     Action, Cli, CommandLine, InspectCommand, LogFormat, NodeArgs, RecoverArgs, Sources, logging, usage_error,
 };
@@ -51,7 +53,8 @@ pub fn kvd_main() -> ExitCode {
     let CommandLine { action, sources } =
         CommandLine::parse(env::args_os()).unwrap_or_else(|error| error.exit());
     perform(&action, &sources).unwrap_or_else(|error| {
-        report(&daemon::explain(&*error, action.node().map_or(Words::KVD, NodeArgs::words)));
+        let words = action.node().map_or(Words::KVD, NodeArgs::words);
+        report(&daemon::explain(&*error, words, action.intact_input()));
         match error.downcast_ref() {
             Some(
                 BackupError::Damaged { .. } | BackupError::Length { .. } | BackupError::Incomplete { .. },
@@ -115,7 +118,7 @@ fn run(node: &NodeArgs, sources: &Sources, inherited_umask: Mode) -> ExitCode {
     let permitted = (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(inherited_umask);
     config.network.socket_mode = Some(permitted.bits() as _);
     let Err(error) = daemon::run_node(config) else { return ExitCode::SUCCESS };
-    let error = daemon::explain(&error, node.words());
+    let error = daemon::explain(&error, node.words(), Some(node.dir()));
     if tracing::enabled!(target: LOG_TARGET, Level::ERROR) {
         tracing::error!(name: logging::FATAL, target: LOG_TARGET, "{error}");
     } else {
@@ -166,15 +169,26 @@ fn inspect(command: &InspectCommand) -> Outcome {
     };
     match inspected.and_then(|is_intact| Ok(out.flush().map(|()| is_intact)?)) {
         Ok(true) => Ok(ExitCode::SUCCESS),
-        Ok(false) => Ok(EXIT_DAMAGED.into()),
+        Ok(false) => Ok(found_corruption(dir)),
         // The reader of the output (`head`, for example) has exited, which is not an error.
         Err(InspectError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
         Err(error) if error.is_damage() => {
             _ = writeln!(io::stderr(), "error: {}", printable(&error.to_string()));
-            Ok(EXIT_DAMAGED.into())
+            Ok(found_corruption(dir))
+        }
+        Err(error @ InspectError::Log(OpenError::NotInitialised { .. })) if salvage::has_snapshot(dir) => {
+            Err(format!("{error}. {}", salvage::advice(dir)).into())
         }
         Err(error) => Err(error.into()),
     }
+}
+
+fn found_corruption(dir: &Path) -> ExitCode {
+    progress(&format!(
+        "note: a node repairs some corruption itself, so act only if it cannot start. {}",
+        salvage::advice(dir)
+    ));
+    EXIT_DAMAGED.into()
 }
 
 fn recover(

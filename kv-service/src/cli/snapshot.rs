@@ -10,8 +10,11 @@ use kv_client::command::ROOT;
 use kv_client::input::password;
 
 use super::{EXIT_DAMAGED, EXIT_INCONCLUSIVE, EXIT_TOO_OLD, Outcome, progress, usage, warn};
+use crate::backup::salvage::Salvaged;
 use crate::backup::{self, Backup, ContinuousBackup, Conversion, Listing, NewNode, RestoreOptions, UndoArgs};
-use crate::config::{BackupFormat, BackupSource, ConvertArgs, MomentArgs, NodeArgs, RestoreArgs, Sources};
+use crate::config::{
+    BackupFormat, BackupSource, ConfigError, ConvertArgs, MomentArgs, NodeArgs, RestoreArgs, Sources,
+};
 
 pub(super) fn verify(source: &BackupSource, max_age: Option<Duration>) -> Outcome {
     if max_age.is_some() {
@@ -71,7 +74,6 @@ pub(super) fn restore(
     for warning in node.warnings(sources).into_iter().chain(args.warnings()) {
         warn(&warning);
     }
-    let config = node.resolve(sources).unwrap_or_else(|error| usage(&error));
     let options = RestoreOptions {
         initial_cluster: args.members.clone(),
         token: args.initial_cluster_token.clone(),
@@ -80,6 +82,10 @@ pub(super) fn restore(
         nests: args.nests,
         without_history: args.without_history,
     };
+    if args.salvage {
+        return salvage(&source.path, node, &options, sources);
+    }
+    let config = node.resolve(sources).unwrap_or_else(|error| usage(&error));
     let backup = match open_source(source)? {
         Some(target) => target.read_for(&source.moment, &options, &progress)?,
         None => Backup::read_for(&source.path, &options, source.checks_hash)?,
@@ -92,6 +98,27 @@ pub(super) fn restore(
     };
     let restored = backup::restore_with(backup, &node, &options)?;
     writeln!(io::stdout(), "{restored}")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn salvage(source: &Path, node: &NodeArgs, options: &RestoreOptions, sources: &Sources) -> Outcome {
+    if options.initial_cluster.len() > 1 {
+        usage(
+            "--salvage creates a single member: remove --initial-cluster, and add the other members afterwards",
+        );
+    }
+    let salvaged = Salvaged::read(source, node.dir())?;
+    let identity = node.identity(sources, salvaged.member.as_ref());
+    if identity.name.is_empty() {
+        usage(&ConfigError::EmptyName.to_string());
+    }
+    let node = NewNode {
+        dir: node.dir().to_owned(),
+        name: identity.name,
+        peer_address: identity.peer_address,
+        client_address: identity.client_address,
+    };
+    writeln!(io::stdout(), "{}", salvaged.restore(&node, options)?)?;
     Ok(ExitCode::SUCCESS)
 }
 

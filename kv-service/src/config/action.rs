@@ -1,6 +1,6 @@
 //! What a command line asks `kvd` to do.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::error::ErrorKind;
@@ -114,6 +114,18 @@ impl Action {
             }
             Command::Manual { dir } => Self::WriteManual { dir },
         })
+    }
+
+    /// The backup or data directory that the subcommand refuses if it is corrupt.
+    pub(crate) fn intact_input(&self) -> Option<&Path> {
+        match self {
+            Self::Restore { args, .. } if args.salvage => None,
+            Self::Restore { source, .. } | Self::Verify { source, .. } | Self::Convert { source, .. } => {
+                Some(&source.path)
+            }
+            Self::Recover { args, .. } => Some(&args.folder.dir),
+            _ => None,
+        }
     }
 
     /// The settings of the node that the subcommand concerns, if it takes any.

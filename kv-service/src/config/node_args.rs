@@ -1,6 +1,11 @@
 //! The settings of a node between parsing and validation. `kvd run` starts its log at this stage, and `kvd config` prints
 //! the settings even if they contradict each other.
 
+use std::path::Path;
+
+use kv_client::input::arguments::innermost;
+use raft_core::configuration::Member;
+
 use super::sources::Sources;
 use super::{
     Config, ConfigError, ExtraSettings, LogFormat, NetworkConfig, NodeConfig, RunArgs, Settings, effective,
@@ -34,7 +39,47 @@ pub(crate) struct LoggingConfig<'a> {
     pub(crate) outputs: &'a [String],
 }
 
+pub(crate) struct Identity {
+    pub(crate) name: String,
+    pub(crate) peer_address: String,
+    pub(crate) client_address: String,
+}
+
 impl NodeArgs {
+    pub(crate) fn dir(&self) -> &Path {
+        &self.run.settings.folder.dir
+    }
+
+    /// The name and the advertised addresses in the settings. Those of `earlier` take the place of the defaults.
+    pub(crate) fn identity(&self, sources: &Sources, earlier: Option<&Member>) -> Identity {
+        let settings = &self.run.settings;
+        let flags = innermost(&sources.matches);
+        let mut identity = Identity {
+            name: settings.name.clone(),
+            peer_address: settings.advertise_peer.as_ref().unwrap_or(&settings.peer).reachable().to_string(),
+            client_address: settings
+                .advertise_client
+                .as_ref()
+                .unwrap_or(&settings.client)
+                .reachable()
+                .to_string(),
+        };
+        let Some(earlier) = earlier else { return identity };
+        let is_set = |id: &str| flags.contains_id(id) && sources.is_set(id);
+        if !is_set("name") {
+            identity.name.clone_from(&earlier.name);
+        }
+        let has_peer = is_set("peer") && !settings.peer.is_unspecified();
+        if !has_peer && !is_set("advertise_peer") && !is_set("initial_advertise_peer_urls") {
+            identity.peer_address.clone_from(&earlier.peer_address);
+        }
+        let has_client = is_set("client") && !settings.client.is_unspecified();
+        if !has_client && !is_set("advertise_client") {
+            identity.client_address.clone_from(&earlier.client_address);
+        }
+        identity
+    }
+
     /// Validates the settings together. The error is the message for the operator.
     pub(crate) fn resolve(&self, sources: &Sources) -> Result<NodeConfig, String> {
         let config = check(self.run.settings.clone(), &self.extra, self.purpose, sources)?;

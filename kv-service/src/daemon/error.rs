@@ -1,13 +1,15 @@
 //! The errors that stop a node.
 
 use std::error::Error;
+use std::path::Path;
 
 use raft_core::error::Halt;
 use tokio::task::JoinError;
 
 use super::recovery::RecoverError;
-use crate::backup::BackupError;
+use crate::backup::{BackupError, salvage};
 use crate::config::ListenError;
+use crate::layout::Contents;
 use crate::node::StartError;
 use crate::node::remedies::Words;
 
@@ -39,8 +41,31 @@ pub enum RunError {
     Ended,
 }
 
-/// Returns the message of an error, with a remedy that names the commands in `words`.
-pub(crate) fn explain(error: &(dyn Error + 'static), words: &'static Words) -> String {
+/// Returns the message of an error, with a remedy that names the commands in `words`. `input` is the path that the
+/// failed command has read.
+pub(crate) fn explain(error: &(dyn Error + 'static), words: &'static Words, input: Option<&Path>) -> String {
+    let message = in_words(error, words);
+    match input.filter(|path| matches!(Contents::of(path), Contents::Flat | Contents::Nested)) {
+        Some(dir) if is_corruption(error) => format!("{message}. {}", salvage::advice(dir)),
+        _ => message,
+    }
+}
+
+fn is_corruption(error: &(dyn Error + 'static)) -> bool {
+    use raft_core::StartError::{DamagedAlone, SnapshotNotInLog, TermLost};
+    if let Some(RunError::Start(start)) = error.downcast_ref() {
+        return match &**start {
+            StartError::Folder(folder) => folder.is_corruption(),
+            StartError::Node(DamagedAlone { .. } | SnapshotNotInLog { .. } | TermLost { .. }) => true,
+            _ => false,
+        };
+    }
+    matches!(error.downcast_ref(), Some(RunError::Halted(Halt::LogUnreadable { .. })))
+        || matches!(error.downcast_ref(), Some(BackupError::Damaged { .. }))
+        || error.downcast_ref().is_some_and(RecoverError::is_corruption)
+}
+
+fn in_words(error: &(dyn Error + 'static), words: &'static Words) -> String {
     if let Some(RunError::Start(start)) = error.downcast_ref()
         && let StartError::Folder(folder) = &**start
     {

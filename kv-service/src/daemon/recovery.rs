@@ -15,12 +15,14 @@ use std::sync::mpsc::Receiver;
 use raft_core::configuration::MemberRole;
 use raft_core::fs::Fs;
 use raft_core::lone_survivor::{Recovery, RecoveryError, Report, force_new_cluster, recover_alone};
+use raft_core::node::Sinks;
 use raft_core::storage::StoreError;
 use raft_core::types::ClusterId;
-use raft_log::LogOptions;
+use raft_log::{LogOptions, Verify};
 use raft_net::connector::Connector;
 use raft_net::tls::TlsError;
 
+use crate::backup::salvage;
 use crate::node::Address;
 use crate::node::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, superseded_file};
 pub(super) use advance::complete;
@@ -70,6 +72,29 @@ pub enum RecoverError {
     Bump(u64),
 }
 
+impl RecoverError {
+    pub(super) fn is_corruption(&self) -> bool {
+        match self {
+            Self::Folder(folder) => folder.is_corruption(),
+            Self::NoNode { path } => salvage::has_snapshot(path),
+            Self::Unfit { source: RecoveryError::Damaged { .. }, .. } => true,
+            _ => false,
+        }
+    }
+}
+
+/// Opens the directory, and finds all corrupt entries that no snapshot covers. No peer can repair them after a recovery.
+fn open_verified<F: Fs>(
+    folder: &DataFolder<F>,
+    log: &LogOptions,
+    sinks: &Sinks,
+) -> Result<Opened<F>, FolderError> {
+    let mut opened = folder.open(&LogOptions { verify: Verify::All, ..*log }, sinks, Peers::Unknown)?;
+    let covered = opened.newest_snapshot().last.index;
+    opened.recovered.damaged.retain(|index| *index > covered);
+    Ok(opened)
+}
+
 /// The open folder of a node that can be recovered.
 pub(crate) struct Examined<F: Fs> {
     opened: Opened<F>,
@@ -86,7 +111,7 @@ impl<F: Fs> Examined<F> {
         is_forced: bool,
     ) -> Result<Self, RecoverError> {
         let (sinks, errors) = error_sinks();
-        let opened = folder.open(log, &sinks, Peers::Unknown)?;
+        let opened = open_verified(folder, log, &sinks)?;
         let recover = if is_forced { force_new_cluster } else { recover_alone };
         let recovery = recover(opened.node_id, &opened.recovered, opened.newest_snapshot(), new_cluster)
             .map_err(|source| RecoverError::Unfit { path: folder.path().to_owned(), source })?;

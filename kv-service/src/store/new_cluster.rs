@@ -37,6 +37,11 @@ impl Store {
         }
     }
 
+    /// Replaces the users and roles by newer ones, whose entries are lost.
+    pub(crate) fn replace_access(&mut self, access: Access) {
+        self.state.set_access(access);
+    }
+
     /// Prepares the store for a new cluster with this cluster version. The lost cluster may have used revisions
     /// and log indexes after those in the store, so both advance. Otherwise a watch would miss changes, and
     /// fencing tokens, lease ids and session ids would repeat. The whole history is removed, and the users must

@@ -16,7 +16,7 @@ const FLAGS: [&str; 6] = ["--snapshot-bytes", "1MiB", "--snapshot-every", "128",
 const VALUE: &[u8] = &[b'v'; 16 << 10];
 
 /// Returns a stopped node with 400 keys and two snapshots.
-async fn stopped_with_snapshots() -> Cluster {
+pub(crate) async fn stopped_with_snapshots() -> Cluster {
     let mut cluster = Cluster::start_with(1, &FLAGS);
     let client = cluster.client();
     for number in 0..400 {
@@ -37,7 +37,7 @@ async fn stopped_with_snapshots() -> Cluster {
 }
 
 /// Returns the files in a folder whose extension is `ending`, sorted by name.
-fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
+pub(crate) fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).expect("a folder of the node");
     let paths = entries.map(|entry| entry.expect("an entry of it").path());
     let mut found: Vec<_> = paths.filter(|path| path.extension().is_some_and(|end| end == ending)).collect();
@@ -46,7 +46,7 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
 }
 
 /// Returns the completed snapshot files, oldest first.
-fn snapshots(node: &Node) -> Vec<PathBuf> {
+pub(crate) fn snapshots(node: &Node) -> Vec<PathBuf> {
     files(&node.dir.join("snap"), "snap")
 }
 
@@ -57,7 +57,7 @@ fn inside_a_value(path: &Path) -> usize {
 }
 
 /// Flips one bit of a file. Returns the name of the file.
-fn damage(path: &Path, at: usize) -> String {
+pub(crate) fn damage(path: &Path, at: usize) -> String {
     let mut bytes = fs::read(path).expect("a file of the node");
     bytes[at] ^= 1;
     fs::write(path, bytes).expect("a file of the node");

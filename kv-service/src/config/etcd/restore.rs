@@ -53,6 +53,10 @@ pub struct RestoreArgs {
     /// Restore only the latest revision. The new cluster then needs less memory, as does restoring from a file
     #[arg(long)]
     pub without_history: bool,
+    /// Accept the loss of data in a corrupt data directory: restore its newest intact snapshot and its log up to the
+    /// corruption, and print what is lost. Use this only if no healthy member or backup has the data
+    #[arg(long, conflicts_with_all = ["to_revision", "to_time"])]
+    pub(crate) salvage: bool,
     /// Keep restored leases from expiring for this long after startup, or until they are renewed. For use with kvctl
     /// import --keep-revisions
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]

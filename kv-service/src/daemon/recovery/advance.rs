@@ -14,9 +14,10 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::EntryId;
 use raft_log::LogOptions;
 
+use super::open_verified;
 use crate::backup::warning_of_clock;
 use crate::node::StartError;
-use crate::node::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, Transition, error_sinks};
+use crate::node::data_folder::{DataFolder, LOG, Opened, SNAPSHOTS, Transition, error_sinks};
 use crate::store::Store;
 use crate::wall_clock::system_ms;
 
@@ -27,10 +28,13 @@ pub(in crate::daemon) fn complete<F: Fs>(
 ) -> Result<(), StartError> {
     for cluster_id in folder.recoveries()? {
         let (sinks, errors) = error_sinks();
-        let opened = folder.open(options, &sinks, Peers::Unknown)?;
+        let opened = open_verified(folder, options, &sinks)?;
         // An interrupted recovery has not created this cluster, or has not removed the other members.
         let is_alone = opened.configuration().is_some_and(|configuration| configuration.members().len() == 1);
         if opened.cluster_id() == Some(cluster_id) && is_alone {
+            if let Some(&index) = opened.recovered.damaged.first() {
+                return Err(raft_core::StartError::DamagedAlone { index }.into());
+            }
             folder.clear_for(Transition::Recovery)?;
             let advanced = advance(folder, opened, folder.bump_of(cluster_id)?)
                 .and_then(|()| errors.try_recv().map_or(Ok(()), |error| Err(error.into())));

@@ -14,6 +14,7 @@ use raft_core::types::ClusterId;
 use raft_net::connector::Connector;
 
 use super::{Examined, RecoverError};
+use crate::backup::salvage;
 use crate::config::NodeConfig;
 use crate::node::StartError;
 use crate::node::data_folder::{DataFolder, Mark};
@@ -73,8 +74,12 @@ async fn force<F: Fs>(
         );
         return Err(StartError::NotForced { reason });
     }
-    let failed = |error: RecoverError| StartError::NotForced {
-        reason: format!("{error}. To start as a member, remove --force-new-cluster"),
+    let failed = |error: RecoverError| {
+        let mut reason = format!("{error}. To start as a member, remove --force-new-cluster");
+        if error.is_corruption() {
+            reason = format!("{reason}. {}", salvage::advice(folder.path()));
+        }
+        StartError::NotForced { reason }
     };
     let examined = Examined::of(folder, &config.log, new_cluster, true).map_err(failed)?;
     if !overrides {

@@ -94,6 +94,23 @@ pub enum FolderError {
 }
 
 impl FolderError {
+    /// Whether files are corrupt or missing, or the disk cannot read them.
+    #[cfg(feature = "server")]
+    pub(crate) fn is_corruption(&self) -> bool {
+        use rustix::io::Errno;
+        match self {
+            Self::Log { source, .. } => match &**source {
+                raft_log::OpenError::Io(failure) => {
+                    failure.action == raft_log::Action::Read
+                        && Errno::from_io_error(&failure.source) == Some(Errno::IO)
+                }
+                other => is_loss(other),
+            },
+            Self::SnapshotLost { .. } | Self::LogMissing { .. } => true,
+            _ => false,
+        }
+    }
+
     /// The message with the remedy in these words. `Display` uses those of `kvd run`.
     #[cfg(feature = "server")]
     pub(crate) fn explain(&self, words: &Words) -> String {

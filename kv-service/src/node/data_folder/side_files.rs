@@ -65,6 +65,12 @@ impl<F: Fs> DataFolder<F> {
 }
 
 impl SideFiles {
+    /// For commands that only read a directory.
+    #[cfg(feature = "server")]
+    pub(crate) fn at(dir: &Path) -> Self {
+        Self { fs: Arc::new(raft_core::fs::StdFs), dir: dir.to_owned() }
+    }
+
     pub(crate) fn path(&self, file: SmallFile) -> PathBuf {
         self.dir.join(file.name())
     }

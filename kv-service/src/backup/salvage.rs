@@ -1,0 +1,282 @@
+//! `kvd snapshot restore --salvage`: creates a new cluster from the intact part of a corrupt data directory.
+//!
+//! The keys are those of the newest intact snapshot, and of the log up to its first corruption. Later entries stay out
+//! even if they are intact, because their transactions would run on another state than their clients saw.
+//!
+//! Invariant (rules never go back): the users and roles are the newest that the node has saved. Otherwise the loss of an
+//! entry could disable authentication.
+
+use std::fmt;
+use std::path::{Path, PathBuf, absolute};
+
+use kv_client::command::Command;
+use kv_client::escape::{printable, shell_bytes};
+use raft_core::block::{Block, EntryKind};
+use raft_core::configuration::{Configuration, Member};
+use raft_core::fs::StdFs;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::{EntryId, LogIndex, NodeId};
+use raft_snapshot::Flaw;
+
+use super::data_folder::{CHECK_ACCESS, damaged, lock, newest_snapshot, stored_bytes, unusable};
+use super::restore::{LONG_REVISION, LONG_REVISION_ADVICE, OLD_CLUSTER, create, reserve_memory, write};
+use super::{BackupError, NewNode, RestoreOptions, warning_of_clock};
+use crate::INITIAL_CLUSTER_VERSION;
+use crate::layout::{self, Contents};
+use crate::memory::Allowance;
+use crate::node::data_folder::{LOG, SNAPSHOTS, SideFiles, SmallFile, stated_formats};
+use crate::store::{Access, Entry, LEAST_SKIPPED, Store, VERSION_5};
+use crate::wall_clock::system_ms;
+
+/// A failing disk can corrupt thousands of batches.
+const MAX_LISTED_PROBLEMS: usize = 10;
+
+/// What to do about the corrupt data directory `dir`. The text ends with a shell command.
+pub(crate) fn advice(dir: &Path) -> String {
+    let data = layout::data(&resolved(dir));
+    let root = layout::root(&data);
+    let flag = if root == data { "--dir" } else { "--data-dir" };
+    format!(
+        "If other members are healthy, replace this member or recover from one of them. Otherwise, restore a backup. If this \
+         is the last copy, salvage the data before the corruption, and lose all later writes: \
+         kvd snapshot restore {} --salvage {flag} {}",
+        quoted(root),
+        quoted(&root.with_added_extension("salvaged"))
+    )
+}
+
+/// Whether a directory without a log has lost it, instead of being new.
+pub(crate) fn has_snapshot(dir: &Path) -> bool {
+    newest_snapshot_name(&layout::data(dir)) > LogIndex::ZERO
+}
+
+fn quoted(path: &Path) -> String {
+    shell_bytes(path.as_os_str().as_encoded_bytes())
+}
+
+/// The canonical form of a path whose last components need not exist.
+fn resolved(path: &Path) -> PathBuf {
+    let path = absolute(path).unwrap_or_else(|_| path.to_owned());
+    let resolve = |existing: &Path| {
+        let mut whole = existing.canonicalize().ok()?;
+        whole.extend(path.strip_prefix(existing).ok()?);
+        Some(whole)
+    };
+    path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone())
+}
+
+/// The intact part of a data directory.
+pub(crate) struct Salvaged {
+    store: Store,
+    /// The member to which the directory belongs.
+    pub(crate) member: Option<Member>,
+    /// The highest revision in the store, or to which a lost entry has skipped.
+    highest_revision: u64,
+    report: Report,
+}
+
+struct Report {
+    source: PathBuf,
+    problems: Vec<String>,
+    snapshot: LogIndex,
+    kept_through: LogIndex,
+    kept_revision: u64,
+    /// The newest entry of which any file has a trace.
+    written_through: LogIndex,
+    has_lost_end: bool,
+    /// The lost entry whose users and roles are kept.
+    access_index: Option<LogIndex>,
+    had_other_members: bool,
+}
+
+impl Salvaged {
+    /// Reads `source` for a restore into `destination`.
+    pub(crate) fn read(source: &Path, destination: &Path) -> Result<Self, BackupError> {
+        if !matches!(Contents::of(source), Contents::Flat | Contents::Nested) {
+            source.metadata().map_err(|error| unusable(source, error, CHECK_ACCESS))?;
+            let problem = "is not a readable data directory of kvd";
+            return Err(unusable(source, problem, "--salvage works with no other source"));
+        }
+        if resolved(destination).starts_with(resolved(source)) {
+            let reason = format!("--salvage never writes to {}: choose a --dir outside it", source.display());
+            return Err(BackupError::Options { reason });
+        }
+        let dir = &layout::data(source);
+        let _lock = lock(dir)?;
+        stated_formats(&StdFs, dir)?;
+        let allowance = Allowance::new(stored_bytes(dir));
+        let loaded = Self::load(dir, &allowance);
+        allowance.verdict().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
+        loaded
+    }
+
+    fn load(dir: &Path, allowance: &Allowance) -> Result<Self, BackupError> {
+        let failed = |error: &dyn fmt::Display| unusable(dir, error, "nothing was salvaged");
+        let log = raft_log::salvage(&dir.join(LOG), StdFs).map_err(|error| failed(&error))?;
+        let (mut store, snapshot, unusable_snapshots) = newest_snapshot(dir, allowance)?;
+        let mut problems = Vec::new();
+        for error in unusable_snapshots {
+            if matches!(error.flaw, Flaw::Unsupported { .. } | Flaw::Configuration { .. }) {
+                return Err(failed(&error));
+            }
+            problems.push(error.to_string());
+        }
+        problems.extend_from_slice(&log.problems);
+        let mut kept = snapshot.last;
+        for block in log.continuation(snapshot.last) {
+            allowance.admit(&store, &block).map_err(|error| failed(&error))?;
+            kept = block.last_id();
+            store.apply(&[block], &mut Vec::new()).map_err(|error| failed(&error))?;
+        }
+        if kept == EntryId::ZERO {
+            problems.truncate(MAX_LISTED_PROBLEMS);
+            problems.push(
+                "nothing can be salvaged without an intact snapshot or the start of the log".to_owned(),
+            );
+            return Err(damaged(dir, problems.join("; ")));
+        }
+        let access_index = keep_newest_access(dir, &mut store);
+        // A log that ends in an earlier term was about to be replaced by the snapshot.
+        let in_log = log.last().max(kept).index.max(kept.index);
+        let written_through = in_log.max(newest_snapshot_name(dir)).max(access_index.unwrap_or(in_log));
+        let kept_revision = store.stats().revision;
+        let skips = log.readable_after(kept.index).filter_map(|block| highest_skip(&block));
+        let highest_revision = skips.fold(kept_revision, u64::max);
+        let members = log.configuration().or(snapshot.configuration.as_deref());
+        let report = Report {
+            source: layout::root(&resolved(dir)).to_owned(),
+            problems,
+            snapshot: snapshot.last.index,
+            kept_through: kept.index,
+            kept_revision,
+            written_through,
+            has_lost_end: log.has_lost_end || written_through > log.last().index,
+            access_index,
+            had_other_members: members.is_some_and(|members| members.members().len() > 1),
+        };
+        let member = members.and_then(|members| own_member(members, log.node_id)).cloned();
+        Ok(Self { store, member, highest_revision, report })
+    }
+
+    /// Creates the data directory of `node`, and returns the report for the operator.
+    pub(crate) fn restore(self, node: &NewNode, options: &RestoreOptions) -> Result<String, BackupError> {
+        let Self { mut store, highest_revision, report, .. } = self;
+        // The margin covers entries that have left no trace, and those with several revisions.
+        let margin = options.bump_revision.max(LEAST_SKIPPED);
+        let lost = report.written_through.since(report.kept_through);
+        let mut revision = highest_revision.saturating_add(lost).saturating_add(margin);
+        let mut warnings = Vec::new();
+        if options.bump_revision == 0 {
+            revision = revision.max(system_ms() * 1000);
+            warnings.extend(warning_of_clock(system_ms(), 0));
+            if highest_revision < LONG_REVISION && revision >= LONG_REVISION {
+                warnings.push(format!("{LONG_REVISION_ADVICE}, and --mark-compacted"));
+            }
+        }
+        let bump_revision = revision - report.kept_revision;
+        RestoreOptions { bump_revision, ..RestoreOptions::default() }
+            .check(&node.name, &node.peer_address, report.kept_revision)
+            .map_err(|reason| BackupError::Options { reason })?;
+        let nests = options.nests && store.cluster_version() >= VERSION_5;
+        store.start_new_cluster(INITIAL_CLUSTER_VERSION, Some(bump_revision));
+        store.hold_leases(options.hold_leases);
+        reserve_memory(&store, &node.dir)?;
+        let restored = create(&node.dir, nests, |_, unfinished| write(&store, node, unfinished))?;
+        let warnings: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
+        Ok(format!(
+            "{report}{warnings}\n{} is the only member of the new cluster {}.\n\n  \
+             keys            {}\n  \
+             revision        {revision}\n  \
+             authentication  {}\n\n\
+             Start the node with its usual settings and the data directory {}.\n{OLD_CLUSTER}",
+            printable(&node.name),
+            restored.cluster,
+            restored.stats.keys,
+            if store.access().is_enabled() { "enabled" } else { "disabled" },
+            quoted(&node.dir)
+        ))
+    }
+}
+
+/// Enforces invariant `rules never go back`. Returns the entry of the saved rules, if the store lacks it.
+fn keep_newest_access(dir: &Path, store: &mut Store) -> Option<LogIndex> {
+    let (index, access): (LogIndex, Access) = SideFiles::at(dir).load(SmallFile::Access)?;
+    if index <= store.stats().applied_index {
+        return None;
+    }
+    store.replace_access(access);
+    Some(index)
+}
+
+/// The name of a snapshot file starts with its last index, which outlasts any corruption of the contents.
+fn newest_snapshot_name(dir: &Path) -> LogIndex {
+    let files = dir.join(SNAPSHOTS).read_dir().into_iter().flatten().flatten();
+    let names = files.filter_map(|file| file.file_name().into_string().ok());
+    let published = names.filter(|name| name.ends_with(".snap") || name.ends_with(".snap.damaged"));
+    let indexes = published.filter_map(|name| u64::from_str_radix(name.split_once('-')?.0, 16).ok());
+    LogIndex(indexes.max().unwrap_or(0))
+}
+
+fn highest_skip(block: &Block) -> Option<u64> {
+    let commands = block.entries().filter(|entry| entry.kind == EntryKind::Normal);
+    let targets = commands.filter_map(|entry| match Entry::parse(entry.payload).ok()?.command {
+        Command::SkipRevisions { to } => Some(to),
+        _ => None,
+    });
+    targets.max()
+}
+
+fn own_member(members: &Configuration, id: Option<NodeId>) -> Option<&Member> {
+    match (id, members.members()) {
+        (Some(id), _) => members.member(id),
+        (None, [only]) => Some(only),
+        (None, _) => None,
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { problems, snapshot, kept_through, kept_revision, written_through, .. } = self;
+        let source = quoted(&self.source);
+        writeln!(f, "Salvaged {source}, without changing it.\n")?;
+        for problem in problems.iter().take(MAX_LISTED_PROBLEMS) {
+            writeln!(f, "  corrupt  {}", printable(problem))?;
+        }
+        if problems.len() > MAX_LISTED_PROBLEMS {
+            writeln!(f, "  corrupt  {} more places", problems.len() - MAX_LISTED_PROBLEMS)?;
+        }
+        if *snapshot > LogIndex::ZERO {
+            writeln!(f, "  kept     the snapshot of entry {snapshot}")?;
+        }
+        if kept_through > snapshot {
+            writeln!(f, "  kept     log entries {} to {kept_through}", snapshot.next())?;
+        }
+        if let Some(index) = self.access_index {
+            writeln!(f, "  kept     the users and roles as of entry {index}")?;
+        }
+        if written_through > kept_through {
+            let first = kept_through.next();
+            writeln!(
+                f,
+                "  lost     all writes after revision {kept_revision}: log entries {first} to {written_through}"
+            )?;
+        } else if !self.has_lost_end {
+            writeln!(f, "  lost     no entry that the files record; the last revision was {kept_revision}")?;
+        }
+        if self.has_lost_end {
+            writeln!(
+                f,
+                "  lost     the end of the log, with an unknown number of writes after revision {kept_revision}"
+            )?;
+        }
+        writeln!(f, "\nTo list the entries that are still readable, run kvd inspect log {source} --entries")?;
+        if self.had_other_members {
+            writeln!(
+                f,
+                "warning: the cluster had other members, which may have the lost writes and later ones. All kept entries count \
+                 as committed"
+            )?;
+        }
+        Ok(())
+    }
+}
