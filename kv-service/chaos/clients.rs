@@ -19,13 +19,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use kv_client::command::{Command, Operation, OperationResult, Query, Transaction, TransactionResult};
-use kv_client::protocol::{Consistency, Refusal};
+use kv_client::protocol::{Consistency, Credentials, Refusal};
 use kv_client::{Cause, Client, Error, Options, Problem, ReadOptions, Response};
 use raft_core::rng::Rng;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use crate::record::{Call, Outcome, Page, Protocol, Record, Source, Watched};
+use crate::testkit::production::{Production, User};
+use crate::testkit::tls::Connectors;
 pub(crate) use burst::Burst;
 use callers::Caller;
 use owners::Owner;
@@ -35,6 +37,8 @@ pub(crate) use probers::metric;
 pub(crate) const LOCK: &str = "lock";
 /// The key that only the holder of the lock sets.
 pub(crate) const GUARDED: &[u8] = b"guarded";
+/// The prefixes that the restricted user may write. It may read all keys, because the judge checks full ranges too.
+pub(crate) const WRITABLE: [&str; 7] = ["a", "c", "guarded", "key", "l", "o/", "r"];
 const OWNERS: usize = 4;
 const CONTENDERS: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -45,11 +49,17 @@ const SHORT_PATIENCE: Duration = Duration::from_millis(400);
 const ONE_NODE_PATIENCE: Duration = Duration::from_millis(300);
 
 /// The state that the clients share with the rest of the program.
-#[derive(Debug)]
 pub(crate) struct Shared {
     began: Instant,
     /// The client addresses of all nodes.
     addresses: Vec<String>,
+    /// The addresses at which the nodes serve probes and metrics in plaintext.
+    probed: Vec<String>,
+    /// The connections of the workload, which runs as the restricted user.
+    app: Connectors,
+    pub(crate) root: Connectors,
+    /// The password of the restricted user, if the cluster requires authentication.
+    login: Option<Credentials>,
     /// How many times each node has been started. Serializable reads record this count, so that the checks
     /// can distinguish reads before a restart from reads after it.
     pub(crate) starts: Vec<AtomicU64>,
@@ -64,7 +74,7 @@ pub(crate) struct Shared {
     /// write of the run has ended.
     last: AtomicU64,
     next_id: AtomicU64,
-    /// The number of clients created so far. Every second client gets the option `endpoints_only`.
+    /// The number of clients created so far, which selects the options of the next client.
     clients: AtomicU64,
     stopped: AtomicBool,
     /// The wrong answers that the record cannot represent.
@@ -72,14 +82,26 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(addresses: Vec<String>) -> Self {
+    pub(crate) fn new(
+        addresses: Vec<String>,
+        probed: Vec<String>,
+        production: Option<&Production>,
+    ) -> Result<Self> {
+        let connectors = |user| match production {
+            Some(production) => production.connectors(user),
+            None => Ok(Connectors::plaintext()),
+        };
         let zeros = |count| (0..count).map(|_| AtomicU64::new(0)).collect();
-        Self {
+        Ok(Self {
+            app: connectors(User::App)?,
+            root: connectors(User::Root)?,
+            login: production.map(|_| User::App.credentials()),
             began: Instant::now(),
             starts: zeros(addresses.len()),
             served: zeros(addresses.len()),
             watched: zeros(addresses.len() + grpc::WATCHERS),
             addresses,
+            probed,
             changes: AtomicU64::new(0),
             revision: AtomicU64::new(1),
             last: AtomicU64::new(0),
@@ -87,7 +109,7 @@ impl Shared {
             clients: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
             violations: Mutex::default(),
-        }
+        })
     }
 
     /// Returns the time since the start of the run.
@@ -124,11 +146,27 @@ impl Shared {
 
     /// Creates a client whose list of endpoints starts with node `first`. Every second client does not look
     /// for the leader, so the node to which it connects forwards the client's writes to the leader.
+    /// Half of each kind log in with the password, and the others rely on their certificate.
     pub(crate) fn client(&self, first: usize, deadline: Duration) -> Client {
+        let number = self.clients.fetch_add(1, SeqCst);
+        let options = Options {
+            deadline,
+            endpoints_only: number % 2 == 1,
+            credentials: self.login.clone().filter(|_| number % 4 < 2),
+            ..Options::default()
+        };
+        self.connect(first, options, &self.app)
+    }
+
+    /// Creates a client for the requests of an operator.
+    pub(crate) fn root_client(&self, first: usize, deadline: Duration) -> Client {
+        self.connect(first, Options { deadline, ..Options::default() }, &self.root)
+    }
+
+    fn connect(&self, first: usize, options: Options, connectors: &Connectors) -> Client {
         let mut endpoints = self.addresses.clone();
         endpoints.rotate_left(first);
-        let endpoints_only = self.clients.fetch_add(1, SeqCst) % 2 == 1;
-        Client::new(endpoints, Options { deadline, endpoints_only, ..Options::default() })
+        Client::with_connector(endpoints, options, Arc::clone(&connectors.native))
             .expect("there are endpoints")
     }
 }

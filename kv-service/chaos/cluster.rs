@@ -11,20 +11,21 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kv_client::Client;
 use kv_client::protocol::NodeStatus;
-use kv_client::{Client, TcpConnector};
 use prost::Message;
 use rustix::process::{Pid, Signal};
 use tokio::runtime::Handle;
 
 use crate::clients::{self, Shared};
-use crate::launch::{Commands, etcd_command, restore_command};
+use crate::launch::{Commands, configure_production, etcd_command, restore_command, url};
 use crate::nodes::{NODES, name, names};
 use crate::output::Output;
 use crate::sandbox;
 use crate::testkit::cluster::{Cluster as Processes, compare_states, latest_leader};
 use crate::testkit::etcd_client::{Endpoint, calls::Attempt};
 use crate::testkit::node::wrap;
+use crate::testkit::production::{Production, User};
 use crate::testkit::waiting::POLL;
 
 /// The initial members are the nodes 0 to 2. All other nodes are spare nodes, which the test can add to the
@@ -45,11 +46,15 @@ const STATUS_LIMIT: Duration = Duration::from_millis(500);
 const LEASE_LIMIT: Duration = Duration::from_secs(20);
 /// The time limit for a call of etcd's API.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
+/// The exit code of `kvctl` for a denied request.
+const NOT_PERMITTED: i32 = 7;
 
 pub(crate) struct Cluster {
     processes: Processes,
     /// The folder with `kvd` and `kvctl`.
     programs: PathBuf,
+    /// `None` for a plaintext cluster without authentication.
+    production: Option<Production>,
     pub(crate) runtime: Handle,
     client: Client,
     pub(crate) shared: Arc<Shared>,
@@ -73,6 +78,7 @@ impl Cluster {
         dir: PathBuf,
         network: &str,
         flags: &[&str],
+        production: Option<Production>,
         commands: Commands,
         seed: u64,
         runtime: Handle,
@@ -81,16 +87,23 @@ impl Cluster {
         let is_etcd = commands.etcd_nodes(seed);
         let mut processes = plan(&programs.join("kvd"), &dir, network);
         fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+        let mut probed = Vec::new();
         let mut outputs = Vec::new();
         for (node, is_etcd) in processes.nodes.iter_mut().zip(is_etcd) {
             commands.configure(node, is_etcd, flags);
+            probed.push(match &production {
+                Some(production) => configure_production(node, is_etcd, production)?,
+                None => node.client.clone(),
+            });
             outputs.push(Output::create(&node.log_file)?);
         }
-        let shared = Arc::new(Shared::new(processes.nodes.iter().map(|node| node.client.clone()).collect()));
+        let addresses = processes.nodes.iter().map(|node| node.client.clone()).collect();
+        let shared = Arc::new(Shared::new(addresses, probed, production.as_ref())?);
         let mut cluster = Self {
             processes,
             programs,
-            client: shared.client(0, STATUS_LIMIT),
+            production,
+            client: shared.root_client(0, STATUS_LIMIT),
             runtime,
             shared,
             is_new: std::array::from_fn(|node| node >= FIRST_MEMBERS),
@@ -109,11 +122,35 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts the initial members, and waits for a leader.
+    /// Starts the initial members, waits for a leader, and enables authentication in the production configuration.
     pub(crate) fn started(mut self) -> Result<Self> {
         (0..FIRST_MEMBERS).try_for_each(|node| self.start(node))?;
         self.leader()?;
+        if let Some(production) = &self.production {
+            let endpoints = self.endpoints();
+            production.enable_authentication(&endpoints)?;
+            production.allow(&endpoints, "read", "")?;
+            clients::WRITABLE.iter().try_for_each(|prefix| production.allow(&endpoints, "write", prefix))?;
+            self.settle()?;
+            self.say("mutual TLS, authentication, continuous backup and a memory limit are on");
+        }
         Ok(self)
+    }
+
+    /// Records a violation unless every member denies the restricted user a write outside its prefixes.
+    pub(crate) fn require_restriction(&mut self) -> Result<()> {
+        if self.production.is_none() {
+            return Ok(());
+        }
+        for node in self.members.clone() {
+            let put = ["--endpoints-only", "--timeout", "20s", "put", "forbidden", "value"];
+            let output =
+                self.spawn_kvctl(User::App, &[self.client_address(node)], &put)?.wait_with_output()?;
+            if output.status.code() != Some(NOT_PERMITTED) {
+                self.violation(&format!("{} does not deny a forbidden write: {output:?}", name(node)))?;
+            }
+        }
+        Ok(())
     }
 
     /// The command lines and environments of all nodes, before the subcommand.
@@ -148,6 +185,19 @@ impl Cluster {
         self.processes.nodes[node].peer.clone()
     }
 
+    pub(crate) fn peer_url(&self, node: usize) -> String {
+        url(self.scheme(), &self.peer_address(node))
+    }
+
+    const fn scheme(&self) -> &'static str {
+        if self.production.is_some() { "https" } else { "http" }
+    }
+
+    /// The client addresses of the members.
+    fn endpoints(&self) -> Vec<String> {
+        self.members.iter().map(|node| self.client_address(*node)).collect()
+    }
+
     pub(crate) fn client_address(&self, node: usize) -> String {
         self.processes.nodes[node].client.clone()
     }
@@ -168,7 +218,7 @@ impl Cluster {
         let nodes = &self.processes.nodes;
         if self.is_etcd[node] {
             let listed: Vec<_> = self.members_and(node).map(|other| &nodes[other]).collect();
-            return etcd_command(&nodes[node], &listed, self.is_new[node]);
+            return etcd_command(&nodes[node], &listed, self.scheme(), self.is_new[node]);
         }
         let mut command = nodes[node].command();
         command.args(self.is_new[node].then_some("--join-existing"));
@@ -280,7 +330,7 @@ impl Cluster {
     pub(crate) fn restore(&mut self, node: usize, source: &str) -> Result<std::process::Output> {
         self.is_new[node] = false;
         // A client stays with the cluster that it has met first.
-        self.client = self.shared.client(0, STATUS_LIMIT);
+        self.client = self.shared.root_client(0, STATUS_LIMIT);
         // This makes each node list the current members.
         self.move_peers(&[], 0);
         let nodes = &self.processes.nodes;
@@ -291,7 +341,7 @@ impl Cluster {
             fs::remove_dir_all(data.join(name)).with_context(|| data.display().to_string())?;
         }
         let listed: Vec<_> = self.members_and(node).map(|other| &nodes[other]).collect();
-        restore_command(own, &listed, source).output().context("cannot start kvd")
+        restore_command(own, &listed, self.scheme(), source).output().context("cannot start kvd")
     }
 
     /// Runs `kvd` with the environment of the nodes.
@@ -336,7 +386,7 @@ impl Cluster {
     }
 
     pub(crate) fn metric(&self, node: usize, name: &str) -> Option<u64> {
-        self.runtime.block_on(clients::metric(&self.client_address(node), name))
+        self.runtime.block_on(clients::metric(&self.shared, node, name))
     }
 
     /// Makes a call of etcd's API at a node.
@@ -346,7 +396,8 @@ impl Cluster {
         path: &str,
         request: &impl Message,
     ) -> Result<A> {
-        let endpoint = Endpoint::new(Arc::new(TcpConnector), self.client_address(node));
+        let endpoint = Endpoint::new(Arc::clone(&self.shared.root.grpc), self.client_address(node))
+            .with_connect_timeout(CALL_LIMIT);
         let attempt = Attempt { endpoint: &endpoint, needs_leader: false, patience: CALL_LIMIT };
         Ok(self.runtime.block_on(attempt.call(path, request))?)
     }
@@ -403,10 +454,20 @@ impl Cluster {
         Ok(self.report(arguments, &output))
     }
 
-    /// Starts `kvctl`, and returns without waiting for its end.
+    /// Starts `kvctl` as root, and returns without waiting for its end.
     pub(crate) fn begin_kvctl(&self, arguments: &[&str]) -> Result<Child> {
-        let endpoints: Vec<_> = self.members.iter().map(|node| self.client_address(*node)).collect();
-        let mut command = Command::new(self.programs.join("kvctl"));
+        self.begin_kvctl_as(User::Root, arguments)
+    }
+
+    pub(crate) fn begin_kvctl_as(&self, user: User, arguments: &[&str]) -> Result<Child> {
+        self.spawn_kvctl(user, &self.endpoints(), arguments)
+    }
+
+    fn spawn_kvctl(&self, user: User, endpoints: &[String], arguments: &[&str]) -> Result<Child> {
+        let mut command = match &self.production {
+            Some(production) => production.kvctl(user),
+            None => Command::new(self.programs.join("kvctl")),
+        };
         command.args(["-e", &endpoints.join(",")]).args(arguments).stdin(Stdio::null());
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().context("cannot start kvctl")
     }
@@ -459,7 +520,7 @@ fn plan(kvd: &Path, dir: &Path, network: &str) -> Processes {
 
 /// Returns the folder with `kvd` and `kvctl`: that of the program in the variable `KVD`, or else the folder in whose
 /// subfolder cargo has built this program.
-fn programs() -> Result<PathBuf> {
+pub(crate) fn programs() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let kvd = std::env::var_os("KVD").map(PathBuf::from);
     let folder =

@@ -1,11 +1,14 @@
 //! The kinds of faults, with the external programs and privileges that each kind needs.
 
 use std::fmt::Write as _;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::nemesis::{Fault, Nemesis, Target};
+use crate::nemesis::{Fault, LONG, Nemesis, RESUME_LIMIT, Target};
+use crate::sandbox;
 use crate::testkit::programs;
 
 /// A group of faults that are injected with the same external programs.
@@ -18,11 +21,16 @@ struct Group {
 }
 
 const fn fault(name: &'static str, help: &'static str, inject: fn(&mut Nemesis) -> Result<()>) -> Fault {
-    Fault { name, help, inject, is_long: false }
+    Fault { name, help, inject, reserved: Duration::ZERO }
 }
 
 const fn long(fault: Fault) -> Fault {
-    Fault { is_long: true, ..fault }
+    Fault { reserved: LONG, ..fault }
+}
+
+/// A fault that lasts until writes resume.
+const fn lasting(fault: Fault) -> Fault {
+    Fault { reserved: RESUME_LIMIT, ..fault }
 }
 
 static GROUPS: [Group; 6] = [
@@ -79,6 +87,8 @@ static GROUPS: [Group; 6] = [
                 "Limit the links between nodes to 8 Mbit/s, and write 7 MB at once",
                 Nemesis::narrow_links,
             )),
+            lasting(fault("proxy", "A TCP proxy between the members forgets flows", Nemesis::forget_flows)),
+            lasting(fault("mtu", "A member loses its large peer packets", Nemesis::drop_large_packets)),
             fault("compound", "Two faults that overlap", Nemesis::overlap),
         ],
     },
@@ -154,12 +164,19 @@ pub(crate) fn choose(wished: &[&'static Fault]) -> Result<Vec<&'static Fault>> {
             missing => eprintln!("SKIPPED: this machine lacks {missing} [faults of {}]", group.title),
         }
     }
-    let is_narrow = |fault: &&Fault| fault.name == "narrow";
-    if wished.is_empty() && chosen.iter().any(is_narrow) && !may_limit_bandwidth() {
-        eprintln!("SKIPPED: this machine lacks sch_htb, sch_tbf or cls_u32 [the fault narrow]");
-        chosen.retain(|fault| !is_narrow(fault));
+    if wished.is_empty() {
+        skip_unless(may_limit_bandwidth, "narrow", "sch_htb, sch_tbf or cls_u32", &mut chosen);
+        skip_unless(may_divert, "proxy", "nft_nat or nft_reject", &mut chosen);
     }
     Ok(chosen)
+}
+
+/// Removes a fault from `chosen` if the kernel lacks its `modules`.
+fn skip_unless(is_supported: fn() -> bool, name: &str, modules: &str, chosen: &mut Vec<&Fault>) {
+    if chosen.iter().any(|fault| fault.name == name) && !is_supported() {
+        eprintln!("SKIPPED: this machine lacks {modules} [the fault {name}]");
+        chosen.retain(|fault| fault.name != name);
+    }
 }
 
 pub(crate) fn help() -> String {
@@ -178,6 +195,11 @@ fn may_limit_bandwidth() -> bool {
         "tc qdisc add dev lo root tbf rate 1mbit burst 16k latency 1s && tc qdisc replace dev lo root handle 1: htb \
          && tc filter add dev lo parent 1: u32 match u32 0 0 flowid 1:0",
     )
+}
+
+fn may_divert() -> bool {
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+    succeeds_in_sandbox(&format!("nft '{}'", sandbox::diversion(&[(address, address)])))
 }
 
 fn may_isolate() -> bool {

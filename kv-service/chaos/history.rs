@@ -31,7 +31,7 @@ pub(crate) struct Historian {
 
 impl Historian {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let client = shared.client(0, PATIENCE);
+        let client = shared.root_client(0, PATIENCE);
         Self { shared, client, history: vec![Changes::new()], keys: Pairs::new(), oldest: 1 }
     }
 

@@ -1,7 +1,8 @@
 //! Runs the noisy client against a cluster without faults, where only the noise can cause an election.
 //!
 //! A round starts a new cluster, and has one phase for each of the `kinds`. During a phase, the `quiet` clients
-//! write and renew short leases, and `memory` samples the nodes.
+//! write and renew short leases, and `memory` samples the nodes. The cluster uses plaintext, because the noise opens
+//! thousands of connections, and has no memory limit, which would hide a node that exceeds its request budget.
 
 mod kinds;
 mod memory;
@@ -52,7 +53,7 @@ impl Plan {
             let flags = ["--request-memory", &budget];
             let folder = dir.join(format!("noise-{}", number + 1));
             let cluster =
-                Cluster::prepare(folder, network, &flags, Commands::Run, self.seed, runtime.clone())?
+                Cluster::prepare(folder, network, &flags, None, Commands::Run, self.seed, runtime.clone())?
                     .started()?;
             // Four rounds send the noise to a leader and to a follower, each with and without client threads.
             let target = (self.seed % 2 + number / 2) as usize % 2;

@@ -2,10 +2,14 @@
 
 use std::process::Command;
 
+use anyhow::{Context, Result};
 use clap::ValueEnum;
 
 use crate::nodes::NODES;
 use crate::testkit::node::{Node, wrap};
+use crate::testkit::production::Production;
+
+const METRICS_PORT: u16 = 7001;
 
 /// The commands with which the nodes run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -44,6 +48,7 @@ impl Commands {
             node.add_flags(&["--election-timeout", "500"]);
         } else {
             node.add_flags(&["--cluster-token", "etcd-cluster", "--quota", "2GiB", "--token-ttl", "5m"]);
+            node.add_flags(&["--bcrypt-cost", "10"]);
         }
     }
 
@@ -52,34 +57,56 @@ impl Commands {
     }
 }
 
-pub(crate) fn url(address: &str) -> String {
-    format!("http://{address}")
+/// Gives a node the production configuration, and returns the address for its probes.
+///
+/// As under kubeadm, probes use a plaintext metrics port. At their rate, TLS handshakes would take a whole core in
+/// a test build.
+pub(crate) fn configure_production(
+    node: &mut Node,
+    is_etcd: bool,
+    production: &Production,
+) -> Result<String> {
+    let (host, _port) = node.client.rsplit_once(':').context("a client address has no port")?;
+    let metrics = format!("{host}:{METRICS_PORT}");
+    if is_etcd {
+        production.configure_etcd(node)?;
+        node.add_flags(&["--listen-metrics-urls", &url("http", &metrics)]);
+    } else {
+        production.configure(node)?;
+        node.add_flags(&["--listen-metrics", &url("http", &metrics)]);
+    }
+    Ok(metrics)
+}
+
+pub(crate) fn url(scheme: &str, address: &str) -> String {
+    format!("{scheme}://{address}")
 }
 
 /// Returns the command `kvd etcd` of a node. `listed` are the nodes of `--initial-cluster`.
-pub(crate) fn etcd_command(node: &Node, listed: &[&Node], is_new: bool) -> Command {
-    let client = url(&node.client);
-    let peer = url(&node.peer);
+pub(crate) fn etcd_command(node: &Node, listed: &[&Node], scheme: &str, is_new: bool) -> Command {
+    let client = url(scheme, &node.client);
+    let peer = url(scheme, &node.peer);
     let mut command = wrap(Command::new("env"), &node.program);
     command.args(["etcd", "--name", &node.name, "--data-dir"]).arg(&node.dir);
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-    command.args(["--initial-cluster", &initial_cluster(listed)]);
+    command.args(["--initial-cluster", &initial_cluster(listed, scheme)]);
     command.args(["--initial-cluster-state", if is_new { "existing" } else { "new" }]).args(&node.flags);
     command
 }
 
 /// Returns the command with which each of the `listed` nodes restores the same backup.
-pub(crate) fn restore_command(node: &Node, listed: &[&Node], source: &str) -> Command {
+pub(crate) fn restore_command(node: &Node, listed: &[&Node], scheme: &str, source: &str) -> Command {
     let mut command = wrap(Command::new("env"), &node.program);
     command.args(["snapshot", "restore", source, "--name", &node.name, "--data-dir"]).arg(&node.dir);
-    command.args(["--initial-advertise-peer-urls", &url(&node.peer)]);
-    command.args(["--initial-cluster", &initial_cluster(listed)]);
+    command.args(["--initial-advertise-peer-urls", &url(scheme, &node.peer)]);
+    command.args(["--initial-cluster", &initial_cluster(listed, scheme)]);
     command.args(["--bump-revision", "1000000000", "--mark-compacted"]);
     command
 }
 
-fn initial_cluster(listed: &[&Node]) -> String {
-    let members: Vec<_> = listed.iter().map(|node| format!("{}={}", node.name, url(&node.peer))).collect();
+fn initial_cluster(listed: &[&Node], scheme: &str) -> String {
+    let members: Vec<_> =
+        listed.iter().map(|node| format!("{}={}", node.name, url(scheme, &node.peer))).collect();
     members.join(",")
 }

@@ -21,6 +21,7 @@ mod nemesis;
 mod nodes;
 mod output;
 mod phase;
+mod proxy;
 mod record;
 mod report;
 mod restores;
@@ -50,13 +51,17 @@ use nemesis::{Fault, Nemesis, routine};
 use nodes::{NODES, name};
 use report::Report;
 use restores::Restorer;
+use testkit::production::Production;
 
 /// Runs a cluster of real processes under faults, while clients read, write, watch, renew leases
 /// and take a lock, over the native protocol and over etcd's gRPC API. Checks that the cluster serves
 /// again after each fault, that all answers to clients are correct, and that /readyz, /health and /livez
 /// agree with the writes of the clients.
 ///
-/// Before the faults, a noisy client loads a cluster without faults. It must cause no election and no
+/// The cluster has the production configuration: mutual TLS on both ports, authentication with a restricted user,
+/// continuous backup and a memory limit.
+///
+/// Before the faults, a noisy client loads a plaintext cluster without faults. It must cause no election and no
 /// lost lease, and each node must stay within its memory budget.
 ///
 /// Exit status: 0 no violation, 1 a violation, 2 wrong usage, or the run itself failed.
@@ -75,6 +80,9 @@ struct Args {
     /// and kvctl doctor and kvd snapshot verify must pass. Needs no root
     #[arg(long, conflicts_with_all = ["kinds", "noise", "noise_rounds", "noise_size"])]
     silent: bool,
+    /// Run without TLS, authentication and a memory limit
+    #[arg(long)]
+    plaintext: bool,
     /// Whether the nodes run as kvd run or as kvd etcd during the faults. In a mixed cluster, the seed chooses the
     /// nodes of each kind
     #[arg(long, value_name = "KIND", default_value = "mixed")]
@@ -146,20 +154,16 @@ fn run(mut args: Args) -> Result<bool> {
     };
     let runtime = Runtime::new()?;
     if args.silent {
-        let flags = silence::FLAGS;
-        let cluster =
-            Cluster::prepare(nodes, &network, flags, args.nodes, args.seed, runtime.handle().clone())?;
+        let cluster = args.cluster(nodes, &network, silence::FLAGS, silence::TARGET, &runtime)?;
         return routine::run(cluster, args.seed, Duration::from_secs(args.seconds));
     }
     let (noise, violations) = plan.run(&nodes, &network, runtime.handle())?;
     let mut report = Report { command: args.command(&plan), noise, violations, ..Report::default() };
     if args.seconds > 0 {
         let target = nodes.join("backup");
-        let mut flags: Vec<_> = cluster::SMALL_FILES.split(' ').collect();
-        flags.extend(["--backup-to", target.to_str().context("--dir is not UTF-8")?]);
-        let cluster =
-            Cluster::prepare(nodes, &network, &flags, args.nodes, args.seed, runtime.handle().clone())?
-                .started()?;
+        let flags: Vec<_> = cluster::SMALL_FILES.split(' ').collect();
+        let backup_target = target.to_str().context("--dir is not UTF-8")?;
+        let cluster = args.cluster(nodes, &network, &flags, backup_target, &runtime)?.started()?;
         let began = SystemTime::now() - cluster.shared.now();
         let restorer = Restorer { kvd: cluster.kvd(), target, began };
         report = torment(&args, &runtime, cluster, &restorer, report)?;
@@ -200,6 +204,7 @@ fn torment(
     cluster.kill(&members);
     members.iter().try_for_each(|node| cluster.start(*node))?;
     cluster.end_leases()?;
+    cluster.require_restriction()?;
     runtime.block_on(clients.finish(&mut record))?;
     cluster.settle()?;
     match runtime.block_on(historian.finish(&mut record)) {
@@ -222,6 +227,28 @@ fn torment(
 }
 
 impl Args {
+    /// Prepares the nodes. `tuning` has flags of `kvd run`, each with a value.
+    fn cluster(
+        &self,
+        dir: PathBuf,
+        network: &str,
+        tuning: &[&str],
+        backup_target: &str,
+        runtime: &Runtime,
+    ) -> Result<Cluster> {
+        let runtime = runtime.handle().clone();
+        if self.plaintext {
+            let flags = [tuning, &["--backup-to", backup_target]].concat();
+            return Cluster::prepare(dir, network, &flags, None, self.nodes, self.seed, runtime);
+        }
+        let mut production = Production::create(&cluster::programs()?.join("kvctl"), &dir, backup_target)?;
+        if network == sandbox::NETWORK {
+            // The proxy runs on the host of the clients.
+            production.source_host = format!("{network}.{}", sandbox::CLIENTS);
+        }
+        Cluster::prepare(dir, network, tuning, Some(production), self.nodes, self.seed, runtime)
+    }
+
     fn plan(&self) -> Plan {
         let has_noise = self.kinds.is_empty() || !self.noise.is_empty();
         let rounds = if has_noise { (self.seconds / 300).max(1) } else { 0 };
@@ -241,9 +268,10 @@ impl Args {
         };
         let kinds = list("--kinds", kinds.iter().map(|fault| fault.name.to_owned()).collect());
         let noise = list("--noise", noise.iter().map(|kind| kind.name()).collect());
+        let plaintext = if self.plaintext { " --plaintext" } else { "" };
         format!(
             "cargo xtask chaos --seconds {seconds} --seed {seed} --nodes {} --disk {disk} --callers {callers}{kinds} \
-             --noise-rounds {} --noise-size {}{noise}",
+             --noise-rounds {} --noise-size {}{noise}{plaintext}",
             self.nodes.name(),
             plan.rounds,
             plan.percent

@@ -1,6 +1,7 @@
 //! Injects faults, one after the other. For each fault, [`Nemesis`] has a method that starts the
 //! fault and ends it.
 
+mod blackholes;
 mod disks;
 mod etcd_members;
 mod members;
@@ -20,6 +21,7 @@ use rustix::process::Signal;
 use crate::cluster::Cluster;
 use crate::nodes::{name, names};
 use crate::record::{Call, Calm};
+use crate::testkit::waiting::POLL;
 
 /// The time limit for [`WRITES`] successful writes after the end of a fault.
 const SERVE_LIMIT: Duration = Duration::from_secs(10);
@@ -28,7 +30,9 @@ const GIVE_UP: Duration = Duration::from_secs(60);
 /// The number of successful writes after which the cluster counts as available again.
 const WRITES: u64 = 20;
 /// The length of a long fault.
-const LONG: Duration = Duration::from_secs(14);
+pub(crate) const LONG: Duration = Duration::from_secs(14);
+/// The time within which writes must resume during a fault that does not end by itself.
+pub(crate) const RESUME_LIMIT: Duration = Duration::from_secs(30);
 
 /// A kind of fault. The module `fault` lists them.
 #[derive(Debug)]
@@ -37,8 +41,8 @@ pub(crate) struct Fault {
     pub(crate) help: &'static str,
     /// The function that starts the fault and ends it.
     pub(crate) inject: fn(&mut Nemesis) -> Result<()>,
-    /// Whether the fault lasts for about [`LONG`].
-    pub(crate) is_long: bool,
+    /// The time that must be left of the run for the fault to start. It is zero for a short fault.
+    pub(crate) reserved: Duration,
 }
 
 /// A fault that was injected, with its start and its end.
@@ -72,13 +76,16 @@ impl Nemesis {
     /// Injects each of `faults` once, in random order, and repeats this until `time` has passed.
     pub(crate) fn run(&mut self, faults: &[&'static Fault], time: Duration) -> Result<Vec<Injected>> {
         let (end, mut next, mut injected) = (Instant::now() + time, Vec::new(), Vec::new());
+        // The first fault is not to blame for the time that all clients need to connect and log in.
+        let members = self.cluster.members.clone();
+        self.require_service_within(&members, Instant::now(), GIVE_UP, "before the first fault")?;
         while Instant::now() < end {
             if next.is_empty() {
                 next = faults.to_vec();
             }
             let fault = next.swap_remove(self.below(next.len()));
             // A long fault near the end would make the run longer.
-            if fault.is_long && Instant::now() + LONG > end && faults.iter().any(|other| !other.is_long) {
+            if Instant::now() + fault.reserved > end && faults.iter().any(|other| other.reserved.is_zero()) {
                 continue;
             }
             let (began, first) = (self.cluster.shared.now(), self.cluster.events.len());
@@ -134,11 +141,20 @@ impl Nemesis {
 
     /// Waits until each of `nodes` has completed a new write. Records a violation and returns `false` if one has not.
     fn require_service(&mut self, nodes: &[usize], when: &str) -> Result<bool> {
+        self.require_service_within(nodes, Instant::now(), SERVE_LIMIT, when)
+    }
+
+    fn require_service_within(
+        &mut self,
+        nodes: &[usize],
+        began: Instant,
+        limit: Duration,
+        when: &str,
+    ) -> Result<bool> {
         let served = |nemesis: &Self, node: usize| nemesis.cluster.shared.served[node].load(SeqCst);
         // The first answer can belong to a write that began earlier.
         let mut goals: Vec<_> = nodes.iter().map(|node| (*node, served(self, *node) + 2)).collect();
-        let began = Instant::now();
-        while began.elapsed() < SERVE_LIMIT {
+        while began.elapsed() < limit {
             self.cluster.wait(Duration::from_millis(20))?;
             goals.retain(|(node, goal)| served(self, *node) < *goal);
             if goals.is_empty() {
@@ -146,9 +162,18 @@ impl Nemesis {
             }
         }
         let late: Vec<_> = goals.iter().map(|(node, _)| *node).collect();
-        let what = format!("no write at {} for {SERVE_LIMIT:?} {when}", names(&late));
+        let what = format!("no write at {} for {limit:?} {when}", names(&late));
         self.cluster.violation(&what)?;
         Ok(false)
+    }
+
+    /// Runs `requests` to their end, and meanwhile restarts each node that exits.
+    fn supervise(&mut self, requests: impl Future<Output = Vec<Call>> + Send + 'static) -> Result<Vec<Call>> {
+        let task = self.cluster.runtime.spawn(requests);
+        while !task.is_finished() {
+            self.cluster.wait(POLL)?;
+        }
+        Ok(self.cluster.runtime.block_on(task)?)
     }
 
     /// Returns a random position in a list of `length` elements.

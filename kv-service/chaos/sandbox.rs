@@ -7,6 +7,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,6 +25,10 @@ pub(crate) const CLIENTS: usize = 100;
 /// packets that match a rule in the chain `loss`.
 const RULES: &str = "table inet chaos { set cut { type ipv4_addr; }; chain loss { }; \
     chain in { type filter hook input priority 0; policy accept; ip saddr @cut drop; jump loss; }; }";
+
+/// The chains for [`divert`]. The second sees packets after their addresses are translated.
+const DIVERSION: &str = "table ip diversion { chain translate { type nat hook output priority -100; }; \
+    chain direct { type filter hook output priority 0; }; }";
 
 /// Starts this program again in new namespaces. Returns only if the start fails.
 pub(crate) fn enter(with_network: bool) -> io::Error {
@@ -61,6 +66,25 @@ pub(crate) fn network_of(node: usize) -> String {
 
 pub(crate) fn filter(node: usize, rule: &str) -> Result<()> {
     run("nsenter", [&network_of(node), "--", "nft", rule])
+}
+
+/// Sends a node's connections for the first address of each route to the second. Resets its direct connections.
+pub(crate) fn divert(node: usize, routes: &[(SocketAddr, SocketAddr)]) -> Result<()> {
+    filter(node, &diversion(routes)).context("the fault proxy needs a kernel with nft_nat and nft_reject")
+}
+
+pub(crate) fn diversion(routes: &[(SocketAddr, SocketAddr)]) -> String {
+    let mut rules = vec![DIVERSION.to_owned()];
+    for (from, to) in routes {
+        let packets = format!("ip daddr {} tcp dport {}", from.ip(), from.port());
+        rules.push(format!("add rule ip diversion translate {packets} dnat to {to}"));
+        rules.push(format!("add rule ip diversion direct {packets} reject with tcp reset"));
+    }
+    rules.join("; ")
+}
+
+pub(crate) fn stop_diverting(node: usize) -> Result<()> {
+    filter(node, "delete table ip diversion")
 }
 
 /// Limits the rate at which a node receives from the other nodes, like a router with a 100 ms queue. Client

@@ -11,7 +11,7 @@ use crate::nodes::name;
 pub(crate) const TARGET: &str = "s3://bucket/chaos";
 
 /// The short retention lets objects expire during the run.
-pub(crate) const FLAGS: &[&str] = &["--backup-to", TARGET, "--backup-retention", "20s"];
+pub(crate) const FLAGS: &[&str] = &["--backup-retention", "20s"];
 
 /// Notices about a step may last this long.
 const SETTLE_TIME: Duration = Duration::from_secs(30);

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use kv_client::TcpConnector;
 use kv_client::command::{Transaction, TransactionResult};
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use raft_core::rng::Rng;
@@ -29,6 +28,8 @@ const CALLERS: usize = 6;
 const OWNERS: usize = 2;
 const CONTENDERS: usize = 3;
 pub(super) const WATCHERS: usize = watchers::PREFIXES.len();
+/// All clients of a restarted node make their TLS handshakes at once. Giving up early would only add more.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Clients {
     /// Starts the gRPC clients. Their numbers follow those of the clients that already run.
@@ -68,7 +69,13 @@ impl Clients {
 }
 
 fn endpoints(shared: &Shared) -> Vec<Endpoint> {
-    shared.addresses.iter().map(|address| Endpoint::new(Arc::new(TcpConnector), address.clone())).collect()
+    shared
+        .addresses
+        .iter()
+        .map(|address| {
+            Endpoint::new(Arc::clone(&shared.app.grpc), address.clone()).with_connect_timeout(CONNECT_TIMEOUT)
+        })
+        .collect()
 }
 
 /// A client that makes one call at a time, and records each transaction with its outcome.

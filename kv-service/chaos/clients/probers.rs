@@ -22,7 +22,7 @@ pub(super) async fn probe(node: usize, page: Page, shared: Arc<Shared>) -> Recor
     let polling = async {
         loop {
             let began = shared.now();
-            let (status, text) = match get(&shared.addresses[node], page.path()).await {
+            let (status, text) = match get(&shared, node, page.path()).await {
                 Ok((status, body)) => (Some(status), body),
                 Err(error) => (None, error.to_string()),
             };
@@ -41,7 +41,7 @@ pub(super) async fn read(node: usize, shared: Arc<Shared>) -> Record {
     let mut readings = Vec::new();
     let polling = async {
         loop {
-            let diverged = metric(address, "kv_state_diverged").await;
+            let diverged = metric(&shared, node, "kv_state_diverged").await;
             let note = client.status(address).await.ok().and_then(|status| status.note);
             readings.push(Reading { node, time: shared.now(), diverged, note });
             sleep(READING_PAUSE).await;
@@ -52,8 +52,8 @@ pub(super) async fn read(node: usize, shared: Arc<Shared>) -> Record {
 }
 
 /// Returns the value of a metric without labels, or `None` if the node does not report it.
-pub(crate) async fn metric(address: &str, name: &str) -> Option<u64> {
-    let (_, page) = get(address, "/metrics").await.ok()?;
+pub(crate) async fn metric(shared: &Shared, node: usize, name: &str) -> Option<u64> {
+    let (_, page) = get(shared, node, "/metrics").await.ok()?;
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     value.parse::<f64>().ok().map(|value| value as u64)
 }
@@ -71,7 +71,8 @@ async fn until_stopped(shared: &Shared, polling: impl Future<Output = ()>) {
 }
 
 /// Requests a page on a new connection, as a load balancer does. Returns the status and the body.
-async fn get(address: &str, path: &str) -> io::Result<(u16, String)> {
+async fn get(shared: &Shared, node: usize, path: &str) -> io::Result<(u16, String)> {
+    let address = &shared.probed[node];
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         // With HTTP/1.0, the body has no chunks, and ends with the connection.

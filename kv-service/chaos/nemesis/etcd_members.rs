@@ -10,7 +10,6 @@ use kv_client::etcd::etcdserverpb::{
 use super::members::ATTEMPTS;
 use super::{Nemesis, Target};
 use crate::cluster::Cluster;
-use crate::launch::url;
 use crate::nodes::name;
 use crate::testkit::cluster::latest_leader;
 
@@ -21,7 +20,7 @@ impl Nemesis {
     /// Adds a member for a stopped node without data, starts the node, and waits until it votes. If `kills` is true,
     /// kills a member while the node joins.
     pub(super) fn add_before_start(&mut self, node: usize, kills: bool) -> Result<()> {
-        let urls = vec![url(&self.cluster.peer_address(node))];
+        let urls = vec![self.cluster.peer_url(node)];
         self.repeat(&format!("member add {}", name(node)), |cluster, at| {
             // An earlier attempt can have succeeded without an answer.
             if list(cluster, at)?.iter().any(|member| member.peer_ur_ls == urls) {
@@ -51,7 +50,7 @@ impl Nemesis {
 
     /// Records the current peer address of a member in the cluster.
     pub(super) fn update_peer_url(&mut self, node: usize) -> Result<()> {
-        let urls = vec![url(&self.cluster.peer_address(node))];
+        let urls = vec![self.cluster.peer_url(node)];
         self.repeat(&format!("member update {}", name(node)), |cluster, at| {
             let member = list(cluster, at)?.into_iter().find(|member| member.name == name(node));
             let id = member.ok_or_else(|| anyhow::anyhow!("no member has this name"))?.id;

@@ -10,7 +10,6 @@ use crate::clients::Burst;
 use crate::cluster::Cluster;
 use crate::nodes::{NODES, name};
 use crate::sandbox::{self, CLIENTS, NETWORK};
-use crate::testkit::waiting::POLL;
 
 /// The bandwidth of a narrow link, in bytes per second.
 const NARROW_RATE: usize = 1_000_000;
@@ -81,11 +80,7 @@ impl Nemesis {
         let transmission = Duration::from_secs_f64(BURST.bytes() as f64 / NARROW_RATE as f64);
         let timeout = DRAIN_FACTOR * transmission + SERVE_LIMIT;
         let began = Instant::now();
-        let burst = self.cluster.runtime.spawn(BURST.send(node, timeout, Arc::clone(&self.cluster.shared)));
-        while !burst.is_finished() {
-            self.cluster.wait(POLL)?;
-        }
-        let calls = self.cluster.runtime.block_on(burst)?;
+        let calls = self.supervise(BURST.send(node, timeout, Arc::clone(&self.cluster.shared)))?;
         let failed = calls.iter().find(|call| !call.has_changed());
         match failed {
             Some(call) => self.cluster.violation(&format!(

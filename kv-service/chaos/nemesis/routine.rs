@@ -11,6 +11,7 @@ use crate::cluster::Cluster;
 use crate::nodes::{name, names};
 use crate::silence::{self, TARGET};
 use crate::testkit::mock_bucket::{Answer, MockBucket};
+use crate::testkit::production::User;
 
 /// The longest time between two stops or starts, in milliseconds: from one signal to all, to a person at a terminal.
 const SPACINGS: [u64; 4] = [1, 100, 600, 3000];
@@ -83,7 +84,7 @@ impl Routine {
     }
 
     fn require(&mut self, arguments: &[&str]) -> Result<String> {
-        let output = self.cluster().begin_kvctl(arguments)?.wait_with_output()?;
+        let output = self.cluster().begin_kvctl_as(User::App, arguments)?.wait_with_output()?;
         if let Some(text) = silence::failure(&format!("kvctl {}", arguments.join(" ")), &output) {
             self.cluster().violation(&text)?;
         }
@@ -100,6 +101,7 @@ impl Routine {
             let what = format!("the cluster has {found} of {} acknowledged keys", self.keys);
             self.cluster().violation(&what)?;
         }
+        self.cluster().require_restriction()?;
         let checks_age = !self.is_on_trial;
         silence::settle(self.cluster(), checks_age)?;
         // The time is long enough for the last write to reach the bucket, and often for a mark.

@@ -104,9 +104,9 @@ impl Step {
             Self::Comparison => vec![xtask(&format!(
                 "test clients --only comparison,comparison-grpc,administration,restore,restore-3.4,way-back,migration,migration-faults --seed {seed} --seconds {seconds}"
             ))],
-            Self::Chaos => ["", " --silent"]
+            Self::Chaos => ["", " --plaintext --noise-rounds 0", " --silent"]
                 .map(|mode| {
-                    xtask(&format!("chaos --tested{mode} --seed {seed} --seconds {}", seconds.div_ceil(2)))
+                    xtask(&format!("chaos --tested{mode} --seed {seed} --seconds {}", seconds.div_ceil(3)))
                 })
                 .into(),
             Self::Fuzz => {
