@@ -65,6 +65,7 @@ impl Failure {
 pub(crate) struct Endpoint {
     connector: Arc<dyn Connector>,
     address: String,
+    connect_timeout: Duration,
     state: Arc<Mutex<State>>,
 }
 
@@ -91,7 +92,11 @@ pub(crate) async fn choose(endpoints: &[Endpoint], rng: &mut Rng) -> Option<usiz
 
 impl Endpoint {
     pub(crate) fn new(connector: Arc<dyn Connector>, address: String) -> Self {
-        Self { connector, address, state: Arc::default() }
+        Self { connector, address, connect_timeout: CONNECT_LIMIT, state: Arc::default() }
+    }
+
+    pub(crate) fn with_connect_timeout(self, connect_timeout: Duration) -> Self {
+        Self { connect_timeout, ..self }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -103,7 +108,7 @@ impl Endpoint {
             return Ok(grpc.clone());
         }
         // The box keeps the handshake out of the future of each call.
-        match timeout(CONNECT_LIMIT, Box::pin(Grpc::connect(&*self.connector, &self.address))).await {
+        match timeout(self.connect_timeout, Box::pin(Grpc::connect(&*self.connector, &self.address))).await {
             Ok(Ok(grpc)) => Ok(self.state().connection.insert(grpc).clone()),
             Ok(Err(error)) => Err(self.failed(error.into())),
             Err(_elapsed) => Err(self.failed(Failure::Timeout)),
