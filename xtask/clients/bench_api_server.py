@@ -10,7 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from bench_cluster import LIMIT, Cluster, Failure, free_address
+from bench_cluster import LIMIT, Certificates, Cluster, Failure, free_address
 
 CALLERS = 32
 OBJECT_BYTES = 2048
@@ -20,7 +20,7 @@ NAMESPACE = "/api/v1/namespaces/default"
 class ApiServer:
     """An API server that calls all nodes of a cluster, and ends with it."""
 
-    def __init__(self, program: str, cluster: Cluster) -> None:
+    def __init__(self, program: str, cluster: Cluster, etcd_tls: Certificates) -> None:
         self.cluster, self.address, self.token = cluster, free_address(), os.urandom(16).hex()
         key, tokens = cluster.data / "accounts.key", cluster.data / "tokens.csv"
         cluster.output("openssl", ["openssl", "genrsa", "-out", str(key), "2048"])
@@ -30,7 +30,10 @@ class ApiServer:
         self.tls.check_hostname, self.tls.verify_mode = False, ssl.CERT_NONE
         host, port = self.address.split(":")
         flags = [
-            "--etcd-servers=" + ",".join(f"http://{node}" for node in cluster.clients.values()),
+            "--etcd-servers=" + ",".join(map(cluster.client_url, cluster.names)),
+            f"--etcd-cafile={etcd_tls.ca}",
+            f"--etcd-certfile={etcd_tls.certificate}",
+            f"--etcd-keyfile={etcd_tls.key}",
             f"--bind-address={host}",
             f"--advertise-address={host}",
             f"--secure-port={port}",

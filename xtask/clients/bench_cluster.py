@@ -9,6 +9,7 @@ import os
 import pathlib
 import shutil
 import signal
+import ssl
 import subprocess
 import tempfile
 import time
@@ -39,6 +40,38 @@ class Store:
     name: str
     # A command that accepts the flags of etcd.
     command: tuple[str, ...]
+
+
+class Certificates:
+    """A CA, and one certificate for all nodes and clients on the loopback address."""
+
+    def __init__(self, directory: pathlib.Path) -> None:
+        self.ca = str(directory / "ca.crt")
+        self.certificate = str(directory / "bench.crt")
+        self.key = str(directory / "bench.key")
+        new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+        (directory / "extensions").write_text("subjectAltName=IP:127.0.0.1\nauthorityKeyIdentifier=keyid\n")
+        for arguments in (
+            f"req -x509 {new_key} -subj /CN=ca -addext keyUsage=keyCertSign -keyout ca.key -out ca.crt",
+            f"req {new_key} -subj /CN=bench -keyout bench.key -out bench.csr",
+            "x509 -req -in bench.csr -CA ca.crt -CAkey ca.key -set_serial 1 -extfile extensions -out bench.crt",
+        ):
+            command = ["openssl", *arguments.split()]
+            result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+            if result.returncode != 0:
+                raise Failure(f"`openssl {arguments}` failed: {result.stderr}")
+        self.context = ssl.create_default_context(cafile=self.ca)
+        self.context.load_cert_chain(self.certificate, self.key)
+
+    def node_flags(self) -> list[str]:
+        """The etcd flags for mutual TLS on the client port and the peer port."""
+        flags = [
+            f"cert-file={self.certificate}",
+            f"key-file={self.key}",
+            f"trusted-ca-file={self.ca}",
+            "client-cert-auth",
+        ]
+        return [prefix + flag for prefix in ("--", "--peer-") for flag in flags]
 
 
 class Processes(contextlib.ExitStack):
@@ -107,15 +140,38 @@ def kill(process: Process) -> None:
         process.wait()
 
 
+def post(node: http.client.HTTPConnection, path: str, body: bytes) -> Any:
+    """Sends a request to the JSON API, and returns the decoded response."""
+    what = f"{path} at {node.host}:{node.port}"
+    try:
+        node.request("POST", f"/v3/{path}", body)
+        response = node.getresponse()
+        text = response.read()
+    except (OSError, http.client.HTTPException) as error:
+        raise Failure(f"{what}: {error}") from error
+    if response.status != http.HTTPStatus.OK:
+        raise Failure(f"{what}: {text.decode(errors='replace')}")
+    return json.loads(text)
+
+
 class Cluster(Processes):
     """The nodes of a store. Both stores get the same flags."""
 
-    def __init__(self, root: pathlib.Path, store: Store, flags: Sequence[str] = (), size: int = 3) -> None:
+    def __init__(
+        self,
+        root: pathlib.Path,
+        store: Store,
+        flags: Sequence[str] = (),
+        size: int = 3,
+        tls: Certificates | None = None,
+    ) -> None:
         super().__init__(root, store.name)
         self.store, self.flags = store, flags
+        self.tls = tls
+        self.scheme = "https" if tls else "http"
         self.names = [f"n{number}" for number in range(1, size + 1)]
         self.clients: dict[str, str] = {name: free_address() for name in self.names}
-        self.peers = {name: f"http://{free_address()}" for name in self.names}
+        self.peers = {name: f"{self.scheme}://{free_address()}" for name in self.names}
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as after_error:
@@ -126,8 +182,12 @@ class Cluster(Processes):
             after_error.pop_all()
         return self
 
+    def client_url(self, name: str) -> str:
+        return f"{self.scheme}://{self.clients[name]}"
+
     def start_node(self, name: str) -> None:
-        client, peer = f"http://{self.clients[name]}", self.peers[name]
+        client = self.client_url(name)
+        peer = self.peers[name]
         flags = [
             f"--name={name}",
             f"--data-dir={self.data / name}",
@@ -137,20 +197,19 @@ class Cluster(Processes):
             f"--initial-advertise-peer-urls={peer}",
             "--initial-cluster=" + ",".join(map("=".join, self.peers.items())),
         ]
+        if self.tls:
+            flags += self.tls.node_flags()
         self.start(name, [*self.store.command, *flags, *self.flags])
 
+    def connection(self, name: str, limit: float = LIMIT) -> http.client.HTTPConnection:
+        if self.tls:
+            return http.client.HTTPSConnection(self.clients[name], timeout=limit, context=self.tls.context)
+        return http.client.HTTPConnection(self.clients[name], timeout=limit)
+
     def call(self, name: str, path: str, body: bytes = b"{}", limit: float = LIMIT) -> Any:
-        """Calls the JSON API of a node."""
-        try:
-            with contextlib.closing(http.client.HTTPConnection(self.clients[name], timeout=limit)) as node:
-                node.request("POST", f"/v3/{path}", body)
-                response = node.getresponse()
-                text = response.read()
-        except (OSError, http.client.HTTPException) as error:
-            raise Failure(f"{path} at {name}: {error}") from error
-        if response.status != http.HTTPStatus.OK:
-            raise Failure(f"{path} at {name}: {text.decode(errors='replace')}")
-        return json.loads(text)
+        """Calls the JSON API of a node on a new connection."""
+        with contextlib.closing(self.connection(name, limit)) as node:
+            return post(node, path, body)
 
     def await_success(self, name: str, path: str, limit: float = LIMIT) -> None:
         """Repeats a call with one key until it succeeds. Each attempt has the time `limit`."""

@@ -133,7 +133,7 @@ if [ "${1-}" = bench ]; then
             strace) command -v strace > /dev/null || apt-get install -y --no-install-recommends strace >&2 ;;
             etcd-load)
                 provide rust rust
-                [ ! -e rust ] || cargo build --release --locked --bin etcd-load \
+                [ ! -e rust ] || cargo build --release --locked --bin etcd-load --features tls \
                     --manifest-path "$here/rust/Cargo.toml" --target-dir rust-target || exit
                 ;;
         esac

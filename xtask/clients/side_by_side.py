@@ -1,6 +1,6 @@
 """Measures etcd and kvd side by side, and prints a table in Markdown. `cargo xtask bench --etcd` runs it.
 
-docs/performance.md describes each row.
+Both servers use mutual TLS on both ports. docs/performance.md describes each row.
 """
 
 import argparse
@@ -22,7 +22,17 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 from bench_api_server import ApiServer
-from bench_cluster import LIMIT, QUOTA, Cluster, Failure, Processes, Store, kill
+from bench_cluster import (
+    LIMIT,
+    QUOTA,
+    Certificates,
+    Cluster,
+    Failure,
+    Processes,
+    Store,
+    kill,
+    post,
+)
 
 WARM_UP = 0.5
 CALLERS = 256
@@ -76,6 +86,7 @@ class Bench:
 
     def __init__(self, options: argparse.Namespace, root: pathlib.Path) -> None:
         self.options, self.root = options, root
+        self.tls = Certificates(root)
         self.stores = [Store("etcd", (options.etcd,))] if options.etcd else []
         self.stores.append(Store("kvd", (os.path.join(options.bin_dir, "kvd"), "etcd")))
         self.figures: dict[str, dict[str, list[float]]] = {}
@@ -101,7 +112,9 @@ class Bench:
     @contextlib.contextmanager
     def clusters(self, *flags: str) -> Iterator[list[Cluster]]:
         with contextlib.ExitStack() as stack:
-            yield [stack.enter_context(Cluster(self.root, store, flags)) for store in self.stores]
+            yield [
+                stack.enter_context(Cluster(self.root, store, flags, tls=self.tls)) for store in self.stores
+            ]
 
     def turns(self, clusters: Sequence[Cluster], rounds: int = 0) -> Iterator[Cluster]:
         """Alternates the stores, and swaps their order after each round."""
@@ -111,7 +124,8 @@ class Bench:
                 cluster.settle()
 
     def load(self, cluster: Cluster, node: str, callers: int, seconds: float, *wrapper: str) -> Puts:
-        command = [*wrapper, self.options.etcd_load, cluster.clients[node], str(callers), str(seconds)]
+        command = [*wrapper, self.options.etcd_load, cluster.client_url(node), str(callers), str(seconds)]
+        command += [self.tls.ca, self.tls.certificate, self.tls.key]
         return Puts(**json.loads(cluster.output("etcd-load", command)))
 
     def put(self, cluster: Cluster, callers: int, seconds: float, *wrapper: str) -> Puts:
@@ -124,7 +138,7 @@ class Bench:
 
     def kubernetes(self) -> None:
         with self.clusters(QUOTA) as clusters:
-            servers = {cluster: ApiServer(self.options.api_server, cluster) for cluster in clusters}
+            servers = {cluster: ApiServer(self.options.api_server, cluster, self.tls) for cluster in clusters}
             for cluster in self.turns(clusters):
                 servers[cluster].write(WARM_UP)
                 before = cluster.cpu_seconds()
@@ -221,7 +235,7 @@ class Bench:
             for store in self.stores:
                 # By default, etcd would also hold all these transactions in its log, and read them at its start.
                 flags = [QUOTA, *QUICK_ELECTION] + ["--snapshot-count=100"] * (store.name == "etcd")
-                clusters.append(stack.enter_context(Cluster(self.root, store, flags, size=1)))
+                clusters.append(stack.enter_context(Cluster(self.root, store, flags, size=1, tls=self.tls)))
                 fill(clusters[-1], size * 10**6)
                 used = clusters[-1].memory_bytes(clusters[-1].names[0], "VmRSS")
                 self.add(
@@ -294,11 +308,12 @@ def traced(cluster: Cluster, pids: Sequence[int], *flags: str) -> Iterator[pathl
 def fill(cluster: Cluster, size: int) -> None:
     """Writes keys whose values together have `size` bytes."""
     value = base64.b64encode(os.urandom(size // RESTART_KEYS))
-    for first in range(0, RESTART_KEYS, TRANSACTION_PUTS):
-        numbers = range(first, min(first + TRANSACTION_PUTS, RESTART_KEYS))
-        keys = [base64.b64encode(b"/registry/%012d" % number) for number in numbers]
-        puts = [b'{"request_put": {"key": "%s", "value": "%s"}}' % (key, value) for key in keys]
-        cluster.call(cluster.names[0], "kv/txn", b'{"success": [%s]}' % b",".join(puts))
+    with contextlib.closing(cluster.connection(cluster.names[0])) as node:
+        for first in range(0, RESTART_KEYS, TRANSACTION_PUTS):
+            numbers = range(first, min(first + TRANSACTION_PUTS, RESTART_KEYS))
+            keys = [base64.b64encode(b"/registry/%012d" % number) for number in numbers]
+            puts = [b'{"request_put": {"key": "%s", "value": "%s"}}' % (key, value) for key in keys]
+            post(node, "kv/txn", b'{"success": [%s]}' % b",".join(puts))
     cluster.settle()
 
 

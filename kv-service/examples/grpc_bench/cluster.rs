@@ -7,18 +7,18 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use kv_client::etcd::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_client::grpc::Grpc;
-use raft_net::connector::TcpConnector;
 use rustix::process::Signal;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::endpoint::Endpoint;
 use crate::testkit::addresses::{free_addresses, own_host};
 use crate::testkit::cluster::{Cluster as Processes, name};
 use crate::testkit::node::Node;
 use crate::testkit::requests::{RANGE, get};
-use crate::{cpu, delay};
+use crate::testkit::tls::{Connectors, PemFiles};
+use crate::{certificates, cpu, delay};
 
 const NODES: usize = 3;
 
@@ -38,9 +38,20 @@ pub(crate) enum Program {
     Etcd(PathBuf),
 }
 
+/// How clients and peers reach the nodes.
+#[derive(Clone, Copy)]
+pub(crate) enum Network {
+    Plaintext,
+    /// Plaintext, with this one-way delay between the nodes.
+    Delayed(Duration),
+    /// Mutual TLS on both ports.
+    MutualTls,
+}
+
 /// The running nodes. Dropping the cluster kills them.
 pub(crate) struct Cluster {
     processes: Processes,
+    connectors: Connectors,
     /// Waiting for the end of these nodes would stall the clients, so they stay until the cluster ends.
     killed: Vec<Node>,
 }
@@ -53,19 +64,33 @@ pub(crate) struct Roles {
 }
 
 impl Cluster {
-    /// Starts the nodes with their data and logs in `folder`. Messages between the nodes need `delay`.
+    /// Starts the nodes with their data and logs in `folder`.
     /// The nodes inherit the environment, so variables such as `KV_CLIENT_THREADS` configure them.
     pub(crate) async fn start(
         program: &Program,
         folder: &Path,
-        delay: Duration,
+        network: Network,
         flags: &[&str],
     ) -> Result<Self> {
         let (Program::Kvd(path) | Program::Etcd(path)) = program;
         let (folder, listening) = (folder.join(program.to_string()), free_addresses(2 * NODES));
         fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         let mut processes = Processes::new(&Command::new(path), &folder, &listening, flags);
-        let advertised = if delay.is_zero() { listening } else { relays(listening, delay).await? };
+        let mut connectors = Connectors::plaintext();
+        let mut scheme = "http";
+        if matches!(network, Network::MutualTls) {
+            let (host, _) = listening[0].split_once(':').expect("an address has a port");
+            let files = certificates::create(&folder, host)?;
+            connectors = Connectors::mutual_tls(&files)?;
+            scheme = "https";
+            for node in &mut processes.nodes {
+                node.flags.extend(program.tls_flags(&files));
+            }
+        }
+        let advertised = match network {
+            Network::Delayed(delay) if !delay.is_zero() => relays(listening, delay).await?,
+            _ => listening,
+        };
         let (clients, peers) = advertised.split_at(NODES);
         for (at, node) in processes.nodes.iter_mut().enumerate() {
             let mut command = match program {
@@ -74,11 +99,11 @@ impl Cluster {
                     node.add_flags(&["--advertise-client", &clients[at], "--advertise-peer", &peers[at]]);
                     node.command()
                 }
-                Program::Etcd(_) => etcd_command(node, &clients[at], &peers[at], peers),
+                Program::Etcd(_) => etcd_command(node, scheme, &clients[at], &peers[at], peers),
             };
             node.spawn(&mut command)?;
         }
-        Ok(Self { processes, killed: Vec::new() })
+        Ok(Self { processes, connectors, killed: Vec::new() })
     }
 
     /// Waits until all running nodes follow the same running leader.
@@ -98,7 +123,7 @@ impl Cluster {
     async fn agreed_roles(&self) -> Option<Roles> {
         let (mut leader, mut follower, mut view) = (None, None, None);
         for address in self.addresses() {
-            let status = status(address).await.ok()?;
+            let status = self.endpoint(address).status().await.ok()?;
             let own_view = (status.leader, status.raft_term);
             if *view.get_or_insert(own_view) != own_view {
                 return None;
@@ -111,6 +136,10 @@ impl Cluster {
 
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &str> {
         self.processes.nodes.iter().map(|node| node.client.as_str())
+    }
+
+    pub(crate) fn endpoint(&self, address: &str) -> Endpoint {
+        Endpoint { address: address.to_owned(), connectors: self.connectors.clone() }
     }
 
     pub(crate) fn pid(&self, address: &str) -> Result<u32> {
@@ -126,8 +155,9 @@ impl Cluster {
     /// Waits until all nodes have applied the committed entries, and have finished their background work.
     pub(crate) async fn settle(&self) -> Result<()> {
         for address in self.addresses() {
+            let node = self.endpoint(address);
             let read = async {
-                while connect(address).await?.call::<_, ()>(RANGE, &get("/")).await.is_err() {
+                while node.connect().await?.call::<_, ()>(RANGE, &get("/")).await.is_err() {
                     sleep(IDLE_PERIOD).await;
                 }
                 anyhow::Ok(())
@@ -156,15 +186,9 @@ impl Cluster {
     }
 }
 
-/// Opens a gRPC connection.
+/// Opens a plaintext gRPC connection.
 pub(crate) async fn connect(address: &str) -> Result<Grpc> {
-    let node = Grpc::connect(&TcpConnector, address).await;
-    node.with_context(|| format!("cannot connect to {address}"))
-}
-
-pub(crate) async fn status(address: &str) -> Result<StatusResponse> {
-    let status = connect(address).await?.call("etcdserverpb.Maintenance/Status", &StatusRequest {}).await;
-    status.with_context(|| format!("cannot read the status of {address}"))
+    Endpoint::plaintext(address).connect().await
 }
 
 /// Starts a delaying relay for each target, and returns the addresses of the relays.
@@ -178,6 +202,30 @@ async fn relays(targets: Vec<String>, delay: Duration) -> Result<Vec<String>> {
     Ok(addresses)
 }
 
+impl Program {
+    fn tls_flags(&self, files: &PemFiles) -> Vec<String> {
+        let ca = files.ca.display();
+        let certificate = files.certificate.display();
+        let key = files.key.display();
+        let of_etcd_port = |prefix| {
+            [
+                format!("{prefix}trusted-ca-file={ca}"),
+                format!("{prefix}cert-file={certificate}"),
+                format!("{prefix}key-file={key}"),
+                format!("{prefix}client-cert-auth"),
+            ]
+        };
+        match self {
+            Self::Kvd(_) => vec![
+                format!("--tls-ca={ca}"),
+                format!("--tls-cert={certificate}"),
+                format!("--tls-key={key}"),
+            ],
+            Self::Etcd(_) => ["--", "--peer-"].map(of_etcd_port).concat(),
+        }
+    }
+}
+
 impl fmt::Display for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -188,15 +236,15 @@ impl fmt::Display for Program {
 }
 
 /// `client`, `peer` and `peers` are the advertised addresses.
-fn etcd_command(node: &Node, client: &str, peer: &str, peers: &[String]) -> Command {
-    let members: Vec<_> = (0..NODES).map(|at| format!("{}=http://{}", name(at), peers[at])).collect();
+fn etcd_command(node: &Node, scheme: &str, client: &str, peer: &str, peers: &[String]) -> Command {
+    let members: Vec<_> = (0..NODES).map(|at| format!("{}={scheme}://{}", name(at), peers[at])).collect();
     let mut command = Command::new(node.program.get_program());
     command.args(["--name", &node.name, "--initial-cluster", &members.join(",")]);
     command.arg("--data-dir").arg(&node.dir).args(&node.flags).args([
-        format!("--listen-client-urls=http://{}", node.client),
-        format!("--advertise-client-urls=http://{client}"),
-        format!("--listen-peer-urls=http://{}", node.peer),
-        format!("--initial-advertise-peer-urls=http://{peer}"),
+        format!("--listen-client-urls={scheme}://{}", node.client),
+        format!("--advertise-client-urls={scheme}://{client}"),
+        format!("--listen-peer-urls={scheme}://{}", node.peer),
+        format!("--initial-advertise-peer-urls={scheme}://{peer}"),
     ]);
     command
 }

@@ -1,4 +1,4 @@
-//! Measures kvd and etcd under the same loads, alone and beside a noisy client.
+//! Measures kvd and etcd with mutual TLS under the same loads, alone and beside a noisy client.
 //!
 //! The servers take turns, so a change of the machine's speed affects both alike.
 
@@ -24,7 +24,7 @@ use self::loads::Load;
 use self::noise::Noise;
 use self::results::{Cpu, Results, Round, Server};
 use self::tally::{PATIENCE, Tally};
-use crate::cluster::{Cluster, Program, connect, status};
+use crate::cluster::{Cluster, Network, Program};
 use crate::cpu;
 
 #[derive(Debug, clap::Args)]
@@ -61,7 +61,8 @@ pub(crate) async fn run(args: &Args, kvd: &Program, folder: &Path, second: &Hand
     if let Some(path) = &args.etcd {
         // This is kvd's default quota. Long runs exceed etcd's.
         let etcd = start(&Program::Etcd(path.clone()), folder, &["--quota-backend-bytes=8589934592"]).await?;
-        versus = format!(" Version of etcd: {}.", status(&etcd.roles().await?.leader).await?.version);
+        let leader = etcd.endpoint(&etcd.roles().await?.leader);
+        versus = format!(" Version of etcd: {}.", leader.status().await?.version);
         clusters.push((Server::Etcd, etcd));
     }
     let duration = Duration::from_secs(args.seconds.into());
@@ -94,10 +95,10 @@ pub(crate) async fn run(args: &Args, kvd: &Program, folder: &Path, second: &Hand
 
 /// Starts a cluster with the keys of all loads, so that the choice of loads does not change the store.
 async fn start(program: &Program, folder: &Path, flags: &[&str]) -> Result<Cluster> {
-    let cluster = Cluster::start(program, folder, Duration::ZERO, flags).await?;
+    let cluster = Cluster::start(program, folder, Network::MutualTls, flags).await?;
     let address = cluster.roles().await?.leader;
     eprintln!("the leader of {program} is the process {} at {address}", cluster.pid(&address)?);
-    let leader = connect(&address).await?;
+    let leader = cluster.endpoint(&address).connect().await?;
     callers::prepare(&leader).await?;
     noise::prepare(&leader).await?;
     cluster.settle().await?;
@@ -114,7 +115,7 @@ async fn measure(cluster: &Cluster, load: Load, duration: Duration, noise: Optio
             main_thread: cpu::of_main_thread(leader)?,
         })
     };
-    let nodes = load.nodes(cluster, &roles);
+    let nodes: Vec<_> = load.nodes(cluster, &roles).iter().map(|address| cluster.endpoint(address)).collect();
     let started = timeout(PATIENCE, load.start(&nodes, duration)).await;
     let (window, clients) =
         started.with_context(|| format!("the load is not ready after {PATIENCE:?}"))??;

@@ -20,7 +20,7 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
-use crate::cluster::{Cluster, Program, connect};
+use crate::cluster::{Cluster, Network, Program, connect};
 use crate::testkit::requests::{GRANT, KEEP_ALIVE};
 
 const TTL: Duration = Duration::from_secs(10);
@@ -64,7 +64,8 @@ struct Clients {
 struct Shared(Arc<Mutex<Clients>>);
 
 pub(crate) async fn run(args: &Args, kvd: &Program, folder: &Path) -> Result<()> {
-    let mut cluster = Cluster::start(kvd, folder, Duration::from_millis(args.delay_ms), &[]).await?;
+    let network = Network::Delayed(Duration::from_millis(args.delay_ms));
+    let mut cluster = Cluster::start(kvd, folder, network, &[]).await?;
     let first = cluster.roles().await?;
     let (follower, confirmed) = (first.follower, vec![None; args.leases]);
     let clients = Shared(Arc::new(Mutex::new(Clients { follower, confirmed, ..Clients::default() })));

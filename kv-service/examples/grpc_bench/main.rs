@@ -3,10 +3,12 @@
 //! Each benchmark starts its own clusters of three processes, with their data in the temporary folder.
 //! docs/performance.md has the commands and the results.
 
+mod certificates;
 mod cluster;
 mod compare;
 mod cpu;
 mod delay;
+mod endpoint;
 mod leases;
 mod markdown;
 #[path = "../../testkit/mod.rs"]

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::events::Event;
 use self::metrics::Turns;
 use self::probes::Probes;
-use crate::cluster::{Cluster, Program};
+use crate::cluster::{Cluster, Network, Program};
 use crate::markdown::{cell, count, print_table, time};
 
 /// The measurement continues for at least this time after an event, because a node can defer work.
@@ -84,7 +84,7 @@ async fn measure(
 ) -> Result<Vec<String>> {
     let memory = event.memory_flag(size);
     let flags: Vec<_> = memory.as_deref().into_iter().chain(["--request-timeout=60s"]).collect();
-    let cluster = Cluster::start(kvd, folder, Duration::ZERO, &flags).await?;
+    let cluster = Cluster::start(kvd, folder, Network::Plaintext, &flags).await?;
     let began = Instant::now();
     let mut prepared = event.prepare(&cluster.roles().await?.leader, size).await?;
     cluster.settle().await?;

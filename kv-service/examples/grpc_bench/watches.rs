@@ -6,6 +6,7 @@ use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use prost::Message;
 
+use crate::endpoint::Endpoint;
 use crate::testkit::http2::{Connection, encode};
 use crate::testkit::requests::{WATCH, prefix_end};
 
@@ -21,10 +22,10 @@ pub(crate) fn of_prefix(prefix: &'static str) -> WatchCreateRequest {
 impl Watches {
     /// Returns when the node has confirmed all watches. Their keys must not change until then.
     pub(crate) async fn create(
-        address: &str,
+        node: &Endpoint,
         mut watches: impl ExactSizeIterator<Item = WatchCreateRequest>,
     ) -> Result<Self> {
-        let mut new = Self(Connection::open(address).await?);
+        let mut new = Self(node.open().await?);
         while let count @ 1.. = watches.len().min(STREAM_WATCHES) {
             let mut batch = BytesMut::new();
             for watch in watches.by_ref().take(count) {

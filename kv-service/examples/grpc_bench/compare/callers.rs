@@ -8,6 +8,7 @@ use kv_client::grpc::Grpc;
 use tokio::time::{Instant, interval};
 
 use super::tally::{Tally, Window};
+use crate::endpoint::Endpoint;
 use crate::testkit::http2::{Connection, encode};
 use crate::testkit::requests::{PUT, RANGE, fill, get, key, put};
 
@@ -38,10 +39,10 @@ pub(super) async fn prepare(node: &Grpc) -> Result<()> {
 }
 
 /// Each caller begins its next call when its last one has ended.
-pub(super) async fn run(address: String, mut callers: Vec<Caller>, window: Window) -> Tally {
+pub(super) async fn run(node: Endpoint, mut callers: Vec<Caller>, window: Window) -> Tally {
     let (mut tally, mut open) = (Tally::default(), callers.len());
     let calls = async {
-        let mut connection = Connection::open(&address).await?;
+        let mut connection = node.open().await?;
         for position in 0..callers.len() {
             begin(&mut connection, &mut callers, (position, Instant::now()));
         }
@@ -70,11 +71,11 @@ pub(super) async fn run(address: String, mut callers: Vec<Caller>, window: Windo
 ///
 /// A stall of the node thus delays a share of the calls that matches its length. In [`run`], it delays only
 /// one call of each caller, which the 99th percentile can miss.
-pub(super) async fn run_quiet(address: String, window: Window) -> Tally {
+pub(super) async fn run_quiet(node: Endpoint, window: Window) -> Tally {
     let mut callers = [Caller::puts(0), Caller::gets(0)];
     let (mut tally, mut begun, mut ended) = (Tally::default(), 0, 0);
     let calls = async {
-        let mut connection = Connection::open(&address).await?;
+        let mut connection = node.open().await?;
         let mut ticks = interval(QUIET_PERIOD);
         loop {
             tokio::select! {

@@ -9,6 +9,7 @@ use super::callers::{self, CALLERS, Caller};
 use super::tally::{Tally, Window};
 use super::watchers;
 use crate::cluster::{Cluster, Roles};
+use crate::endpoint::Endpoint;
 
 const CONNECTIONS: usize = 32;
 
@@ -57,7 +58,7 @@ impl Load {
     /// Starts the clients, which end soon after the window.
     pub(super) async fn start(
         self,
-        nodes: &[String],
+        nodes: &[Endpoint],
         duration: Duration,
     ) -> Result<(Window, JoinSet<Tally>)> {
         let window = Window::after_warm_up(duration);

@@ -16,7 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::tally::{Tally, Window};
-use crate::testkit::http2::{Connection, encode};
+use crate::endpoint::Endpoint;
+use crate::testkit::http2::encode;
 use crate::testkit::requests::{
     GRANT, KEEP_ALIVE, LONG_LEASE, RANGE, TXN, fill, key, list, put, transaction,
 };
@@ -53,14 +54,11 @@ pub(super) async fn prepare(node: &Grpc) -> Result<()> {
 }
 
 impl Noise {
-    pub(super) fn start(runtime: &Handle, address: &str, window: Window) -> Self {
+    pub(super) fn start(runtime: &Handle, node: &Endpoint, window: Window) -> Self {
         let mut tasks = JoinSet::new();
         let kinds = [Kind::UnreadAnswers, Kind::Burst, Kind::SortingTransaction, Kind::SortedRanges];
         for (position, kind) in (0..).zip(kinds) {
-            tasks.spawn_on(
-                kind.repeat(address.to_owned(), window.from + PERIOD * position / 5, window),
-                runtime,
-            );
+            tasks.spawn_on(kind.repeat(node.clone(), window.from + PERIOD * position / 5, window), runtime);
         }
         Self(tasks)
     }
@@ -72,14 +70,14 @@ impl Noise {
 }
 
 impl Kind {
-    async fn repeat(self, address: String, mut due: Instant, window: Window) -> Tally {
+    async fn repeat(self, node: Endpoint, mut due: Instant, window: Window) -> Tally {
         let mut tally = Tally::default();
         while due < window.end {
             sleep_until(due).await;
             due += PERIOD;
             // Closing the connection ends a batch, even if the node has not answered it.
             let end = if matches!(self, Self::UnreadAnswers) { due.min(window.end) } else { window.end };
-            match timeout_at(end, self.send(&address)).await {
+            match timeout_at(end, self.send(&node)).await {
                 Ok(Err(error)) => tally.fail(1, error.context(format!("{self:?}"))),
                 Ok(Ok(())) | Err(_) => tally.successes += 1,
             }
@@ -88,8 +86,8 @@ impl Kind {
         tally
     }
 
-    async fn send(self, address: &str) -> Result<()> {
-        let mut connection = Connection::open(address).await?;
+    async fn send(self, node: &Endpoint) -> Result<()> {
+        let mut connection = node.open().await?;
         let (sort_order, sort_target) = (SortOrder::Descend.into(), SortTarget::Value.into());
         let sorted =
             repeat_n(RangeRequest { limit: 1, sort_order, sort_target, ..list(PREFIX) }, SORTED_RANGES);

@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 use super::callers::VALUE;
 use super::tally::{Tally, Window};
-use crate::testkit::http2::{Connection, encode};
+use crate::endpoint::Endpoint;
+use crate::testkit::http2::encode;
 use crate::testkit::requests::{PUT, key, put};
 use crate::watches::{self, Watches};
 
@@ -33,7 +34,7 @@ struct Feed {
     backlog: Semaphore,
 }
 
-pub(super) async fn start(nodes: &[String], duration: Duration) -> Result<(Window, JoinSet<Tally>)> {
+pub(super) async fn start(nodes: &[Endpoint], duration: Duration) -> Result<(Window, JoinSet<Tally>)> {
     let share = repeat_n(watches::of_prefix(PREFIX), WATCHERS as usize / CONNECTIONS);
     let connections = nodes.iter().cycle().take(CONNECTIONS).map(|node| Watches::create(node, share.clone()));
     let connections = try_join_all(connections).await?;
@@ -66,8 +67,8 @@ pub(super) async fn start(nodes: &[String], duration: Duration) -> Result<(Windo
 
 impl Feed {
     /// Writes until the end of the window, and waits until all events have arrived.
-    async fn write(&self, address: &str) -> Result<()> {
-        let mut connection = Connection::open(address).await?;
+    async fn write(&self, node: &Endpoint) -> Result<()> {
+        let mut connection = node.open().await?;
         for number in (0..KEYS).cycle().take_while(|_| !self.window.is_over()) {
             self.backlog.acquire_many(WATCHERS).await?.forget();
             let time = self.epoch.elapsed().as_nanos() as u64;

@@ -12,7 +12,8 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::{Client, Options};
 use tokio::task::JoinSet;
 
-use crate::cluster::{Roles, connect, status};
+use crate::cluster::{Roles, connect};
+use crate::endpoint::Endpoint;
 use crate::testkit::requests::{
     LONG_LEASE, RANGE, REVOKE, TXN, fill, grant, key, list, prefix_end, put, transaction,
 };
@@ -100,14 +101,15 @@ impl Prepared {
         let leader = connect(&roles.leader).await?;
         match self {
             Self::LeaderChange => {
-                let header = status(&roles.follower).await?.header.context("a status has no header")?;
+                let follower = Endpoint::plaintext(&roles.follower);
+                let header = follower.status().await?.header.context("a status has no header")?;
                 let request = MoveLeaderRequest { target_id: header.member_id };
                 // A transfer can fail because the successor stalls. The new terms and the waits show that.
                 if let Err(error) =
                     leader.call::<_, ()>("etcdserverpb.Maintenance/MoveLeader", &request).await
                 {
                     ensure!(
-                        status(&roles.follower).await?.raft_term > roles.term,
+                        follower.status().await?.raft_term > roles.term,
                         "cannot move the leader: {error}"
                     );
                     eprintln!("  the transfer has begun a term, but has failed: {error}");
@@ -171,7 +173,7 @@ async fn create_watches(leader: &str, first: usize, size: usize) -> Result<(Watc
         Some(number) => WatchCreateRequest { key: key(PREFIX, number), ..WatchCreateRequest::default() },
         None => watches::of_prefix(PREFIX),
     });
-    Ok((Watches::create(leader, requests).await?, events))
+    Ok((Watches::create(&Endpoint::plaintext(leader), requests).await?, events))
 }
 
 async fn receive((mut watches, expected): (Watches, usize)) -> Result<Watches> {

@@ -171,6 +171,7 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
     let mut shared = vec![format!("--rounds={rounds}"), format!("--seconds={seconds}")];
     let mut versions = Vec::new();
     // The other programs come before kvd, so that an error appears before the long build.
+    version(Command::new("openssl").arg("version")).context("the certificates need openssl: install it")?;
     if !args.kvd_only {
         let etcd = args.etcd(tools)?;
         let version = version(Command::new(&etcd).arg("--version"))
@@ -183,7 +184,8 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
     let minimal = rows.contains(&Row::Minimal).then(|| tools.grpc_bench()).transpose()?;
     let (bin_dir, version) = args.kvd()?;
     let versions = [vec![format!("kvd {version}")], versions].concat().join(", ");
-    println!("Machine: {}.\nVersions: {versions}. Rounds: {rounds} of {seconds} s.", Machine::here());
+    println!("Machine: {}.", Machine::here());
+    println!("Versions: {versions}. Rounds: {rounds} of {seconds} s. Mutual TLS on both ports.");
     let mut status = ExitCode::SUCCESS;
     if let Some(mut table) = table {
         status = command::status(table.arg("--bin-dir").arg(&bin_dir).args(&shared))?;

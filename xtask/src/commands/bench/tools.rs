@@ -32,7 +32,6 @@ impl Tools {
     }
 
     pub(super) fn api_server(&self) -> Result<PathBuf> {
-        version(Command::new("openssl").arg("version")).context("the row kubernetes needs openssl")?;
         self.install(&["bench", "kubernetes"])?;
         let advice = "the API server needs micromamba: install it, or use --rows without kubernetes";
         self.installed("kubernetes", advice).map(|folder| folder.join("bin/kube-apiserver"))

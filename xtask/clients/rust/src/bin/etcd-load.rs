@@ -1,10 +1,11 @@
 //! Puts values through the library etcd-client for `cargo xtask bench --etcd`, and prints the result as JSON.
 
 use std::error::Error;
+use std::fs;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use etcd_client::{Client, KvClient};
+use etcd_client::{Certificate, Client, ConnectOptions, Identity, KvClient, TlsOptions};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -32,13 +33,18 @@ async fn main() -> ExitCode {
 
 async fn run() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
-    let [address, callers, seconds] = &arguments[..] else {
-        return Err("usage: etcd-load ADDRESS CALLERS SECONDS".into());
+    let [url, callers, seconds, ca, certificate, key] = &arguments[..] else {
+        return Err("usage: etcd-load URL CALLERS SECONDS CA_FILE CERT_FILE KEY_FILE".into());
     };
     let (callers, duration): (usize, _) = (callers.parse()?, Duration::try_from_secs_f64(seconds.parse()?)?);
+    let read = |path: &str| fs::read(path).map_err(|error| format!("cannot read {path}: {error}"));
+    let tls = TlsOptions::new()
+        .ca_certificate(Certificate::from_pem(read(ca)?))
+        .identity(Identity::from_pem(read(certificate)?, read(key)?));
+    let options = ConnectOptions::new().with_tls(tls);
     let mut connections = Vec::new();
     for _ in 0..callers.min(CONNECTIONS) {
-        connections.push(Client::connect([address], None).await?.kv_client());
+        connections.push(Client::connect([url], Some(options.clone())).await?.kv_client());
     }
     let began = Instant::now();
     let clients = connections.into_iter().cycle().take(callers).enumerate();
