@@ -138,9 +138,9 @@ impl Cluster {
     }
 
     /// Whether the client can repeat a refused request after a new login. A call logs in again at
-    /// most once; `has_logged_in` records that it has done so.
+    /// most once; `has_logged_in` records that it has done so. The login can also be a client certificate.
     pub(crate) fn logs_in_again(&self, problem: &Problem, has_logged_in: &mut bool) -> bool {
-        problem.needs_login() && self.options.credentials.is_some() && !mem::replace(has_logged_in, true)
+        problem.needs_login() && !mem::replace(has_logged_in, true)
     }
 
     /// Returns the endpoints in the order in which the caller has passed them.

@@ -170,7 +170,7 @@ impl Service {
         user == UserId::NONE && self.access().is_enabled()
     }
 
-    async fn catch_up(&self) -> Result<(), Refusal> {
+    pub(super) async fn catch_up(&self) -> Result<(), Refusal> {
         let read = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
         read.map_err(|error| self.read_refusal(error))?;
         self.logins.is_up_to_date.store(true, Ordering::Relaxed);

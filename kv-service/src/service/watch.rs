@@ -110,6 +110,7 @@ impl Service {
         // the node must answer at the end of the revision, even if no more changes match.
         let continues = !query.after.is_empty();
         let (mut pause, inbox) = (MIN_WATCH_BACKOFF, Arc::<Inbox>::default());
+        let mut has_caught_up = false;
         loop {
             let starts = query.revision == 0;
             let registration = match self.look_for_changes(&query, login, &inbox, reply).await {
@@ -122,6 +123,12 @@ impl Service {
                 Ok(Look::Nothing(Position { revision, after }, registration)) => {
                     (query.revision, query.after) = (revision, after);
                     registration
+                }
+                // A denial ends the watch for good, and a node that lags may not have applied the grant yet.
+                Err(Refusal::Access(AccessError::Denied)) if !has_caught_up => {
+                    drop(timeout_at(until, self.catch_up()).await);
+                    has_caught_up = true;
+                    continue;
                 }
                 Err(refusal) => return Some(self.refused(refusal)),
             };

@@ -4,13 +4,15 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use kv_client::TcpConnector;
-use kv_client::etcd::etcdserverpb::RangeResponse;
+use kv_client::etcd::etcdserverpb::{RangeResponse, WatchCreateRequest};
+use kv_client::{Client, Options, TcpConnector};
 use prost::Message;
 
 use crate::cluster::{Cluster, Node, PATIENCE, eventually, free_addresses, kvctl, kvd};
 use crate::http::{exchange, request};
 use crate::operator::Said;
+use crate::testkit::etcd_client::Endpoint;
+use crate::testkit::etcd_client::watch::{Notice, WatchStream};
 use crate::testkit::http2::{Connection, encode};
 use crate::testkit::production::{Production, User};
 use crate::testkit::requests::{PUT, RANGE, get, put};
@@ -22,7 +24,13 @@ struct Deployment {
 }
 
 impl Deployment {
-    fn start(mut cluster: Cluster) -> Self {
+    fn start(cluster: Cluster) -> Self {
+        let deployment = Self::start_without_authentication(cluster);
+        deployment.enable_authentication();
+        deployment
+    }
+
+    fn start_without_authentication(mut cluster: Cluster) -> Self {
         let target = cluster.scratch().join("backup").display().to_string();
         let production = Production::create(kvctl().get_program().as_ref(), cluster.scratch(), &target);
         let production = production.expect("kvctl creates certificates");
@@ -30,11 +38,13 @@ impl Deployment {
             production.configure(node).expect("kvctl creates certificates");
             node.start();
         }
-        let deployment = Self { cluster, production };
-        let endpoints = deployment.endpoints();
-        deployment.production.enable_authentication(&endpoints).expect("the cluster serves");
-        deployment.production.allow(&endpoints, "read-write", "app/").expect("root manages roles");
-        deployment
+        Self { cluster, production }
+    }
+
+    fn enable_authentication(&self) {
+        let endpoints = self.endpoints();
+        self.production.enable_authentication(&endpoints).expect("the cluster serves");
+        self.production.allow(&endpoints, "read-write", "app/").expect("root manages roles");
     }
 
     fn endpoints(&self) -> Vec<String> {
@@ -151,6 +161,26 @@ async fn etcd_clients_and_the_status_page_see_only_the_keys_of_their_user() {
         let plaintext = exchange(&TcpConnector, address, &request, PATIENCE).await;
         assert!(!plaintext.starts_with("HTTP/1.1 200"), "{path}: {plaintext}");
     }
+}
+
+/// A new or restored member has the same effect on its first clients as `auth enable`.
+#[tokio::test]
+async fn a_certificate_user_who_connects_before_the_node_knows_the_users_is_not_denied() {
+    let deployment = Deployment::start_without_authentication(Cluster::plan(1, &[]));
+    let endpoints = deployment.endpoints();
+    let connectors = deployment.production.connectors(User::App).unwrap();
+    let options = Options { deadline: PATIENCE, connect_timeout: PATIENCE, ..Options::default() };
+    let client = Client::with_connector(&endpoints, options, connectors.native).unwrap();
+    client.put("app/key", "before").await.unwrap();
+    let endpoint = Endpoint::new(connectors.grpc, endpoints[0].clone()).with_connect_timeout(PATIENCE);
+    let mut watches = WatchStream::open(&endpoint, false).await.unwrap();
+    watches.create(WatchCreateRequest { key: "app/key".into(), ..Default::default() }, 0);
+    let deadline = || tokio::time::Instant::now() + PATIENCE;
+    assert!(matches!(watches.next(deadline()).await, Ok(Some(Notice::Created))));
+
+    deployment.enable_authentication();
+    client.put("app/key", "after").await.unwrap();
+    assert!(watches.next(deadline()).await.is_err_and(|failure| failure.is_unavailable()));
 }
 
 #[tokio::test]

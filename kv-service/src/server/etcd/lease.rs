@@ -12,7 +12,7 @@ use kv_client::etcd::etcdserverpb::{
     LeaseTimeToLiveResponse,
 };
 use kv_client::layout::Reader;
-use kv_client::protocol::{self, Answer, Body, decode_head};
+use kv_client::protocol::{self, Answer, Body, Refusal, decode_head};
 use tokio::time::Instant;
 
 use crate::limits::{
@@ -91,7 +91,7 @@ pub(crate) async fn keep_alive(
             let reads_ahead = waiting.end.is_none() && waiting.leases.len() < MAX_WAITING_RENEWALS_PER_STREAM;
             tokio::select! {
                 biased;
-                renewed = &mut renewing => break renewed.map_err(|refusal| errors::refused(&refusal))?,
+                renewed = &mut renewing => break renewed.map_err(|refusal| api.refused(&refusal))?,
                 next = requests.next(), if reads_ahead => waiting.add(next),
             }
         };
@@ -103,7 +103,7 @@ pub(crate) async fn keep_alive(
                 // An error would end the stream, and the other leases on it could expire. With the time 0, the client
                 // stops renewing only this lease.
                 Renewed::Denied(AccessError::Denied) if has_renewed => 0,
-                Renewed::Denied(error) => return Err(errors::access(error)),
+                Renewed::Denied(error) => return Err(api.refused(&Refusal::Access(error))),
                 Renewed::Unknown => 0,
             };
             answers.send(&LeaseKeepAliveResponse { header, id: lease.cast_signed(), ttl });

@@ -217,7 +217,7 @@ impl Call {
                 Some(text) if refusal == Refusal::NotApplied(Reason::NothingApplied) => {
                     Status::new(Code::Unavailable, text)
                 }
-                _ => errors::refused(&refusal),
+                _ => self.api.refused(&refusal),
             },
         })?;
         Ok(Served { answer, data: answered.data, header })

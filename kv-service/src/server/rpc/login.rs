@@ -144,8 +144,25 @@ impl Api {
         Arc::new(Self { user, secret: self.service.access().secret().copied(), ..self.clone() })
     }
 
+    /// Whether this call runs without its certificate's user, because the node did not know yet that authentication is
+    /// enabled. A denial would be wrong and final, so such a call must fail with an error that clients retry.
+    fn lacks_certificate_user(&self) -> bool {
+        self.user == UserId::NONE && self.arriving != Use::Anonymous && self.certificate_user().is_some()
+    }
+
+    /// Converts a refusal of this call to its error.
+    pub(crate) fn refused(&self, refusal: &Refusal) -> Status {
+        match refusal {
+            Refusal::Access(AccessError::NoUser) if self.lacks_certificate_user() => errors::login_ended(),
+            _ => errors::refused(refusal),
+        }
+    }
+
     /// Whether the login of this call has ended: all clients were logged out, or its user has gone.
     pub(crate) fn is_logged_out(&self, access: &Access) -> bool {
+        if self.lacks_certificate_user() {
+            return access.is_enabled();
+        }
         let has_login = self.user != UserId::NONE && !self.is_guest && access.is_enabled();
         has_login && (access.secret() != self.secret.as_ref() || access.rights(self.user).is_err())
     }
