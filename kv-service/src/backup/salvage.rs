@@ -6,8 +6,8 @@
 //! Invariant (rules never go back): the users and roles are the newest that the node has saved. Otherwise the loss of an
 //! entry could disable authentication.
 
-use std::fmt;
 use std::path::{Path, PathBuf, absolute};
+use std::{fmt, io};
 
 use kv_client::command::Command;
 use kv_client::escape::{printable, shell_bytes};
@@ -17,6 +17,7 @@ use raft_core::fs::StdFs;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, LogIndex, NodeId};
 use raft_snapshot::Flaw;
+use rustix::io::Errno;
 
 use super::data_folder::{CHECK_ACCESS, damaged, lock, newest_snapshot, stored_bytes, unusable};
 use super::restore::{LONG_REVISION, LONG_REVISION_ADVICE, OLD_CLUSTER, create, reserve_memory, write};
@@ -38,7 +39,8 @@ pub(crate) fn advice(dir: &Path) -> String {
     let flag = if root == data { "--dir" } else { "--data-dir" };
     format!(
         "If other members are healthy, replace this member or recover from one of them. Otherwise, restore a backup. If this \
-         is the last copy, salvage the data before the corruption, and lose all later writes: \
+         is the last copy, salvage the data before the corruption to a new directory (in a container, on a second volume), \
+         and lose all later writes: \
          kvd snapshot restore {} --salvage {flag} {}",
         quoted(root),
         quoted(&root.with_added_extension("salvaged"))
@@ -116,10 +118,11 @@ impl Salvaged {
         let (mut store, snapshot, unusable_snapshots) = newest_snapshot(dir, allowance)?;
         let mut problems = Vec::new();
         for error in unusable_snapshots {
-            if matches!(error.flaw, Flaw::Unsupported { .. } | Flaw::Configuration { .. }) {
-                return Err(failed(&error));
+            match &error.flaw {
+                Flaw::Unsupported { .. } | Flaw::Configuration { .. } => return Err(failed(&error)),
+                Flaw::Read { source, .. } if !is_corruption(source) => return Err(failed(&error)),
+                _ => problems.push(error.to_string()),
             }
-            problems.push(error.to_string());
         }
         problems.extend_from_slice(&log.problems);
         let mut kept = snapshot.last;
@@ -135,7 +138,7 @@ impl Salvaged {
             );
             return Err(damaged(dir, problems.join("; ")));
         }
-        let access_index = keep_newest_access(dir, &mut store);
+        let access_index = keep_newest_access(dir, &mut store, &mut problems)?;
         // A log that ends in an earlier term was about to be replaced by the snapshot.
         let in_log = log.last().max(kept).index.max(kept.index);
         let written_through = in_log.max(newest_snapshot_name(dir)).max(access_index.unwrap_or(in_log));
@@ -198,14 +201,32 @@ impl Salvaged {
     }
 }
 
+/// Any other error, such as a missing permission, says nothing about the data.
+fn is_corruption(error: &io::Error) -> bool {
+    Errno::from_io_error(error).is_none_or(|errno| errno == Errno::IO)
+}
+
 /// Enforces invariant `rules never go back`. Returns the entry of the saved rules, if the store lacks it.
-fn keep_newest_access(dir: &Path, store: &mut Store) -> Option<LogIndex> {
-    let (index, access): (LogIndex, Access) = SideFiles::at(dir).load(SmallFile::Access)?;
-    if index <= store.stats().applied_index {
-        return None;
+fn keep_newest_access(
+    dir: &Path,
+    store: &mut Store,
+    problems: &mut Vec<String>,
+) -> Result<Option<LogIndex>, BackupError> {
+    let files = SideFiles::at(dir);
+    let path = files.path(SmallFile::Access);
+    match files.try_load::<(LogIndex, Access)>(SmallFile::Access) {
+        Ok(Some((index, access))) if index > store.stats().applied_index => {
+            store.replace_access(access);
+            Ok(Some(index))
+        }
+        Ok(_) => Ok(None),
+        Err(error) if is_corruption(&error) => {
+            let advice = "check the users and roles, which are those of the kept entries";
+            problems.insert(0, format!("{}: {error}: {advice}", path.display()));
+            Ok(None)
+        }
+        Err(error) => Err(unusable(&path, error, CHECK_ACCESS)),
     }
-    store.replace_access(access);
-    Some(index)
 }
 
 /// The name of a snapshot file starts with its last index, which outlasts any corruption of the contents.

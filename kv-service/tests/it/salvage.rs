@@ -84,6 +84,7 @@ async fn each_corruption_of_the_log_keeps_exactly_the_earlier_writes() {
     check(KEYS, "no entry", &|dir| {
         fs::write(dir.join("snap/0000000000000005-0000000000000002.snap"), "corrupt").unwrap()
     });
+    check(KEYS, "users and roles", &|dir| fs::write(dir.join("access"), "corrupt").unwrap());
     for (key, lost) in [(10, "all writes after"), (KEYS, "unknown number")] {
         let segment = locate(&node.dir, key).0;
         let kept = (1..key).rfind(|earlier| locate(&node.dir, *earlier).0 != segment).unwrap();

@@ -76,18 +76,19 @@ impl SideFiles {
     }
 
     pub(crate) fn load<T: DeserializeOwned>(&self, file: SmallFile) -> Option<T> {
-        let path = self.path(file);
-        match self
-            .fs
-            .read(&path)
-            .and_then(|bytes| decode(&bytes).ok_or_else(|| ErrorKind::InvalidData.into()))
-        {
-            Ok(value) => Some(value),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => {
-                tracing::warn!(%error, "cannot read {}: the node continues without it; remove the file", path.display());
-                None
-            }
+        self.try_load(file).unwrap_or_else(|error| {
+            let path = self.path(file);
+            tracing::warn!(%error, "cannot read {}: the node continues without it; remove the file", path.display());
+            None
+        })
+    }
+
+    /// Returns `None` only if the file is missing. A corrupt file fails with `InvalidData`.
+    pub(crate) fn try_load<T: DeserializeOwned>(&self, file: SmallFile) -> io::Result<Option<T>> {
+        match self.fs.read(&self.path(file)) {
+            Ok(bytes) => decode(&bytes).map(Some).ok_or_else(|| ErrorKind::InvalidData.into()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
