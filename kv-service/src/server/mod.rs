@@ -192,8 +192,9 @@ impl Server {
 
     fn admit(&mut self, accepted: Accepted, shared: Option<&Handle>) {
         let capacity = self.capacity();
-        let was_refused = Arc::default();
-        let connection = self.connection(accepted, capacity, Arc::clone(&was_refused));
+        let client = self.context.service.connect(accepted.remote.parse().ok());
+        let was_refused = Arc::clone(&client.was_refused);
+        let connection = self.connection(accepted, capacity, client);
         if capacity == Capacity::Free {
             let (tasks, workers) = (&mut self.clients.connections, self.context.service.workers());
             match shared {
@@ -206,8 +207,9 @@ impl Server {
     }
 
     fn admit_monitor(&mut self, accepted: Accepted) {
-        let was_refused = Arc::default();
-        let connection = self.connection(accepted, Capacity::Monitoring, Arc::clone(&was_refused));
+        let client = self.context.service.connect(accepted.remote.parse().ok());
+        let was_refused = Arc::clone(&client.was_refused);
+        let connection = self.connection(accepted, Capacity::Monitoring, client);
         if let Some(monitoring) = &mut self.monitoring {
             monitoring.connections.admit(connection, was_refused);
         }
@@ -218,19 +220,18 @@ impl Server {
         &self,
         accepted: Accepted,
         capacity: Capacity,
-        was_refused: Arc<AtomicBool>,
+        client: Arc<Client>,
     ) -> Pin<Box<impl Future<Output = ()> + use<>>> {
         let Accepted { stream, remote, access } = accepted;
         let (context, policy) = (self.context.clone(), Arc::clone(&self.policy));
-        let client = context.service.connect(remote.parse().ok());
         if capacity != Capacity::Free {
             client.memory.mark_restricted();
         }
         Box::pin(async move {
             let ended = tokio::select! {
                 biased;
-                ended = serve(stream, access, capacity, &was_refused, Arc::clone(&client), context, policy) => ended,
-                () = operator_timeout(&was_refused), if capacity == Capacity::NoMemory => Ok(()),
+                ended = serve(stream, access, capacity, Arc::clone(&client), context, policy) => ended,
+                () = operator_timeout(&client.was_refused), if capacity == Capacity::NoMemory => Ok(()),
                 () = client.memory.evicted() => Err(ConnectionError::Evicted),
             };
             match ended {
@@ -275,7 +276,6 @@ async fn serve(
     stream: BoxStream,
     access: Access,
     capacity: Capacity,
-    was_refused: &Arc<AtomicBool>,
     client: Arc<Client>,
     context: ServerContext,
     policy: Arc<Policy>,
@@ -298,7 +298,7 @@ async fn serve(
                 stream,
                 first,
                 version,
-                Api::new(service, client, scope, Arc::clone(was_refused), policy, access, stopping),
+                Api::new(service, client, scope, policy, access, stopping),
             );
             match scope {
                 Scope::All | Scope::Monitoring | Scope::NoMemory => served.await,

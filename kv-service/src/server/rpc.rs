@@ -80,8 +80,6 @@ pub(crate) struct Api {
     /// The user whose permissions apply to the call.
     pub(super) user: UserId,
     pub(super) scope: Scope,
-    /// Whether the connection has sent a request outside its scope.
-    pub(super) was_refused: Arc<AtomicBool>,
     pub(super) policy: Arc<Policy>,
     /// What TLS has established about the client.
     pub(super) connection: Access,
@@ -107,7 +105,6 @@ impl Api {
         service: Arc<Service>,
         client: Arc<Client>,
         scope: Scope,
-        was_refused: Arc<AtomicBool>,
         policy: Arc<Policy>,
         connection: Access,
         stopping: watch::Receiver<bool>,
@@ -116,7 +113,6 @@ impl Api {
             service,
             user: UserId::NONE,
             scope,
-            was_refused,
             policy,
             connection,
             is_guest: false,

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use kv_client::command::UserId;
 use tokio::time::Instant;
@@ -23,6 +23,8 @@ pub(crate) struct Client {
     pub(crate) memory: Arc<Account>,
     /// `None` for the other nodes, which count their clients themselves.
     pub(crate) meter: Option<Arc<Meter>>,
+    /// Whether a restricted connection has sent a request outside its scope.
+    pub(crate) was_refused: Arc<AtomicBool>,
     pub(super) permits: Permits,
     /// The expected length of the next results. The real length is known only after a write is applied, when the
     /// node can no longer refuse the write.
@@ -44,6 +46,7 @@ impl Client {
             source,
             memory,
             meter,
+            was_refused: Arc::default(),
             permits,
             expected_results: AtomicUsize::new(INITIAL_RESULT_RESERVATION_BYTES),
         })

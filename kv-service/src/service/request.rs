@@ -135,7 +135,7 @@ impl Request {
     }
 
     /// Estimates by how much the request makes the store larger, if it can do so.
-    pub(super) fn growth(&self) -> Option<u64> {
+    pub(crate) fn growth(&self) -> Option<u64> {
         let own = self.command.len() as u64 + self.costs.operations.max(1) * CHANGE_COST_BYTES;
         match self.effect {
             Effect::None | Effect::Shrinks => None,

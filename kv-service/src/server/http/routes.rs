@@ -73,7 +73,7 @@ fn select(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let is_json = json_call(path).is_some();
     match path {
         _ if let Err(status) = api.scope.check(path, is_for_operators) => {
-            api.was_refused.store(true, Relaxed);
+            api.client.was_refused.store(true, Relaxed);
             if api.scope == Scope::NoCertificate {
                 api.connection.log_missing_certificate();
             }

@@ -1,6 +1,7 @@
 //! Decodes the requests of the native protocol.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use kv_client::command::{Limits, UserId};
@@ -55,6 +56,11 @@ pub(super) async fn take(
         RequestContext { began, deadline, caller, share },
     ) {
         Err(error) => refuse(id, BadRequest::Command(error)),
+        // A restricted connection can end at any time, which would leave the outcome of a write unknown.
+        Ok(request) if outbox.client().memory.is_restricted() && request.growth().is_some() => {
+            outbox.client().was_refused.store(true, Relaxed);
+            outbox.answer_now(id, service.refused(Refusal::Busy));
+        }
         Ok(mut request) => {
             request.allow_long_copies();
             service.count_keys(outbox.client(), &request);

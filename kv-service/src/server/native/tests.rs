@@ -2,6 +2,7 @@
 //! while all tasks wait.
 
 mod removed_leader;
+mod restricted;
 mod waiting_reads;
 
 use std::collections::BTreeMap;
@@ -197,31 +198,45 @@ impl Node {
 
     /// Opens a connection. Returns the client's side, and the task that serves it.
     fn dial(&self) -> (DuplexStream, JoinHandle<Result<(), ConnectionError>>) {
+        self.dial_as(Capacity::Free, Client::new(&self.context.service.parts().budget, None))
+    }
+
+    fn dial_as(
+        &self,
+        capacity: Capacity,
+        resources: Arc<Client>,
+    ) -> (DuplexStream, JoinHandle<Result<(), ConnectionError>>) {
         let (client, server) = duplex(STREAM_BYTES);
-        let context = self.context.clone();
-        let resources = Client::new(&context.service.parts().budget, None);
-        let served = tokio::spawn(async move {
-            let stream = Box::new(server);
-            let was_refused = Arc::default();
-            let policy = Arc::default();
-            serve(stream, Access::default(), Capacity::Free, &was_refused, resources, context, policy).await
-        });
-        (client, served)
+        (
+            client,
+            tokio::spawn(serve(
+                Box::new(server),
+                Access::default(),
+                capacity,
+                resources,
+                self.context.clone(),
+                Arc::default(),
+            )),
+        )
     }
 
     /// Opens a connection and performs the handshake.
     async fn connect(&self) -> (DuplexStream, JoinHandle<Result<(), ConnectionError>>) {
         let (mut client, served) = self.dial();
-        let hello =
-            encode_head(&ClientHello { protocol: ProtocolRange::OURS, credentials: None, forward: false });
-        client.write_all(&PREAMBLE).await.expect("the node reads");
-        client.write_all(&frame(&hello)).await.expect("the node reads");
-        let mut preamble = [0; PREAMBLE.len()];
-        client.read_exact(&mut preamble).await.expect("the node writes");
-        assert_eq!(preamble, PREAMBLE);
-        next_frame(&mut client).await;
+        shake_hands(&mut client).await;
         (client, served)
     }
+}
+
+async fn shake_hands(client: &mut DuplexStream) {
+    let hello =
+        encode_head(&ClientHello { protocol: ProtocolRange::OURS, credentials: None, forward: false });
+    client.write_all(&PREAMBLE).await.expect("the node reads");
+    client.write_all(&frame(&hello)).await.expect("the node reads");
+    let mut preamble = [0; PREAMBLE.len()];
+    client.read_exact(&mut preamble).await.expect("the node writes");
+    assert_eq!(preamble, PREAMBLE);
+    next_frame(client).await;
 }
 
 fn voter(id: NodeId) -> Member {

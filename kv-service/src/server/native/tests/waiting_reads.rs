@@ -9,7 +9,7 @@ use crate::service::Work;
 const READS: u64 = 100;
 const DEADLINE: Duration = Duration::from_secs(1);
 
-fn request(id: u64, body: Body, command: Vec<u8>) -> WriteBuffer {
+pub(super) fn request(id: u64, body: Body, command: Vec<u8>) -> WriteBuffer {
     let head = encode_head(&Request { id, deadline_ms: DEADLINE.as_millis() as u32, user: None, body });
     let mut out = WriteBuffer::new(REQUEST_FRAME_LIMITS);
     out.push(&head, [&Bytes::from(command)]).expect("within the limits");
