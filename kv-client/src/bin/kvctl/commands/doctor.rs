@@ -242,11 +242,11 @@ fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Opti
     (is_known && before.match_index == Some(has) && has < commit_index.min(leader.before.log.commit_index + 1)).then(|| Finding {
         node: Some(member.name.clone()),
         problem: format!(
-            "makes no progress: it has stored no entry after {has}, and the leader {} has committed entry {commit_index}",
+            "makes no progress: it has acknowledged no entry after {has} to the leader {}, which has committed entry {commit_index}",
             leader.after.name
         ),
         remedy: "Check that the node runs, that its disk works, and that it and the leader reach each other's peer \
-                 addresses. If it receives a large snapshot, wait.".to_owned(),
+                 addresses, also with large packets (MTU). If it receives a large snapshot, wait.".to_owned(),
     })
 }
 
