@@ -121,7 +121,9 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
 
     let (timed, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::is_timed);
     // The simulations use all cores, and real nodes beside them would miss their own time limits.
-    let (with_nodes, others): (Vec<_>, Vec<_>) = others.into_iter().partition(Test::starts_nodes);
+    let (mut with_nodes, others): (Vec<_>, Vec<_>) = others.into_iter().partition(Test::starts_nodes);
+    // Opening every release's data takes longest, and would otherwise run alone at the end.
+    with_nodes.sort_by_key(|test| !test.title().contains(" releases::"));
     let shows_output = ["--nocapture", "--no-capture", "--show-output"].iter().any(|option| args.has(option))
         || env::var_os("RUST_TEST_NOCAPTURE").is_some_and(|value| value != "0");
     let runner = Runner { variables: &variables, scratch: &scratch, shows_output };
