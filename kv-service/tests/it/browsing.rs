@@ -1,5 +1,7 @@
 //! Tests `kvctl ls` and `history`, and who may use their routes.
 
+pub(crate) mod pasting;
+
 use std::process::Stdio;
 
 use kv_client::TcpConnector;
@@ -111,6 +113,7 @@ async fn browsers_need_a_host_of_the_node_and_scripts_do_not() {
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path} {headers}: {response}");
     }
     assert!(get(&metrics, "/ui/keys/level", "host: localhost").await.starts_with("HTTP/1.1 404"));
+    pasting::bash(&cluster, &format!("kvctl -e {metrics} --timeout 20s ls")).fails(7, &["only metrics"]);
     cluster.nodes[0].says(&format!("http://{address}/ui")).await;
 
     cluster.nodes[0].restart_with(&["--allowed-hosts", "kv.example"]);
@@ -177,7 +180,10 @@ async fn a_terminal_gets_narrow_tables_and_the_command_that_undoes_a_delete() {
         assert!(tables.clone().count() > 1 && tables.all(|line| line.chars().count() <= 80), "{shown}");
     }
     let shown = on_terminal(&cluster, r#""$KVCTL" del --prefix a/"#);
-    assert_eq!(shown, "2\r\nto undo it: kvctl undo a/ --prefix --rev 3 --as-of 4\r\n");
+    let undo = format!("kvctl --endpoints {} undo a/ --prefix --rev 3 --as-of 4", cluster.nodes[0].client);
+    assert_eq!(shown, format!("2\r\nto undo it: {undo}\r\n"));
+    pasting::bash(&cluster, &format!("{undo} --yes")).succeeds();
+    assert_eq!(output(&cluster, "ls a/").await.lines().count(), 2);
     output(&cluster, "put a/k v").await;
     assert_eq!(cluster.kvctl(&["del", "--prefix", "a/"]).await.succeeds().err, "");
 }

@@ -46,3 +46,28 @@ async fn the_json_of_etcdctl_is_decoded_only_on_request() {
     fs::write(&file, r#"{"key":"YS9i","value":"1"}"#).unwrap();
     assert_eq!(cluster.kvctl(&["import", path]).await.succeeds().err, "");
 }
+
+#[tokio::test]
+async fn an_etcdctl_dump_has_any_encoding_and_empties_no_value_by_accident() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    let client = cluster.client();
+    let file = cluster.scratch().join("input.json");
+    let import = async |bytes: Vec<u8>| {
+        fs::write(&file, bytes).unwrap();
+        cluster.kvctl(&["import", file.to_str().unwrap(), "--format", "etcdctl"]).await.succeeds()
+    };
+    let value = async |key: &str| client.get(key).await.unwrap().value.unwrap().bytes;
+    let response = r#"{"header":{},"kvs":[{"key":"YQ=="},{"key":"Yg==","value":"MQ=="}]}"#;
+    let text = format!("\u{feff}{response}\r\n").repeat(2);
+    let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
+    for bytes in [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), text.as_bytes().to_vec()] {
+        client.put("a", "old").await.unwrap();
+        assert!(import(bytes).await.out.contains("imported 4 keys"));
+        assert_eq!(value("a").await, "");
+    }
+    let said = import(br#"{"header":{},"kvs":[{"key":"Yg=="},{"key":"Yw=="}]}"#.to_vec()).await;
+    assert!(said.err.contains("--keys-only") && said.out.contains("imported 1 keys"), "{said:?}");
+    assert_eq!(value("b").await, "1");
+    assert_eq!(value("c").await, "");
+}

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use crate::browsing::pasting::{after, bash};
 use crate::cluster::{Cluster, Node, eventually};
 use crate::load::Load;
 
@@ -76,8 +77,9 @@ async fn a_member_that_lost_its_folder_is_replaced_under_load_at_the_same_name_a
         cluster.nodes[lost].start();
         cluster.nodes[lost].says("unknown node").await;
         let added = cluster.admit(lost, &[]).await;
+        let replace = after(&added.err, ", run ");
         added.fails(1, &["is the name of member", "kvctl member replace"]);
-        let said = cluster.kvctl(&["member", "replace", &name]).await.succeeds();
+        let said = bash(&cluster, &replace).succeeds();
         told(&load, &format!("{name} wiped and replaced"), said.took).await;
         let again = cluster.kvctl(&["member", "replace", &name]).await.succeeds();
         assert!(again.err.contains("not lost") && !again.out.contains("since entry"), "{again:?}");

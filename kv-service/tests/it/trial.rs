@@ -6,6 +6,7 @@ use std::fs;
 use kv_service::CLUSTER_VERSION;
 
 use crate::bad_starts::says;
+use crate::browsing::pasting::{after, bash};
 use crate::cluster::{Cluster, Node, eventually, kvd};
 use crate::lost_quorum::recover;
 
@@ -38,7 +39,8 @@ async fn a_trial_ends_by_one_command_when_all_members_answer() {
     cluster.leader().await;
     let shown = ["on trial", "n1, n2, n3", "kvctl upgrade finish"];
     says(&cluster.kvctl(&["status"]).await.succeeds().out, &shown);
-    says(&cluster.kvctl(&["doctor", "--seconds", "0"]).await.out, &shown);
+    let advice = cluster.kvctl(&["doctor", "--seconds", "0"]).await.out;
+    says(&advice, &shown);
 
     let down = cluster.follower().await;
     cluster.nodes[down].kill();
@@ -46,7 +48,7 @@ async fn a_trial_ends_by_one_command_when_all_members_answer() {
     cluster.nodes[down].start();
     cluster.has_versions(HELD, &[HELD; 3]).await;
 
-    says(&cluster.kvctl(&["upgrade", "finish"]).await.succeeds().out, &["the upgrade is final"]);
+    says(&bash(&cluster, &after(&advice, ", run ")).succeeds().out, &["the upgrade is final"]);
     cluster.has_versions(CLUSTER_VERSION, &[CLUSTER_VERSION; 3]).await;
     assert!(!cluster.kvctl(&["status"]).await.succeeds().out.contains("trial"));
     says(&cluster.kvctl(&["upgrade", "finish"]).await.succeeds().out, &["no upgrade is on trial"]);

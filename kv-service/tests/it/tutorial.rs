@@ -42,6 +42,7 @@ fn path(own: Vec<PathBuf>) -> OsString {
 #[tokio::test]
 async fn the_commands_of_the_tutorial_work() {
     crate::testkit::programs::require("curl");
+    crate::testkit::programs::require("openssl");
     let folder = tempfile::tempdir().unwrap();
     let path = path(install(&folder.path().join("package")));
     // The tutorial uses fixed ports, so the test moves them to a loopback address that no other test uses.
@@ -60,7 +61,7 @@ async fn the_commands_of_the_tutorial_work() {
     // substrings instead of whole lines.
     let mut rest = &*output;
     for expected in blocks("output").into_iter().flat_map(str::lines) {
-        let found = rest.split_once(expected);
+        let found = rest.split_once(&expected.replace("127.0.0.1", &address));
         rest = found.unwrap_or_else(|| panic!("missing: {expected:?}\n{output}\n{errors}")).1;
     }
 }

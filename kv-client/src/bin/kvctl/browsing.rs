@@ -1,5 +1,6 @@
 //! Requests the pages of `ls` and `history`, and shortens their cells.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +10,12 @@ use futures_util::future::select_ok;
 use hyper::StatusCode;
 use kv_client::browsing::{Page, Preview};
 use kv_client::protocol::Consistency;
-use kv_client::{Client, Connector};
+use kv_client::{Cause, Client, Connector, Error};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::connector;
-use crate::exit::NoLeader;
 use crate::format;
 use crate::options::{ConsistencyArgs, Global};
 use crate::pages::{self, Refused};
@@ -33,12 +33,21 @@ pub(crate) struct Reader<'a> {
     connector: Arc<dyn Connector>,
     serving: Option<String>,
     accepts_stale: bool,
+    /// The last error that was worth a retry. A node's refusal outranks a failed connection.
+    last_error: RefCell<Option<anyhow::Error>>,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(client: &'a Client, global: &'a Global, args: &ConsistencyArgs) -> Result<Self> {
         let accepts_stale = args.consistency(global) == Consistency::Serializable;
-        Ok(Self { client, global, connector: connector(&global.tls)?, serving: None, accepts_stale })
+        Ok(Self {
+            client,
+            global,
+            connector: connector(&global.tls)?,
+            serving: None,
+            accepts_stale,
+            last_error: RefCell::default(),
+        })
     }
 
     pub(crate) async fn page<T: DeserializeOwned>(&mut self, path: &str, query: &str) -> Result<Page<T>> {
@@ -50,10 +59,52 @@ impl<'a> Reader<'a> {
         }
         let (node, page) = match served {
             Some(served) => served,
-            None => timeout(within, self.search(path)).await.map_err(|_| NoLeader { within })??,
+            None => match timeout(within, self.search(path)).await {
+                Ok(Ok(served)) => served,
+                Ok(Err(refused)) => {
+                    // Any HTTP server can refuse a page. The client protocol shows whether this is a client port,
+                    // and whether it accepts this client.
+                    self.client.members().await?;
+                    return Err(refused);
+                }
+                Err(_elapsed) => return Err(self.explain_timeout().await),
+            },
         };
         self.serving = Some(node);
+        self.last_error.take();
         serde_json::from_slice(&page?).context("the node's page is invalid")
+    }
+
+    /// Returns the error that `get` would report, or else the last HTTP error.
+    async fn explain_timeout(&self) -> anyhow::Error {
+        let timed_out = |last| {
+            anyhow::Error::from(Error::NotApplied(Cause::DeadlinePassed {
+                deadline: self.global.timeout,
+                last,
+            }))
+        };
+        let last = self.last_error.take();
+        if !last.as_ref().is_some_and(anyhow::Error::is::<Refused>) {
+            // To HTTP, a TLS mismatch is only an invalid response. The client protocol names the cause.
+            match self.client.clone().with_deadline(self.global.grace()).members().await {
+                Err(Error::NotApplied(Cause::DeadlinePassed { last: Some(node), .. })) => {
+                    return timed_out(Some(node));
+                }
+                Err(refused @ Error::NotApplied(Cause::Refused(_))) => return refused.into(),
+                _ => {}
+            }
+        }
+        match last {
+            Some(last) => timed_out(None).context(format!("{last:#}")),
+            None => timed_out(None),
+        }
+    }
+
+    fn remember(&self, node: &str, error: anyhow::Error) {
+        let mut last = self.last_error.borrow_mut();
+        if error.is::<Refused>() || !last.as_ref().is_some_and(anyhow::Error::is::<Refused>) {
+            *last = Some(error.context(node.to_owned()));
+        }
     }
 
     /// Asks the endpoints at once, and soon the other members too.
@@ -88,15 +139,16 @@ impl<'a> Reader<'a> {
                 Some(status) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
                     return Err(error);
                 }
-                _ => sleep(RETRY_PAUSE).await,
+                _ => self.remember(node, error),
             }
+            sleep(RETRY_PAUSE).await;
         }
     }
 
     async fn ask(&self, node: &str, path: &str) -> Result<Served> {
         match pages::request(&*self.connector, self.global, node, path, "the keys").await {
             Ok(response) => Ok((node.to_owned(), Ok(pages::whole(response).await?))),
-            Err(error) if error.is::<kv_client::Error>() => Ok((node.to_owned(), Err(error))),
+            Err(error) if error.is::<Error>() => Ok((node.to_owned(), Err(error))),
             Err(error) => Err(error),
         }
     }

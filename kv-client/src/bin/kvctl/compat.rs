@@ -7,14 +7,15 @@ use clap::CommandFactory;
 use clap::error::ErrorKind;
 
 use crate::cli::Cli;
-use crate::etcdctl;
+use crate::{etcdctl, invocation};
 
 /// Parses the command line. Ends the process if the command line is wrong.
 pub(crate) fn parse(mut words: Vec<OsString>) -> Cli {
     move_prefix(&mut words);
     let command =
         if etcdctl::is_requested(&words) { etcdctl::with_variables(Cli::command()) } else { Cli::command() };
-    let mut cli: Cli = crate::parse::parse_with(command, words).unwrap_or_else(|error| error.exit());
+    let (mut cli, matches) =
+        crate::parse::parse_with::<Cli>(command, words).unwrap_or_else(|error| error.exit());
     if cli.global.etcdctl
         && let Err(problem) = etcdctl::complete(&mut cli.global)
     {
@@ -25,6 +26,7 @@ pub(crate) fn parse(mut words: Vec<OsString>) -> Cli {
     if cli.global.endpoints.is_empty() {
         Cli::command().error(ErrorKind::ValueValidation, "--endpoints is empty (expected HOST:PORT)").exit();
     }
+    cli.global.invocation = invocation::of(&matches, &cli.global);
     cli
 }
 

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 use kv_client::command::Secret;
-use kv_client::input::arguments::trim;
+use kv_client::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
 use kv_client::tls::Servers;
 
@@ -57,7 +57,14 @@ pub(crate) fn complete(global: &mut Global) -> Result<(), &'static str> {
     }
     let login = &mut global.login;
     let Some(user) = &login.user else { return Ok(()) };
-    let (user, password) = match (variable("ETCDCTL_PASSWORD"), user.split_once(':')) {
+    // A printed command has only the name from `ETCDCTL_USER=NAME:PASSWORD`.
+    let of_same_user = || {
+        let login = variable("ETCDCTL_USER")?;
+        let (name, password) = login.split_once(':')?;
+        (name == user).then(|| without_return(password))
+    };
+    let password = variable("ETCDCTL_PASSWORD").or_else(of_same_user);
+    let (user, password) = match (password, user.split_once(':')) {
         (Some(password), _) if login.password_file.is_none() => (user.clone(), password),
         (_, Some((user, password))) => (user.to_owned(), password.to_owned()),
         _ => return Ok(()),

@@ -62,9 +62,36 @@ pub(crate) struct Global {
     /// The options of the shell, if the command is a line of the shell.
     #[arg(skip)]
     pub(crate) shell: Option<ShellArgs>,
+    /// `kvctl` with the connection options of this command line.
+    #[arg(skip)]
+    pub(crate) invocation: String,
 }
 
 impl Global {
+    /// Turns quoted arguments into a command for this cluster that the user can paste. It never contains a password.
+    pub(crate) fn command(&self, arguments: &str) -> String {
+        if self.shell.is_some() {
+            // A line of `kvctl shell` takes no connection options. With a leading `kvctl`, the line would also run
+            // in other shells, but against their default cluster.
+            return arguments.to_owned();
+        }
+        format!("{} {arguments}", self.invocation)
+    }
+
+    /// Like [`Self::command`], with the connection options after the subcommand. Scripts search released messages
+    /// for phrases such as `kvctl upgrade finish`.
+    pub(crate) fn subcommand(&self, name: &str) -> String {
+        if self.shell.is_some() {
+            return name.to_owned();
+        }
+        self.invocation.replacen("kvctl", &format!("kvctl {name}"), 1)
+    }
+
+    /// Like [`Self::command`], for a command that starts with `kvctl`, as a node suggests it.
+    pub(crate) fn with_connection(&self, command: &str) -> String {
+        self.command(command.strip_prefix("kvctl ").unwrap_or(command))
+    }
+
     /// The timeout of a step that the command can do without, such as a diagnosis. It scales with `--timeout`, but
     /// is shorter, so that a hung node does not double the duration of a command.
     pub(crate) fn grace(&self) -> Duration {

@@ -14,11 +14,14 @@ use crate::{hints, unused};
 const HOUR: Duration = Duration::from_secs(3600);
 
 pub(crate) fn parse<P: Parser>(words: Vec<OsString>) -> Result<P, clap::Error> {
-    parse_with(P::command(), words)
+    parse_with(P::command(), words).map(|(parsed, _matches)| parsed)
 }
 
-/// Like [`parse`], with changed definitions.
-pub(crate) fn parse_with<P: Parser>(command: Command, words: Vec<OsString>) -> Result<P, clap::Error> {
+/// Like [`parse`], with changed definitions. Also returns the arguments as they were written.
+pub(crate) fn parse_with<P: Parser>(
+    command: Command,
+    words: Vec<OsString>,
+) -> Result<(P, ArgMatches), clap::Error> {
     let mut command = lenient(command);
     let matches = command
         .try_get_matches_from_mut(words)
@@ -26,7 +29,8 @@ pub(crate) fn parse_with<P: Parser>(command: Command, words: Vec<OsString>) -> R
     for warning in warnings(&matches).chain(unused::warnings(&matches)) {
         eprintln!("warning: {}", printable(&warning));
     }
-    P::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    let parsed = P::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+    Ok((parsed, matches))
 }
 
 fn warnings(matches: &ArgMatches) -> impl Iterator<Item = String> {

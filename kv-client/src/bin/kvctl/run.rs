@@ -36,7 +36,7 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
         Err(error) if exit::is_unserved(&error) => {
             exit::report(&error, Some(&diagnosis::diagnose(client, global).await))
         }
-        Err(error) => exit::report(&error, None),
+        Err(error) => exit::report(&error, access::remedy(global, &error).as_deref()),
     };
     clients::close(global, opened).await;
     code
@@ -78,7 +78,7 @@ async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, com
         Command::Ls(args) => ls::ls(client, global, args).await?,
         Command::History(args) => history::history(client, global, args).await?,
         Command::Put(args) => write::put(client, global, args).await?,
-        Command::Del(args) => write::del(client, global.output, args).await?,
+        Command::Del(args) => write::del(client, global, args).await?,
         Command::Append(args) => write::append(client, global, args).await?,
         Command::Incr(args) => write::incr(client, global.output, args).await?,
         Command::Cas(args) => write::cas(client, global, args).await?,
@@ -98,7 +98,7 @@ async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, com
         Command::Upgrade(command) => upgrade::upgrade(client, global, command).await?,
         Command::Import(args) => import::import(client, global, args).await?,
         Command::Export(args) => export::export(client, global, args).await?,
-        Command::User(command) => access::user(client, global.output, command).await?,
+        Command::User(command) => access::user(client, global, command).await?,
         Command::Role(command) => access::role(client, global.output, command).await?,
         Command::Auth(command) => access::auth(client, command).await?,
         Command::Cert(command) => cert::cert(command)?,

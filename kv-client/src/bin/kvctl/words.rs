@@ -1,7 +1,7 @@
 //! Splits text into commands and words, with the quotes, backslashes and comments of a shell.
 
 use std::ffi::OsString;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::os::unix::ffi::OsStringExt;
 
 use kv_client::escape::is_plain_in_shell;
@@ -16,6 +16,8 @@ pub(crate) struct Splitter {
     within: Within,
     /// Whether the last byte was a backslash that changes the meaning of the next byte.
     is_escaped: bool,
+    /// Whether the last byte was an unquoted `$`.
+    follows_dollar: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,6 +25,10 @@ enum Within {
     #[default]
     Nothing,
     SingleQuotes,
+    /// `$'…'`, with the position of its text in the word.
+    DollarQuotes {
+        start: usize,
+    },
     DoubleQuotes,
     Comment,
 }
@@ -35,6 +41,8 @@ impl Splitter {
             self.push_escaped(byte);
             return None;
         }
+        let follows_dollar =
+            replace(&mut self.follows_dollar, self.within == Within::Nothing && byte == b'$');
         match (self.within, byte) {
             (Within::Nothing | Within::Comment, b'\n') => {
                 self.within = Within::Nothing;
@@ -44,6 +52,10 @@ impl Splitter {
             (Within::Comment, _) => {}
             (Within::Nothing, b'#') if self.word.is_none() => self.within = Within::Comment,
             (Within::Nothing, byte) if byte.is_ascii_whitespace() => self.end_word(),
+            (Within::Nothing, b'\'') if follows_dollar => {
+                self.within = Within::DollarQuotes { start: self.word.as_ref().map_or(0, Vec::len) };
+            }
+            (Within::DollarQuotes { start }, b'\'') => self.end_dollar_quotes(start),
             (Within::Nothing, b'\'') => self.begin_quotes(Within::SingleQuotes),
             (Within::Nothing, b'"') => self.begin_quotes(Within::DoubleQuotes),
             (Within::SingleQuotes, b'\'') | (Within::DoubleQuotes, b'"') => self.within = Within::Nothing,
@@ -71,6 +83,16 @@ impl Splitter {
         self.word.get_or_insert_default();
     }
 
+    /// Decodes the form in which `kvctl` prints binary keys. Any other `$'…'` stays literal, for existing scripts.
+    fn end_dollar_quotes(&mut self, start: usize) {
+        self.within = Within::Nothing;
+        let word = self.word.get_or_insert_default();
+        if let Some(decoded) = decode_octal(&word[start..]) {
+            word.truncate(start - "$".len());
+            word.extend(decoded);
+        }
+    }
+
     fn end_word(&mut self) {
         self.words.extend(self.word.take().map(OsString::from_vec));
     }
@@ -83,6 +105,18 @@ impl Splitter {
     const fn is_in_word(&self) -> bool {
         self.word.is_some() || self.is_escaped
     }
+}
+
+/// Returns `None` unless the text has backslashes, and each starts an escape such as `\377`.
+fn decode_octal(text: &[u8]) -> Option<Vec<u8>> {
+    let mut parts = text.split(|byte| *byte == b'\\');
+    let mut decoded = parts.next()?.to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(3)?;
+        decoded.push(u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()?);
+        decoded.extend(rest);
+    }
+    (decoded.len() < text.len()).then_some(decoded)
 }
 
 /// Splits text into commands. Returns `None` if the last command is not complete.
@@ -141,6 +175,7 @@ mod tests {
             (r#"'a b' "c \" d"\ e '' x'y'"z""#, &["a b", "c \" d e", "", "xyz"]),
             (r#"'\n' "\n \\ \$ \`" \n \'"#, &["\\n", "\\n \\ $ `", "n", "'"]),
             ("put 'two\nlines' on\\\ne", &["put", "two\nlines", "one"]),
+            (r"a=$'b\012\047' $'5' $'\n' \$'\012'", &["a=b\n'", "$5", r"$\n", r"$\012"]),
             ("naïve é\\é", &["naïve", "éé"]),
         ] {
             assert_eq!(commands(text).unwrap(), [words], "{text}");

@@ -2,14 +2,16 @@
 
 use std::io::{self, Write};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand, ValueEnum};
-use kv_client::Client;
-use kv_client::command::{AccessChange, AccessList, Permission, prefix_end};
-use kv_client::input::arguments::{items, trim};
+use kv_client::command::{AccessChange, AccessError, AccessList, Permission, ROOT, prefix_end};
+use kv_client::input::arguments::items;
+use kv_client::protocol::Refusal;
+use kv_client::{Cause, Client, Error, NodeError, Problem};
 use serde_json::json;
 
 use crate::format::{self, Format};
+use crate::options::Global;
 use crate::output;
 use crate::password;
 use crate::value::Key;
@@ -136,18 +138,43 @@ pub(crate) async fn auth(client: &Client, command: AuthCommand) -> Result<()> {
     Ok(client.change_access(change).await?)
 }
 
-pub(crate) async fn user(client: &Client, output: Option<Format>, command: UserCommand) -> Result<()> {
+/// Returns the command that creates what `auth enable` lacks.
+pub(crate) fn remedy(global: &Global, error: &anyhow::Error) -> Option<String> {
+    let Error::NotApplied(Cause::Refused(refused)) = error.downcast_ref()? else { return None };
+    let command = match refused.problem {
+        Problem::Refused(Refusal::Access(AccessError::NoRootUser)) => "user add root --role root",
+        Problem::Refused(Refusal::Access(AccessError::NoRootRole)) => "user grant root root",
+        _ => return None,
+    };
+    Some(global.subcommand(command))
+}
+
+/// Resolves the names of `--role`. A missing role fails as its grant would, but before the user exists.
+async fn existing_roles(client: &Client, global: &Global, written: Vec<String>) -> Result<Vec<String>> {
+    if written.is_empty() {
+        return Ok(written);
+    }
+    let existing = client.access().await?.roles;
+    let exists = |role: &str| role == ROOT || existing.iter().any(|(name, _)| name == role);
+    // The name of an existing role can start or end with a space.
+    let exact = |role: String| if exists(&role) { vec![role] } else { items([role]) };
+    let roles: Vec<_> = written.into_iter().flat_map(exact).collect();
+    if let Some(missing) = roles.iter().find(|role| !exists(role)) {
+        let problem = Problem::Refused(Refusal::Access(AccessError::RoleUnknown));
+        let refused = NodeError { address: global.endpoints.join(","), problem };
+        return Err(Error::NotApplied(Cause::Refused(Box::new(refused))))
+            .with_context(|| format!("the user was not added: --role {missing}"));
+    }
+    Ok(roles)
+}
+
+pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand) -> Result<()> {
     let change = match command {
         UserCommand::Add { name, roles } => {
             let password = Some(password::new(&name).await?);
+            let roles = existing_roles(client, global, roles).await?;
             client.change_access(AccessChange::AddUser { name: name.clone(), password }).await?;
-            // The name of an existing role can start or end with a space.
-            let has_spaces = roles.iter().any(|role| trim(role) != role);
-            let existing = if has_spaces { client.access().await?.roles } else { Vec::new() };
-            let exact = |role: String| {
-                if existing.iter().any(|(name, _)| *name == role) { vec![role] } else { items([role]) }
-            };
-            for role in roles.into_iter().flat_map(exact) {
+            for role in roles {
                 client.change_access(AccessChange::GrantRole { user: name.clone(), role }).await?;
             }
             return Ok(());
@@ -159,7 +186,7 @@ pub(crate) async fn user(client: &Client, output: Option<Format>, command: UserC
         UserCommand::Del { name } => AccessChange::RemoveUser { name },
         UserCommand::Grant { name, role } => AccessChange::GrantRole { user: name, role },
         UserCommand::Revoke { name, role } => AccessChange::RevokeRole { user: name, role },
-        UserCommand::List => return list_users(&client.access().await?, output),
+        UserCommand::List => return list_users(&client.access().await?, global),
     };
     Ok(client.change_access(change).await?)
 }
@@ -183,9 +210,9 @@ pub(crate) async fn role(client: &Client, output: Option<Format>, command: RoleC
     Ok(client.change_access(change).await?)
 }
 
-fn list_users(list: &AccessList, output: Option<Format>) -> Result<()> {
+fn list_users(list: &AccessList, global: &Global) -> Result<()> {
     let mut out = io::stdout();
-    if Format::or_default(output) == Format::Json {
+    if Format::or_default(global.output) == Format::Json {
         for (name, roles) in &list.users {
             output::json(&mut out, &json!({ "name": name, "roles": roles }))?;
         }
@@ -194,7 +221,8 @@ fn list_users(list: &AccessList, output: Option<Format>) -> Result<()> {
     let rows = list.users.iter().map(|(name, roles)| [name.clone(), roles.join(", ")]);
     writeln!(out, "{}", format::table(["USER", "ROLES"], rows))?;
     if !list.enabled {
-        eprintln!("Access control is off: every client may do everything. kvctl auth enable turns it on.");
+        let enable = global.subcommand("auth enable");
+        eprintln!("Access control is off: every client may do everything. To turn it on, run {enable}");
     }
     Ok(())
 }

@@ -118,7 +118,8 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
         println!("{problem}: {remedy}\n");
     }
     // A trial is the operator's choice, so it is no finding.
-    if let Some(notice) = upgrade::notice(nodes.iter().map(|node| &node.after)) {
+    let finish = global.subcommand("upgrade finish");
+    if let Some(notice) = upgrade::notice(nodes.iter().map(|node| &node.after), &finish) {
         println!("{}\n", printable(&notice));
     }
     findings.extend(reported);

@@ -1,11 +1,14 @@
 //! The command `history`.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
 
 use anyhow::Result;
 use clap::{Args, value_parser};
 use kv_client::Client;
 use kv_client::browsing::{CHANGES_PATH, Changes, Kind, MOST_ROWS, Number, Revision};
+use kv_client::escape::{shell_bytes, shell_option};
+use kv_client::protocol::Consistency;
 use serde::Serialize;
 
 use crate::browsing::{Reader, encoded, key_cell, value_cell};
@@ -15,6 +18,9 @@ use crate::jsonl::Pair;
 use crate::options::{ConsistencyArgs, Global};
 use crate::output;
 use crate::value::Key;
+
+/// Where Kubernetes stores its Namespace objects by default.
+const NAMESPACES: &str = "/registry/namespaces/";
 
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
@@ -27,8 +33,11 @@ pub(crate) struct HistoryArgs {
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = value_parser!(u64).range(1..))]
     limit: u64,
     /// List only the changes before this revision
-    #[arg(long, value_name = "REVISION")]
+    #[arg(long, value_name = "REVISION", overrides_with = "before")]
     before: Option<u64>,
+    /// List only the revisions that deleted a key
+    #[arg(long)]
+    only_deletes: bool,
     #[command(flatten)]
     freshness: ConsistencyArgs,
 }
@@ -50,23 +59,47 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
     }
     let mut reader = Reader::new(client, global, &args.freshness)?;
     let subject = format!("{}={}", if args.prefix { "prefix" } else { "key" }, encoded(&args.key.0));
+    let wanted = usize::try_from(args.limit).unwrap_or(usize::MAX);
+    let only_deletes = args.only_deletes;
     let mut revisions = Vec::new();
     let mut next = Some(args.before.unwrap_or(u64::MAX));
     let mut oldest = 0;
-    while let Some(before) = next.filter(|_| (revisions.len() as u64) < args.limit) {
-        let limit = MOST_ROWS.min(args.limit - revisions.len() as u64);
-        let page =
-            reader.page::<Changes>(CHANGES_PATH, &format!("{subject}&before={before}&limit={limit}")).await?;
+    while let Some(before) = next.filter(|_| revisions.len() < wanted) {
+        // Nodes of 0.1.5 ignore the filter, so most rows of their pages are dropped here.
+        let limit = if only_deletes { MOST_ROWS } else { MOST_ROWS.min(args.limit - revisions.len() as u64) };
+        let query = format!("{subject}&before={before}&limit={limit}&only_deletes={only_deletes}");
+        let page = reader.page::<Changes>(CHANGES_PATH, &query).await?;
         oldest = page.oldest_revision.0;
         next = page.contents.next.map(|Number(revision)| revision);
-        revisions.extend(page.contents.revisions);
+        revisions.extend(page.contents.revisions.into_iter().filter(|found| !only_deletes || deletes(found)));
+    }
+    if revisions.len() > wanted {
+        revisions.truncate(wanted);
+        next = revisions.last().map(|last| last.revision.0);
+    }
+    for undo in revisions.iter_mut().flat_map(|found| &mut found.undo) {
+        *undo = global.with_connection(undo);
     }
     let format = Format::or_default(global.output);
     print(format, &revisions)?;
-    if format == Format::Table {
-        advise(&revisions, next, oldest);
+    if format != Format::Table {
+        return Ok(());
     }
+    match next {
+        Some(before) => eprintln!("for earlier changes, add --before {before}"),
+        None if oldest > 1 => eprintln!("the history before revision {oldest} is compacted"),
+        None if revisions.is_empty() => eprintln!("no {}", if only_deletes { "deletes" } else { "changes" }),
+        None => {}
+    }
+    if next.is_some() && !revisions.iter().any(deletes) {
+        eprintln!("to find a delete: {}", search_for_deletes(global, &args));
+    }
+    offer_undo(global, &revisions);
     Ok(())
+}
+
+fn deletes(found: &Revision) -> bool {
+    found.kind != Kind::Put
 }
 
 fn print(format: Format, revisions: &[Revision]) -> io::Result<()> {
@@ -109,16 +142,44 @@ fn row(found: &Revision) -> [String; 4] {
     [found.revision.0.to_string(), event(found.kind).to_owned(), key, value.unwrap_or_default()]
 }
 
-/// Says where the list ends, and how to undo its newest deletion.
-fn advise(revisions: &[Revision], next: Option<u64>, oldest: u64) {
-    match next {
-        Some(before) => eprintln!("for earlier changes, add --before {before}"),
-        None if oldest > 1 => eprintln!("the history before revision {oldest} is compacted"),
-        None if revisions.is_empty() => eprintln!("no changes"),
-        None => {}
+/// Returns the command that lists the deletes of the same keys.
+fn search_for_deletes(global: &Global, args: &HistoryArgs) -> String {
+    let prefix = if args.prefix { " --prefix" } else { "" };
+    let before = args.before.map(|revision| format!(" --before {revision}")).unwrap_or_default();
+    let accepts_stale = args.freshness.consistency(global) == Consistency::Serializable;
+    let consistency = if accepts_stale { " --consistency serializable" } else { "" };
+    let table = if global.output.is_some() { " -o table" } else { "" };
+    let options = format!("{prefix} --only-deletes{before}{consistency}{table}");
+    let key = shell_bytes(&args.key.0);
+    if args.key.0.starts_with(b"-") {
+        global.command(&format!("history{options} -- {key}"))
+    } else {
+        global.command(&format!("history {key}{options}"))
     }
-    let deletion = revisions.iter().find(|found| found.kind != Kind::Put);
-    if let Some(Revision { revision, undo: Some(undo), .. }) = deletion.or(revisions.first()) {
-        eprintln!("to undo revision {}: {undo}", revision.0);
+}
+
+/// Says how to undo the newest delete and each deleted namespace. Puts get no offer, because on a busy cluster the
+/// newest put is a heartbeat.
+fn offer_undo(global: &Global, revisions: &[Revision]) {
+    let namespaces: BTreeSet<_> = revisions.iter().filter_map(deleted_namespace).collect();
+    for name in namespaces {
+        let undo = global.command(&format!("undo {}", shell_option("--namespace", name)));
+        eprintln!("to undo the deletion of namespace {name}: {undo}");
     }
+    // Undoing only the last revision of a namespace would bring it back empty and terminating.
+    if let Some(newest) = revisions.iter().find(|found| deletes(found))
+        && deleted_namespace(newest).is_none()
+        && let Some(undo) = &newest.undo
+    {
+        eprintln!("to undo revision {}: {undo}", newest.revision.0);
+    }
+}
+
+/// Kubernetes deletes one key per revision, so a revision with more keys is another kind of mistake.
+fn deleted_namespace(found: &Revision) -> Option<&str> {
+    let [only] = &found.first[..] else { return None };
+    let name = str::from_utf8(&only.key.0).ok()?.strip_prefix(NAMESPACES)?;
+    let is_label =
+        !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    (deletes(found) && is_label).then_some(name)
 }

@@ -14,7 +14,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
 use kv_client::Client;
-use kv_client::command::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Operation, Transaction};
+use kv_client::command::{Comparison, MAX_KEY_BYTES, MAX_VALUE_BYTES, Operation, Transaction};
 use kv_client::input::text::checked;
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncRead, BufReader};
@@ -25,6 +25,7 @@ use crate::lines::Lines;
 use crate::options::Global;
 use crate::{jsonl, progress, value};
 pub(crate) use etcd::{EtcdArgs, follow};
+use etcdctl::Pair;
 use window::ByteWindow;
 
 /// The maximum length of a line, in bytes. JSON needs up to six bytes for each byte of the longest value.
@@ -63,7 +64,7 @@ enum InputFormat {
 
 enum Input {
     Lines(Pairs<BufReader<Box<dyn AsyncRead + Unpin>>>),
-    Etcdctl { pairs: Receiver<Result<(Vec<u8>, Vec<u8>)>>, number: u64 },
+    Etcdctl { pairs: Receiver<Result<Pair>>, number: u64 },
 }
 
 impl Input {
@@ -95,12 +96,14 @@ impl Input {
     }
 
     /// Returns the next key and value, after the number of their line, or of their pair in the output of etcdctl.
-    async fn next(&mut self) -> Result<Option<(u64, Vec<u8>, Vec<u8>)>> {
+    async fn next(&mut self) -> Result<Option<(u64, Pair)>> {
         match self {
-            Self::Lines(pairs) => Ok(pairs.next().await?.map(|(key, value)| (pairs.number, key, value))),
+            Self::Lines(pairs) => {
+                Ok(pairs.next().await?.map(|(key, value)| (pairs.number, (key, Some(value)))))
+            }
             Self::Etcdctl { pairs, number } => {
                 *number += 1;
-                Ok(pairs.recv().await.transpose()?.map(|(key, value)| (*number, key, value)))
+                Ok(pairs.recv().await.transpose()?.map(|pair| (*number, pair)))
             }
         }
     }
@@ -144,13 +147,26 @@ async fn put(client: &Client, key: &[u8], value: &[u8]) -> Result<(), kv_client:
     client.wide_transaction(Transaction::of(Operation::put(key, value))).await.map(drop)
 }
 
+/// Creates a key with an empty value. Returns false if the key exists.
+async fn create(client: &Client, key: &[u8]) -> Result<bool, kv_client::Error> {
+    let mut transaction = Transaction::of(Operation::put(key, b""));
+    transaction.compare.push(Comparison::absent(key));
+    let response = if key.len() <= MAX_KEY_BYTES {
+        client.transaction(transaction).await?
+    } else {
+        client.wide_transaction(transaction).await?
+    };
+    Ok(response.value.succeeded)
+}
+
 /// The result of a put.
 struct Put {
     line: u64,
     key: Vec<u8>,
     value_bytes: usize,
     latency: Duration,
-    result: Result<(), kv_client::Error>,
+    /// Whether the key was written.
+    result: Result<bool, kv_client::Error>,
 }
 
 struct Import<'a> {
@@ -173,7 +189,7 @@ impl Import<'_> {
         let mut read = Ok(());
         while self.first_error.is_none() {
             match input.next().await {
-                Ok(Some((number, key, value))) => self.put(number, key, value, window).await,
+                Ok(Some((number, (key, value)))) => self.put(number, key, value, window).await,
                 Ok(None) => break,
                 Err(error) => {
                     read = Err(error);
@@ -197,7 +213,7 @@ impl Import<'_> {
 
     /// Starts a put. First waits until the number and the size of the puts in flight are below their limits,
     /// and no put of the same key is in flight.
-    async fn put(&mut self, line: u64, key: Vec<u8>, value: Vec<u8>, window: usize) {
+    async fn put(&mut self, line: u64, key: Vec<u8>, value: Option<Vec<u8>>, window: usize) {
         while self.puts.len() >= window || self.backlog.is_full() || self.keys.contains(&key) {
             self.finish_one().await;
         }
@@ -206,12 +222,16 @@ impl Import<'_> {
             return;
         }
         self.keys.insert(key.clone());
-        self.backlog.start(key.len() + value.len());
+        let value_bytes = value.as_ref().map_or(0, Vec::len);
+        self.backlog.start(key.len() + value_bytes);
         let client = self.client.clone();
         self.puts.spawn(async move {
             let started = Instant::now();
-            let result = put(&client, &key, &value).await;
-            Put { line, key, value_bytes: value.len(), latency: started.elapsed(), result }
+            let result = match value {
+                Some(value) => put(&client, &key, &value).await.map(|()| true),
+                None => create(&client, &key).await,
+            };
+            Put { line, key, value_bytes, latency: started.elapsed(), result }
         });
     }
 
@@ -222,7 +242,7 @@ impl Import<'_> {
         self.keys.remove(&put.key);
         self.backlog.finish(put.key.len() + put.value_bytes, put.latency);
         match put.result {
-            Ok(()) => {
+            Ok(true) => {
                 self.imported += 1;
                 self.bytes += (put.key.len() + put.value_bytes) as u64;
                 self.bar.set_message(format!("{} keys", self.imported));
@@ -230,7 +250,7 @@ impl Import<'_> {
             Err(error) if self.first_error.as_ref().is_none_or(|(line, _)| put.line < *line) => {
                 self.first_error = Some((put.line, error));
             }
-            Err(_of_a_later_line) => {}
+            Ok(false) | Err(_) => {}
         }
         true
     }

@@ -26,7 +26,7 @@ pub(crate) struct LsArgs {
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Start at this key
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", overrides_with = "from")]
     from: Option<Key>,
     #[command(flatten)]
     freshness: ConsistencyArgs,

@@ -50,7 +50,7 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     let mut out = io::stdout().lock();
     match global.output {
         Some(Format::Json) => output::json(&mut out, &document(&rows, &mismatches))?,
-        _ => print_table(&mut out, &rows)?,
+        _ => print_table(&mut out, global, &rows)?,
     }
     for Mismatch { index, hashes } in &mismatches {
         eprintln!("ALARM: states differ at index {index}:");
@@ -181,7 +181,7 @@ fn node_document(row: &Row) -> Value {
 const HEADER: [&str; 11] =
     ["NODE", "ROLE", "CLIENT", "PEER", "TERM", "COMMIT", "APPLIED", "LAST", "REVISION", "KEYS", "HASH"];
 
-fn print_table(out: &mut impl Write, rows: &[Row]) -> Result<()> {
+fn print_table(out: &mut impl Write, global: &Global, rows: &[Row]) -> Result<()> {
     writeln!(out, "{}", format::table(HEADER, rows.iter().map(cells)))?;
     for row in rows {
         let remarks = match &row.status {
@@ -193,7 +193,8 @@ fn print_table(out: &mut impl Write, rows: &[Row]) -> Result<()> {
             writeln!(out, "{}", printable(&remark))?;
         }
     }
-    if let Some(notice) = upgrade::notice(rows.iter().flat_map(|row| &row.status)) {
+    let finish = global.subcommand("upgrade finish");
+    if let Some(notice) = upgrade::notice(rows.iter().flat_map(|row| &row.status), &finish) {
         writeln!(out, "{}", printable(&notice))?;
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! The command `upgrade`, and the state of an upgrade on trial.
 
 use std::collections::BTreeSet;
-use std::{fmt, io};
+use std::io;
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -59,15 +59,12 @@ impl Trial {
             held_by: holders.map(|node| node.name.clone()).collect(),
         })
     }
-}
 
-impl fmt::Display for Trial {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn describe(&self, finish: &str) -> String {
         let Self { cluster_version, newest_version, held_by } = self;
-        write!(
-            f,
+        format!(
             "The upgrade is on trial: --{SETTING} on {} holds cluster version {cluster_version}, so each node can \
-             return to the old kvd. To end the trial and get version {newest_version}, run kvctl upgrade finish.",
+             return to the old kvd. To end the trial and get version {newest_version}, run {finish}",
             held_by.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
         )
     }
@@ -77,10 +74,13 @@ fn has_setting(node: &NodeStatus) -> bool {
     node.shared_settings.get(SETTING).is_some_and(|value| value == "true")
 }
 
-/// Tells whether an upgrade that is under way has a way back.
-pub(crate) fn notice<'a>(nodes: impl Iterator<Item = &'a NodeStatus> + Clone) -> Option<String> {
+/// Tells whether an upgrade that is under way has a way back. `finish` is the command that ends a trial.
+pub(crate) fn notice<'a>(
+    nodes: impl Iterator<Item = &'a NodeStatus> + Clone,
+    finish: &str,
+) -> Option<String> {
     if let Some(trial) = Trial::of(nodes.clone()) {
-        return Some(trial.to_string());
+        return Some(trial.describe(finish));
     }
     let upgraded = nodes.clone().max_by_key(|node| (node.newest_version, node.cluster_version))?;
     // The configuration also has the version of a member that is stopped for its upgrade.
@@ -197,13 +197,13 @@ mod tests {
 
     #[test]
     fn an_upgrade_without_a_trial_names_the_nodes_that_make_it_final() {
-        let told = |nodes: [_; 2]| notice(cluster(nodes).iter());
+        let told = |nodes: [_; 2]| notice(cluster(nodes).iter(), "finish");
         assert!(told([(4, false), (3, false)]).unwrap().contains("final with the new kvd on n2,"));
         assert!(told([(4, true), (3, false)]).unwrap().contains("on trial"));
         assert_eq!(told([(4, false), (3, true)]), None, "n2 starts a trial with its new program");
         assert_eq!(told([(3, false), (3, false)]), None);
         let [upgraded, _stopped] = cluster([(4, false), (3, false)]);
-        assert!(notice([&upgraded].into_iter()).unwrap().contains("on n2,"));
+        assert!(notice([&upgraded].into_iter(), "finish").unwrap().contains("on n2,"));
     }
 
     #[test]

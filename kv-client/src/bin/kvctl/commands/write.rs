@@ -111,7 +111,8 @@ pub(crate) async fn put(client: &Client, global: &Global, args: PutArgs) -> Resu
     print(global.output, &response, None)
 }
 
-pub(crate) async fn del(client: &Client, output: Option<Format>, args: DelArgs) -> Result<()> {
+pub(crate) async fn del(client: &Client, global: &Global, args: DelArgs) -> Result<()> {
+    let output = global.output;
     let Key(key) = args.key;
     if args.prefix {
         let range = KeyRange { start: &key, end: &prefix_end(&key) };
@@ -121,7 +122,7 @@ pub(crate) async fn del(client: &Client, output: Option<Format>, args: DelArgs) 
             && io::stdout().is_terminal()
             && let Some(undo) = undo::command(&key, true, response.revision)
         {
-            eprintln!("to undo it: {undo}");
+            eprintln!("to undo it: {}", global.with_connection(&undo));
         }
         return Ok(());
     }

@@ -101,7 +101,7 @@ pub(crate) async fn follow(client: &Client, global: &Global, args: EtcdArgs) -> 
     }
     let aborted = || format!("the import is incomplete ({START_AGAIN})");
     let (mut mirror, revision) = tokio::select! {
-        started = start(client, args, global.timeout) => started?,
+        started = start(client, global, args) => started?,
         signal = signals.next() => return Err(signal).with_context(aborted),
     };
     let switch = Notify::new();
@@ -121,13 +121,14 @@ pub(crate) async fn follow(client: &Client, global: &Global, args: EtcdArgs) -> 
 }
 
 /// Connects to etcd, and copies all keys. Also returns the revision of the copy.
-async fn start(client: &Client, args: EtcdArgs, timeout: Duration) -> Result<(Mirror<'_>, i64)> {
+async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Result<(Mirror<'a>, i64)> {
     let first = client.scan(RangeQuery { keys_only: true, ..RangeQuery::default() }).next_page().await?;
     let is_empty = first.is_none_or(|page| page.records.is_empty());
     ensure!(
         is_empty,
-        "the cluster already contains keys: delete them first, with kvctl del --prefix \"\", or add \
-         --keep-revisions if it was restored from a snapshot of etcd"
+        "the cluster already contains keys: add --keep-revisions if it was restored from a snapshot of etcd, or \
+         delete them first, with {} \"\"",
+        global.subcommand("del --prefix")
     );
     if args.from_user.is_some() && !client.access().await?.enabled {
         eprintln!(
@@ -135,7 +136,7 @@ async fn start(client: &Client, args: EtcdArgs, timeout: Duration) -> Result<(Mi
         );
     }
     let mut mirror = Mirror {
-        source: Source::connect(args, timeout).await?,
+        source: Source::connect(args, global.timeout).await?,
         client,
         leases: Leases::renewed_by(client),
         keys: 0,

@@ -3,15 +3,18 @@
 //! That output is one line of any length, so a thread parses it as a stream.
 
 use std::fmt;
-use std::io::{BufReader, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::mem::take;
 
 use anyhow::{Result, anyhow};
 use kv_client::browsing::Binary;
+use kv_client::input::text::{Decoder, MARK};
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-type Pair = (Vec<u8>, Vec<u8>);
+/// A key with its value, unless the input does not tell the value.
+pub(super) type Pair = (Vec<u8>, Option<Vec<u8>>);
 
 /// The pairs that wait for their puts. Each can have megabytes.
 const BUFFERED_PAIRS: usize = 16;
@@ -20,7 +23,9 @@ const BUFFERED_PAIRS: usize = 16;
 pub(super) fn pairs(input: impl Read + Send + 'static) -> Receiver<Result<Pair>> {
     let (sender, receiver) = channel(BUFFERED_PAIRS);
     std::thread::spawn(move || {
-        let mut json = serde_json::Deserializer::from_reader(BufReader::new(input));
+        let text =
+            Text { input: BufReader::new(input), decoder: Decoder::default(), decoded: Cursor::default() };
+        let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
         // Empty input is an error, because etcdctl prints nothing only if it fails.
         loop {
             if let Err(error) = json.deserialize_map(Response(&sender)) {
@@ -33,6 +38,42 @@ pub(super) fn pairs(input: impl Read + Send + 'static) -> Receiver<Result<Pair>>
         }
     });
     receiver
+}
+
+/// Converts the input to UTF-8 without byte order marks. Concatenated files have a mark before each response.
+struct Text<R> {
+    input: R,
+    decoder: Decoder,
+    decoded: Cursor<Vec<u8>>,
+}
+
+impl<R: BufRead> Text<R> {
+    /// Returns nothing only at the end of the input.
+    fn next_piece(&mut self) -> io::Result<Vec<u8>> {
+        let mut text = Vec::new();
+        loop {
+            let piece = self.input.fill_buf()?;
+            self.decoder.push(piece, &mut text)?;
+            let length = piece.len();
+            self.input.consume(length);
+            while let Some(at) = text.windows(MARK.len()).position(|bytes| bytes == MARK) {
+                text.drain(at..at + MARK.len());
+            }
+            let ends_within_mark = (1..MARK.len()).any(|end| text.ends_with(&MARK[..end]));
+            if length == 0 || !(text.is_empty() || ends_within_mark) {
+                return Ok(text);
+            }
+        }
+    }
+}
+
+impl<R: BufRead> Read for Text<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.decoded.fill_buf()?.is_empty() {
+            self.decoded = Cursor::new(self.next_piece()?);
+        }
+        self.decoded.read(buffer)
+    }
 }
 
 /// etcdctl leaves out an empty value.
@@ -86,19 +127,27 @@ impl<'de> Visitor<'de> for KeyValues<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut pairs: A) -> Result<(), A::Error> {
-        let mut count = 0_u64;
-        let mut values = 0;
+        let send = |key, value| {
+            self.0.blocking_send(Ok((key, value))).map_err(|_closed| A::Error::custom("the import has ended"))
+        };
+        // Only the first value shows that the keys before it are empty, and not the result of `--keys-only`.
+        let mut undecided = Vec::new();
+        let mut has_values = false;
         while let Some(KeyValue { key, value }) = pairs.next_element()? {
-            count += 1;
-            values += u64::from(value.is_some());
-            let pair = (key.0, value.map(|value| value.0).unwrap_or_default());
-            self.0.blocking_send(Ok(pair)).map_err(|_closed| A::Error::custom("the import has ended"))?;
+            has_values |= value.is_some();
+            if has_values {
+                take(&mut undecided).into_iter().try_for_each(|key| send(key, Some(Vec::new())))?;
+                send(key.0, Some(value.map(|value| value.0).unwrap_or_default()))?;
+            } else {
+                undecided.push(key.0);
+            }
         }
-        if count > 0 && values == 0 {
+        if !undecided.is_empty() {
             eprintln!(
-                "warning: no key has a value, as with etcdctl get --keys-only, so all get an empty one"
+                "warning: no key has a value, as with etcdctl get --keys-only, so new keys get an empty one, and \
+                 existing keys keep theirs"
             );
         }
-        Ok(())
+        undecided.into_iter().try_for_each(|key| send(key, None))
     }
 }

@@ -85,11 +85,13 @@ pub(crate) enum Misfit {
          quorum: leave out --voter, so that the node becomes a voter after it has caught up; --force adds it anyway"
     )]
     Unconfirmed { client: String, id: String, problem: Problem },
-    #[error(
-        "{name} is the name of member {id}: if that member has lost its data folder, run kvctl member replace {}",
-        shell_operand(.name, "")
-    )]
-    NameTaken { name: String, id: String },
+    #[error("{name} is the name of member {id}: if that member has lost its data folder, run {replace}")]
+    NameTaken { name: String, id: String, replace: String },
+}
+
+fn name_taken(global: &Global, member: &MemberStatus) -> Misfit {
+    let replace = format!("{} {}", global.subcommand("member replace"), shell_operand(&member.name, ""));
+    Misfit::NameTaken { name: member.name.clone(), id: member.node_id.clone(), replace }
 }
 
 pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Result<()> {
@@ -109,7 +111,7 @@ pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Resu
     let mut wished = candidate.wished(client, global, &roster, role).await?;
     let id = format!("{:016x}", wished.id);
     if let Some(namesake) = roster.named(&wished.name).filter(|member| member.node_id != id) {
-        return Err(Misfit::NameTaken { name: wished.name, id: namesake.node_id.clone() }.into());
+        return Err(name_taken(global, namesake).into());
     }
     let member = roster.with_id(&id);
     if role == WishedRole::Promotable && member.is_some_and(|member| member.role == MemberRole::Voter) {
@@ -214,7 +216,7 @@ async fn put_in_place(
     }
     let others = roster.named(&name).filter(|member| ![&old.node_id, &id].contains(&&member.node_id));
     if let Some(namesake) = others {
-        return Err(Misfit::NameTaken { name, id: namesake.node_id.clone() }.into());
+        return Err(name_taken(global, namesake).into());
     }
     let role = wished.role;
     let changes = vec![MemberChange::Remove { id: parse_id(&old.node_id)? }, MemberChange::Put(wished)];

@@ -1,0 +1,54 @@
+//! Repeats the connection options of a command line, so that a printed command reaches the same cluster.
+
+use std::os::unix::ffi::OsStrExt;
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use kv_client::escape::shell_bytes;
+use kv_client::tls::Servers;
+
+use crate::options::Global;
+
+const SWITCHES: [&str; 3] = ["etcdctl", "endpoints_only", "tls_verify_host"];
+const OPTIONS: [&str; 7] = ["endpoints", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "timeout"];
+
+/// Returns `kvctl` with the connection options, quoted for a shell. Environment variables become flags, because they
+/// may have been set for one command only.
+pub(crate) fn of(matches: &ArgMatches, global: &Global) -> String {
+    let flag = |id: &str| format!("--{}", id.replace('_', "-"));
+    let mut words = Vec::new();
+    if global.tls.servers == Some(Servers::Unverified) {
+        // This variable has no flag.
+        words.push("ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true".to_owned());
+    }
+    words.push("kvctl".to_owned());
+    words.extend(SWITCHES.into_iter().filter(|id| matches.get_flag(id)).map(flag));
+    for id in OPTIONS {
+        if let Some(value) = value(matches, id) {
+            let separator = if value.starts_with(b"-") { '=' } else { ' ' };
+            words.push(format!("{}{separator}{}", flag(id), shell_bytes(&value)));
+        }
+    }
+    words.join(" ")
+}
+
+/// Returns a value as the user wrote it, without a password. A value that equals the default counts too, because it
+/// may override an environment variable.
+fn value(matches: &ArgMatches, id: &str) -> Option<Vec<u8>> {
+    let source = matches.value_source(id)?;
+    if source == ValueSource::DefaultValue {
+        return None;
+    }
+    let items: Vec<_> = matches.get_raw(id)?.map(OsStrExt::as_bytes).collect();
+    let mut value = items.join(&b',');
+    if id == "user"
+        && let Some(colon) = value.iter().position(|byte| *byte == b':')
+    {
+        if source == ValueSource::EnvVariable && matches.contains_id("password_file") {
+            // With `--user`, the file would override the password in the variable.
+            return None;
+        }
+        value.truncate(colon);
+    }
+    Some(value)
+}
