@@ -52,6 +52,9 @@ mod response;
 mod routing;
 #[cfg(feature = "format")]
 #[doc(hidden)]
+pub mod system_memory;
+#[cfg(feature = "format")]
+#[doc(hidden)]
 pub mod undo;
 
 pub use client::Client;

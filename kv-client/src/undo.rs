@@ -1,9 +1,13 @@
 //! The plan of an undo. `kvctl undo` makes one from the history, or gets it from `kvd`, as lines of JSON: a [`Plan`], and
 //! then its [`Step`]s in the order of their keys.
 
+#[cfg(feature = "etcd")]
+pub mod kubernetes;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::command::KeyMeta;
 use crate::escape::shell_bytes;
 
 /// Returns the shell command that shows how to undo one revision. No argument of a command can contain a 0 byte.
@@ -21,7 +25,7 @@ pub fn command(key: &[u8], is_prefix: bool, revision: u64) -> Option<String> {
     })
 }
 
-/// What a plan from the continuous backup is about.
+/// The revisions that an undo concerns.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Plan {
@@ -39,6 +43,41 @@ pub struct Plan {
     pub warnings: Vec<String>,
     /// A later moment, which also has the deleted keys that a warning names.
     pub later_revision: Option<u64>,
+    /// For a Kubernetes namespace, the known periods in which it was active, oldest first.
+    #[serde(default)]
+    pub lifetimes: Vec<Lifetime>,
+}
+
+impl Plan {
+    /// Whether the plan comes from the continuous backup. The history has no times.
+    #[must_use]
+    pub const fn is_from_backup(&self) -> bool {
+        !self.time.is_empty()
+    }
+}
+
+/// The revisions at which a Kubernetes namespace existed and was not terminating.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Lifetime {
+    /// The first known revision.
+    pub from: u64,
+    /// The last revision before the deletion began, if it has.
+    pub through: Option<u64>,
+}
+
+impl Lifetime {
+    /// Whether the namespace was active at this revision.
+    #[must_use]
+    pub fn contains(&self, revision: u64) -> bool {
+        self.from <= revision && self.through.is_none_or(|through| revision <= through)
+    }
+
+    /// Returns the last revision before the most recent deletion.
+    #[must_use]
+    pub fn before_last_deletion(lifetimes: &[Self]) -> Option<u64> {
+        lifetimes.iter().rev().find_map(|lifetime| lifetime.through)
+    }
 }
 
 /// What happens to a key.
@@ -96,9 +135,25 @@ pub struct Step {
     pub lease: u64,
     /// The last change of the key at the end of the mistake, or 0 if it did not exist then.
     pub mod_revision: u64,
+    /// The revision that created the earlier key. Only [`restore`](Self::restore) sets it.
+    #[serde(default)]
+    pub create_revision: u64,
 }
 
 impl Step {
+    /// Returns the step that creates a missing key again.
+    #[must_use]
+    pub fn restore(key: &[u8], value: Bytes, meta: KeyMeta) -> Self {
+        Self {
+            action: Action::Restore,
+            key: Bytes::copy_from_slice(key),
+            value,
+            lease: meta.lease,
+            mod_revision: 0,
+            create_revision: meta.create_revision,
+        }
+    }
+
     /// Returns the step that turns `new` into `old`. Each is a value with its lease.
     #[must_use]
     pub fn between(
@@ -114,20 +169,34 @@ impl Step {
             (None, _) => Action::Delete,
         };
         let (value, lease) = old.unwrap_or_default();
-        Some(Self { action, key: Bytes::copy_from_slice(key), value, lease, mod_revision })
+        Some(Self {
+            action,
+            key: Bytes::copy_from_slice(key),
+            value,
+            lease,
+            mod_revision,
+            create_revision: 0,
+        })
     }
 }
 
+/// Base64 in JSON, and plain bytes in a plan file.
 mod base64_text {
     use base64::prelude::{BASE64_STANDARD, Engine};
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+        if !serializer.is_human_readable() {
+            return serializer.serialize_bytes(bytes);
+        }
         serializer.serialize_str(&BASE64_STANDARD.encode(bytes))
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+        if !deserializer.is_human_readable() {
+            return serde_bytes::deserialize::<Vec<u8>, D>(deserializer).map(Bytes::from);
+        }
         let text = String::deserialize(deserializer)?;
         BASE64_STANDARD.decode(text).map(Bytes::from).map_err(serde::de::Error::custom)
     }

@@ -30,6 +30,9 @@ pub struct UndoArgs {
     /// The end of the mistake as a time
     #[arg(long, allow_hyphen_values = true, value_parser = parse_time)]
     pub(crate) as_of_time: Option<SystemTime>,
+    /// The Kubernetes namespace to restore; --start is then the prefix of all Kubernetes keys
+    #[arg(long)]
+    pub(crate) namespace: Option<String>,
 }
 
 fn base64(text: &str) -> Result<Bytes, base64::DecodeError> {

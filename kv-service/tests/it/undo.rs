@@ -1,6 +1,12 @@
 //! Tests `kvctl undo` on a running cluster.
 
+mod namespace;
+mod plan_file;
+
 use std::collections::BTreeMap;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
@@ -9,7 +15,7 @@ use futures_util::future::join_all;
 use kv_client::Client;
 use kv_client::command::{KeyRange, Keys, MAX_VALUE_BYTES, Operation, Put, Transaction};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, eventually, kvctl};
 use crate::operator::Said;
 
 async fn start() -> (Cluster, Client) {
@@ -19,8 +25,84 @@ async fn start() -> (Cluster, Client) {
     (cluster, client)
 }
 
+async fn start_with_backup() -> (Cluster, Client) {
+    let mut cluster = Cluster::plan(1, &[]);
+    let target = cluster.scratch().join("target").to_string_lossy().into_owned();
+    cluster.nodes[0].start_with(&["--backup-to", &target]);
+    cluster.nodes[0].says("stored a full backup").await;
+    let client = cluster.client();
+    (cluster, client)
+}
+
+/// A shell that knows nothing about the cluster, and keeps its plans in the test's directory.
+fn shell(cluster: &Cluster, line: &str) -> Command {
+    let binaries = Path::new(kvctl().get_program()).with_file_name("");
+    let mut command = Command::new("bash");
+    command.args(["-c", line]).env_clear().stdin(Stdio::null());
+    command.env("PATH", format!("{}:/usr/bin:/bin", binaries.display()));
+    command.env("XDG_STATE_HOME", cluster.scratch()).env("TMPDIR", "/dev/null");
+    command
+}
+
+async fn run(cluster: &Cluster, line: &str) -> Said {
+    let mut command = shell(cluster, line);
+    let output = tokio::task::spawn_blocking(move || command.output().expect("bash starts"));
+    Said::of(output.await.expect("the command ends"), Duration::ZERO)
+}
+
+fn undo_line(cluster: &Cluster, words: &str) -> String {
+    format!("kvctl -e {} --timeout 20s undo {words}", cluster.nodes[0].client)
+}
+
 async fn undo(cluster: &Cluster, words: &str) -> Said {
-    cluster.kvctl(&format!("undo {words}").split(' ').collect::<Vec<_>>()).await
+    run(cluster, &undo_line(cluster, words)).await
+}
+
+/// Pastes the command that follows `lead` and a colon.
+async fn follow(cluster: &Cluster, said: &Said, lead: &str) -> Said {
+    let found = said.err.lines().find_map(|line| line.split_once(&format!("{lead}: ")));
+    run(cluster, found.unwrap_or_else(|| panic!("no command after {lead:?}: {said:?}")).1).await
+}
+
+async fn apply(cluster: &Cluster, dry_run: &Said) -> Said {
+    follow(cluster, dry_run, "to apply this plan").await.succeeds()
+}
+
+fn plans(cluster: &Cluster) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(cluster.scratch().join("kvctl")).into_iter().flatten();
+    entries.map(|entry| entry.expect("the directory is readable").path()).collect()
+}
+
+/// Starts an undo whose output nobody reads, and waits until `keys` keys exist. With long keys, the full pipe stops
+/// the undo halfway.
+async fn stalled_undo(cluster: &Cluster, words: &str, keys: u64) -> Child {
+    let mut command = shell(cluster, &format!("exec {}", undo_line(cluster, words)));
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("bash starts");
+    let client = cluster.client();
+    eventually("the first writes", async || (client.count("").await.ok()?.value >= keys).then_some(())).await;
+    child
+}
+
+fn finish(child: Child) -> Said {
+    Said::of(child.wait_with_output().expect("kvctl ends"), Duration::ZERO)
+}
+
+fn kill(mut child: Child) -> Said {
+    child.kill().expect("kvctl runs");
+    assert_eq!(child.wait().expect("kvctl ends").signal(), Some(9));
+    finish(child)
+}
+
+/// Writes 500 keys, of which a pipe holds between 100 and 200. Returns the last revision.
+async fn put_long_keys(client: &Client, prefix: &str) -> u64 {
+    let puts = (0..500).map(|number| put(client, format!("{prefix}{number:0450}"), [1; 5000], 0));
+    join_all(puts).await.into_iter().max().expect("there are keys")
+}
+
+async fn compact(client: &Client) {
+    put(client, "compacted", "", 0).await;
+    let revision = client.delete("compacted").await.expect("the node serves").revision;
+    client.compact(revision).await.expect("the node serves");
 }
 
 /// The keys with their values and leases.
@@ -70,7 +152,7 @@ async fn an_undo_shows_its_changes_and_makes_them_only_when_asked() {
 
     let done = undo(&cluster, &format!("{words} --yes -o json")).await.succeeds();
     assert_eq!(done.out.lines().next(), Some(r#"{"action":"revert","key":"a/changed"}"#));
-    assert!(done.err.contains(&format!("repeat with --as-of {}", revision + 5)), "{done:?}");
+    assert!(done.err.contains(&format!("--yes --as-of {}", revision + 5)), "{done:?}");
     expected.insert("b".into(), ("new".into(), 0));
     assert_eq!(state(&client).await, expected);
     assert_eq!(undo(&cluster, &format!("{words} --yes")).await.succeeds().out, "");
@@ -156,6 +238,7 @@ async fn a_key_that_was_written_and_deleted_after_the_mistake_stays_deleted() {
     let words = format!("a/ --prefix --rev {revision} --as-of {as_of}");
     let preview = undo(&cluster, &words).await;
     assert!(preview.err.contains(&format!("1 keys were deleted after revision {as_of}")), "{preview:?}");
+    assert!(follow(&cluster, &preview, "to include them").await.err.contains("planned: restore 2"));
     for words in [words.clone(), words + " --yes"] {
         assert_eq!(
             undo(&cluster, &words).await.succeeds().out,
@@ -216,11 +299,8 @@ async fn the_longest_key_and_value_are_undone_exported_and_imported() {
 
 #[tokio::test]
 async fn the_continuous_backup_undoes_what_the_history_no_longer_has() {
-    let mut cluster = Cluster::plan(1, &[]);
+    let (cluster, client) = start_with_backup().await;
     let target = cluster.scratch().join("target").to_string_lossy().into_owned();
-    cluster.nodes[0].start_with(&["--backup-to", &target]);
-    cluster.nodes[0].says("stored a full backup").await;
-    let client = cluster.client();
     let lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
     let ended = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
     for (key, lease) in
@@ -244,7 +324,7 @@ async fn the_continuous_backup_undoes_what_the_history_no_longer_has() {
     assert!(shown.err.contains("planned: restore 1, skip-expired 1, skip-changed 4"), "{shown:?}");
     assert_eq!(state(&client).await, expected);
 
-    undo(&cluster, &format!("{words} --yes")).await.succeeds();
+    apply(&cluster, &shown).await;
     expected.insert("a/leased".into(), ("old".into(), lease));
     assert_eq!(state(&client).await, expected);
     undo(&cluster, &format!("{words} --as-of {as_of} --yes --from {target}")).await.succeeds();
@@ -266,7 +346,7 @@ async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_t
     cluster.nodes[0].says("stored a full backup").await;
     put(&cluster.client(), "a/key", "first", 0).await;
     assert!(cluster.nodes[0].terminate().await.success());
-    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &older]).status().unwrap().success());
+    assert!(Command::new("cp").arg("-a").args([&dir, &older]).status().unwrap().success());
     cluster.nodes[0].start();
     for _ in 0..9 {
         put(&cluster.client(), "a/key", "abandoned", 0).await;
@@ -284,8 +364,37 @@ async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_t
     let created = put(&client, "a/new", "", 0).await;
     delete_prefix(&client).await;
     let planned = undo(&cluster, &format!("a/ --prefix --to-revision {moment}")).await;
-    assert!(planned.err.contains(&format!("or with --to-revision {created}")), "{planned:?}");
+    let later = follow(&cluster, &planned, "to include the newer keys").await.succeeds();
+    assert_eq!(later.out, "restore      a/key\nrestore      a/new\n");
     let done = undo(&cluster, &format!("a/ --prefix --to-revision {moment} --yes")).await.succeeds();
     assert_eq!(state(&client).await, expected);
     assert!(done.err.contains(&format!("--to-revision {created} includes those")), "{done:?}");
+}
+
+#[tokio::test]
+async fn the_printed_commands_lead_from_a_compacted_revision_to_the_restored_keys() {
+    let (cluster, client) = start_with_backup().await;
+    let key = b"-it's \xff/key";
+    let revision = put(&client, key, "old", 0).await;
+    let expected = state(&client).await;
+    put(&client, key, "wrong", 0).await;
+    compact(&client).await;
+    let refused = undo(&cluster, &format!(r"--rev {revision} -- $'-it\'s \xff/'")).await;
+    assert_eq!(refused.code, Some(3), "{refused:?}");
+    let without_prefix = follow(&cluster, &refused, "to undo from the continuous backup").await.succeeds();
+    apply(&cluster, &follow(&cluster, &without_prefix, "for all keys that start with it").await).await;
+    assert_eq!(state(&client).await, expected);
+}
+
+#[tokio::test]
+async fn an_undo_refuses_another_cluster_and_warns_about_kubernetes_keys() {
+    let (cluster, client) = start().await;
+    let revision = put(&client, "a/pod", "k8s\0", 0).await;
+    delete_prefix(&client).await;
+    let words = format!("a/ --prefix --rev {revision} --yes");
+    undo(&cluster, &format!("{words} --cluster-id 1234")).await.fails(4, &["expected 1234"]);
+    assert!(state(&client).await.is_empty());
+    let id = cluster.led().await.cluster_id.unwrap();
+    let done = undo(&cluster, &format!("{words} --yes --cluster-id {id}")).await.succeeds();
+    assert!(done.err.contains("done: restore 1") && done.err.contains("--namespace NAME"), "{done:?}");
 }

@@ -63,7 +63,7 @@ pub(crate) enum Command {
     Lock(lock::LockArgs),
     /// Campaign in a leader election, or print the current winner
     Elect(lock::ElectArgs),
-    /// Roll back a key or prefix to an earlier revision or time
+    /// Roll back a key or prefix, or restore a deleted Kubernetes namespace
     Undo(undo::UndoArgs),
     /// Discard the history before a revision
     Compact {

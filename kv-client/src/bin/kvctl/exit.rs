@@ -96,10 +96,13 @@ pub(crate) struct InvalidScript {
     pub(crate) problem: String,
 }
 
-/// `kvd` has printed why it has no plan for an undo.
+/// An error that brings its own exit code.
 #[derive(Debug, thiserror::Error)]
-#[error("the continuous backup gives no plan for the undo, so nothing was changed")]
-pub(crate) struct NoPlan(pub(crate) Kind);
+#[error("{message}")]
+struct Failure {
+    kind: Kind,
+    message: String,
+}
 
 /// The arguments contradict each other.
 #[derive(Debug, thiserror::Error)]
@@ -121,6 +124,13 @@ pub(crate) enum Kind {
     Incomplete = 9,
     Interrupted = 130,
     Terminated = 143,
+}
+
+impl Kind {
+    /// Creates an error with this exit code.
+    pub(crate) fn error(self, message: impl Into<String>) -> anyhow::Error {
+        Failure { kind: self, message: message.into() }.into()
+    }
 }
 
 impl From<Kind> for u8 {
@@ -199,7 +209,7 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     if find::<NotFinished>(error).is_some() {
         return Kind::OutcomeUnknown;
     }
-    if let Some(NoPlan(kind)) = find(error) {
+    if let Some(Failure { kind, .. }) = find(error) {
         return *kind;
     }
     if let Some(stopped) = find::<Stopped>(error) {
@@ -267,8 +277,6 @@ const fn node_hint(problem: &Problem) -> Option<&'static str> {
         Problem::Refused(Refusal::Access(AccessError::NoUser)) => Some(
             "--user NAME logs in, and --password-file FILE contains the password; --etcdctl reads ETCDCTL_USER",
         ),
-        Problem::Refused(Refusal::Access(AccessError::NoRootUser)) => Some("kvctl user add root --role root"),
-        Problem::Refused(Refusal::Access(AccessError::NoRootRole)) => Some("kvctl user grant root root"),
         _ => None,
     }
 }

@@ -43,6 +43,7 @@ pub(crate) mod target;
 mod tests;
 mod timeline;
 mod undo;
+mod undo_namespace;
 
 pub(crate) use archiver::Archiver;
 pub(crate) use health::{Health, Report};

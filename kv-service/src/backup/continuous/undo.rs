@@ -6,12 +6,14 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_client::undo::kubernetes::Namespace;
 use kv_client::undo::{Action, Plan, Step};
 
 use super::catalog::Chain;
 use super::replay::{Goal, Observer, Reader, Replayed};
 use super::selection::{self, SILENCE_MS, Wanted};
 use super::source::{ContinuousBackup, Found};
+use super::undo_namespace::NamespacePlanner;
 use crate::backup::BackupError;
 use crate::config::MomentArgs;
 use crate::config::undo::UndoArgs;
@@ -89,7 +91,17 @@ impl ContinuousBackup {
     ) -> Result<(), BackupError> {
         let as_of_ms = args.as_of_time.map(|time| Time::of(time).0);
         let own = self.of_running_cluster(args, as_of_ms)?;
-        let (plan, steps) = own.reading(progress, |reader| own.compare(reader, Wanted::of(moment), args))?;
+        let wanted = Wanted::of(moment);
+        let (mut plan, steps) = own.reading(progress, |reader| match &args.namespace {
+            Some(name) => NamespacePlanner::new(&own, reader, Namespace::new(&args.start, name)).plan(wanted),
+            None => own.compare(reader, wanted, args),
+        })?;
+        if let Some(end) = own.chains.iter().map(Chain::end).max()
+            && end.revision < args.revision
+        {
+            plan.warnings
+                .push(format!("the backup has no changes after {}: kvctl doctor shows why", shown(end)));
+        }
         let mut write = || -> io::Result<()> {
             serde_json::to_writer(&mut *out, &plan)?;
             for step in &steps {

@@ -2,52 +2,161 @@
 
 use std::cmp::Ordering;
 
-use bytes::Bytes;
+use futures_util::stream::{self, LocalBoxStream, StreamExt, TryStreamExt, try_unfold};
 use kv_client::command::RangeQuery;
-use kv_client::undo::{Plan, Step};
-use kv_client::{Client, Error, Record};
+use kv_client::protocol::Refusal;
+use kv_client::undo::kubernetes::{Namespace, Timeline};
+use kv_client::undo::{Lifetime, Plan, Step};
+use kv_client::{Cause, Client, Error, Problem, Record, Rejection, Scan};
 
 use super::newest_revision;
+use super::request::{AsOf, Request, Selection};
+use super::source::Steps;
 
-/// Compares the keys of `earlier` with those at `as_of`. The steps contain their values, so they outlast a compaction.
-pub(super) async fn plan(
+/// Returns the oldest available revision, if the error says that an earlier one is compacted.
+pub(super) fn compacted_before(error: &Error) -> Option<u64> {
+    match error {
+        Error::Rejected(Rejection::Compacted { oldest }) => Some(*oldest),
+        Error::NotApplied(Cause::Refused(refused)) => match refused.problem {
+            Problem::Refused(Refusal::Compacted { oldest, .. }) => Some(oldest),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+/// Compares the selected keys at `revision` with those at the end of the mistake.
+pub(super) async fn plan_range(
     client: &Client,
-    earlier: RangeQuery,
-    as_of: Option<u64>,
-) -> Result<(Plan, Vec<Step>), Error> {
-    // This read also fails if the earlier revision does not exist yet.
+    request: &Request,
+    revision: u64,
+) -> Result<(Plan, Steps), Error> {
+    let earlier = RangeQuery { revision, ..request.selection.range() };
+    // This read also fails if the earlier revision does not exist.
     let newest = newest_revision(client, &earlier).await?;
     let mut plan = Plan::default();
-    plan.revision = earlier.revision;
-    plan.as_of = as_of.unwrap_or(newest);
+    plan.revision = revision;
+    plan.as_of = match request.as_of {
+        Some(AsOf::Revision(as_of)) => as_of,
+        _ => newest,
+    };
     plan.checked_through = plan.as_of;
-    let mut olds = client.scan(earlier.clone());
-    let mut news = client.scan(RangeQuery { revision: plan.as_of, ..earlier });
-    let mut old = olds.next().await?;
-    let mut new = news.next().await?;
-    let mut steps = Vec::new();
+    let old = Cursor::open(client, earlier.clone()).await?;
+    let new = Cursor::open(client, RangeQuery { revision: plan.as_of, ..earlier }).await?;
+    let steps = try_unfold((old, new), async |(mut old, mut new)| {
+        let step = next_difference(&mut old, &mut new).await?;
+        anyhow::Ok(step.map(|step| (step, (old, new))))
+    });
+    Ok((plan, steps.boxed_local()))
+}
+
+/// A scan whose next record can be inspected.
+pub(super) struct Cursor {
+    scan: Scan,
+    pub(super) record: Option<Record>,
+}
+
+impl Cursor {
+    pub(super) async fn open(client: &Client, range: RangeQuery) -> Result<Self, Error> {
+        let mut scan = client.scan(range);
+        Ok(Self { record: scan.next().await?, scan })
+    }
+
+    /// Moves on, and returns the record at the previous position.
+    pub(super) async fn advance(&mut self) -> Result<Option<Record>, Error> {
+        Ok(std::mem::replace(&mut self.record, self.scan.next().await?))
+    }
+}
+
+async fn next_difference(olds: &mut Cursor, news: &mut Cursor) -> Result<Option<Step>, Error> {
     loop {
-        let order = match (&old, &new) {
-            (None, None) => return Ok((plan, steps)),
+        let order = match (&olds.record, &news.record) {
+            (None, None) => return Ok(None),
             (Some(old), Some(new)) => old.key.cmp(&new.key),
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
         };
-        steps.extend(step(old.as_ref().filter(|_| order.is_le()), new.as_ref().filter(|_| order.is_ge())));
-        if order.is_le() {
-            old = olds.next().await?;
-        }
-        if order.is_ge() {
-            new = news.next().await?;
+        let old = if order.is_le() { olds.advance().await? } else { None };
+        let new = if order.is_ge() { news.advance().await? } else { None };
+        if let Some(step) = difference(old.as_ref(), new.as_ref()) {
+            return Ok(Some(step));
         }
     }
 }
 
-fn step(old: Option<&Record>, new: Option<&Record>) -> Option<Step> {
+fn difference(old: Option<&Record>, new: Option<&Record>) -> Option<Step> {
     let version = |record: &Record| (record.value.clone(), record.meta.lease);
     let mod_revision = new.map_or(0, |new| new.meta.mod_revision);
-    let mut step = Step::between(&old.or(new)?.key, old.map(version), new.map(version), mod_revision)?;
-    // A copy does not keep the whole page in memory.
-    step.value = Bytes::copy_from_slice(&step.value);
-    Some(step)
+    Step::between(&old.or(new)?.key, old.map(version), new.map(version), mod_revision)
+}
+
+/// Plans to restore every key that the namespace had at `revision`.
+pub(super) async fn plan_namespace(
+    client: &Client,
+    namespace: &Namespace,
+    revision: u64,
+    lifetimes: Vec<Lifetime>,
+) -> Result<(Plan, Steps), Error> {
+    let mut plan = Plan::default();
+    plan.revision = revision;
+    plan.checked_through = revision;
+    plan.lifetimes = lifetimes;
+    let objects = objects(client, namespace, revision).await?;
+    let steps = objects.map_ok(|record| Step::restore(&record.key, record.value, record.meta));
+    Ok((plan, steps.err_into().boxed_local()))
+}
+
+/// Reads a namespace at a revision, or now if that is 0. Of other namespaces, only the keys are transferred.
+pub(super) async fn objects(
+    client: &Client,
+    namespace: &Namespace,
+    revision: u64,
+) -> Result<LocalBoxStream<'static, Result<Record, Error>>, Error> {
+    let all = Selection::Prefix(namespace.prefix.clone()).range();
+    let mut keys = client.scan(RangeQuery { revision, keys_only: true, ..all });
+    let mut ranges: Vec<RangeQuery> = Vec::new();
+    let mut follows_selected = false;
+    while let Some(Record { key, .. }) = keys.next().await? {
+        let is_selected = namespace.resource_of(&key).is_some();
+        if is_selected {
+            let only_key = RangeQuery { revision, ..Selection::Key(key.to_vec()).range() };
+            match ranges.last_mut().filter(|_| follows_selected) {
+                Some(range) => range.end = only_key.end,
+                None => ranges.push(only_key),
+            }
+        }
+        follows_selected = is_selected;
+    }
+    let scans: Vec<_> = ranges.into_iter().map(|range| client.scan(range).into_stream()).collect();
+    Ok(stream::iter(scans).flatten().boxed_local())
+}
+
+/// Returns the periods in which the namespace was active, as far back as the history reaches.
+pub(super) async fn lifetimes(client: &Client, namespace: &Namespace) -> Result<Vec<Lifetime>, Error> {
+    let mut start = 1;
+    loop {
+        match timeline(client, namespace, start).await {
+            Ok(timeline) => return Ok(timeline.lifetimes()),
+            Err(error) => start = compacted_before(&error).filter(|oldest| *oldest > start).ok_or(error)?,
+        }
+    }
+}
+
+async fn timeline(client: &Client, namespace: &Namespace, start: u64) -> Result<Timeline, Error> {
+    let mut timeline = Timeline::new(namespace);
+    for key in namespace.timeline_keys() {
+        let initial =
+            client.range(RangeQuery { revision: start, ..Selection::Key(key.clone()).range() }).await?;
+        for Record { value, meta, .. } in &initial.value.records {
+            timeline.record(&key, meta.mod_revision, Some((value, meta.version)));
+        }
+        let mut watch = client.watch(&key).since(start + 1);
+        while let Some(update) = watch.next_through(initial.revision, false).await? {
+            for change in &update.changes {
+                let state = change.new.as_ref().map(|new| (&new.bytes[..], new.meta.version));
+                timeline.record(&key, update.revision, state);
+            }
+        }
+    }
+    Ok(timeline)
 }

@@ -1,0 +1,116 @@
+//! Finds the steps that an undo must skip, because their key was deleted after the mistake or their lease has ended.
+//!
+//! Invariant (no lost delete): a comparison cannot see that an absent key was written and deleted again. So the undo reads
+//! the deletes from the history, before and after each transaction, and takes back a step that has met one in between.
+//! If a compaction hides some deletes once the undo has begun, it warns and continues.
+
+use std::collections::btree_map::{BTreeMap, Entry};
+
+use bytes::Bytes;
+use kv_client::command::{Comparison, Operation, RangeQuery, Target, Transaction};
+use kv_client::undo::{Action, Step};
+use kv_client::{Cause, Client, Error, Rejection, Watch};
+
+use super::history::compacted_before;
+
+/// The deletes in a range after a revision.
+pub(super) struct LaterDeletes<'a> {
+    client: &'a Client,
+    range: RangeQuery,
+    watch: Watch,
+    has_lowest_key: bool,
+    /// The first delete of each key.
+    deleted_at: BTreeMap<Bytes, u64>,
+    has_warned: bool,
+}
+
+fn watch_deletes(client: &Client, range: &RangeQuery, from: u64) -> Watch {
+    client.watch_range(&range.start, &range.end).only_deletes().since(from)
+}
+
+impl<'a> LaterDeletes<'a> {
+    pub(super) fn new(client: &'a Client, range: RangeQuery, after: u64, first_key: &[u8]) -> Self {
+        Self {
+            client,
+            watch: watch_deletes(client, &range, after + 1),
+            range,
+            has_lowest_key: first_key == [0],
+            deleted_at: BTreeMap::new(),
+            has_warned: false,
+        }
+    }
+
+    /// The number of deleted keys, and the last of their revisions.
+    pub(super) fn summary(&self) -> Option<(usize, u64)> {
+        self.deleted_at.values().max().map(|last| (self.deleted_at.len(), *last))
+    }
+
+    pub(super) async fn read_all(&mut self, through: u64) -> Result<(), Error> {
+        while let Some(update) = self.watch.next_through(through, self.has_lowest_key).await? {
+            for change in update.changes {
+                self.deleted_at.entry(Bytes::copy_from_slice(&change.key)).or_insert(update.revision);
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`read_all`](Self::read_all), but skips compacted revisions.
+    pub(super) async fn read_available(&mut self, through: u64) -> Result<(), Error> {
+        while let Err(error) = self.read_all(through).await {
+            let next = self.watch.seen() + 1;
+            let oldest = compacted_before(&error).ok_or(error)?;
+            if !self.has_warned {
+                eprintln!(
+                    "warning: revision {next} is compacted, so later deletes can no longer be detected: a key that \
+                     another client has written and deleted again since then may come back"
+                );
+                self.has_warned = true;
+            }
+            self.watch = watch_deletes(self.client, &self.range, oldest.max(next + 1));
+        }
+        Ok(())
+    }
+
+    pub(super) fn skip_if_deleted(&self, step: &mut Step) {
+        if step.action.writes() && self.deleted_at.contains_key(&step.key) {
+            step.action = Action::Changed;
+        }
+    }
+
+    /// Enforces invariant `no lost delete` for a batch that was written at `revision`.
+    pub(super) async fn take_back(&mut self, batch: &mut [Step], revision: u64) -> Result<(), Error> {
+        self.read_available(revision).await?;
+        for step in batch {
+            // Removing the entry keeps the undo's own deletes from piling up.
+            let deleted_at = self.deleted_at.remove(&step.key);
+            if step.action == Action::Restore && deleted_at.is_some_and(|deleted_at| deleted_at < revision) {
+                let is_unchanged = Comparison::equal(&step.key, Target::ModRevision(revision));
+                let delete = Transaction::of(Operation::delete(&step.key)).when(is_unchanged);
+                self.client.wide_transaction(delete).await?;
+                step.action = Action::Changed;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Remembers which leases have ended.
+#[derive(Default)]
+pub(super) struct Leases(BTreeMap<u64, bool>);
+
+impl Leases {
+    pub(super) async fn has_ended(&mut self, client: &Client, lease: u64) -> Result<bool, Error> {
+        let unknown = match self.0.entry(lease) {
+            _ if lease == 0 => return Ok(false),
+            Entry::Occupied(known) => return Ok(*known.get()),
+            Entry::Vacant(unknown) => unknown,
+        };
+        let has_ended = match client.show_lease(lease).await {
+            Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => true,
+            // The user may lack the permission to see the lease. The write checks each lease again.
+            Ok(_) | Err(Error::NotApplied(Cause::Refused(_))) => false,
+            Err(error) => return Err(error),
+        };
+        Ok(*unknown.insert(has_ended))
+    }
+}

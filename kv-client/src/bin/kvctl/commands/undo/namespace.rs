@@ -1,0 +1,239 @@
+//! Restores a deleted Kubernetes namespace.
+//!
+//! The API server refuses to create objects in a missing namespace. So the undo writes the Namespace last, and until then
+//! no controller can replace a missing object, such as a volume claim, with an empty one. Every transaction checks that
+//! the Namespace is still as the undo found it.
+
+mod advice;
+mod objects;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use futures_util::TryStreamExt;
+use kv_client::command::{Comparison, Target};
+use kv_client::undo::kubernetes::{Metadata, Namespace};
+use kv_client::undo::{Action, Step};
+use tokio::time::sleep;
+
+use super::conflicts::Leases;
+use super::plan_file::{PlanFile, PlanWriter};
+use super::report::Report;
+use super::source::{Source, explain};
+use super::transaction::{self, Written, next_batch};
+use super::{Undo, history};
+use crate::exit::Kind;
+use crate::format;
+use advice::Advice;
+use objects::{Object, write_order};
+
+/// Lets running controllers see all objects before they may create new ones.
+const CACHE_DELAY: Duration = Duration::from_secs(1);
+
+/// Lets running controllers react before the undo checks what has survived.
+const CHECK_DELAY: Duration = Duration::from_secs(2);
+
+/// What has become of an object since the chosen point.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Deleted,
+    /// It was never deleted, or an undo has restored it.
+    Active,
+    Terminating,
+    Recreated,
+    /// It has changed, and encryption hides how.
+    Unknown,
+}
+
+pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
+    let Source { plan, mut steps, resumed } = Source::open(undo).await?;
+    let advice = Advice { undo, namespace, plan: &plan };
+    let mut writer = (undo.request.applies && resumed.is_none()).then(|| PlanWriter::new(undo, &plan));
+    let mut objects = Vec::new();
+    while let Some(step) = steps.try_next().await.map_err(|error| explain(undo, error))? {
+        objects.push(Object::of(&step));
+        if let Some(writer) = &mut writer {
+            writer.push(step)?;
+        }
+    }
+    let own = advice.check_point(position(&objects, &namespace.key()))?;
+    let mut run = Run { undo, namespace, objects, own, report: Report::new(undo, &plan) };
+    let state = run.compare().await.map_err(|error| explain(undo, error))?;
+    if state == State::Active {
+        let missing = run.missing(plan.revision).await?;
+        if missing.is_empty() {
+            eprintln!(
+                "namespace {} already has all its objects of revision {}",
+                namespace.name, plan.revision
+            );
+            PlanFile::remove_finished(undo, &plan);
+            return Ok(());
+        }
+        if undo.request.as_of.is_none() {
+            return Err(advice.exists_without(&missing));
+        }
+    }
+    advice.check_found_deletion(state)?;
+    // The plan is saved even if the undo must wait, because Kubernetes compacts the history within minutes.
+    let file = writer.map(PlanWriter::finish).transpose()?.or(resumed).filter(|_| undo.request.applies);
+    advice.check_state(state, file.as_ref())?;
+    let Some(file) = file else {
+        run.list();
+        advice::name_terminating(&run.objects);
+        advice.describe(&run.objects, own);
+        return Ok(run.report.finish()?);
+    };
+    run.report.announce(&file);
+    let total = run.objects.iter().filter(|object| object.action.is_some()).count();
+    run.apply(&file).await.map_err(|error| run.report.stopped(error, total as u64))?;
+    run.report.summarise();
+    advice::name_terminating(&run.objects);
+    sleep(CHECK_DELAY).await;
+    let vanished =
+        run.missing(plan.revision).await.context("all objects were written, but cannot be reread")?;
+    if !vanished.is_empty() {
+        return Err(advice.vanished(&vanished));
+    }
+    PlanFile::remove_finished(undo, &plan);
+    eprintln!("namespace {} is back: start the controllers that you stopped", namespace.name);
+    Ok(run.report.finish()?)
+}
+
+fn position(objects: &[Object], key: &[u8]) -> Option<usize> {
+    objects.binary_search_by(|object| object.key[..].cmp(key)).ok()
+}
+
+struct Run<'a> {
+    undo: &'a Undo<'a>,
+    namespace: &'a Namespace,
+    /// In the order of their keys, as in the plan.
+    objects: Vec<Object>,
+    /// The index of the Namespace in `objects`.
+    own: usize,
+    report: Report<'a>,
+}
+
+impl Run<'_> {
+    /// Compares the objects with the cluster, and decides what to do with each.
+    async fn compare(&mut self) -> Result<State> {
+        let client = self.undo.client;
+        let mut state = State::Deleted;
+        let mut newer = Vec::new();
+        let mut current = history::objects(client, self.namespace, 0).await?;
+        while let Some(record) = current.try_next().await? {
+            let Some(index) = position(&self.objects, &record.key) else {
+                newer.push(format::text(&record.key));
+                continue;
+            };
+            let object = &mut self.objects[index];
+            object.mod_revision = record.meta.mod_revision;
+            object.action = (!object.has_value(&record.value)).then_some(Action::Revert);
+            if index == self.own {
+                state = state_of(object, &record.value);
+            }
+        }
+        if state == State::Unknown && self.undo.request.as_of.is_some() {
+            state = State::Active;
+        }
+        if state == State::Deleted {
+            for key in newer {
+                eprintln!(
+                    "note: {key} exists although the chosen point lacks it, and stays in the namespace"
+                );
+            }
+        }
+        let mut leases = Leases::default();
+        for object in self.objects.iter_mut().filter(|object| object.action.is_some()) {
+            // An object that has outlived its namespace is stuck in the deletion. In an active namespace it is in use.
+            if object.action == Some(Action::Revert) && state != State::Deleted {
+                object.action = Some(Action::Changed);
+            } else if leases.has_ended(client, object.lease).await? {
+                object.action = Some(Action::LeaseEnded);
+            }
+        }
+        Ok(state)
+    }
+
+    fn list(&mut self) {
+        for object in &self.objects {
+            if let Some(action) = object.action {
+                self.report.add(action, &object.key);
+            }
+        }
+        self.report.summarise();
+    }
+
+    async fn apply(&mut self, file: &PlanFile) -> Result<()> {
+        let offsets = file.offsets()?;
+        let mut contents = write_order(&self.objects);
+        contents.retain(|index| *index != self.own);
+        self.write(file, &offsets, &contents).await?;
+        sleep(CACHE_DELAY).await;
+        self.write(file, &offsets, &[self.own]).await
+    }
+
+    /// Writes the objects with these indexes.
+    async fn write(&mut self, file: &PlanFile, offsets: &[u64], indexes: &[usize]) -> Result<()> {
+        let own = &self.objects[self.own];
+        let is_unchanged = Comparison::equal(&own.key, Target::ModRevision(own.mod_revision));
+        let load = |index: usize, action| -> Result<Step> {
+            let mut step = file.step_at(offsets[index])?;
+            step.action = action;
+            step.mod_revision = self.objects[index].mod_revision;
+            Ok(step)
+        };
+        let steps = indexes.iter().filter_map(|index| Some(load(*index, self.objects[*index].action?)));
+        let mut steps = steps.peekable();
+        while let Some(mut batch) = next_batch(&mut steps)? {
+            match transaction::write(self.undo.client, &mut batch, Some(is_unchanged)).await? {
+                Written::At(_) | Written::Nothing => {}
+                Written::ConditionFailed => {
+                    let name = &self.namespace.name;
+                    return Err(
+                        Kind::ConditionFailed.error(format!("another client has written namespace {name}"))
+                    );
+                }
+            }
+            for step in &batch {
+                self.report.add(step.action, &step.key);
+            }
+        }
+        Ok(())
+    }
+
+    /// Rereads the namespace, and returns the keys of the lasting objects that are absent, terminating or replaced. An
+    /// encrypted object counts as replaced if it is younger than both the chosen point and the current Namespace.
+    async fn missing(&self, point: u64) -> Result<BTreeSet<&[u8]>> {
+        let namespace = self.undo.client.get(self.namespace.key()).await?.value;
+        let revision = point.max(namespace.map_or(0, |found| found.meta.create_revision));
+        let lasting = self.objects.iter().filter(|object| object.is_lasting());
+        let mut missing: BTreeSet<_> = lasting.map(|object| &object.key[..]).collect();
+        let mut current = history::objects(self.undo.client, self.namespace, 0).await?;
+        while let Some(record) = current.try_next().await? {
+            let Some(index) = position(&self.objects, &record.key) else { continue };
+            let object = &self.objects[index];
+            let has_survived = match state_of(object, &record.value) {
+                State::Active => true,
+                State::Unknown => record.meta.create_revision <= revision,
+                State::Deleted | State::Terminating | State::Recreated => false,
+            };
+            if has_survived {
+                missing.remove(&object.key[..]);
+            }
+        }
+        Ok(missing)
+    }
+}
+
+/// Judges an object by the value that its key has now.
+fn state_of(object: &Object, value: &[u8]) -> State {
+    if Metadata::of(value).is_some_and(|metadata| metadata.is_terminating()) {
+        return State::Terminating;
+    }
+    match object.is_same(value) {
+        Some(true) => State::Active,
+        Some(false) => State::Recreated,
+        None => State::Unknown,
+    }
+}

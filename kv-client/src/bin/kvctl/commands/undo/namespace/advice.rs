@@ -1,0 +1,212 @@
+//! The messages of a namespace undo: what the dry run promises, why the undo refuses, and what to run next.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Error, Result};
+use kv_client::undo::kubernetes::Namespace;
+use kv_client::undo::{Action, Plan};
+
+use super::State;
+use super::objects::Object;
+use crate::commands::undo::Undo;
+use crate::commands::undo::plan_file::PlanFile;
+use crate::commands::undo::request::{AsOf, Point, Request};
+use crate::exit::Kind;
+use crate::format;
+
+const LIMITS: &str = "\
+Only the stored objects come back, with their UIDs. Deleted volumes and load balancers stay gone,
+IP addresses and node ports may have been reused, and Jobs may run again.
+Stop every kube-controller-manager before you apply the plan, and start them afterwards: the garbage
+collector remembers the deleted UIDs. The API server can keep running.";
+
+pub(super) struct Advice<'a> {
+    pub(super) undo: &'a Undo<'a>,
+    pub(super) namespace: &'a Namespace,
+    pub(super) plan: &'a Plan,
+}
+
+impl Advice<'_> {
+    /// The last revision before each known deletion, oldest first.
+    fn deletions(&self) -> impl DoubleEndedIterator<Item = u64> {
+        self.plan.lifetimes.iter().filter_map(|lifetime| lifetime.through)
+    }
+
+    fn dry_run_at(&self, revision: u64) -> String {
+        self.undo.command(&self.undo.request.dry_run_at(self.plan, revision))
+    }
+
+    /// Refuses a point at which the namespace was not active. `own` is the index of the Namespace among the objects.
+    pub(super) fn check_point(&self, own: Option<usize>) -> Result<usize> {
+        let revision = self.plan.revision;
+        let (kind, problem) = match own {
+            Some(own) if self.plan.lifetimes.iter().any(|lifetime| lifetime.contains(revision)) => {
+                return Ok(own);
+            }
+            Some(_) => (Kind::ConditionFailed, "was already terminating"),
+            None => (Kind::KeyNotFound, "did not exist"),
+        };
+        let nearest = self.deletions().rfind(|last| *last < revision).or_else(|| self.deletions().next());
+        let remedy = match nearest {
+            Some(last) => {
+                format!("to restore it as it was before the deletion began: {}", self.dry_run_at(last))
+            }
+            None if self.undo.backup.is_some() && !self.plan.is_from_backup() => {
+                let search =
+                    Request { point: Point::BeforeDeletion, applies: false, ..self.undo.request.clone() };
+                format!("to search the continuous backup for its deletion: {}", self.undo.command(&search))
+            }
+            None => "no revision before a deletion is available: check the name and --etcd-prefix".to_owned(),
+        };
+        let name = &self.namespace.name;
+        Err(kind.error(format!(
+            "namespace {name} {problem} at revision {revision}, so nothing was changed; {remedy}"
+        )))
+    }
+
+    fn has_only_history(&self) -> bool {
+        !self.plan.is_from_backup() && self.undo.backup.is_none()
+    }
+
+    /// Without a given point, refuses a deletion that is not certain to be the one that the operator means.
+    pub(super) fn check_found_deletion(&self, state: State) -> Result<()> {
+        let Undo { request, .. } = self.undo;
+        if request.point != Point::BeforeDeletion {
+            return Ok(());
+        }
+        let seems_active = self.plan.lifetimes.last().is_some_and(|last| last.through.is_none());
+        if seems_active && matches!(state, State::Deleted | State::Terminating) {
+            return Err(Kind::KeyNotFound.error(
+                "the backup ends before the last deletion, so nothing was changed: give a point with --to-time or \
+                 --to-revision",
+            ));
+        }
+        // After a recreated namespace was deleted to make way for the original, the last deletion is the wrong one.
+        if request.applies
+            && PlanFile::list(self.undo).iter().any(|file| file.plan().revision != self.plan.revision)
+        {
+            return Err(Kind::ConditionFailed.error(format!(
+                "an unfinished undo has another revision, so nothing was changed; to undo the last deletion instead: {}",
+                self.undo.command(&request.applying(self.plan))
+            )));
+        }
+        Ok(())
+    }
+
+    /// Refuses to write into a namespace that is terminating, or that only shares the name.
+    pub(super) fn check_state(&self, state: State, file: Option<&PlanFile>) -> Result<()> {
+        let (problem, remedy) = match state {
+            State::Deleted | State::Active => return Ok(()),
+            State::Terminating => ("is still terminating", "Wait until kubectl no longer lists it"),
+            State::Recreated => {
+                ("was recreated with another UID", "Save what you need from it, and delete it")
+            }
+            State::Unknown => (
+                "exists, and encryption hides whether it is terminating or was recreated",
+                "If kubectl shows neither, add --as-of now. Otherwise it must be gone first",
+            ),
+        };
+        match file {
+            Some(file) if file.is_durable() => {
+                eprintln!("the plan is saved in {file}, where it outlasts a compaction")
+            }
+            Some(_) => {
+                eprintln!("warning: no directory can hold the plan, so it was not saved: add --plan-dir")
+            }
+            None if self.has_only_history() => eprintln!(
+                "warning: Kubernetes compacts the history within minutes. Add --yes now to save the plan for later"
+            ),
+            None => {}
+        }
+        Err(Kind::ConditionFailed.error(format!(
+            "namespace {} {problem}, so nothing was changed. {remedy}, then run: {}",
+            self.namespace.name,
+            self.dry_run_at(self.plan.revision)
+        )))
+    }
+
+    /// Objects that are missing from an active namespace may have been deleted on purpose.
+    pub(super) fn exists_without(&self, missing: &BTreeSet<&[u8]>) -> Error {
+        Kind::ConditionFailed.error(format!(
+            "namespace {} exists, so nothing was changed. It lacks {} objects of revision {}; to restore them: {}",
+            self.namespace.name,
+            missing.len(),
+            self.plan.revision,
+            self.restore_missing()
+        ))
+    }
+
+    pub(super) fn vanished(&self, keys: &BTreeSet<&[u8]>) -> Error {
+        for key in keys {
+            eprintln!("vanished     {}", format::text(key));
+        }
+        Kind::Other.error(format!(
+            "{} objects were deleted again or replaced. Stop kube-controller-manager and the operators that manage them, \
+             delete any replacements, then run: {}",
+            keys.len(),
+            self.restore_missing()
+        ))
+    }
+
+    fn restore_missing(&self) -> String {
+        let request = self.undo.request.dry_run_at(self.plan, self.plan.revision);
+        self.undo.command(&Request { as_of: Some(AsOf::Now), ..request })
+    }
+
+    /// Prints the summary of a dry run.
+    pub(super) fn describe(&self, objects: &[Object], own: usize) {
+        let mut counts = BTreeMap::<_, u64>::new();
+        for object in objects.iter().filter(|object| object.action.is_some_and(Action::writes)) {
+            let resource = self.namespace.resource_of(&object.key).unwrap_or_default();
+            *counts.entry(resource_name(&format::text(resource))).or_default() += 1;
+        }
+        for (resource, count) in counts {
+            eprintln!("{count:>7}  {resource}");
+        }
+        let revision = self.plan.revision;
+        for lifetime in &self.plan.lifetimes {
+            let Some(last) = lifetime.through else { continue };
+            let deletion = if lifetime.contains(revision) { "the deletion" } else { "another deletion" };
+            let found = format!("revision {last} is the last one before {deletion} began");
+            if last == revision {
+                eprintln!("{found}");
+            } else {
+                eprintln!("note: {found}; to restore that state instead: {}", self.dry_run_at(last));
+            }
+        }
+        if objects[own].metadata.is_none() {
+            eprintln!(
+                "note: the Namespace is encrypted, so its deletion is dated by its default ServiceAccount"
+            );
+        }
+        eprintln!("{LIMITS}");
+        if self.has_only_history() {
+            eprintln!(
+                "warning: there is no continuous backup, and Kubernetes compacts the history within minutes"
+            );
+        }
+    }
+}
+
+/// `kubectl delete -f DIRECTORY` deletes some objects before their namespace.
+pub(super) fn name_terminating(objects: &[Object]) {
+    for object in objects.iter().filter(|object| object.is_terminating()) {
+        eprintln!(
+            "warning: {} was already terminating at this point, so Kubernetes will delete it; only an earlier point \
+             keeps it",
+            format::text(&object.key)
+        );
+    }
+}
+
+/// Turns the resource part of a key into the name that `kubectl get` takes.
+fn resource_name(path: &str) -> String {
+    match path {
+        "services/specs" => "services".to_owned(),
+        "services/endpoints" => "endpoints".to_owned(),
+        "controllers" => "replicationcontrollers".to_owned(),
+        _ => path
+            .split_once('/')
+            .map_or_else(|| path.to_owned(), |(group, resource)| format!("{resource}.{group}")),
+    }
+}

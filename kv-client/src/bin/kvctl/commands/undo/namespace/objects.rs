@@ -1,0 +1,101 @@
+//! An index of a namespace's objects without their values, and the order in which to write them.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hasher};
+
+use bytes::Bytes;
+use kv_client::undo::kubernetes::Metadata;
+use kv_client::undo::{Action, Step};
+
+pub(super) struct Object {
+    pub(super) key: Bytes,
+    pub(super) lease: u64,
+    /// `None` if the key already has the right value.
+    pub(super) action: Option<Action>,
+    /// The key's current `mod_revision`, or 0 if it does not exist.
+    pub(super) mod_revision: u64,
+    /// `None` if the value is encrypted.
+    pub(super) metadata: Option<Metadata>,
+    create_revision: u64,
+    digest: u64,
+}
+
+fn digest(value: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(value);
+    hasher.finish()
+}
+
+impl Object {
+    pub(super) fn of(step: &Step) -> Self {
+        Self {
+            key: step.key.clone(),
+            lease: step.lease,
+            action: Some(Action::Restore),
+            mod_revision: 0,
+            metadata: Metadata::of(&step.value),
+            create_revision: step.create_revision,
+            digest: digest(&step.value),
+        }
+    }
+
+    pub(super) fn has_value(&self, value: &[u8]) -> bool {
+        self.digest == digest(value)
+    }
+
+    /// Whether `value` is a version of this object, and not of another one with the same name. `None` if encryption
+    /// hides that.
+    pub(super) fn is_same(&self, value: &[u8]) -> Option<bool> {
+        if self.has_value(value) {
+            return Some(true);
+        }
+        Some(self.metadata.as_ref()?.uid == Metadata::of(value)?.uid)
+    }
+
+    /// Whether the object should stay, unlike an Event with its lease or an object that was already terminating.
+    pub(super) fn is_lasting(&self) -> bool {
+        self.lease == 0 && !self.is_terminating()
+    }
+
+    pub(super) fn is_terminating(&self) -> bool {
+        self.metadata.as_ref().is_some_and(Metadata::is_terminating)
+    }
+
+    fn name(&self) -> &[u8] {
+        self.key.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
+    }
+}
+
+/// Returns the indexes of `objects` with owners before their dependents, which a running garbage collector would
+/// otherwise delete. Encrypted objects hide their owners, so they come as late as possible. Age decides the rest.
+pub(super) fn write_order(objects: &[Object]) -> Vec<usize> {
+    let mut by_uid = HashMap::new();
+    let mut encrypted_by_name = HashMap::<_, Vec<_>>::new();
+    for (index, object) in objects.iter().enumerate() {
+        match &object.metadata {
+            Some(metadata) => _ = by_uid.insert(&metadata.uid, vec![index]),
+            None => encrypted_by_name.entry(object.name()).or_default().push(index),
+        }
+    }
+    let mut roots: Vec<_> = (0..objects.len()).collect();
+    roots.sort_by_key(|index| (objects[*index].metadata.is_none(), objects[*index].create_revision));
+
+    // A depth-first search, which also ends if owners form a cycle.
+    let mut order = Vec::new();
+    let mut is_visited = vec![false; objects.len()];
+    for root in roots {
+        let mut path = if is_visited[root] { Vec::new() } else { vec![root] };
+        while let Some(&index) = path.last() {
+            is_visited[index] = true;
+            let references = objects[index].metadata.iter().flat_map(|metadata| &metadata.owner_references);
+            let owners = references.filter_map(|owner| {
+                by_uid.get(&owner.uid).or_else(|| encrypted_by_name.get(owner.name.as_bytes()))
+            });
+            match owners.flatten().find(|owner| !is_visited[**owner]) {
+                Some(owner) => path.push(*owner),
+                None => order.extend(path.pop()),
+            }
+        }
+    }
+    order
+}

@@ -1,0 +1,198 @@
+//! Undoes the changes to a key or a prefix. Steps are streamed, so the size of the plan does not decide the memory use.
+
+use anyhow::Result;
+use futures_util::TryStreamExt;
+use kv_client::command::RangeQuery;
+use kv_client::undo::{Action, Plan, Step};
+
+use super::conflicts::{LaterDeletes, Leases};
+use super::history::Cursor;
+use super::plan_file::{PlanFile, PlanWriter};
+use super::report::Report;
+use super::request::{AsOf, REGISTRY, Request, Selection};
+use super::source::{Source, explain};
+use super::transaction::{self, Written, next_batch};
+use super::{Undo, newest_revision};
+
+pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
+    let mut source = Source::open(undo).await?;
+    let plan = source.plan.clone();
+    let Some(first) = source.steps.try_next().await.map_err(|error| explain(undo, error))? else {
+        report_no_changes(undo, &plan);
+        PlanFile::remove_finished(undo, &plan);
+        return Ok(());
+    };
+    let mut run = Run {
+        undo,
+        deletes: LaterDeletes::new(
+            undo.client,
+            undo.request.selection.range(),
+            plan.checked_through,
+            &first.key,
+        ),
+        report: Report::new(undo, &plan),
+        total: 0,
+        restored_locks: 0,
+        has_kubernetes_keys: false,
+    };
+    let file = run.prepare(first, source).await.map_err(|error| explain(undo, error))?;
+    if let Some(file) = file {
+        run.warn_of_kubernetes();
+        run.report.announce(&file);
+        run.apply(&file).await.map_err(|error| run.report.stopped(error, run.total))?;
+        PlanFile::remove_finished(undo, &plan);
+        run.report.summarise();
+    } else {
+        run.report.summarise();
+        run.warn_of_kubernetes();
+    }
+    run.advise(&plan);
+    Ok(run.report.finish()?)
+}
+
+fn report_no_changes(undo: &Undo<'_>, plan: &Plan) {
+    let Plan { revision, as_of, .. } = plan;
+    match &undo.request.selection {
+        Selection::Key(key) => {
+            let selection = Selection::Prefix(key.clone());
+            eprintln!(
+                "this single key is the same at revisions {revision} and {as_of}; for all keys that start with it: {}",
+                undo.command(&Request { selection, applies: false, ..undo.request.clone() })
+            );
+        }
+        _ => eprintln!("the keys at revision {as_of} are as at revision {revision}"),
+    }
+    suggest_later_revision(undo, plan);
+}
+
+fn suggest_later_revision(undo: &Undo<'_>, plan: &Plan) {
+    if let Some(later) = plan.later_revision {
+        eprintln!("to include the newer keys: {}", undo.command(&undo.request.dry_run_at(plan, later)));
+    }
+}
+
+struct Run<'a> {
+    undo: &'a Undo<'a>,
+    deletes: LaterDeletes<'a>,
+    report: Report<'a>,
+    total: u64,
+    restored_locks: u64,
+    has_kubernetes_keys: bool,
+}
+
+impl Run<'_> {
+    /// Checks every step against the cluster. A dry run prints the steps; otherwise they end up in the returned file.
+    async fn prepare(&mut self, first: Step, mut source: Source) -> Result<Option<PlanFile>> {
+        let Undo { client, request, .. } = self.undo;
+        let range = request.selection.range();
+        let newest = newest_revision(client, &range).await?;
+        let mut writer = None;
+        if source.resumed.is_some() {
+            self.deletes.read_available(newest).await?;
+        } else {
+            self.deletes.read_all(newest).await?;
+            self.suggest_later_end(&source.plan);
+            source.plan.checked_through = newest;
+            writer = request.applies.then(|| PlanWriter::new(self.undo, &source.plan));
+        }
+        let mut current =
+            Cursor::open(client, RangeQuery { keys_only: true, revision: newest, ..range }).await?;
+        let mut leases = Leases::default();
+        let mut next = Some(first);
+        while let Some(mut step) = next {
+            if mod_revision(&mut current, &step.key).await? != step.mod_revision {
+                step.action = Action::Changed;
+            }
+            self.deletes.skip_if_deleted(&mut step);
+            if step.action.writes() && leases.has_ended(client, step.lease).await? {
+                step.action = Action::LeaseEnded;
+            }
+            self.total += 1;
+            self.has_kubernetes_keys |= is_kubernetes(&step);
+            if let Some(writer) = &mut writer {
+                writer.push(step)?;
+            } else if !request.applies {
+                self.record(&step);
+            }
+            next = source.steps.try_next().await?;
+        }
+        match writer {
+            Some(writer) => writer.finish().map(Some),
+            None => Ok(source.resumed.filter(|_| request.applies)),
+        }
+    }
+
+    async fn apply(&mut self, file: &PlanFile) -> Result<()> {
+        let mut steps = file.steps().peekable();
+        while let Some(mut batch) = next_batch(&mut steps)? {
+            batch.iter_mut().for_each(|step| self.deletes.skip_if_deleted(step));
+            let checked = match transaction::write(self.undo.client, &mut batch, None).await? {
+                Written::At(revision) => self.deletes.take_back(&mut batch, revision).await,
+                Written::Nothing | Written::ConditionFailed => Ok(()),
+            };
+            batch.iter().for_each(|step| self.record(step));
+            file.save_progress(self.report.count(|_| true));
+            checked?;
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, step: &Step) {
+        self.report.add(step.action, &step.key);
+        self.restored_locks += u64::from(step.action == Action::Restore && is_lock(step));
+    }
+
+    fn suggest_later_end(&self, plan: &Plan) {
+        if let Some((count, last)) = self.deletes.summary().filter(|_| !plan.is_from_backup()) {
+            let later =
+                Request { as_of: Some(AsOf::Revision(last)), applies: false, ..self.undo.request.clone() };
+            eprintln!(
+                "note: {count} keys were deleted after revision {}; to include them: {}",
+                plan.as_of,
+                self.undo.command(&later)
+            );
+        }
+    }
+
+    fn warn_of_kubernetes(&self) {
+        if self.has_kubernetes_keys {
+            eprintln!(
+                "warning: these are Kubernetes keys. Objects can return as terminating or before their owners, and \
+                 Kubernetes then deletes them again. For a deleted namespace, use undo --namespace NAME instead"
+            );
+        }
+    }
+
+    fn advise(&self, plan: &Plan) {
+        if self.restored_locks > 0 {
+            eprintln!(
+                "warning: {} restored keys belong to locks or elections. One that was released blocks the others until \
+                 its lease ends: delete it again",
+                self.restored_locks
+            );
+        }
+        if !self.undo.request.reverts_puts() && self.report.count(|action| action == Action::Changed) > 0 {
+            eprintln!(
+                "only deleted keys come back: to undo writes too, give the end of the mistake with --as-of"
+            );
+        }
+        suggest_later_revision(self.undo, plan);
+    }
+}
+
+/// Moves the cursor to `key`, and returns the revision of its last change, or 0 if it does not exist.
+async fn mod_revision(cursor: &mut Cursor, key: &[u8]) -> Result<u64> {
+    while cursor.record.as_ref().is_some_and(|record| record.key < key) {
+        cursor.advance().await?;
+    }
+    Ok(cursor.record.as_ref().filter(|record| record.key == key).map_or(0, |record| record.meta.mod_revision))
+}
+
+/// The key of a lock or a candidate ends with the ID of its lease.
+fn is_lock(step: &Step) -> bool {
+    step.lease != 0 && step.key.ends_with(format!("/{:x}", step.lease).as_bytes())
+}
+
+fn is_kubernetes(step: &Step) -> bool {
+    step.key.starts_with(REGISTRY) || step.value.starts_with(b"k8s\0") || step.value.starts_with(b"k8s:enc:")
+}

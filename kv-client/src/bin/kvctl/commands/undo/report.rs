@@ -1,0 +1,101 @@
+//! Prints and counts the steps of an undo.
+
+use std::io::{self, BufWriter, Stdout, Write};
+
+use anyhow::{Error, anyhow};
+use kv_client::undo::{Action, Plan};
+use serde::Serialize;
+
+use super::Undo;
+use super::plan_file::PlanFile;
+use crate::format::{self, Format};
+use crate::jsonl::Pair;
+use crate::output;
+
+/// A step as JSON.
+#[derive(Serialize)]
+struct Line<'a> {
+    action: &'static str,
+    #[serde(flatten)]
+    key: Pair<'a>,
+}
+
+pub(super) struct Report<'a> {
+    undo: &'a Undo<'a>,
+    /// The command that applies or resumes the plan.
+    command: String,
+    out: BufWriter<Stdout>,
+    /// A closed or full output must not stop the undo, so its error waits until the end.
+    printed: io::Result<()>,
+    counts: [(Action, u64); Action::ALL.len()],
+}
+
+impl<'a> Report<'a> {
+    pub(super) fn new(undo: &'a Undo<'a>, plan: &Plan) -> Self {
+        Self {
+            undo,
+            command: undo.command(&undo.request.applying(plan)),
+            out: BufWriter::new(io::stdout()),
+            printed: Ok(()),
+            counts: Action::ALL.map(|action| (action, 0)),
+        }
+    }
+
+    /// Says how to recover from an interruption. Call this before the first write.
+    pub(super) fn announce(&self, file: &PlanFile) {
+        if file.is_durable() {
+            eprintln!("the plan is saved in {file}");
+        } else if !file.plan().is_from_backup() {
+            eprintln!(
+                "warning: no directory can hold the plan, so it is only in memory. Do not interrupt the undo: its \
+                 writes can compact the history that a second run would need"
+            );
+        }
+        eprintln!("after an interruption, repeat with: {}", self.command);
+    }
+
+    pub(super) fn add(&mut self, action: Action, key: &[u8]) {
+        for (counted, count) in &mut self.counts {
+            *count += u64::from(*counted == action);
+        }
+        if self.printed.is_ok() {
+            let action = action.name();
+            self.printed = match Format::or_default(self.undo.global.output) {
+                Format::Json => output::json(&mut self.out, &Line { action, key: Pair::new(key, None) }),
+                Format::Table | Format::Raw => writeln!(self.out, "{action:<12} {}", format::text(key)),
+            };
+        }
+    }
+
+    pub(super) fn count(&self, is_counted: impl Fn(Action) -> bool) -> u64 {
+        self.counts.iter().filter(|(action, _)| is_counted(*action)).map(|(_, count)| count).sum()
+    }
+
+    /// Describes an error that has stopped the writes. Its own exit code could claim that nothing was changed.
+    pub(super) fn stopped(&self, error: Error, total: u64) -> Error {
+        match self.count(|_| true) {
+            0 => error,
+            done => anyhow!(
+                "the undo has stopped after {done} of {total} keys: {error:#}; repeat with: {}",
+                self.command
+            ),
+        }
+    }
+
+    /// Ends the list of steps with their counts.
+    pub(super) fn summarise(&mut self) {
+        if self.printed.is_ok() {
+            self.printed = self.out.flush();
+        }
+        let counts = self.counts.iter().filter(|(_, count)| *count > 0);
+        let counts: Vec<_> = counts.map(|(action, count)| format!("{} {count}", action.name())).collect();
+        eprintln!("{}: {}", if self.undo.request.applies { "done" } else { "planned" }, counts.join(", "));
+    }
+
+    pub(super) fn finish(self) -> io::Result<()> {
+        if !self.undo.request.applies {
+            eprintln!("nothing was changed yet; to apply this plan: {}", self.command);
+        }
+        self.printed
+    }
+}

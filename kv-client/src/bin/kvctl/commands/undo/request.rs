@@ -1,0 +1,265 @@
+//! The arguments of `undo`. Every command that `undo` suggests is a [`Request`] turned back into arguments.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, value_parser};
+use kv_client::command::{RangeQuery, prefix_end};
+use kv_client::escape::shell_bytes;
+use kv_client::undo::Plan;
+use kv_client::undo::kubernetes::Namespace;
+
+use crate::exit::Usage;
+use crate::value::Key;
+
+/// The default of the API server's `--etcd-prefix`.
+pub(super) const REGISTRY: &[u8] = b"/registry/";
+
+#[derive(Debug, Args)]
+// A repeated option replaces the earlier one, so that advice can be appended to a command.
+#[command(group = ArgGroup::new("moment"), args_override_self = true)]
+pub(crate) struct UndoArgs {
+    /// The key
+    #[arg(required_unless_present = "namespace", requires = "moment")]
+    key: Option<Key>,
+    /// Undo changes to all keys that start with KEY; an empty KEY means all keys
+    #[arg(long)]
+    prefix: bool,
+    /// Restore a deleted Kubernetes namespace, by default as it was just before its last deletion
+    #[arg(short, long, value_name = "NAME", conflicts_with_all = ["key", "prefix"], value_parser = namespace)]
+    namespace: Option<String>,
+    /// The API server's --etcd-prefix [default: /registry]
+    #[arg(long, value_name = "PREFIX", conflicts_with = "key")]
+    etcd_prefix: Option<String>,
+    /// Roll back to this revision, using the cluster's history. Find the last good revision with kvctl
+    /// history
+    #[arg(long = "rev", value_name = "REVISION", group = "moment", value_parser = value_parser!(u64).range(1..))]
+    revision: Option<u64>,
+    /// Roll back to this point in time, using the continuous backup (2026-03-01T14:05:00Z, "20m ago")
+    #[arg(long, value_name = "TIME", group = "moment", allow_hyphen_values = true)]
+    to_time: Option<String>,
+    /// Roll back to this revision, using the continuous backup
+    #[arg(long, value_name = "REVISION", group = "moment", value_parser = value_parser!(u64).range(1..))]
+    to_revision: Option<u64>,
+    /// Location of the continuous backup, as seen from this machine [default: the nodes' --backup-to]
+    #[arg(long, value_name = "TARGET", conflicts_with = "revision")]
+    from: Option<OsString>,
+    /// When the unwanted changes ended: a revision, "now", or a time (continuous backup only). Keys changed
+    /// since then are left alone. If omitted, --rev assumes "now", while --to-time and --to-revision restore
+    /// only deleted keys. With --namespace, "now" restores the missing objects of a namespace that exists
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    as_of: Option<AsOf>,
+    /// Directory for the plan file, from which an interrupted undo resumes [default: ~/.local/state/kvctl, or
+    /// a temporary directory]
+    #[arg(long, env = "KV_PLAN_DIR", value_name = "DIR")]
+    plan_dir: Option<PathBuf>,
+    /// Refuse to run on any other cluster
+    #[arg(long, value_name = "ID")]
+    cluster_id: Option<String>,
+    /// Apply the changes. Without this option, the command is a dry run
+    #[arg(long)]
+    yes: bool,
+}
+
+fn namespace(name: &str) -> Result<String, &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if name.is_empty() || !name.bytes().all(is_allowed) {
+        return Err("expected a namespace name: lowercase letters, digits and hyphens");
+    }
+    Ok(name.to_owned())
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Request {
+    pub(super) selection: Selection,
+    pub(super) point: Point,
+    pub(super) as_of: Option<AsOf>,
+    pub(super) from: Option<OsString>,
+    pub(super) plan_dir: Option<PathBuf>,
+    pub(super) cluster_id: Option<String>,
+    pub(super) applies: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Selection {
+    Key(Vec<u8>),
+    Prefix(Vec<u8>),
+    Namespace(Namespace),
+}
+
+/// The state to return to, and where to read it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Point {
+    History(u64),
+    Backup(u64),
+    /// Only `kvd` parses times.
+    Time(String),
+    /// Just before a namespace's last deletion.
+    BeforeDeletion,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum AsOf {
+    Revision(u64),
+    Time(String),
+    Now,
+}
+
+impl From<String> for AsOf {
+    fn from(text: String) -> Self {
+        match text.trim() {
+            "now" => Self::Now,
+            number => number.parse().map_or_else(|_| Self::Time(text.clone()), Self::Revision),
+        }
+    }
+}
+
+impl TryFrom<UndoArgs> for Request {
+    type Error = Usage;
+
+    fn try_from(args: UndoArgs) -> Result<Self, Usage> {
+        let Key(key) = args.key.unwrap_or_default();
+        let selection = match args.namespace {
+            Some(name) => {
+                let prefix = args.etcd_prefix.as_deref().map_or_else(|| REGISTRY.to_vec(), key_prefix);
+                Selection::Namespace(Namespace::new(&prefix, &name))
+            }
+            None if args.prefix => Selection::Prefix(key),
+            None if key.is_empty() => {
+                return Err(Usage("the key is empty: add --prefix to undo the changes of all keys"));
+            }
+            None => Selection::Key(key),
+        };
+        let point = match (args.revision, args.to_revision, args.to_time) {
+            (Some(revision), ..) => Point::History(revision),
+            (_, Some(revision), _) => Point::Backup(revision),
+            (.., Some(time)) => Point::Time(time),
+            (None, None, None) => Point::BeforeDeletion,
+        };
+        match (&selection, &point, &args.as_of) {
+            (Selection::Namespace(_), _, Some(AsOf::Revision(_) | AsOf::Time(_))) => {
+                Err(Usage("--namespace always undoes the whole deletion: remove --as-of"))
+            }
+            (_, Point::History(revision), Some(AsOf::Revision(as_of))) if as_of < revision => {
+                Err(Usage("--as-of is before --rev (expected the revision of the mistake, or a later one)"))
+            }
+            (_, Point::History(_), Some(AsOf::Time(_))) => {
+                Err(Usage("--as-of is no revision: only the continuous backup has times, with --to-revision"))
+            }
+            _ => Ok(Self {
+                selection,
+                point,
+                as_of: args.as_of,
+                from: args.from,
+                plan_dir: args.plan_dir,
+                cluster_id: args.cluster_id,
+                applies: args.yes,
+            }),
+        }
+    }
+}
+
+/// Like the API server, adds missing slashes at both ends and drops repeated ones.
+fn key_prefix(etcd_prefix: &str) -> Vec<u8> {
+    let segments = etcd_prefix.split('/').filter(|segment| !segment.is_empty());
+    segments.fold("/".to_owned(), |prefix, segment| prefix + segment + "/").into_bytes()
+}
+
+impl Selection {
+    /// A range that contains all selected keys.
+    pub(super) fn range(&self) -> RangeQuery {
+        let (start, end) = match self {
+            Self::Key(key) => (key, [&key[..], &[0]].concat()),
+            Self::Prefix(prefix) | Self::Namespace(Namespace { prefix, .. }) => (prefix, prefix_end(prefix)),
+        };
+        RangeQuery { start: start.clone(), end, ..RangeQuery::default() }
+    }
+
+    pub(super) const fn namespace(&self) -> Option<&Namespace> {
+        match self {
+            Self::Namespace(namespace) => Some(namespace),
+            Self::Key(_) | Self::Prefix(_) => None,
+        }
+    }
+}
+
+impl Point {
+    pub(super) const fn revision(&self) -> Option<u64> {
+        match self {
+            Self::History(revision) | Self::Backup(revision) => Some(*revision),
+            Self::Time(_) | Self::BeforeDeletion => None,
+        }
+    }
+}
+
+impl Request {
+    /// Whether the undo of a key or prefix reverts puts too, and not only deletes.
+    pub(super) const fn reverts_puts(&self) -> bool {
+        self.selection.namespace().is_none()
+            && (self.as_of.is_some() || matches!(self.point, Point::History(_)))
+    }
+
+    /// The request that applies `plan`, even when a relative time or "now" has moved on.
+    pub(super) fn applying(&self, plan: &Plan) -> Self {
+        let mut request = self.dry_run_at(plan, plan.revision);
+        request.applies = true;
+        if self.reverts_puts() {
+            request.as_of = Some(AsOf::Revision(plan.as_of));
+        }
+        request
+    }
+
+    /// A dry run for another revision in the source of `plan`.
+    pub(super) fn dry_run_at(&self, plan: &Plan, revision: u64) -> Self {
+        let reads_backup = plan.is_from_backup() || self.from.is_some();
+        let point = if reads_backup { Point::Backup(revision) } else { Point::History(revision) };
+        Self { point, applies: false, ..self.clone() }
+    }
+
+    /// The arguments of `kvctl`, quoted for a shell.
+    pub(super) fn arguments(&self) -> String {
+        let mut words = vec!["undo".to_owned()];
+        let mut last = None;
+        match &self.selection {
+            Selection::Key(key) | Selection::Prefix(key) if key.starts_with(b"-") => last = Some(key),
+            Selection::Key(key) | Selection::Prefix(key) => words.push(shell_bytes(key)),
+            Selection::Namespace(namespace) => {
+                words.push(option("--namespace", &namespace.name));
+                if namespace.prefix != REGISTRY {
+                    words.push(option("--etcd-prefix", &namespace.prefix));
+                }
+            }
+        }
+        if matches!(self.selection, Selection::Prefix(_)) {
+            words.push("--prefix".to_owned());
+        }
+        match &self.point {
+            Point::History(revision) => words.push(format!("--rev {revision}")),
+            Point::Backup(revision) => words.push(format!("--to-revision {revision}")),
+            Point::Time(time) => words.push(option("--to-time", time)),
+            Point::BeforeDeletion => {}
+        }
+        words.extend(self.from.iter().map(|target| option("--from", target.as_bytes())));
+        words.extend(self.plan_dir.iter().map(|dir| option("--plan-dir", dir.as_os_str().as_bytes())));
+        words.extend(self.cluster_id.iter().map(|id| option("--cluster-id", id)));
+        // Scripts extract `--yes --as-of REVISION` from a dry run.
+        if self.applies {
+            words.push("--yes".to_owned());
+        }
+        match &self.as_of {
+            Some(AsOf::Revision(revision)) => words.push(format!("--as-of {revision}")),
+            Some(AsOf::Time(time)) => words.push(option("--as-of", time)),
+            Some(AsOf::Now) => words.push("--as-of now".to_owned()),
+            None => {}
+        }
+        words.extend(last.map(|key| format!("-- {}", shell_bytes(key))));
+        words.join(" ")
+    }
+}
+
+fn option(name: &str, value: impl AsRef<[u8]>) -> String {
+    let value = value.as_ref();
+    let separator = if value.starts_with(b"-") { '=' } else { ' ' };
+    format!("{name}{separator}{}", shell_bytes(value))
+}

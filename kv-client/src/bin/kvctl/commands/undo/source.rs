@@ -1,0 +1,160 @@
+//! Chooses where the steps of an undo come from: the history, the continuous backup, or an earlier run's plan file.
+
+use anyhow::{Error, Result, bail};
+use futures_util::stream::{self, LocalBoxStream, StreamExt};
+use kv_client::escape::printable;
+use kv_client::undo::kubernetes::Namespace;
+use kv_client::undo::{Lifetime, Plan, Step};
+
+use super::plan_file::PlanFile;
+use super::request::{AsOf, Point, Request};
+use super::{Undo, backup, history, newest_revision};
+use crate::exit::Kind;
+
+/// Steps in the order of their keys.
+pub(super) type Steps = LocalBoxStream<'static, Result<Step>>;
+
+pub(super) struct Source {
+    pub(super) plan: Plan,
+    pub(super) steps: Steps,
+    /// The file from which the steps are read, if this run resumes an earlier one.
+    pub(super) resumed: Option<PlanFile>,
+}
+
+impl Source {
+    pub(super) async fn open(undo: &Undo<'_>) -> Result<Self> {
+        let request = &undo.request;
+        let saved = PlanFile::list(undo).into_iter().filter(|file| file.answers(request));
+        let saved = saved.max_by_key(|file| file.plan().as_of);
+        // Without a fixed end of the mistake, a new plan can cover more than the saved one.
+        let is_fixed =
+            request.selection.namespace().is_some() || matches!(request.as_of, Some(AsOf::Revision(_)));
+        let source = match saved {
+            Some(file) if is_fixed => Self::resume(file),
+            saved => match (new_plan(undo).await, saved) {
+                (Ok((plan, steps)), _) => Self { plan, steps, resumed: None },
+                (Err(error), Some(file)) if may_fall_back(request, &error) => {
+                    eprintln!(
+                        "warning: the saved plan undoes only the changes through revision {}, and a new plan failed: {}",
+                        file.plan().as_of,
+                        printable(&error.to_string())
+                    );
+                    Self::resume(file)
+                }
+                (Err(error), saved) => {
+                    saved.iter().for_each(|file| suggest_resuming(undo, file));
+                    return Err(explain(undo, error));
+                }
+            },
+        };
+        let plan = &source.plan;
+        if plan.checked_through > newest_revision(undo.client, &request.selection.range()).await? {
+            return Err(Kind::Other.error(format!(
+                "the plan has revision {}, which this cluster has not reached, so it belongs to other disks; nothing was \
+                 changed",
+                plan.checked_through
+            )));
+        }
+        if plan.is_from_backup() {
+            eprintln!("comparing the keys with revision {} at {}", plan.revision, printable(&plan.time));
+        }
+        warn(plan);
+        Ok(source)
+    }
+
+    fn resume(file: PlanFile) -> Self {
+        eprintln!("resuming the undo from {file}");
+        let steps = stream::iter(file.steps()).boxed_local();
+        Self { plan: file.plan().clone(), steps, resumed: Some(file) }
+    }
+}
+
+/// Whether a saved plan may stand in for a new one: the history is gone, or no option could name the saved plan's end.
+fn may_fall_back(request: &Request, error: &Error) -> bool {
+    let is_compacted = error.downcast_ref().and_then(history::compacted_before).is_some();
+    request.as_of.is_none() && (is_compacted || !request.reverts_puts())
+}
+
+fn suggest_resuming(undo: &Undo<'_>, file: &PlanFile) {
+    let command = undo.command(&undo.request.applying(file.plan()));
+    eprintln!("note: an earlier undo has not finished; to resume it: {command}");
+}
+
+fn warn(plan: &Plan) {
+    for warning in &plan.warnings {
+        eprintln!("warning: {}", printable(warning));
+    }
+}
+
+async fn new_plan(undo: &Undo<'_>) -> Result<(Plan, Steps)> {
+    let Undo { client, request, .. } = undo;
+    match (&request.point, request.selection.namespace(), &undo.backup) {
+        (Point::History(revision), None, _) => Ok(history::plan_range(client, request, *revision).await?),
+        (Point::History(revision), Some(namespace), _) => {
+            let lifetimes = history::lifetimes(client, namespace).await?;
+            Ok(history::plan_namespace(client, namespace, *revision, lifetimes).await?)
+        }
+        (Point::BeforeDeletion, Some(namespace), _) => before_deletion(undo, namespace).await,
+        (_, _, Some(target)) => backup::plan(undo, target).await,
+        (_, Some(_), None) => bail!(
+            "the cluster has no --backup-to: give the target with --from, or undo from the history: {}",
+            undo.command(&Request { point: Point::BeforeDeletion, applies: false, ..request.clone() })
+        ),
+        (_, None, None) => bail!(
+            "the cluster has no --backup-to: give the target with --from, or use --rev to undo from the history"
+        ),
+    }
+}
+
+async fn before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan, Steps)> {
+    // The namespace may have been deleted again since those runs, so only the operator can choose their plans.
+    for file in PlanFile::list(undo) {
+        suggest_resuming(undo, &file);
+    }
+    let lifetimes = history::lifetimes(undo.client, namespace).await?;
+    if let Some(revision) = Lifetime::before_last_deletion(&lifetimes).filter(|_| undo.request.from.is_none())
+    {
+        return Ok(history::plan_namespace(undo.client, namespace, revision, lifetimes).await?);
+    }
+    let name = &namespace.name;
+    let Some(target) = &undo.backup else {
+        return Err(Kind::KeyNotFound.error(format!(
+            "the history does not have the start of a deletion of namespace {name}, and the cluster has no --backup-to, \
+             so nothing was changed: check the name and --etcd-prefix, or give a continuous backup with --from"
+        )));
+    };
+    eprintln!("searching the continuous backup for the deletion of namespace {name}");
+    let (plan, steps) = backup::plan(undo, target).await?;
+    if plan.revision == 0 {
+        warn(&plan);
+        return Err(Kind::KeyNotFound.error(format!(
+            "the continuous backup has no deletion of namespace {name}, so nothing was changed: check the name and \
+             --etcd-prefix"
+        )));
+    }
+    Ok((plan, steps))
+}
+
+/// Adds advice to the error of a read that came before the first write.
+pub(super) fn explain(undo: &Undo<'_>, error: Error) -> Error {
+    let Some(cause) = error.downcast_ref() else { return error };
+    let Some(oldest) = history::compacted_before(cause) else {
+        return error.context("cannot plan the undo, so nothing was changed");
+    };
+    let request = &undo.request;
+    let advice = match (&request.point, &undo.backup) {
+        (Point::History(revision), Some(_)) => {
+            let mut from_backup = Request { point: Point::Backup(*revision), ..request.clone() };
+            if request.reverts_puts() {
+                from_backup.as_of.get_or_insert(AsOf::Now);
+            }
+            format!("to undo from the continuous backup: {}", undo.command(&from_backup))
+        }
+        (_, None) => {
+            "the cluster has no --backup-to, so see \"How far back undo reaches\" in undo.md".to_owned()
+        }
+        (_, Some(_)) => "check with kvctl doctor that the backup is up to date, and try again".to_owned(),
+    };
+    Kind::KeyNotFound
+        .error(format!("the history before revision {oldest} is compacted, so nothing was changed; {advice}"))
+}

@@ -1,0 +1,229 @@
+//! Finds space for the plan of an undo, without taking the disk space or memory that a node beside `kvctl` needs.
+
+use std::collections::VecDeque;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::{env, fmt};
+
+use anyhow::{Result, bail};
+use kv_client::system_memory::{Cgroup, is_on_tmpfs};
+use tempfile::TempPath;
+
+use super::Undo;
+use crate::state_dir;
+
+const NAME_PREFIX: &str = "kvctl-undo-";
+const INCOMPLETE: &str = "part";
+const COMPLETE: &str = "plan";
+
+/// The free disk space that must remain for each byte of the plan. A node on the same disk writes the restored values to
+/// its log and to two snapshots.
+const DISK_RESERVE_FACTOR: u64 = 3;
+
+/// The most memory that must stay free in a container, for the buffers of the node and of `kvctl`.
+const MEMORY_RESERVE_BYTES: u64 = 32 << 20;
+
+enum Location {
+    Directory(PathBuf),
+    /// `shrinks` says whether the undo releases the plan's memory as it writes.
+    Memory {
+        shrinks: bool,
+    },
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(dir) => dir.display().fmt(f),
+            Self::Memory { .. } => f.write_str("memory"),
+        }
+    }
+}
+
+/// The directories for plans, in order of preference. A plan that is not bound to a cluster must not be resumed.
+fn directories(undo: &Undo<'_>) -> Vec<PathBuf> {
+    match (&undo.cluster_id, &undo.request.plan_dir) {
+        (None, _) => Vec::new(),
+        (_, Some(dir)) => vec![dir.clone()],
+        (_, None) => state_dir::path().into_iter().chain([env::temp_dir()]).collect(),
+    }
+}
+
+/// Returns this user's complete plans, and deletes those that a killed process has left incomplete.
+pub(super) fn saved_plans(undo: &Undo<'_>) -> Vec<PathBuf> {
+    let user = rustix::process::geteuid().as_raw();
+    let mut plans = Vec::new();
+    for entry in directories(undo).iter().flat_map(fs::read_dir).flatten().flatten() {
+        if !entry.file_name().to_string_lossy().starts_with(NAME_PREFIX) {
+            continue;
+        }
+        // In a shared directory, another user could plant a plan.
+        let own = entry.metadata().ok().filter(|metadata| metadata.is_file() && metadata.uid() == user);
+        let Some(metadata) = own else { continue };
+        let path = entry.path();
+        // A writer locks its file before the first byte.
+        let is_abandoned =
+            || metadata.len() > 0 && File::open(&path).is_ok_and(|file| file.try_lock().is_ok());
+        match path.extension().and_then(|extension| extension.to_str()) {
+            Some(COMPLETE) => plans.push(path),
+            Some(INCOMPLETE) if is_abandoned() => _ = fs::remove_file(&path),
+            _ => {}
+        }
+    }
+    plans
+}
+
+/// A private file that moves to the next location when its current one fails or runs short of space.
+pub(super) struct Spool {
+    current: Option<Draft>,
+    untried: VecDeque<Location>,
+    failures: Vec<String>,
+}
+
+impl Spool {
+    pub(super) fn new(undo: &Undo<'_>) -> Self {
+        let mut untried: VecDeque<_> = directories(undo).into_iter().map(Location::Directory).collect();
+        if undo.request.plan_dir.is_none() || untried.is_empty() {
+            untried.push_back(Location::Memory { shrinks: undo.request.selection.namespace().is_none() });
+        }
+        Self { current: None, untried, failures: Vec::new() }
+    }
+
+    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<()> {
+        loop {
+            if let Some(draft) = &mut self.current {
+                match draft.append(bytes, bytes.len() as u64) {
+                    Ok(()) => return Ok(()),
+                    Err(error) => self.failures.push(format!("{}: {error}", draft.location)),
+                }
+            }
+            self.relocate()?;
+        }
+    }
+
+    fn relocate(&mut self) -> Result<()> {
+        while let Some(location) = self.untried.pop_front() {
+            let name = location.to_string();
+            match Draft::create(location, self.current.as_mut()) {
+                Ok(draft) => {
+                    self.current = Some(draft);
+                    return Ok(());
+                }
+                Err(error) => self.failures.push(format!("{name}: {error}")),
+            }
+        }
+        bail!(
+            "cannot save the plan ({}), so nothing was changed: choose a directory with --plan-dir, or run kvctl on \
+             another machine",
+            self.failures.join("; ")
+        )
+    }
+
+    /// Makes the file durable under its final name. A file in memory has no path.
+    pub(super) fn publish(self) -> io::Result<(File, Option<PathBuf>)> {
+        let Draft { file, path, location, .. } = self.current.expect("a plan is never empty");
+        let (Some(temporary), Location::Directory(dir)) = (path, location) else { return Ok((file, None)) };
+        let path = temporary.with_extension(COMPLETE);
+        temporary.persist(&path)?;
+        // Some file systems cannot fsync a directory. The plan then still survives the process.
+        _ = File::open(dir).and_then(|dir| dir.sync_all());
+        Ok((file, Some(path)))
+    }
+}
+
+struct Draft {
+    location: Location,
+    file: File,
+    path: Option<TempPath>,
+    length: u64,
+}
+
+impl Draft {
+    fn create(location: Location, previous: Option<&mut Self>) -> io::Result<Self> {
+        let (file, path) = match &location {
+            Location::Directory(dir) => create_private(dir).map(|(file, path)| (file, Some(path)))?,
+            Location::Memory { .. } => (create_in_memory()?, None),
+        };
+        let mut draft = Self { location, file, path, length: 0 };
+        if let Some(previous) = previous {
+            previous.file.rewind()?;
+            draft.append(&previous.file, previous.length)?;
+        }
+        Ok(draft)
+    }
+
+    fn append(&mut self, source: impl Read, bytes: u64) -> io::Result<()> {
+        self.check_space(bytes)?;
+        io::copy(&mut source.take(bytes), &mut self.file)?;
+        // Dirty pages count towards a container's memory limit.
+        self.file.sync_data()?;
+        self.length += bytes;
+        Ok(())
+    }
+
+    fn check_space(&self, bytes: u64) -> io::Result<()> {
+        let plan_bytes = self.length + bytes;
+        match &self.location {
+            Location::Memory { shrinks: true } => check_memory(bytes, plan_bytes),
+            // The node grows by the size of the plan, while the plan still exists.
+            Location::Memory { shrinks: false } => check_memory(bytes + plan_bytes, plan_bytes),
+            Location::Directory(dir) => {
+                if is_on_tmpfs(dir) {
+                    check_memory(bytes + plan_bytes, plan_bytes)?;
+                }
+                let disk = rustix::fs::fstatvfs(&self.file)?;
+                let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+                // A file system without a size limit reports no blocks.
+                if disk.f_blocks > 0 && free < bytes + DISK_RESERVE_FACTOR * plan_bytes {
+                    return Err(io::Error::other(
+                        "the plan would take more than a quarter of the free space",
+                    ));
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+fn check_memory(needed: u64, plan_bytes: u64) -> io::Result<()> {
+    let Some(cgroup) = Cgroup::find() else { return Ok(()) };
+    let charges = cgroup.charges();
+    let free = cgroup.capacity().saturating_sub(charges.anonymous + charges.tmpfs + charges.sockets);
+    if free < needed + MEMORY_RESERVE_BYTES.min(cgroup.capacity() / 8).min(plan_bytes) {
+        return Err(io::Error::other("the plan would exhaust this container's memory"));
+    }
+    Ok(())
+}
+
+fn create_private(dir: &Path) -> io::Result<(File, TempPath)> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let suffix = format!(".{INCOMPLETE}");
+    // Only the owner can read a temporary file.
+    let file = tempfile::Builder::new().prefix(NAME_PREFIX).suffix(&suffix).tempfile_in(dir)?;
+    file.as_file().lock()?;
+    Ok(file.into_parts())
+}
+
+#[cfg(target_os = "linux")]
+fn create_in_memory() -> io::Result<File> {
+    // If memory runs out after all, the kernel must kill this process, and not a node beside it.
+    _ = fs::write("/proc/self/oom_score_adj", "1000");
+    Ok(rustix::fs::memfd_create(NAME_PREFIX, rustix::fs::MemfdFlags::CLOEXEC)?.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn create_in_memory() -> io::Result<File> {
+    tempfile::tempfile()
+}
+
+/// Discards the first `bytes` of a plan in memory.
+#[cfg(target_os = "linux")]
+pub(super) fn release_memory(file: &File, bytes: u64) {
+    use rustix::fs::{FallocateFlags, fallocate};
+    _ = fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, bytes);
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn release_memory(_file: &File, _bytes: u64) {}

@@ -1,0 +1,89 @@
+//! Writes the steps of an undo in batches.
+//!
+//! Invariant (no lost write): each step compares its key with the state at the end of the mistake, in the transaction that
+//! makes the change. So a key that a client has written since then keeps that write.
+
+use std::iter::Peekable;
+
+use anyhow::Result;
+use kv_client::command::{
+    Comparison, KEPT_RESULT_BYTES, MAX_VALUE_BYTES, Operation, OperationResult, Put, Target, Transaction,
+};
+use kv_client::undo::{Action, Step};
+use kv_client::{Client, Error, Rejection};
+
+/// The results of this many steps are short enough for the session, which needs them after a lost response.
+const STEPS_PER_TRANSACTION: usize = 100;
+
+// A guarded delete has the longest result: a flag and a count.
+const _: () = assert!(STEPS_PER_TRANSACTION * (1 + size_of::<u64>()) <= KEPT_RESULT_BYTES);
+
+pub(super) enum Written {
+    /// The transaction ran, and left the store at this revision.
+    At(u64),
+    /// All steps were skipped.
+    Nothing,
+    ConditionFailed,
+}
+
+/// Takes as many steps as fit into one transaction, or returns `None` after the last one.
+pub(super) fn next_batch(
+    steps: &mut Peekable<impl Iterator<Item = Result<Step>>>,
+) -> Result<Option<Vec<Step>>> {
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    while let Some(next) = steps.peek() {
+        bytes += next.as_ref().map_or(0, |step| 2 * step.key.len() + step.value.len());
+        if batch.len() == STEPS_PER_TRANSACTION || (bytes > MAX_VALUE_BYTES && !batch.is_empty()) {
+            break;
+        }
+        batch.extend(steps.next().transpose()?);
+    }
+    Ok(Some(batch).filter(|batch| !batch.is_empty()))
+}
+
+/// Writes a batch if `condition` holds, and marks the steps that had to be skipped.
+pub(super) async fn write(
+    client: &Client,
+    batch: &mut [Step],
+    condition: Option<Comparison<'_>>,
+) -> Result<Written, Error> {
+    loop {
+        let mut open: Vec<_> = batch.iter_mut().filter(|step| step.action.writes()).collect();
+        let Some((first, others)) = open.split_first() else { return Ok(Written::Nothing) };
+        let mut all =
+            others.iter().fold(Transaction::of(guarded(first)), |all, step| all.then(guarded(step)));
+        all.compare.extend(condition);
+        match client.wide_transaction(all).await {
+            Ok(response) if !response.value.succeeded => return Ok(Written::ConditionFailed),
+            Ok(response) => {
+                for (step, result) in open.into_iter().zip(response.value.results) {
+                    if matches!(result, OperationResult::Transaction(nested) if !nested.succeeded) {
+                        step.action = Action::Changed;
+                    }
+                }
+                return Ok(Written::At(response.revision));
+            }
+            // The transaction has changed nothing, and runs again without the keys of this lease.
+            Err(Error::Rejected(Rejection::LeaseUnknown { lease }))
+                if open.iter().any(|step| step.lease == lease) =>
+            {
+                for step in open.iter_mut().filter(|step| step.lease == lease) {
+                    step.action = Action::LeaseEnded;
+                }
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+fn guarded(step: &Step) -> Operation<'_> {
+    let Step { key, value, lease, mod_revision, action, .. } = step;
+    let operation = match action {
+        Action::Delete => Operation::delete(key),
+        _ => Operation::Put(Put { key, value: Some(value), lease: Some(*lease), previous: false }),
+    };
+    Operation::Transaction(
+        Transaction::of(operation).when(Comparison::equal(key, Target::ModRevision(*mod_revision))),
+    )
+}

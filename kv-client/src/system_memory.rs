@@ -1,0 +1,200 @@
+//! Asks the kernel for the limit and the use of the memory of this process.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+const MIB: u64 = 1 << 20;
+
+/// Returns the lowest limit of the cgroups of this process and of the machine.
+pub fn limit() -> Option<u64> {
+    limit_in(Cgroup::find().as_ref())
+}
+
+/// Like [`limit`], for a caller that has the result of [`Cgroup::find`].
+pub fn limit_in(cgroup: Option<&Cgroup>) -> Option<u64> {
+    limit_below("/".as_ref(), cgroup)
+}
+
+/// `root` contains the directories `proc` and `sys`.
+fn limit_below(root: &Path, cgroup: Option<&Cgroup>) -> Option<u64> {
+    match cgroup {
+        Some(cgroup) => Some(cgroup.limit),
+        None => machine_bytes(&read(root.join("proc/meminfo"))),
+    }
+}
+
+/// Rounded down, because equal machines report slightly different sizes.
+fn machine_bytes(meminfo: &str) -> Option<u64> {
+    let bytes = kibibytes(meminfo, "MemTotal:").filter(|bytes| *bytes >= MIB)?;
+    Some(bytes - bytes % (1 << (bytes.ilog2() - 4)))
+}
+
+/// The cgroup with the lowest limit among those that contain this process.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Cgroup {
+    dir: PathBuf,
+    limit: u64,
+    /// The free swap space that the group may use.
+    swap: u64,
+}
+
+/// What a cgroup is charged for, and the kernel cannot drop.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Charges {
+    /// The heaps and stacks of all its processes.
+    pub anonymous: u64,
+    /// Files on tmpfs, and shared memory.
+    pub tmpfs: u64,
+    /// Socket buffers. Only cgroup v2 counts them towards the limit.
+    pub sockets: u64,
+}
+
+impl Cgroup {
+    /// Returns `None` unless a limit is below the memory of the machine.
+    pub fn find() -> Option<Self> {
+        Self::below("/".as_ref())
+    }
+
+    /// Like [`find`](Self::find), where `root` contains the directories `proc` and `sys`.
+    pub fn below(root: &Path) -> Option<Self> {
+        let meminfo = read(root.join("proc/meminfo"));
+        let machine = machine_bytes(&meminfo).unwrap_or(u64::MAX);
+        let free_swap = kibibytes(&meminfo, "SwapFree:").unwrap_or(0);
+        let mut groups = Vec::new();
+        for line in read(root.join("proc/self/cgroup")).lines() {
+            let (mount, own) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+                [_, "", own] => ("sys/fs/cgroup", own),
+                [_, kinds, own] if kinds.split(',').any(|kind| kind == "memory") => {
+                    ("sys/fs/cgroup/memory", own)
+                }
+                _ => continue,
+            };
+            // A container can see only its own group, as the root of the mount.
+            for group in Path::new(own.trim_start_matches('/')).ancestors() {
+                groups.extend(Self::at(root.join(mount).join(group), free_swap));
+            }
+        }
+        groups.into_iter().filter(|group| group.limit < machine).min_by_key(|group| group.limit)
+    }
+
+    fn at(dir: PathBuf, free_swap: u64) -> Option<Self> {
+        let setting = |name| number(&read(dir.join(name)), "");
+        let (limit, swap) = if let Some(own) = setting("memory.limit_in_bytes") {
+            // With cgroup v1, the statistics have the limit of hidden parents.
+            let inherited = number(&read(dir.join("memory.stat")), "hierarchical_memory_limit ");
+            let limit = own.min(inherited.unwrap_or(own));
+            (limit, setting("memory.memsw.limit_in_bytes").map(|both| both.saturating_sub(limit)))
+        } else {
+            // Above `memory.high`, the kernel throttles a process without swap until it no longer responds.
+            let limit = ["memory.max", "memory.high"].into_iter().filter_map(setting).min()?;
+            (limit, setting("memory.swap.max"))
+        };
+        Some(Self { dir, limit, swap: free_swap.min(swap.unwrap_or(u64::MAX)) })
+    }
+
+    /// The charges at which the kernel kills a process of the group.
+    pub const fn capacity(&self) -> u64 {
+        self.limit + self.swap
+    }
+
+    /// Reads the current charges.
+    pub fn charges(&self) -> Charges {
+        let statistics = read(self.dir.join("memory.stat"));
+        let first_of = |names: &[&str]| names.iter().find_map(|name| number(&statistics, name)).unwrap_or(0);
+        Charges {
+            anonymous: first_of(&["anon ", "total_rss "]),
+            tmpfs: first_of(&["total_shmem ", "shmem "]),
+            sockets: first_of(&["sock "]),
+        }
+    }
+}
+
+/// Whether files at this path are kept in memory. The path need not exist yet.
+pub fn is_on_tmpfs(path: &Path) -> bool {
+    let nearest = path.ancestors().chain([Path::new(".")]).find_map(|path| rustix::fs::statfs(path).ok());
+    // TMPFS_MAGIC. The type of the field differs between platforms.
+    nearest.is_some_and(|file_system| file_system.f_type == 0x0102_1994)
+}
+
+/// The memory of this process that the kernel cannot reclaim. The page cache is not part of it.
+pub fn resident() -> Option<u64> {
+    // The file stays open, so that a process without free descriptors can still measure.
+    static STATUS: OnceLock<File> = OnceLock::new();
+    if STATUS.get().is_none() {
+        _ = STATUS.set(File::open("/proc/self/status").ok()?);
+    }
+    let status = read_at_once(STATUS.get()?).ok()?;
+    Some(kibibytes(&status, "RssAnon:")? + kibibytes(&status, "VmPTE:").unwrap_or(0))
+}
+
+fn read(path: PathBuf) -> String {
+    File::open(path).and_then(|file| read_at_once(&file)).unwrap_or_default()
+}
+
+/// Reads a file that the kernel generates as one record for each read at offset 0. Such a file reports no size, so
+/// `read_to_string` would need up to ten system calls.
+fn read_at_once(file: &File) -> io::Result<String> {
+    let mut buffer = vec![0; 4096];
+    loop {
+        let length = file.read_at(&mut buffer, 0)?;
+        if length < buffer.len() {
+            return Ok(String::from_utf8_lossy(&buffer[..length]).into_owned());
+        }
+        buffer.resize(2 * length, 0);
+    }
+}
+
+fn number(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+}
+
+fn kibibytes(text: &str, name: &str) -> Option<u64> {
+    number(text, name).map(|count| count << 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_long_file_is_read_to_its_end() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for length in [0, 4096, 20_000] {
+            fs::write(&file, "x".repeat(length)).unwrap();
+            assert_eq!(read(file.path().to_owned()).len(), length);
+        }
+    }
+
+    #[test]
+    fn the_lowest_limit_of_all_groups_and_of_the_machine_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: &str, text: &str| {
+            fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
+            fs::write(root.path().join(path), text).unwrap();
+            limit_below(root.path(), Cgroup::below(root.path()).as_ref()).map(|bytes| bytes / MIB)
+        };
+        assert_eq!(write("proc/self/cgroup", "0::/pods/one\n4:cpu,memory:/hidden\n"), None);
+        assert_eq!(write("proc/meminfo", "MemTotal:  8140000 kB\nMemFree: 1 kB\n"), Some(7936));
+        assert_eq!(write("sys/fs/cgroup/pods/one/memory.max", "max\n"), Some(7936));
+        assert_eq!(write("sys/fs/cgroup/pods/memory.max", "1073741824\n"), Some(1024));
+        let charges = || Cgroup::below(root.path()).unwrap().charges();
+        write("sys/fs/cgroup/pods/one/memory.stat", "anon 1\nfile 9\nshmem 2\nsock 3\n");
+        assert_eq!(write("sys/fs/cgroup/pods/one/memory.high", "805306368\n"), Some(768));
+        assert_eq!(charges(), Charges { anonymous: 1, tmpfs: 2, sockets: 3 });
+        assert_eq!(write("sys/fs/cgroup/memory/memory.limit_in_bytes", "536870912\n"), Some(512));
+        let statistics = "rss 0\nhierarchical_memory_limit 268435456\ntotal_rss 4\ntotal_shmem 5\n";
+        assert_eq!(write("sys/fs/cgroup/memory/memory.stat", statistics), Some(256));
+        assert_eq!(charges(), Charges { anonymous: 4, tmpfs: 5, sockets: 0 });
+        write("sys/fs/cgroup/memory/memory.memsw.limit_in_bytes", "536870912\n");
+        assert_eq!(Cgroup::below(root.path()).unwrap().capacity(), 256 * MIB, "the machine has no swap");
+        write("proc/meminfo", "MemTotal:  8140000 kB\nSwapFree: 8140000 kB\n");
+        assert_eq!(Cgroup::below(root.path()).unwrap().capacity(), 512 * MIB);
+    }
+}

@@ -1,0 +1,93 @@
+//! What an undo knows about Kubernetes: which keys belong to a namespace, and when the namespace was deleted.
+
+mod metadata;
+mod timeline;
+
+pub use metadata::{Metadata, Owner};
+pub use timeline::Timeline;
+
+/// A namespace in the key space of one Kubernetes cluster.
+///
+/// Below the API server's `--etcd-prefix`, a key consists of a resource, the namespace if the resource has one, and a
+/// name. Names contain no slash, and API groups always contain a dot, so the key alone tells these parts apart:
+///
+/// ```text
+/// pods/shop/web              namespaces/shop
+/// services/specs/shop/web    example.com/widgets/shop/web
+/// ```
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Namespace {
+    /// The prefix of all keys, including its final slash.
+    pub prefix: Vec<u8>,
+    /// The name of the namespace.
+    pub name: String,
+}
+
+impl Namespace {
+    /// `prefix` ends with a slash.
+    #[must_use]
+    pub fn new(prefix: &[u8], name: &str) -> Self {
+        Self { prefix: prefix.to_vec(), name: name.to_owned() }
+    }
+
+    /// The key of the Namespace object.
+    #[must_use]
+    pub fn key(&self) -> Vec<u8> {
+        [&self.prefix[..], b"namespaces/", self.name.as_bytes()].concat()
+    }
+
+    /// The keys from which a [`Timeline`] is built: the Namespace, and its default ServiceAccount.
+    #[must_use]
+    pub fn timeline_keys(&self) -> [Vec<u8>; 2] {
+        [self.key(), [&self.prefix[..], b"serviceaccounts/", self.name.as_bytes(), b"/default"].concat()]
+    }
+
+    /// Returns the resource part of a key, if the key is the Namespace or one of its objects.
+    #[must_use]
+    pub fn resource_of<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        let path = key.strip_prefix(&self.prefix[..])?;
+        let segments: Vec<_> = path.splitn(5, |byte| *byte == b'/').collect();
+        let has_subdirectory = segments[0] == b"services" || segments[0].contains(&b'.');
+        let (resource_bytes, namespace) = match segments[..] {
+            [resource @ b"namespaces", name] => (resource.len(), name),
+            [resource, namespace, _] if !has_subdirectory => (resource.len(), namespace),
+            [group, resource, namespace, _] if has_subdirectory => {
+                (group.len() + 1 + resource.len(), namespace)
+            }
+            _ => return None,
+        };
+        (namespace == self.name.as_bytes()).then(|| &path[..resource_bytes])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namespace_selects_its_own_keys_whatever_its_name() {
+        let names = ["shop", "shop-2", "specs", "endpoints", "pods", "widgets", "namespaces", "registry"];
+        let namespaced =
+            ["pods", "services/specs", "services/endpoints", "a.example/widgets", "a.example/pods"];
+        let cluster_scoped = ["minions", "a.example/widgets", "a.example/namespaces", "a.example/shop"];
+        for name in names {
+            let namespace = Namespace::new(b"/registry/", name);
+            let resource_of = |key: String| namespace.resource_of(key.as_bytes()).map(<[u8]>::to_vec);
+            for other in names {
+                let expected = |resource: &str| (other == name).then(|| resource.as_bytes().to_vec());
+                assert_eq!(resource_of(format!("/registry/namespaces/{other}")), expected("namespaces"));
+                for resource in namespaced {
+                    assert_eq!(
+                        resource_of(format!("/registry/{resource}/{other}/{name}")),
+                        expected(resource)
+                    );
+                    assert_eq!(resource_of(format!("/registry-2/{resource}/{other}/{name}")), None);
+                }
+                for resource in cluster_scoped {
+                    assert_eq!(resource_of(format!("/registry/{resource}/{other}")), None);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Plans the undo of a deleted Kubernetes namespace from the continuous backup.
+
+use kv_client::undo::kubernetes::{Namespace, Timeline};
+use kv_client::undo::{Lifetime, Plan, Step};
+
+use super::catalog::Chain;
+use super::replay::{Goal, Observer, Reader, Replayed};
+use super::selection::Wanted;
+use super::source::{ContinuousBackup, Found};
+use crate::backup::BackupError;
+use crate::store::Store;
+use crate::store::export::Record;
+use crate::time::Time;
+
+impl Observer for Timeline {
+    fn wants_revisions(&self) -> bool {
+        true
+    }
+
+    fn revision(&mut self, store: &Store) {
+        for change in store.newest_changes() {
+            let state = match change {
+                Record::Put(pair) => Some((pair.value, pair.meta.version)),
+                Record::Delete { .. } => None,
+            };
+            self.record(change.key(), change.revision(), state);
+        }
+    }
+}
+
+pub(super) struct NamespacePlanner<'a> {
+    backup: &'a ContinuousBackup,
+    reader: &'a Reader<'a>,
+    namespace: Namespace,
+    timeline: Timeline,
+    warnings: Vec<String>,
+}
+
+impl<'a> NamespacePlanner<'a> {
+    pub(super) fn new(backup: &'a ContinuousBackup, reader: &'a Reader<'a>, namespace: Namespace) -> Self {
+        Self { backup, reader, timeline: Timeline::new(&namespace), namespace, warnings: Vec::new() }
+    }
+
+    /// Returns the namespace's keys at a point, or with [`Wanted::Newest`] just before its last deletion. The plan's
+    /// revision is 0 if the backup has no deletion. `kvctl` judges the point by the plan's lifetimes.
+    pub(super) fn plan(mut self, wanted: Wanted) -> Result<(Plan, Vec<Step>), BackupError> {
+        let point = match wanted {
+            Wanted::Newest => self.search(u64::MAX)?.map(Wanted::Revision),
+            given => Some(given),
+        };
+        let mut plan = Plan::default();
+        let mut steps = Vec::new();
+        if let Some(point) = point {
+            let Found { chain, replayed } = self.backup.find(self.reader, point)?;
+            plan.revision = replayed.moment.revision;
+            plan.time = Time(replayed.moment.time_ms).to_string();
+            steps = self.objects(&replayed.store);
+            if wanted != Wanted::Newest {
+                self.follow(chain, replayed, chain.end().index)?;
+            }
+            if !self.timeline.lifetimes().iter().any(|lifetime| lifetime.contains(plan.revision)) {
+                self.search(plan.revision)?;
+            }
+        }
+        plan.checked_through = plan.revision;
+        plan.steps = steps.len() as u64;
+        plan.lifetimes = self.timeline.lifetimes();
+        plan.warnings = self.warnings;
+        Ok((plan, steps))
+    }
+
+    fn objects(&self, store: &Store) -> Vec<Step> {
+        let keys = store.keys().map(|pair| pair.key).filter(|key| self.namespace.resource_of(key).is_some());
+        keys.filter_map(|key| store.get(key).map(|found| Step::restore(key, found.value, found.meta)))
+            .collect()
+    }
+
+    /// Extends the timeline backwards from `revision`, one full backup at a time, until it has the start of a deletion.
+    /// Returns the last revision before that deletion.
+    fn search(&mut self, revision: u64) -> Result<Option<u64>, BackupError> {
+        let backup = self.backup;
+        for chain in backup.chains.iter().rev() {
+            let mut through = chain.end().index;
+            for full in chain.fulls().rev().filter(|full| full.end.revision <= revision) {
+                match self.reader.load(chain, full).map_err(|error| backup.unavailable(&error))? {
+                    Ok(store) => {
+                        self.follow(
+                            chain,
+                            Replayed { store, moment: full.end, problems: Vec::new() },
+                            through,
+                        )?;
+                        through = full.end.index;
+                    }
+                    Err(problem) => self.warnings.push(problem),
+                }
+                if let Some(found) = Lifetime::before_last_deletion(&self.timeline.lifetimes()) {
+                    return Ok(Some(found));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Adds the state of `replayed` to the timeline, and its changes through a log index.
+    fn follow(&mut self, chain: &Chain, mut replayed: Replayed, through: u64) -> Result<(), BackupError> {
+        for key in self.namespace.timeline_keys() {
+            match replayed.store.get(&key) {
+                Some(found) => {
+                    self.timeline.record(
+                        &key,
+                        found.meta.mod_revision,
+                        Some((&found.value, found.meta.version)),
+                    );
+                }
+                None => self.timeline.record(&key, replayed.moment.revision, None),
+            }
+        }
+        // Unusable entries can hide a later deletion, but they do not change the objects at an earlier point.
+        let replay = self.reader.replay(chain, &mut replayed, Goal::Index(through), &mut self.timeline);
+        replay.map_err(|error| self.backup.unavailable(&error))?;
+        self.warnings.append(&mut replayed.problems);
+        Ok(())
+    }
+}
