@@ -85,7 +85,7 @@ pub struct Settings {
           help_heading = STORAGE)]
     pub history_age: Duration,
     /// Maximum size of the revision history, beyond which the oldest revisions are compacted. Unless you set this
-    /// explicitly, the values removed by a large delete are kept for an hour on top of the limit
+    /// explicitly, the values removed by a large delete may exceed the limit for up to an hour
     #[arg(long, env = "KV_HISTORY_SIZE", value_name = "SIZE", default_value = "256MiB", help_heading = STORAGE)]
     pub history_size: ByteSize,
     /// Storage quota for keys, values and history together. Once it is reached, the only writes that the cluster
