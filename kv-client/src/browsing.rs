@@ -10,6 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Takes `prefix`, `from` and `limit`, and returns a [`Level`].
 pub const LEVEL_PATH: &str = "/ui/keys/level";
 /// Takes `key` or `prefix`, the revisions `after` and `before`, and `limit`, and returns [`Changes`].
+///
+/// With `only_deletes=true`, returns only revisions that delete a requested key. kvd 0.1.5 ignores that parameter.
 pub const CHANGES_PATH: &str = "/ui/keys/changes";
 /// Takes `key` and the `revision` that has written it, and returns a [`Version`].
 pub const VALUE_PATH: &str = "/ui/keys/value";

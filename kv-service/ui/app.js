@@ -1,6 +1,7 @@
 // Shows the status of the cluster. The page requests the status from its node every second, because
 // the node can also reach the members that the browser cannot reach.
 
+import { LOGGED_OUT, request } from './request.js';
 import { UNKNOWN, age, bytes, duration, list, milliseconds, number, plural, rate } from './texts.js';
 
 /** The time between two requests for the status, in milliseconds. */
@@ -571,9 +572,9 @@ function showSilence(duration) {
 
 async function poll() {
   const began = performance.now();
+  let response = null;
   try {
-    const signal = AbortSignal.timeout(POLL_TIMEOUT);
-    const response = await fetch('/ui/cluster', { cache: 'no-store', signal });
+    response = await request('/ui/cluster', AbortSignal.timeout(POLL_TIMEOUT));
     if (!response.ok) throw new Error(`the node answers with HTTP status ${response.status}`);
     latest = { cluster: combine(await response.json()), at: performance.now() };
     show(latest.cluster);
@@ -583,6 +584,7 @@ async function poll() {
   const silence = performance.now() - (latest?.at ?? -Infinity);
   const isSilent = silence > 2 * POLL_PAUSE;
   if (isSilent) showSilence(silence);
+  if ([401, 403].includes(response?.status)) showSummary(summary('bad', 'Access denied', LOGGED_OUT, []));
   document.body.classList.toggle('is-stale', isSilent);
   setTimeout(poll, Math.max(0, began + POLL_PAUSE - performance.now()));
 }

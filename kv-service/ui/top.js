@@ -1,6 +1,7 @@
 // Shows what fills the store, and which clients cause the load. Keys and names come from clients, so this
 // script puts them into the page only as text.
 
+import { request } from './request.js';
 import { UNKNOWN, age, bytes, number, plural, rate } from './texts.js';
 
 /** The time between an answer and the next request, in milliseconds. */
@@ -100,7 +101,7 @@ function describe({ nodes, store }) {
 
 /** Requests the report. Returns a text for the operator if there is none. */
 async function load() {
-  const response = await fetch('/top', { cache: 'no-store', signal: AbortSignal.timeout(POLL_TIMEOUT) });
+  const response = await request('/top', AbortSignal.timeout(POLL_TIMEOUT));
   if (response.status === 401 || response.status === 403) return 'Viewing prefixes and clients requires the root role.';
   if (response.status === 404) return 'This node runs an older kvd release without client statistics.';
   if (!response.ok) throw new Error(`the node answers with HTTP status ${response.status}`);

@@ -2,7 +2,7 @@
 
 use kv_client::command::{AccessError, KeyRange, Keys as Selection, UserId, prefix_end};
 
-use super::keys::{Changes, Level, intersections};
+use super::keys::{ChangeFilter, Changes, Level, intersections};
 use super::{Found, Store};
 
 /// The store as one user may see it.
@@ -23,19 +23,18 @@ impl View<'_> {
         self.within(prefix, |ranges| self.store.state.keys.level(prefix, ranges, from, limit))
     }
 
-    /// `between` has two revisions, which are both left out.
-    pub(crate) fn changes_of_prefix(&self, prefix: &[u8], between: (u64, u64), limit: usize) -> Changes {
-        self.within(prefix, |ranges| self.store.state.keys.recent(ranges, between, limit))
+    pub(crate) fn changes_of_prefix(&self, prefix: &[u8], filter: ChangeFilter) -> Changes {
+        self.within(prefix, |ranges| self.store.state.keys.recent(ranges, filter))
     }
 
-    pub(crate) fn changes_of_key(
-        &self,
-        key: &[u8],
-        between: (u64, u64),
-        limit: usize,
-    ) -> Result<Changes, AccessError> {
+    pub(crate) fn changes_of_key(&self, key: &[u8], filter: ChangeFilter) -> Result<Changes, AccessError> {
         self.check(key)?;
-        Ok(self.store.state.keys.versions_of(key, between, limit))
+        Ok(self.store.state.keys.versions_of(key, filter))
+    }
+
+    /// Whether the user may read any key with this prefix, even if none exists.
+    pub(crate) fn can_read_within(&self, prefix: &[u8]) -> bool {
+        self.within(prefix, |ranges| !ranges.is_empty())
     }
 
     /// Returns the version that `revision` has written, if the store still has it.

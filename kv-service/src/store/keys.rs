@@ -22,7 +22,7 @@ use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 use super::Footprint;
 use super::hash::HashSum;
 pub(super) use browsing::intersections;
-pub(crate) use browsing::{Changes, Level, LevelEntry, Revision};
+pub(crate) use browsing::{ChangeFilter, Changes, Level, LevelEntry, Revision};
 pub(super) use compaction::Horizon;
 use history::History;
 pub(super) use history::{Change, Draft};

@@ -83,7 +83,7 @@ pub(crate) use entry::{
 };
 pub(crate) use extra::ExtraCommand;
 pub(crate) use footprint::{Awaited, Footprint};
-pub(crate) use keys::{Changes, KEY_BYTES, Keep, Level, LevelEntry, Relocation, Revision};
+pub(crate) use keys::{ChangeFilter, Changes, KEY_BYTES, Keep, Level, LevelEntry, Relocation, Revision};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub(crate) use loaded::{Loaded, Summary};

@@ -1,11 +1,14 @@
 //! Tests the key browser in a real browser.
 
-use std::os::unix::ffi::OsStrExt;
+mod kubernetes;
+mod proxy;
+
 use std::path::Path;
 use std::process::Command;
 
 use kv_client::Client;
 use kv_client::command::{KeyRange, Keys, MAX_VALUE_BYTES};
+use tokio::task::JoinSet;
 
 use crate::browser::Browser;
 use crate::cluster::{Cluster, eventually, kvctl};
@@ -13,7 +16,7 @@ use crate::users;
 
 /// The election timeout is long, so that the load of starting the browser does not cause an election.
 async fn start(nodes: usize) -> Option<(Cluster, Client, Browser)> {
-    let cluster = Cluster::start_with(nodes, &["--election-timeout", "2s"]);
+    let cluster = Cluster::start_with(nodes, &["--election-timeout", "2s", "--bcrypt-cost", "4"]);
     cluster.leader().await;
     let browser = Browser::open(&cluster, 0).await?;
     let client = cluster.client();
@@ -26,6 +29,68 @@ fn url(cluster: &Cluster, view: &str) -> String {
 
 async fn text(page: &mut Browser) -> String {
     page.evaluate("document.body.innerText").await.as_str().expect("it is text").to_owned()
+}
+
+/// Waits for the first undo command on the page.
+async fn command(page: &mut Browser) -> String {
+    let find = "document.querySelector('.command code')?.textContent";
+    eventually("an undo command", async || page.evaluate(find).await.as_str().map(str::to_owned)).await
+}
+
+/// Runs an undo command in a shell whose default endpoint is wrong. Returns whether it has succeeded.
+fn paste(cluster: &Cluster, command: &str) -> bool {
+    let command = command.replacen(" undo ", " --timeout 20s undo --yes ", 1);
+    let program = kvctl();
+    let dir = Path::new(program.get_program()).parent().expect("the path is absolute");
+    let mut shell = Command::new("bash");
+    shell.args(["-c", &format!("PATH={}:$PATH; {command}", dir.display())]);
+    shell.env("KV_ENDPOINTS", &cluster.nodes[0].peer).env("HOME", cluster.scratch());
+    shell.current_dir(cluster.scratch()).status().expect("bash starts").success()
+}
+
+async fn recovers(page: &mut Browser) {
+    let is_hidden = "document.querySelector('#banner').hidden";
+    eventually("no banner", async || (page.evaluate(is_hidden).await == true).then_some(())).await;
+}
+
+async fn send_heartbeats(client: &Client, count: usize) {
+    let mut puts = JoinSet::new();
+    for _ in 0..count {
+        let client = client.clone();
+        puts.spawn(async move { client.put("heartbeat", "alive").await.expect("the node serves") });
+    }
+    puts.join_all().await;
+}
+
+#[tokio::test]
+async fn a_delete_is_found_behind_heartbeats_and_its_command_changes_no_other_cluster() {
+    let Some((cluster, client, mut page)) = start(1).await else { return };
+    let other = Cluster::start(1);
+    other.leader().await;
+    for client in [&client, &other.client()] {
+        client.put("lost", "value").await.unwrap();
+        client.delete("lost").await.unwrap();
+    }
+    page.visit(&url(&cluster, ""), None).await;
+    page.click("Undo…").await;
+    let offered = command(&mut page).await;
+    for _ in 0..10 {
+        send_heartbeats(&client, 300).await;
+    }
+    page.shows(&["Revision 3003", &offered]).await;
+
+    page.evaluate("document.querySelector('.options input').click()").await;
+    assert_eq!(page.evaluate("location.hash").await, "#prefix=&only=deletes");
+    let rows = "[...document.querySelectorAll('.changes .revision')].map((it) => it.textContent).join()";
+    eventually("only the delete", async || (page.evaluate(rows).await == "3").then_some(())).await;
+
+    assert!(!paste(&other, &offered.replace(&cluster.nodes[0].client, &other.nodes[0].client)));
+    assert_eq!(other.client().count("lost").await.unwrap().value, 0);
+    assert!(paste(&cluster, &offered));
+    assert_eq!(client.count("lost").await.unwrap().value, 1);
+    page.visit(&url(&cluster, "key=lost&only=deletes"), None).await;
+    page.shows(&["Versions", "deleted"]).await;
+    assert_eq!(page.evaluate(rows).await, "3");
 }
 
 #[tokio::test]
@@ -59,7 +124,7 @@ async fn a_user_walks_the_tree_compares_versions_and_sees_a_delete_as_it_happens
         .delete_range(Keys::Range(KeyRange { start: b"app/sessions/", end: b"app/sessions0" }))
         .await
         .unwrap();
-    page.shows(&["app/sessions/*", "kvctl undo app/sessions/ --prefix --rev 128 --as-of 129"]).await;
+    page.shows(&["app/sessions/*", "app/sessions/ --prefix --rev 128 --as-of 129"]).await;
     eventually("the list without the keys", async || {
         (!text(&mut page).await.contains("126 keys")).then_some(())
     })
@@ -95,15 +160,8 @@ async fn markup_and_binary_bytes_stay_text_in_the_page_and_in_the_command() {
 
     client.delete_range(Keys::Range(KeyRange { start: b"-", end: b"." })).await.unwrap();
     page.click("All keys").await;
-    page.shows(&["kvctl undo --prefix"]).await;
-    let command = page.evaluate("document.querySelector('.command code').textContent").await;
-    let command = command.as_str().unwrap().replacen("undo", "undo --yes", 1);
-    let program = kvctl();
-    let dir = Path::new(program.get_program()).parent().unwrap().as_os_str().as_bytes();
-    let mut shell = Command::new("bash");
-    shell.args(["-c", &format!("PATH={}:$PATH; {command}", String::from_utf8_lossy(dir))]);
-    shell.env("KV_ENDPOINTS", &cluster.nodes[0].client).current_dir(cluster.scratch());
-    assert!(shell.status().unwrap().success() && !cluster.scratch().join("hacked").exists());
+    let command = command(&mut page).await;
+    assert!(paste(&cluster, &command) && !cluster.scratch().join("hacked").exists());
     assert_eq!(client.count(prefix).await.unwrap().value, 2);
 }
 
@@ -127,17 +185,35 @@ async fn a_long_value_and_a_compacted_history_are_shown() {
 }
 
 #[tokio::test]
-async fn a_restricted_user_sees_only_readable_keys() {
+async fn a_restricted_user_sees_only_readable_keys_can_undo_and_learns_of_lost_access() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     for key in ["app/a", "secret/a", "shared", "shared-secret"] {
         client.put(key, "value").await.unwrap();
     }
-    users::protect(&cluster).await;
+    let root = users::protect(&cluster).await;
     page.visit(&url(&cluster, ""), Some(&format!("ann:{}", users::password("ann")))).await;
     page.shows(&["2 keys", "app/a", "shared"]).await;
     assert!(!text(&mut page).await.contains("secret"));
     page.visit(&url(&cluster, "key=secret/a"), None).await;
     page.shows(&["You do not have permission to read this key."]).await;
+
+    let ann = users::client(&cluster, Some("ann"));
+    ann.delete("app/a").await.unwrap();
+    page.visit(&url(&cluster, "prefix=app/"), None).await;
+    page.click("Undo…").await;
+    page.shows(&["Add --user NAME after kvctl."]).await;
+    let login = format!("kvctl {}", users::login(&cluster, "ann").join(" "));
+    assert!(paste(&cluster, &command(&mut page).await.replacen("kvctl", &login, 1)));
+    assert_eq!(ann.count("app/").await.unwrap().value, 1);
+
+    let root = root.each_ref().map(String::as_str);
+    cluster.kvctl(&[["user", "revoke", "ann", "app"], root].concat()).await.succeeds();
+    page.shows(&["You do not have permission to read keys with this prefix."]).await;
+    page.fits("lost-access").await;
+    cluster.kvctl(&[["user", "grant", "ann", "app"], root].concat()).await.succeeds();
+    recovers(&mut page).await;
+    cluster.kvctl(&[&["user", "del", "ann"][..], &root].concat()).await.succeeds();
+    page.shows(&["The node no longer accepts your login."]).await;
 }
 
 #[tokio::test]

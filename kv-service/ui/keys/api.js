@@ -1,35 +1,35 @@
-// Reads from the node, and shows whether its data is current.
+// Reads from the node, and explains why a read has failed.
 
+import { LOGGED_OUT, request } from '../request.js';
 import { parameters } from './dom.js';
 
-const STALE = 'This node cannot reach a quorum. Showing its local data, which may be stale.';
-const SILENT = 'The node is not responding. Showing the last known data while retrying.';
+export const SILENT = 'The node is not responding.';
 
-/** The time limit of a request, in milliseconds. */
+/** The timeout of a request, in milliseconds. */
 const TIMEOUT = 30_000;
 
-function announce(text) {
-  const banner = document.querySelector('#banner');
-  banner.hidden = !text;
-  if (banner.textContent !== text) banner.textContent = text;
+const REASONS = {
+  401: LOGGED_OUT,
+  403: 'You do not have permission to read this key.',
+  502: SILENT,
+  504: SILENT,
+};
+
+function explain({ status }, body) {
+  if (REASONS[status]) return REASONS[status];
+  const reason = body.trim().replace(/^etcdserver: /, '');
+  // The node's reasons are one plain line, unlike the error page or login form of a proxy.
+  if (!/^\w.{0,300}$/.test(reason)) return `The request got an unexpected response (HTTP ${status}).`;
+  return `${reason.charAt(0).toUpperCase()}${reason.slice(1)}.`;
 }
 
 /** Returns a page. Throws an error whose message is meant for the user. `signal` ends with the view. */
 export async function read(name, values, signal) {
-  const url = `${location.origin}/ui/keys/${name}?${parameters({ ...values, stale: true })}`;
-  const response = await fetch(url, { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT)]) }).catch(() => null);
+  const path = `/ui/keys/${name}?${parameters({ ...values, stale: true })}`;
+  const response = await request(path, AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT)])).catch(() => null);
+  const body = await response?.text().catch(() => null);
   signal.throwIfAborted();
-  if (!response) {
-    announce(SILENT);
-    throw new Error('The node is not responding.');
-  }
-  if (response.status === 403) throw new Error('You do not have permission to read this key.');
-  if (!response.ok) {
-    const reason = (await response.text()).trim().replace(/^etcdserver: /, '');
-    throw new Error(`${reason.charAt(0).toUpperCase()}${reason.slice(1)}.`);
-  }
-  const page = await response.json();
-  announce(page.stale ? STALE : '');
-  document.querySelector('#revision').textContent = `Revision ${page.revision}`;
-  return page;
+  if (body == null) throw new Error(SILENT);
+  if (!response.ok || !body.startsWith('{')) throw new Error(explain(response, body));
+  return JSON.parse(body);
 }

@@ -1,5 +1,6 @@
 //! Serves the reads of the key browser, `kvctl ls` and `kvctl history`, as [JSON](kv_client::browsing).
 
+mod origin;
 mod pages;
 
 use std::sync::Arc;
@@ -53,6 +54,7 @@ struct Query {
     after: u64,
     before: u64,
     limit: usize,
+    only_deletes: bool,
     accepts_stale: bool,
 }
 
@@ -73,6 +75,7 @@ impl Query {
             after: number("after", 0)?,
             before: number("before", u64::MAX)?,
             limit: number("limit", DEFAULT_ROWS)?.clamp(1, MOST_ROWS) as usize,
+            only_deletes: find("only_deletes") == Some("true"),
             accepts_stale: find("stale") == Some("true"),
         })
     }

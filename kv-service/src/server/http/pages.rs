@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION};
+use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, WWW_AUTHENTICATE};
 use hyper::{Request, Response, StatusCode};
 use kv_client::command::UserId;
 use serde_json::json;
@@ -16,6 +16,9 @@ use crate::server::rpc::body::Incoming;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::{Outgoing, text};
 
+/// Marks the repeated requests of an open page.
+const POLL_HEADER: &str = "kvd-poll";
+
 /// Answers an HTTP GET request.
 pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
     let (path, client) = (request.uri().path(), Arc::clone(&api.client));
@@ -24,7 +27,8 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
     }
     if path == "/" && accepts_html(request.headers()) {
         let mut response = text(StatusCode::FOUND, "see /ui\n");
-        response.headers_mut().insert(LOCATION, HeaderValue::from_static("/ui"));
+        // A relative URL keeps the path prefix of a proxy.
+        response.headers_mut().insert(LOCATION, HeaderValue::from_static("ui"));
         return response;
     }
     let api = match path {
@@ -32,8 +36,12 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
         "/version" => api,
         _ => match api.signed_in(request.headers()).await {
             Ok(api) => api,
-            Err(refused) => {
+            Err(mut refused) => {
                 client.count_calls(UserId::NONE, 1, Instant::now());
+                if request.headers().contains_key(POLL_HEADER) {
+                    // A challenge would hold the poll behind a password dialog, and the page would blame the node.
+                    refused.headers_mut().remove(WWW_AUTHENTICATE);
+                }
                 return refused;
             }
         },

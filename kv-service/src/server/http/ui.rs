@@ -15,23 +15,30 @@ use crate::server::rpc::responses::{Outgoing, text};
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
+const HTML: &str = "text/html; charset=utf-8";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
 /// The files of the page, with their types.
-const FILES: [(&str, &str, &str); 16] = [
-    ("/ui", "text/html; charset=utf-8", include_str!("../../../ui/index.html")),
-    ("/ui/app.js", "text/javascript; charset=utf-8", include_str!("../../../ui/app.js")),
-    ("/ui/texts.js", "text/javascript; charset=utf-8", include_str!("../../../ui/texts.js")),
-    ("/ui/top.js", "text/javascript; charset=utf-8", include_str!("../../../ui/top.js")),
+const FILES: [(&str, &str, &str); 20] = [
+    ("/ui", HTML, include_str!("../../../ui/index.html")),
+    ("/ui/app.js", SCRIPT, include_str!("../../../ui/app.js")),
+    ("/ui/texts.js", SCRIPT, include_str!("../../../ui/texts.js")),
+    ("/ui/top.js", SCRIPT, include_str!("../../../ui/top.js")),
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../../ui/app.css")),
-    ("/ui/keys", "text/html; charset=utf-8", include_str!("../../../ui/keys/index.html")),
+    ("/ui/keys", HTML, include_str!("../../../ui/keys/index.html")),
     ("/ui/keys/keys.css", "text/css; charset=utf-8", include_str!("../../../ui/keys/keys.css")),
-    ("/ui/keys/main.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/main.js")),
-    ("/ui/keys/api.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/api.js")),
-    ("/ui/keys/bytes.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/bytes.js")),
-    ("/ui/keys/dom.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/dom.js")),
-    ("/ui/keys/diff.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/diff.js")),
-    ("/ui/keys/level.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/level.js")),
-    ("/ui/keys/changes.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/changes.js")),
-    ("/ui/keys/value.js", "text/javascript; charset=utf-8", include_str!("../../../ui/keys/value.js")),
+    ("/ui/keys/main.js", SCRIPT, include_str!("../../../ui/keys/main.js")),
+    ("/ui/keys/api.js", SCRIPT, include_str!("../../../ui/keys/api.js")),
+    ("/ui/keys/bytes.js", SCRIPT, include_str!("../../../ui/keys/bytes.js")),
+    ("/ui/keys/dom.js", SCRIPT, include_str!("../../../ui/keys/dom.js")),
+    ("/ui/keys/diff.js", SCRIPT, include_str!("../../../ui/keys/diff.js")),
+    ("/ui/keys/level.js", SCRIPT, include_str!("../../../ui/keys/level.js")),
+    ("/ui/keys/changes.js", SCRIPT, include_str!("../../../ui/keys/changes.js")),
+    ("/ui/keys/value.js", SCRIPT, include_str!("../../../ui/keys/value.js")),
+    ("/ui/keys/protobuf.js", SCRIPT, include_str!("../../../ui/keys/protobuf.js")),
+    ("/ui/keys/kubernetes.js", SCRIPT, include_str!("../../../ui/keys/kubernetes.js")),
+    ("/ui/keys/undo.js", SCRIPT, include_str!("../../../ui/keys/undo.js")),
+    ("/ui/request.js", SCRIPT, include_str!("../../../ui/request.js")),
     ("/ui/icon.svg", "image/svg+xml", include_str!("../../../ui/icon.svg")),
 ];
 
@@ -47,11 +54,21 @@ pub(super) async fn answer(api: &Arc<Api>, path: &str) -> Response<Outgoing> {
     else {
         return text(StatusCode::NOT_FOUND, "404 page not found\n");
     };
-    let mut response = Response::new(Outgoing::Text(Bytes::from_static(contents.as_bytes())));
+    let body = match *kind {
+        HTML => with_relative_urls(contents, path).into(),
+        _ => Bytes::from_static(contents.as_bytes()),
+    };
+    let mut response = Response::new(Outgoing::Text(body));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     // `no-cache` makes the browser load the new files after an upgrade of the node.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     response
+}
+
+/// Makes a page work below a proxy's path prefix. The way to the root depends on whether `path` ends with a slash.
+fn with_relative_urls(html: &str, path: &str) -> String {
+    let root = "../".repeat(path.matches('/').skip(1).count());
+    html.replace("=\"/ui", &format!("=\"{root}ui"))
 }

@@ -52,6 +52,16 @@ pub(crate) struct Revision {
     pub(crate) common: Vec<u8>,
 }
 
+/// Selects a page of [`Changes`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ChangeFilter {
+    pub(crate) after: u64,
+    pub(crate) before: u64,
+    pub(crate) limit: usize,
+    /// Skips the revisions that delete no requested key.
+    pub(crate) only_deletes: bool,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     /// The newest comes first.
@@ -103,12 +113,8 @@ impl Keys {
     }
 
     /// Lists the versions of a key from revisions between `after` and `before`. The last one can be older than the history.
-    pub(in crate::store) fn versions_of(
-        &self,
-        key: &[u8],
-        (after, before): (u64, u64),
-        limit: usize,
-    ) -> Changes {
+    pub(in crate::store) fn versions_of(&self, key: &[u8], filter: ChangeFilter) -> Changes {
+        let ChangeFilter { after, before, limit, only_deletes } = filter;
         let Some(newest) = self.get(key).or_else(|| self.gone.get(key)) else { return Changes::default() };
         let first = self.oldest_watchable();
         let changes = self.changes.of_key(newest, before.saturating_sub(1)).map(|change| &change.new);
@@ -116,13 +122,16 @@ impl Keys {
         let versions = changes.take_while(|version| version.revision() >= first).chain(oldest);
         let mut page = Changes::default();
         let mut bytes = 0;
-        for version in versions.skip_while(|version| version.revision() >= before) {
+        for (steps, version) in versions.skip_while(|version| version.revision() >= before).enumerate() {
             if version.revision() <= after {
                 break;
             }
-            if page.revisions.len() == limit || bytes > PAGE_KEY_BYTES {
+            if page.revisions.len() == limit || steps >= PAGE_STEPS || bytes > PAGE_KEY_BYTES {
                 page.next = Some(version.revision() + 1);
                 break;
+            }
+            if only_deletes && !version.is_tombstone() {
+                continue;
             }
             bytes += key.len();
             page.revisions.push(Revision {
@@ -138,12 +147,8 @@ impl Keys {
     }
 
     /// Lists the revisions between `after` and `before` that have changed a key in `ranges`.
-    pub(in crate::store) fn recent(
-        &self,
-        ranges: &[KeyRange<'_>],
-        (after, before): (u64, u64),
-        limit: usize,
-    ) -> Changes {
+    pub(in crate::store) fn recent(&self, ranges: &[KeyRange<'_>], filter: ChangeFilter) -> Changes {
+        let ChangeFilter { after, before, limit, only_deletes } = filter;
         let first = self.oldest_watchable().max(after.saturating_add(1));
         let last = self.last_change_bound(ranges).min(before.saturating_sub(1));
         let mut page = Changes::default();
@@ -155,8 +160,14 @@ impl Keys {
                 break;
             }
             steps += ranges.len();
+            if only_deletes && self.changes.last_deletion(revision) != revision {
+                continue;
+            }
             if let Some(found) = self.changes_of(revision, ranges) {
                 steps += INSPECTED_CHANGES.min(found.count as usize);
+                if only_deletes && !found.has_deletions {
+                    continue;
+                }
                 bytes += found.listed.iter().map(|(key, _)| key.len()).sum::<usize>();
                 page.revisions.push(found);
             }

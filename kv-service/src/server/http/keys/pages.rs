@@ -4,11 +4,28 @@ use kv_client::browsing::{self as page, Binary, Kind, Number, PREVIEW_BYTES, Pag
 use kv_client::undo;
 use serde::Serialize;
 
+use super::origin::Origin;
 use super::{Query, Read};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::Use;
-use crate::store::{Changes, Level, LevelEntry, Revision, Store, View};
+use crate::store::{ChangeFilter, Changes, Level, LevelEntry, Revision, Store, View};
+
+/// A page as it is sent. The released types lack the fields that only the key browser needs.
+#[derive(Serialize)]
+struct Served<T> {
+    #[serde(flatten)]
+    page: Page<T>,
+    origin: Option<Origin>,
+}
+
+#[derive(Serialize)]
+struct Listing {
+    #[serde(flatten)]
+    level: page::Level,
+    /// Tells lost access from deleted keys, which both leave the level empty.
+    denied: bool,
+}
 
 pub(super) struct Reader<'a> {
     api: &'a Api,
@@ -23,15 +40,16 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn read(&self, read: Read, query: &Query) -> Result<Vec<u8>, Status> {
-        let between = (query.after, query.before);
+        let Query { after, before, limit, only_deletes, .. } = *query;
+        let filter = ChangeFilter { after, before, limit, only_deletes };
         match (read, &query.key) {
-            (Read::Level, _) => Ok(self.level(self.view.level(&query.prefix, &query.from, query.limit))),
+            (Read::Level, _) => Ok(self.level(query)),
             (Read::Changes, None) => {
-                let changes = self.view.changes_of_prefix(&query.prefix, between, query.limit);
+                let changes = self.view.changes_of_prefix(&query.prefix, filter);
                 Ok(self.changes(changes, &query.prefix))
             }
             (Read::Changes, Some(key)) => {
-                let changes = self.view.changes_of_key(key, between, query.limit).map_err(errors::access)?;
+                let changes = self.view.changes_of_key(key, filter).map_err(errors::access)?;
                 Ok(self.changes(changes, key))
             }
             (Read::Value, Some(key)) => self.value(key, query.revision),
@@ -47,10 +65,12 @@ impl<'a> Reader<'a> {
             stale: self.is_stale,
             contents,
         };
-        serde_json::to_vec(&page).expect("texts and numbers are always JSON")
+        serde_json::to_vec(&Served { page, origin: Origin::of(self.api) })
+            .expect("texts and numbers are always JSON")
     }
 
-    fn level(&self, Level { entries, keys, next }: Level) -> Vec<u8> {
+    fn level(&self, query: &Query) -> Vec<u8> {
+        let Level { entries, keys, next } = self.view.level(&query.prefix, &query.from, query.limit);
         let entry = |entry| match entry {
             LevelEntry::Directory { prefix, keys } => page::Entry::Directory { prefix: Binary(prefix), keys },
             LevelEntry::Key { key, meta, value } => page::Entry::Key {
@@ -59,11 +79,9 @@ impl<'a> Reader<'a> {
                 value: preview(&value),
             },
         };
-        self.encode(page::Level {
-            entries: entries.into_iter().map(entry).collect(),
-            keys,
-            next: next.map(Binary),
-        })
+        let level =
+            page::Level { entries: entries.into_iter().map(entry).collect(), keys, next: next.map(Binary) };
+        self.encode(Listing { level, denied: !self.view.can_read_within(&query.prefix) })
     }
 
     fn changes(&self, Changes { revisions, next }: Changes, requested: &[u8]) -> Vec<u8> {

@@ -1,0 +1,35 @@
+//! Describes the node that has served a page, so that the key browser can address its undo commands.
+
+use kv_client::escape::shell_bytes;
+use serde::Serialize;
+
+use crate::server::rpc::Api;
+
+/// Part of every page, because the next request through a proxy or a port forward may reach another cluster.
+#[derive(Serialize)]
+pub(super) struct Origin {
+    cluster_id: String,
+    /// The advertised client address, quoted for a shell. The browser may know only an HTTP proxy's address.
+    endpoint: String,
+    needs_tls: bool,
+    needs_certificate: bool,
+    needs_password: bool,
+}
+
+impl Origin {
+    /// Returns `None` until the node has joined a cluster.
+    pub(super) fn of(api: &Api) -> Option<Self> {
+        let service = &api.service;
+        let access = service.access();
+        let needs_tls = service.parts().advertised.client.is_encrypted();
+        let certified = api.certificate_user().and_then(|name| access.find(name));
+        let logs_in_by_certificate = needs_tls && certified.is_some_and(|(user, _)| user == api.user);
+        Some(Self {
+            cluster_id: service.cluster_id()?.to_string(),
+            endpoint: shell_bytes(service.local().client_address.as_bytes()),
+            needs_tls,
+            needs_certificate: needs_tls && api.connection.has_certificate(),
+            needs_password: access.is_enabled() && !logs_in_by_certificate,
+        })
+    }
+}
