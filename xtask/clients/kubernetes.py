@@ -1,6 +1,7 @@
 """Runs the API server and the controllers of Kubernetes, which keep all objects in kvd."""
 
 import json
+import os
 import subprocess
 import tempfile
 
@@ -15,22 +16,31 @@ REPLICAS = 3
 class ControlPlane:
     """An API server and a controller manager."""
 
-    def __init__(self, folder, stores=nodes.ADDRESSES, controllers=True, flags=()):
+    def __init__(self, folder, stores=nodes.ADDRESSES, controllers=True, flags=(), scheme="http"):
         self.folder, self.port = folder, nodes.free_port()
         self.processes = []
         key, tokens = f"{folder}/accounts.key", f"{folder}/tokens.csv"
         subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, stderr=subprocess.DEVNULL)
         with open(tokens, "w") as file:
             file.write(f"{TOKEN},admin,admin,system:masters\n")
-        self.run("kube-apiserver", "--etcd-servers=" + ",".join(f"http://{node}" for node in stores),
+        self.run("kube-apiserver", "--etcd-servers=" + ",".join(f"{scheme}://{node}" for node in stores),
                  f"--secure-port={self.port}", "--bind-address=127.0.0.1", f"--cert-dir={folder}",
                  f"--token-auth-file={tokens}", "--authorization-mode=RBAC",
                  "--service-cluster-ip-range=10.0.0.0/24", "--service-account-issuer=test",
                  f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}", *flags)
         until("the API server is ready", self.is_ready, START_LIMIT)
         if controllers:
-            self.run("kube-controller-manager", f"--kubeconfig={self.settings()}", "--secure-port=0",
-                     "--use-service-account-credentials=false", f"--service-account-private-key-file={key}")
+            self.start_controllers()
+
+    def start_controllers(self, *flags):
+        self.run("kube-controller-manager", f"--kubeconfig={self.settings()}", "--secure-port=0",
+                 "--use-service-account-credentials=false",
+                 f"--service-account-private-key-file={self.folder}/accounts.key", *flags)
+
+    def stop_controllers(self):
+        controllers = self.processes.pop(1)
+        controllers.terminate()
+        controllers.wait(timeout=60)
 
     def run(self, *command):
         self.processes.append(subprocess.Popen(command))
@@ -48,8 +58,10 @@ class ControlPlane:
             "contexts": [{"name": "test", "context": context}],
             "current-context": "test",
         }
-        with open(path, "w") as file:
+        # A controller manager that is starting must not read a half-written file.
+        with tempfile.NamedTemporaryFile("w", dir=self.folder, delete=False) as file:
             json.dump(settings, file)
+        os.replace(file.name, path)
         return path
 
     def kubectl(self, *arguments, check=True):

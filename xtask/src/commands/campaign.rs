@@ -48,6 +48,8 @@ enum Step {
     Installation,
     /// Limits of memory that the kernel enforces
     Memory,
+    /// Undoing a namespace deletion under a real Kubernetes control plane
+    Undo,
     /// Search: the simulator of raft-core
     Consensus,
     /// Search: the simulations of the store and of whole nodes
@@ -81,6 +83,7 @@ impl Step {
             Self::Images => vec![xtask("test images --compile")],
             Self::Installation => vec![xtask("test installation")],
             Self::Memory => vec![xtask("test memory")],
+            Self::Undo => vec![xtask("test undo")],
             Self::Advisories => vec![".ci/deny advisories".to_owned()],
             Self::Features => vec![xtask("lint --feature-sets")],
             Self::Bugs => vec![xtask("bugs --quick"), xtask("bugs --service")],

@@ -184,6 +184,13 @@ pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
     command::status(test.args(compiles.then_some("--compile")))
 }
 
+/// Deletes and restores a Kubernetes namespace of 2,000 objects, in a store of 100,000.
+pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
+    let mut test = Command::new("python3");
+    test.arg("-B").arg(scripts().join("namespace_undo_test.py")).arg("--fill=100000").arg(bin_dir);
+    command::status(test.args([installed("etcd-3.5")?, installed("kubernetes")?]))
+}
+
 /// Builds a release, and tests its files outside the repository.
 pub(crate) fn run_installation() -> Result<ExitCode> {
     let mut test = workspace::command("python3");

@@ -21,6 +21,8 @@ pub(super) enum Suite {
     Images,
     /// Clusters under cgroup memory limits. Needs Docker, 30 minutes and 40 GB of disk
     Memory,
+    /// Undoing a namespace deletion under a real Kubernetes control plane. Needs 15 minutes
+    Undo,
     /// The program in docs/library.md, built from the last commit
     Library,
     /// Every release artifact, and cargo install. Needs Docker
@@ -106,7 +108,7 @@ impl SuiteArgs {
         let builds_its_own =
             matches!(suite, None | Some(Suite::Library | Suite::Installation | Suite::Packages));
         if self.bin_dir.is_some() && builds_its_own {
-            return Err("--bin-dir needs the clients, upgrade, conformance, images or memory suite");
+            return Err("--bin-dir needs the clients, upgrade, conformance, images, memory or undo suite");
         }
         Ok(suite)
     }
@@ -118,6 +120,7 @@ impl SuiteArgs {
             Suite::Conformance => conformance::run(&self.binaries()?),
             Suite::Images => clients::run_images(&self.binaries()?, self.compile),
             Suite::Memory => clients::run_memory(&self.binaries()?),
+            Suite::Undo => clients::run_undo(&self.binaries()?),
             Suite::Library => library::run(),
             Suite::Installation => clients::run_installation(),
             Suite::Packages => crate_files::run(),
@@ -146,7 +149,8 @@ mod tests {
 
     #[test]
     fn each_released_flag_selects_the_suite_of_its_name() {
-        for suite in Suite::value_variants() {
+        // The undo suite never had a flag.
+        for suite in Suite::value_variants().iter().filter(|suite| **suite != Suite::Undo) {
             let name = suite.to_possible_value().unwrap().get_name().to_owned();
             for line in [format!("--{name}"), name] {
                 assert_eq!(parse(&line).unwrap().suite.selected(), Ok(Some(*suite)), "{line}");
