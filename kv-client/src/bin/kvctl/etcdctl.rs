@@ -18,7 +18,7 @@ pub(crate) fn is_requested(words: &[OsString]) -> bool {
     words.iter().take_while(|word| *word != "--").any(|word| word == "--etcdctl")
 }
 
-/// Replaces the variables of `kvctl` by those of `etcdctl`. Flags keep their priority.
+/// Replaces the variables of `kvctl` by those of `etcdctl`, and accepts its certificate flags. Flags keep their priority.
 pub(crate) fn with_variables(command: Command) -> Command {
     let url = |text: &str| endpoint(&without_tls(trim(text))).map(|_| trim(text).to_owned());
     let variables = [
@@ -29,7 +29,11 @@ pub(crate) fn with_variables(command: Command) -> Command {
         ("timeout", "ETCDCTL_COMMAND_TIMEOUT"),
         ("endpoints", "ETCDCTL_ENDPOINTS"),
     ];
-    let command = command.mut_arg("endpoints", |flag| flag.default_value("127.0.0.1:2379").value_parser(url));
+    let command = command
+        .mut_arg("endpoints", |flag| flag.default_value("127.0.0.1:2379").value_parser(url))
+        .mut_arg("tls_ca", |flag| flag.alias("cacert"))
+        .mut_arg("tls_cert", |flag| flag.alias("cert"))
+        .mut_arg("tls_key", |flag| flag.alias("key"));
     variables.into_iter().fold(command, |command, (id, name)| {
         // As in etcdctl, an empty variable has no effect.
         command.mut_arg(id, |flag| flag.env(variable(name).map(|_| name)).hide_env_values(true))

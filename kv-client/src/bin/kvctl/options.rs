@@ -37,7 +37,7 @@ pub(crate) struct Global {
     pub(crate) endpoints_only: bool,
     /// Connect as etcdctl does: default to port 2379, and read ETCDCTL_ENDPOINTS, _CACERT, _CERT, _KEY,
     /// _INSECURE_SKIP_TLS_VERIFY, _USER, _PASSWORD and _COMMAND_TIMEOUT instead of the KV_… environment
-    /// variables
+    /// variables. Also accept --cacert, --cert and --key
     #[arg(long, global = true)]
     pub(crate) etcdctl: bool,
     #[command(flatten)]
