@@ -1,12 +1,16 @@
-"""Starts kvd with the command lines and the certificates that kubeadm generates, and sends its probes."""
+"""Starts kvd with the command lines and the certificates that kubeadm generates, and sends its probes.
+
+The first three members take over from the real etcd.
+"""
 
 import json
 import re
+import shlex
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from machines import Machine, assignments, network, until
+from machines import Machine, assignments, network, program, until
 from switching import MANUAL
 
 IMAGE = dict(
@@ -19,6 +23,15 @@ GET = """import http.client, sys
 connection = http.client.HTTPConnection(sys.argv[1], timeout=15)
 connection.request("GET", sys.argv[2])
 print(connection.getresponse().status, end="")"""
+
+# Warnings about the test machine, and about a peer that starts later.
+CIRCUMSTANCES = re.compile(r"slow|(took|busy for) \d|CPU time|peer unreachable")
+
+
+def for_etcd_3_5(text):
+    """Spells the flags as kubeadm does for that version."""
+    text = text.replace("--feature-gates=InitialCorruptCheck", "--experimental-initial-corrupt-check")
+    return text.replace("--watch-progress", "--experimental-watch-progress")
 
 
 class Node(Machine):
@@ -99,6 +112,45 @@ def join(new, member, authority):
     assert status["Status"]["header"]["member_id"] == learner["ID"], status
 
 
+def take_over(nodes):
+    for node in nodes:
+        flags = map(for_etcd_3_5, node.container["command"][1:])
+        node.process = node.start([str(program("etcd")), *flags], {})
+    for node in nodes:
+        node.passes_probes()
+        node.run(*CLIENT, "put", node.name, "written")
+    command = nodes[0].container["command"]
+    for words in (command, map(for_etcd_3_5, command)):
+        checked = nodes[0].attempt("kvd", "config", *words)
+        assert checked.returncode == 0 and "warning" not in checked.stderr, checked.stderr
+    for node in nodes:
+        node.process.kill()
+        node.process.wait()
+        node.log.unlink()
+    for node in nodes:
+        node.boot()
+    for node in nodes:
+        node.passes_probes()
+        for line in map(json.loads, node.log.read_text().splitlines()):
+            assert line["level"] == "info" or CIRCUMSTANCES.search(line["msg"]), line
+            assert "empty the" not in line["msg"], line
+
+
+def use_kvctl(node):
+    kvctl = ["kvctl", "--etcdctl", *CLIENT[1:]]
+    assert node.run(*kvctl, "status").count("follower") == 2
+    # A busy test machine gives the doctor something to report.
+    doctor = node.attempt(*kvctl, "doctor")
+    assert doctor.returncode in (0, 1) and not doctor.stderr and "certificate" not in doctor.stdout, doctor
+    revision = json.loads(node.run(*CLIENT, "del", "m1", "--write-out=json"))["header"]["revision"]
+    plan = node.attempt(*kvctl, "undo", "m1", f"--rev={revision - 1}", "--plan-dir=/var/lib/plans")
+    [apply] = re.findall("to apply this plan: (.*)", plan.stdout + plan.stderr)
+    node.run(*shlex.split(apply))
+    files = {"CACERT": "ca.crt", "CERT": "server.crt", "KEY": "server.key"}
+    variables = [f"ETCDCTL_{name}={PKI}/etcd/{file}" for name, file in files.items()]
+    assert "m1" in node.run("env", *variables, "kvctl", "--etcdctl", "ls")
+
+
 def main(folder):
     *nodes, authority = (Node(folder, number) for number in range(1, 6))
     founders, fourth = nodes[:3], nodes[3]
@@ -107,11 +159,8 @@ def main(folder):
     cluster = ",".join(f"{node.name}=https://{node.address}:2380" for node in founders)
     with ThreadPoolExecutor() as threads:
         list(threads.map(lambda node: node.generate(authority, {"initial-cluster": cluster}), founders))
-    for node in founders:
-        node.boot()
-    for node in founders:
-        node.passes_probes()
-        node.run(*CLIENT, "put", node.name, "written")
+    take_over(founders)
+    use_kvctl(founders[0])
     assert nodes[0].attempt(*ETCDCTL, "--command-timeout=1s", "get", "m1").returncode != 0, "no certificate"
     assert nodes[0].probe("liveness", "/v3/kv/range") == "404", "the port of the probes serves no data"
 

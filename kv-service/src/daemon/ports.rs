@@ -130,6 +130,14 @@ fn warn_of_strangers(peer: &Port, trusts_clients: bool) {
              (etcd's --peer-trusted-ca-file)"
         );
     } else if trusts_clients && peer.tls.servers != Servers::Node && !peer.has_allowed_names() {
+        if peer.has_own_urls && peer.tls.dial_identity.is_none() {
+            // This is how kubeadm sets up etcd. Its clients have client-only certificates, which the peer port rejects.
+            tracing::info!(
+                "clients and members share a CA, so the peer port accepts its server certificates and rejects \
+                 client-only ones; --peer-allowed-cn (etcd's --peer-cert-allowed-cn) restricts the port further"
+            );
+            return;
+        }
         let which = if peer.tls.dial_identity.is_some() { "" } else { " that is also valid for servers" };
         tracing::warn!(
             "clients and nodes have the same authority, so a client's certificate{which} can open the peer port: use \

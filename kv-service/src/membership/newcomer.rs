@@ -13,7 +13,7 @@ use super::claim::claim;
 use super::restored::Seed;
 use crate::config::Profile;
 use crate::node::StartError;
-use crate::node::bootstrap::{Contacts, Decision, Facts, Folder, Herald, Introduction, Note, decide};
+use crate::node::bootstrap::{Contacts, Decision, Facts, Folder, Herald, Introduction, Note, Origin, decide};
 use crate::node::data_folder::{DataFolder, Peers, error_sinks};
 
 /// A starting node, with its peer port.
@@ -78,7 +78,12 @@ impl<F: Fs> Start<'_, F> {
         let words = self.profile.words();
         let own = &Introduction::of(local);
         let dir = self.folder.path();
-        let mut herald = Herald::new(self.note, words, matches!(folder, Folder::Restored { .. }));
+        let origin = match folder {
+            Folder::Restored { .. } if own.has_takeover_token() => Origin::Takeover,
+            Folder::Restored { .. } => Origin::Restore,
+            _ => Origin::Flags,
+        };
+        let mut herald = Herald::new(self.note, words, origin);
         let decided = async {
             loop {
                 match decide(Facts { rules, own, folder, answers: &contacts.answers, waited: Duration::ZERO })

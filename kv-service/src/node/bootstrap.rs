@@ -29,12 +29,16 @@ pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, Reservation};
 pub(crate) use decision::{Decision, Facts, Folder, LONE_FOUNDER_WAIT, decide};
 pub(crate) use introduction::{Introduction, Statement};
 pub(crate) use member::{look_ahead, resume};
+pub(crate) use reason::Origin;
 use reason::Reason;
 pub(crate) use rules::Rules;
 pub(crate) use survivors::{Ended, RecoveredLearner, SurvivorSearch};
 
 /// The interval at which a node logs again why it still waits.
 const REMINDER: Duration = Duration::from_secs(5);
+
+/// Members drop connections while they finish a takeover and load the store, so for this long, silence is no failure.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
 
 /// Publishes the reason why this node does not serve requests. The node's status shows the reason. The value
 /// is `None` while the node serves requests.
@@ -61,7 +65,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: Node
     let began = Instant::now();
     let mut contacts = Contacts::new(&connector, &local, own.others().cloned().collect());
     let mut observed = node.observe();
-    let mut herald = Herald::new(note, words, false);
+    let mut herald = Herald::new(note, words, Origin::Flags);
     let mut first_caller = None;
     loop {
         // A caller counts even after its calls have ended, because they also end when its cluster removes the member.
@@ -107,21 +111,27 @@ async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configurati
 pub(crate) struct Herald<'a> {
     note: &'a Note,
     words: &'a Words,
-    is_restored: bool,
+    origin: Origin,
+    began: Instant,
     last: Option<(Reason, Instant)>,
 }
 
 impl<'a> Herald<'a> {
-    pub(crate) const fn new(note: &'a Note, words: &'a Words, is_restored: bool) -> Self {
-        Self { note, words, is_restored, last: None }
+    pub(crate) fn new(note: &'a Note, words: &'a Words, origin: Origin) -> Self {
+        Self { note, words, origin, began: Instant::now(), last: None }
     }
 
     pub(crate) fn tell(&mut self, reason: Reason) {
+        let is_switching = self.origin == Origin::Takeover && self.began.elapsed() < TAKEOVER_GRACE;
+        let reason = match reason {
+            Reason::Silent { address, .. } if is_switching => Reason::Asking { address },
+            reason => reason,
+        };
         let is_repeated = match &self.last {
             Some((last, at)) if *last == reason && at.elapsed() < REMINDER => return,
             last => last.as_ref().is_some_and(|(last, _)| *last == reason),
         };
-        let text = reason.explain(self.words, self.is_restored);
+        let text = reason.explain(self.words, self.origin);
         let still = if is_repeated { "still " } else { "" };
         // A silent node is usual at first, because the nodes do not start at the same moment.
         match reason.is_usual() || !is_repeated && matches!(reason, Reason::Silent { .. }) {

@@ -69,7 +69,7 @@ async fn a_node_starts_from_flags_then_from_a_file_and_then_from_the_translation
         ("advertise-client-urls", &clients),
         ("listen-peer-urls", &peers),
         ("initial-advertise-peer-urls", &peers),
-        ("snapshot-count", "10000"),
+        ("max-wals", "5"),
     ];
     let flags = settings.map(|(name, value)| format!("-{name}={value}"));
     let file = settings.map(|(name, value)| format!("{name}: {value}\n")).concat();
@@ -77,7 +77,7 @@ async fn a_node_starts_from_flags_then_from_a_file_and_then_from_the_translation
         |node: &mut Node, command: &mut Command| node.spawn(command.env("KV_LOG_SEGMENT", "1MiB")).unwrap();
     start(node, etcd().args(&flags).env("KV_TLS_CA", "meant for kvctl"));
     eventually("a write", async || node.own_client().put(b"a", b"1").await.ok()).await;
-    assert_eq!(node.log().lines().filter(|line| line.contains("ignoring flag --snapshot-count")).count(), 1);
+    assert_eq!(node.log().lines().filter(|line| line.contains("ignoring flag --max-wals")).count(), 1);
     let printed = output(etcd().arg("--version"), 0);
     let version = printed.lines().next().unwrap().strip_prefix("etcd Version: ").unwrap();
     let page = exchange(&TcpConnector, &node.client, &request("GET", "/version", b"", b""), PATIENCE).await;

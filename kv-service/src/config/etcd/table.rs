@@ -1,8 +1,8 @@
-//! Every flag of etcd 3.5 to 3.7, and what `kvd` does with it. The help and the manual come from this table.
+//! Every flag of etcd 3.4 to 3.7, and what `kvd` does with it. The help and the manual come from this table.
 //!
 //! Invariant (restrictions hold): a flag that restricts access is honoured or refused, and never ignored.
 
-use Treatment::{Converted, Ignored, IgnoredIfOn, Refused, RefusedAtFirst, Same};
+use Treatment::{Converted, Ignored, IgnoredIfOn, Refused, RefusedAtFirst, Same, Unneeded};
 
 use super::syntax::Kind::{self, Choice, Number, Obsolete, Signed, Switch, Text, Time};
 
@@ -12,6 +12,8 @@ pub(super) enum Treatment {
     Same(&'static str),
     /// The translation has code for the flag, with the described effect.
     Converted(&'static str),
+    /// The node achieves the flag's purpose anyway, so there is nothing to warn about.
+    Unneeded(&'static str),
     /// The node logs the reason, and starts.
     Ignored(&'static str),
     /// Like `Ignored`, for a missing feature. The value `false` causes no line in the log.
@@ -28,6 +30,7 @@ impl Treatment {
         match self {
             Same(setting) => ("honoured", format!("sets `--{setting}`")),
             Converted(effect) => ("honoured", effect.into()),
+            Unneeded(reason) => ("not needed", reason.into()),
             Ignored(reason) | IgnoredIfOn(reason) => ("ignored", reason.into()),
             Refused(reason) => ("refused", reason.into()),
             RefusedAtFirst(reason) => ("refused with an empty data directory", reason.into()),
@@ -62,7 +65,8 @@ pub(super) fn help() -> String {
     let mut text = "Run a kvd node with etcd's flags, environment variables and config file\n\n\
         Usage: kvd etcd [FLAGS], or etcd [FLAGS] if the binary is installed under that name\n\n\
         Every flag --some-name can also be set with the environment variable ETCD_SOME_NAME. The flags are\n\
-        translated into kvd run settings; kvd config etcd [FLAGS] prints the result.\n\n"
+        translated into kvd run settings; kvd config etcd [FLAGS] prints the result, and\n\
+        kvd config etcd --preflight [FLAGS] makes a dry run of the migration.\n\n"
         .to_owned();
     for (flags, treatment) in TABLE {
         text.extend(flags.iter().map(|(name, _)| format!("  --{name}\n")));
@@ -173,6 +177,7 @@ const TABLE: &[Group] = &[
         &[("log-level", Choice(&["debug", "info", "warn", "error", "dpanic", "panic", "fatal"]))],
         Converted("sets `--log`"),
     ),
+    (&[("debug", Switch)], Converted("sets `--log` to `debug`, whatever `--log-level` says")),
     (
         &[("log-format", Choice(&["json", "console"]))],
         Converted(
@@ -237,9 +242,9 @@ const TABLE: &[Group] = &[
             "sets `--etcd-wal-dir`, which is used only for a takeover; kvd keeps its own log in the data directory",
         ),
     ),
+    (&[("snapshot-count", Number)], Unneeded("kvd takes snapshots by the size of the log")),
     (
         &[
-            ("snapshot-count", Number),
             ("max-snapshots", Number),
             ("max-wals", Number),
             ("snapshot-catchup-entries", Number),
@@ -252,6 +257,7 @@ const TABLE: &[Group] = &[
             ("backend-batch-interval", Time),
             ("backend-batch-limit", Signed),
             ("backend-bbolt-freelist-type", Text),
+            ("experimental-backend-bbolt-freelist-type", Text),
             ("bootstrap-defrag-threshold-megabytes", Number),
             ("experimental-bootstrap-defrag-threshold-megabytes", Number),
             ("compaction-batch-limit", Signed),
@@ -275,7 +281,7 @@ const TABLE: &[Group] = &[
             ("compact-hash-check-time", Time),
             ("experimental-compact-hash-check-time", Time),
         ],
-        Ignored("kvd always verifies its files, and compares the states of the members"),
+        Unneeded("kvd always verifies its files, and compares the states of the members"),
     ),
     (
         &[
@@ -317,7 +323,7 @@ const TABLE: &[Group] = &[
     (&[("self-signed-cert-validity", Number)], Ignored("kvd creates a new certificate at each start")),
     (&[("bcrypt-cost", Number)], Converted("sets `--bcrypt-cost`; default 10, at most 16")),
     (
-        &[("log-outputs", Text)],
+        &[("log-outputs", Text), ("log-output", Text)],
         Converted("sets `--log-to`; `default` and `systemd/journal` mean standard error"),
     ),
     (
@@ -326,7 +332,7 @@ const TABLE: &[Group] = &[
             "kvd rotates no file, so with this rotation it logs to standard error instead of the file",
         ),
     ),
-    (&[("logger", Text)], Ignored("kvd has one logger")),
+    (&[("logger", Text), ("log-package-levels", Text)], Ignored("kvd has one logger")),
     (
         &[
             ("warning-unary-request-duration", Time),

@@ -117,6 +117,12 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
         ("--bcrypt-cost=4", "bcrypt-cost = 4"),
         ("--bcrypt-cost=20", "is 20 (expected 4 to 16): using 16"),
         ("--bcrypt-cost=0", "bcrypt-cost = 10"),
+        ("--debug --log-level=warn", "log = debug"),
+        ("--debug=false", "log = info"),
+        ("--log-output=stdout", "log-to = [stdout]"),
+        ("--log-package-levels=etcdmain=DEBUG", "ignoring flag --log-package-levels"),
+        ("--experimental-backend-bbolt-freelist-type=map", "tunes etcd's database"),
+        ("--feature-gates=InitialCorruptCheck=true,SetMemberLocalAddr=true", "ignoring flag --feature-gates"),
         ("--log-level=fatal", "log = error"),
         ("--log-outputs=default,stdout,/a.log", "log-to = [stderr, stdout, /a.log]"),
         ("--log-outputs=/a.log --enable-log-rotation", "log-to = [stderr]"),
@@ -314,7 +320,7 @@ fn the_table_names_existing_settings_and_ignores_no_restriction() {
             ["allowed", "crl", "auth", "cipher", "tls-m", "whitelist", "cors", "trusted", "listen"];
         match flag.treatment {
             Treatment::Same(setting) => assert!(settings.contains(setting), "{flag:?}"),
-            Treatment::Ignored(_) => {
+            Treatment::Ignored(_) | Treatment::Unneeded(_) => {
                 assert!(!restricts.iter().any(|part| flag.name.contains(part)), "{flag:?}")
             }
             _ => {}
@@ -369,6 +375,15 @@ proptest! {
         if let Err(text) = config(&format!("--{}={value}", flag.name)) {
             prop_assert!(text.contains("--") || text.contains("TLS"), "{}", text);
         }
+    }
+}
+
+#[test]
+fn the_tuning_flags_of_kubeadm_get_no_note() {
+    for check in ["--experimental-initial-corrupt-check=true", "--feature-gates=InitialCorruptCheck=true"] {
+        let flags = [check.into(), "--snapshot-count=10000".into()];
+        let notes = translate(&flags, &[]).unwrap().notes;
+        assert!(notes.is_empty(), "{notes:?}");
     }
 }
 

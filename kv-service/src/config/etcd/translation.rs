@@ -152,7 +152,10 @@ impl Translation {
             match flag.treatment {
                 Treatment::Same(setting) if flag.kind != Kind::Switch => self.set(setting, text, origin),
                 Treatment::Same(setting) if text == "true" => self.enable(setting, origin),
-                Treatment::Same(_) | Treatment::Converted(_) => {}
+                Treatment::Same(_) | Treatment::Converted(_) | Treatment::Unneeded(_) => {}
+                // This is etcd 3.6's spelling of `--experimental-initial-corrupt-check`.
+                Treatment::Ignored(_)
+                    if flag.name == "feature-gates" && text == "InitialCorruptCheck=true" => {}
                 Treatment::IgnoredIfOn(_) if text == "false" => {}
                 Treatment::Ignored(reason) | Treatment::IgnoredIfOn(reason) => {
                     self.notes.push(format!("ignoring {origin}: {reason}"))
@@ -383,6 +386,9 @@ impl Translation {
             level => level,
         };
         self.set("log", level, given.origin("log-level"));
+        if given.is_on("debug") {
+            self.set("log", "debug", given.origin("debug"));
+        }
         let format = if given.text("log-format") == Some("console") { "human" } else { "json" };
         self.set("log-format", format, given.origin("log-format"));
         let rotates = given.is_on("enable-log-rotation");
@@ -392,8 +398,9 @@ impl Translation {
             _ if rotates => "stderr".to_owned(),
             _ => output.trim_start_matches("file://").to_owned(),
         };
-        let outputs: Vec<_> = given.list("log-outputs").into_iter().map(output).collect();
-        self.set_list("log-to", &outputs, given.origin("log-outputs"));
+        let flag = if given.contains("log-outputs") { "log-outputs" } else { "log-output" };
+        let outputs: Vec<_> = given.list(flag).into_iter().map(output).collect();
+        self.set_list("log-to", &outputs, given.origin(flag));
         let warnings = table::flags().filter(|flag| flag.name.contains("warning-"));
         let times = warnings.filter_map(|flag| Some((duration(given.text(flag.name)?)?, flag.name)));
         if let Some((time, flag)) = times.filter(|(time, _)| !time.is_zero()).min() {

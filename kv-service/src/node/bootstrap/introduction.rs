@@ -117,6 +117,11 @@ impl Introduction {
         self.statements.iter().find(|statement| matches!(statement, Statement::Token(_)))
     }
 
+    /// Whether the node has the kind of token with which the members of a takeover form their cluster.
+    pub(crate) fn has_takeover_token(&self) -> bool {
+        matches!(self.token(), Some(Statement::Token(quoted)) if quoted.starts_with("\"etcd "))
+    }
+
     pub(crate) fn has_left(&self, cluster_id: ClusterId) -> bool {
         self.statements.contains(&Statement::Ancestor(cluster_id))
     }

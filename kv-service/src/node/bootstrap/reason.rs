@@ -11,6 +11,18 @@ use crate::node::StartError;
 use crate::node::data_folder::superseded_file;
 use crate::node::remedies::{PUT_BACK, Words};
 
+/// Where a waiting node got its member list, which determines how to correct that list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Flags,
+    Restore,
+    /// The data directories hold the only copies of the data, so no remedy may empty them.
+    Takeover,
+}
+
+/// The remedy for a takeover that cannot finish.
+const ROLL_BACK: &str = "keep every data directory and see \"Go back to etcd\" in the manual";
+
 /// Why a node does not serve yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
@@ -89,14 +101,23 @@ impl Reason {
         matches!(self, Self::Expected { .. } | Self::Asking { .. } | Self::Listening | Self::Founder { .. })
     }
 
-    /// A restored node has its list from the restore, and not from the flags of its start.
-    pub(super) fn explain(&self, words: &Words, is_restored: bool) -> String {
-        let correct = match is_restored {
-            true => "empty the folders, and restore all members again with a corrected --initial-cluster"
-                .to_owned(),
-            false => format!("correct {} on every node", words.list),
+    pub(super) fn explain(&self, words: &Words, origin: Origin) -> String {
+        let correct = match origin {
+            Origin::Restore => {
+                "empty the folders, and restore all members again with a corrected --initial-cluster"
+                    .to_owned()
+            }
+            Origin::Flags => format!("correct {} on every node", words.list),
+            Origin::Takeover => ROLL_BACK.to_owned(),
         };
         match self {
+            Self::NotRestored { address } | Self::OtherStatements { address, .. }
+                if origin == Origin::Takeover =>
+            {
+                format!(
+                    "the node at {address} is not part of this takeover: start it with its own data, or {correct}"
+                )
+            }
             Self::Asking { address } => format!("the node listed as {address} has not answered yet"),
             Self::Silent { address, why } => {
                 format!("the node listed as {address} does not answer ({why}): start it, or {correct}")
@@ -290,4 +311,20 @@ pub(super) fn outlived(words: &Words, Survivor { peer, address, cluster_id, .. }
          empty folder, and {}",
         words.add_new
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_restore_gets_the_advice_to_empty_a_directory() {
+        let address = || "a:2380".to_owned();
+        let silent = Reason::Silent { address: address(), why: "refused".to_owned() };
+        for reason in [silent, Reason::NotRestored { address: address() }] {
+            assert!(reason.explain(Words::ETCD, Origin::Restore).contains("empty"));
+            let text = reason.explain(Words::ETCD, Origin::Takeover);
+            assert!(text.ends_with(ROLL_BACK) && !text.contains("empty"), "{text}");
+        }
+    }
 }
