@@ -9,7 +9,6 @@ import ipaddress
 import json
 import os
 import re
-import shlex
 import shutil
 import sys
 import time
@@ -124,15 +123,9 @@ class Container:
         run(f"{private('docker run -d')} {place} {variables} {image}")
 
     def run(self, command):
-        """Runs a command of the rollback. Unless it needs the image, a container takes the place of root."""
-        if "kvd snapshot" in command or command.startswith("etcdutl"):
-            command = "\n".join([*manual("etcd.md", "Go back to etcd")[-1], command])
-        else:
-            variables = " ".join(f"-e {name}" for name in self.settings)
-            directory = f"-v {self.scratch}:{self.scratch} -w {self.scratch}"
-            root = private(f"docker run --rm {variables} {directory} {OWN}-tools")
-            command = f"{root} sh -c {shlex.quote(command)}"
-        return run(command, self.scratch, **self.settings)
+        """Runs a command of the rollback, with the manual's shell function for Docker."""
+        [function] = manual("etcd.md", "Go back to etcd")[2]
+        return run(f"{function}\n{command}", self.scratch, **self.settings)
 
 
 def fixed_addresses():

@@ -12,26 +12,13 @@ import urllib.request
 from etcd_cluster import answers
 from etcd_json import Server, until
 from going_back import go_back
+from killer import build_killer, killed_at
 from members import Member, cluster, files
 from random_requests import Requests
 from restore_test import compare, write
 from switching import Site, address
 
 KVD = "kvd etcd"
-# Each step of a takeover ends with an fsync.
-KILLER = """
-#include <signal.h>
-#include <stdlib.h>
-#include <sys/syscall.h>
-#include <unistd.h>
-static int calls;
-static int count(long call, int file) {
-    if (__sync_add_and_fetch(&calls, 1) == atoi(getenv("KILL_AT_FSYNC"))) kill(getpid(), SIGKILL);
-    return syscall(call, file);
-}
-int fsync(int file) { return count(SYS_fsync, file); }
-int fdatasync(int file) { return count(SYS_fdatasync, file); }
-"""
 # A takeover makes about this many.
 FSYNCS = 60
 
@@ -112,7 +99,7 @@ def interrupt(members, victim, fsync):
     """Returns whether kvd has served."""
     others = [member for member in members if member is not victim]
     start(others, KVD)
-    start([victim], f"env LD_PRELOAD=./killer.so KILL_AT_FSYNC={fsync} {KVD}")
+    start([victim], killed_at(fsync, KVD))
     until("the member is killed or serves", lambda: not runs(victim) or answers(address(victim.settings)), 60)
     # The others take all steps that they can take alone.
     time.sleep(1)
@@ -139,9 +126,9 @@ def returns_from_etcd(members, expected, has_served):
     completes(members, expected)
 
 
-def goes_back_without(members, absent, expected):
+def goes_back_without(members, absent, expected, chance):
     present = [member for member in members if member is not absent]
-    go_back(present, absent=1)
+    go_back(present, kills=chance)
     assert start_etcd(present) == present
     assert [member.state() for member in present] == [expected] * 2
     # The absent member cannot serve beside etcd.
@@ -152,11 +139,7 @@ def goes_back_without(members, absent, expected):
 
 
 def a_kill_at_each_step(site, chosen):
-    subprocess.run(
-        ["cc", "-shared", "-fPIC", "-xc", "-", "-o", site.folder / "killer.so"],
-        input=KILLER.encode(),
-        check=True,
-    )
+    build_killer(site)
     members, expected = killed_etcd(site)
     original = Disks(members, "original")
     for victim, fsyncs in chosen(members):
@@ -169,7 +152,7 @@ def a_kill_at_each_step(site, chosen):
             interrupted.put_back()
             returns_from_etcd(members, expected, has_served)
             interrupted.put_back()
-            goes_back_without(members, victim, expected)
+            goes_back_without(members, victim, expected, random.Random(fsync))
             if has_served:
                 break
 

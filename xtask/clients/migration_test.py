@@ -12,6 +12,7 @@ import time
 
 from etcd_json import encode, until
 from going_back import go_back
+from killer import build_killer
 from members import Member
 from restore_test import seeds
 from switching import Site, address
@@ -172,7 +173,8 @@ def migrate(site, seed):
 
     for member in members:
         member.stop()
-    go_back(members)
+    build_killer(site)
+    go_back(members, kills=chance)
     for member in members:
         member.server = "etcd"
         member.start()

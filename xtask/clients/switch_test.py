@@ -104,7 +104,7 @@ def switch_and_return(site, switch):
     until("etcd answers again", lambda: all(map(answers, servers)))
     assert len(written) == 3 and all(keys(server) == written for server in servers)
     site.run("etcdctl put d back", client)
-    assert not machines[0].paste(blocks("Go back to etcd")[2]), "a second run replaces the data"
+    assert not machines[0].paste(blocks("Go back to etcd")[1]), "etcd is running"
     assert [Server(server).revision() for server in servers] == [6, 6, 6]
 
     written = keys(servers[0])

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, BufWriter};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -60,21 +60,14 @@ pub fn convert(
     conversion: &Conversion,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
     let failed = |source| BackupError::Output { path: path.to_owned(), source };
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    check_path(backup.path(), path, &folder.canonicalize().map_err(failed)?)?;
+    let folder = checked_directory(backup.path(), path)?;
     let too_large = |source| BackupError::Read { path: backup.path().to_owned(), source };
     let contents = match conversion {
-        Conversion::ToKvd => Contents::of(backup.store.freeze()),
-        Conversion::ToEtcd { root_password } => {
-            // etcd's format needs the keys sorted by revision.
-            let order_bytes = backup.store.stats().keys * size_of::<usize>() as u64;
-            Allowance::new(0).consume(order_bytes).map_err(too_large)?;
-            etcd::contents(&backup.store, root_hash(backup, root_password.as_ref())?)
-        }
+        Conversion::ToKvd => Contents::of(backup.store.freeze()).map_err(failed)?,
+        Conversion::ToEtcd { root_password } => etcd_contents(backup, root_password.as_ref(), path)?,
     };
-    let contents = contents.map_err(failed)?;
     Allowance::reserve_files(folder, contents.length()).map_err(too_large)?;
-    write_file(&contents, path, folder).map_err(failed)?;
+    write_file(path, folder, |out| format::write(&contents, out))?;
     let (name, length) = (printable(&path.to_string_lossy()).into_owned(), contents.length());
     Ok(match conversion {
         Conversion::ToKvd => format!("{name}: written as a backup of kvd, with {length} bytes"),
@@ -83,6 +76,28 @@ pub fn convert(
             advice(backup, length, root_password.is_some())
         ),
     })
+}
+
+/// Prepares an etcd snapshot for the file `path`.
+pub(crate) fn etcd_contents(
+    backup: &Backup,
+    root_password: Option<&Secret>,
+    path: &Path,
+) -> Result<Contents, BackupError> {
+    // etcd's format needs the keys sorted by revision.
+    let order_bytes = backup.store.stats().keys * size_of::<usize>() as u64;
+    let too_large = |source| BackupError::Read { path: backup.path().to_owned(), source };
+    Allowance::new(0).consume(order_bytes).map_err(too_large)?;
+    etcd::contents(&backup.store, root_hash(backup, root_password)?)
+        .map_err(|source| BackupError::Output { path: path.to_owned(), source })
+}
+
+/// Checks the path of an output file, and returns its directory.
+pub(crate) fn checked_directory<'a>(source: &Path, path: &'a Path) -> Result<&'a Path, BackupError> {
+    let failed = |source| BackupError::Output { path: path.to_owned(), source };
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    check_path(source, path, &folder.canonicalize().map_err(failed)?)?;
+    Ok(folder)
 }
 
 /// Refuses a path in the source, and a path at which a rename would replace a pipe, a device or a link.
@@ -124,22 +139,41 @@ fn root_hash(backup: &Backup, password: Option<&Secret>) -> Result<Option<Passwo
     Err(BackupError::Options { reason })
 }
 
-fn write_file(contents: &Contents, path: &Path, folder: &Path) -> io::Result<()> {
+/// Atomically creates or replaces a private file. `write` must flush.
+pub(crate) fn write_file(
+    path: &Path,
+    folder: &Path,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> Result<(), BackupError> {
+    let failed = |source| BackupError::Output { path: path.to_owned(), source };
     // The name is fixed, so that the next run removes what an interrupted one has left.
     let unfinished = path.with_added_extension("kvd-unfinished");
     _ = fs::remove_file(&unfinished);
-    let file = File::options().write(true).create_new(true).mode(FILE_MODE).open(&unfinished)?;
-    format::write(contents, BufWriter::with_capacity(BUFFER_BYTES, &file))
+    let file =
+        File::options().write(true).create_new(true).mode(FILE_MODE).open(&unfinished).map_err(failed)?;
+    write(&mut BufWriter::with_capacity(BUFFER_BYTES, &file))
         .and_then(|()| file.sync_all())
         .and_then(|()| fs::rename(&unfinished, path))
         // The first error is the one that the operator needs.
-        .inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
-    File::open(folder)?.sync_all()
+        .inspect_err(|_| drop(fs::remove_file(&unfinished)))
+        .and_then(|()| File::open(folder)?.sync_all())
+        .map_err(failed)
+}
+
+/// The `--quota-backend-bytes` that etcd needs for a snapshot of `length` bytes.
+pub(crate) fn etcd_quota(length: u64) -> u64 {
+    (length + length / 4).next_multiple_of(GIB).max(ETCD_QUOTA)
+}
+
+/// The users who need a new password in etcd.
+pub(crate) fn lost_passwords(backup: &Backup, has_root_password: bool) -> Vec<String> {
+    let users = backup.store.access().users_without_bcrypt().into_iter();
+    users.filter(|name| !has_root_password || *name != ROOT).map(str::to_owned).collect()
 }
 
 /// States what etcd needs for a file of `length` bytes, and what it loses.
 fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
-    let quota = (length + length / 4).next_multiple_of(GIB).max(ETCD_QUOTA);
+    let quota = etcd_quota(length);
     let mut text = format!(
         "Restore it with etcdutl snapshot restore, and start etcd 3.5.18 or newer with --quota-backend-bytes={quota} or more.\n\
          etcd keeps the keys with their revisions and history, the leases, and the users and roles. It loses:\n\n  \
@@ -147,8 +181,7 @@ fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
          the elapsed time of each lease, so its time to live starts again, rounded up to seconds\n  \
          the ids of the cluster and its members, the alarms, and the sessions of kvctl and kv-client"
     );
-    let mut users = backup.store.access().users_without_bcrypt();
-    users.retain(|name| !has_root_password || *name != ROOT);
+    let users = lost_passwords(backup, has_root_password);
     if !users.is_empty() {
         let users = users.join(", ");
         text += &format!("\n  the passwords of {}: set new ones with etcdctl user passwd", printable(&users));

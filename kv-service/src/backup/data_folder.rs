@@ -10,6 +10,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
 
+use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::state_machine::StateMachine;
@@ -18,14 +19,32 @@ use raft_core::types::EntryId;
 use raft_log::{Inspection, OpenError};
 use raft_snapshot::FileError;
 
-use super::BackupError;
+use super::{Backup, BackupError};
 use crate::layout::Contents;
 use crate::memory::Allowance;
 use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
 use crate::store::Store;
 
+/// The last entry of a log, and the members after it.
+pub(crate) struct LogEnd {
+    pub(crate) last: EntryId,
+    pub(crate) configuration: Option<Configuration>,
+}
+
 /// Returns the store after the last entry of the log, and warnings.
 pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
+    let (backup, LogEnd { last, configuration }) = read_with_end(dir)?;
+    let warning = configuration.filter(|members| members.members().len() > 1).map(|_| {
+        format!(
+            "the log ends with entry {} of term {}. Its last entries count as committed, and other members can have \
+             later ones: use the folder of the member with the highest term, and then the highest entry",
+            last.index, last.term
+        )
+    });
+    Ok((backup.store, Vec::from_iter(warning)))
+}
+
+pub(crate) fn read_with_end(dir: &Path) -> Result<(Backup, LogEnd), BackupError> {
     let _lock = lock(dir)?;
     stated_formats(&StdFs, dir)?;
     let log = raft_log::inspect(&dir.join(LOG), StdFs).map_err(|error| match error {
@@ -42,7 +61,7 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
     let allowance = Allowance::new(stored_bytes(dir));
     let loaded = load(dir, &log, &allowance);
     allowance.verdict().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
-    loaded
+    loaded.map(|(store, end)| (Backup::new(dir, store, Vec::new()), end))
 }
 
 /// An upper bound of what a load reads: one snapshot, and the log.
@@ -54,11 +73,7 @@ pub(super) fn stored_bytes(dir: &Path) -> u64 {
     lengths(SNAPSHOTS).max().unwrap_or(0) + lengths(LOG).sum::<u64>()
 }
 
-fn load(
-    dir: &Path,
-    log: &Inspection<StdFs>,
-    allowance: &Allowance,
-) -> Result<(Store, Vec<String>), BackupError> {
+fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(Store, LogEnd), BackupError> {
     let (mut store, snapshot, newer_damage) = newest_snapshot(dir, allowance)?;
     let last =
         replay(&mut store, snapshot.last, log, Some(allowance)).map_err(|reason| damaged(dir, reason))?;
@@ -71,16 +86,11 @@ fn load(
     }
     // A reader of the backup must not be able to create tokens for the cluster.
     store.replace_secret();
-    let members =
-        log.configuration.as_ref().map(|(_, members)| members).or(snapshot.configuration.as_deref());
-    let warning = members.filter(|members| members.members().len() > 1).map(|_| {
-        format!(
-            "the log ends with entry {} of term {}. Its last entries count as committed, and other members can have \
-             later ones: use the folder of the member with the highest term, and then the highest entry",
-            last.index, last.term
-        )
-    });
-    Ok((store, Vec::from_iter(warning)))
+    // A log that the snapshot has superseded can still hold a configuration.
+    let replayed = snapshot.last.index.next()..=last.index;
+    let in_log = log.configuration.as_ref().filter(|(index, _)| replayed.contains(index));
+    let configuration = in_log.map(|(_, members)| members).or(snapshot.configuration.as_deref()).cloned();
+    Ok((store, LogEnd { last, configuration }))
 }
 
 /// Applies the entries after `applied` in the log of a running node. Also returns the last entry.
@@ -187,7 +197,7 @@ pub(super) fn unusable(dir: &Path, problem: impl Display, advice: &str) -> Backu
 #[cfg(test)]
 mod tests {
     use kv_client::command::{Command, Operation, Transaction};
-    use raft_core::configuration::{Configuration, Member, MemberRole};
+    use raft_core::configuration::{Member, MemberRole};
     use raft_core::storage::Write;
     use raft_core::types::{HardState, LogIndex, NodeId, Term, WriteId};
     use raft_log::LogOptions;

@@ -3,7 +3,7 @@
 //! their format.
 
 pub(crate) mod continuous;
-mod convert;
+pub(crate) mod convert;
 pub(crate) mod data_folder;
 pub(crate) mod etcd;
 mod file;

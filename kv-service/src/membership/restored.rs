@@ -26,7 +26,7 @@ use crate::node::data_folder::founding::{FoundingError, write_first_snapshot};
 use crate::node::data_folder::{DataFolder, FolderError, Peers, error_sinks};
 
 /// The term of the snapshot and of the first configuration. No node leads in it.
-const TERM: Term = Term(1);
+pub(crate) const TERM: Term = Term(1);
 
 /// What a restored node needs to find the others. The order of the fields is part of the folder's format.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -18,56 +18,64 @@ const NOTICE: &str = "kvd has taken over the data of this WAL, which is outdated
     replaying it.\nTo return to etcd, see \"Go back to etcd\" in the manual of kvd.\n";
 
 #[derive(Clone, Debug)]
-pub(super) struct Fence {
+pub(crate) struct Fence {
     wal_dir: PathBuf,
 }
 
 impl Fence {
-    pub(super) fn of(wal_dir: &Path) -> Self {
+    pub(crate) fn of(wal_dir: &Path) -> Self {
         Self { wal_dir: wal_dir.to_owned() }
     }
 
-    pub(super) fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.wal_dir.join(NAME)
     }
 
-    pub(super) fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.path().is_dir()
     }
 
-    pub(super) fn is_sealed(&self) -> bool {
+    pub(crate) fn is_sealed(&self) -> bool {
         self.path().join(SEAL).exists()
     }
 
     /// Whether the directory has a segment that etcd could read.
-    pub(super) fn has_segments(&self) -> bool {
+    pub(crate) fn has_segments(&self) -> bool {
         self.segments().next().is_some()
     }
 
     /// Whether a running etcd has locked a segment.
-    pub(super) fn is_in_use(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         let mut files = self.segments().filter_map(|path| File::open(path).ok());
         files.any(|file| matches!(fcntl_lock(file, NonBlockingLockShared), Err(Errno::AGAIN | Errno::ACCESS)))
     }
 
-    fn segments(&self) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn segments(&self) -> impl Iterator<Item = PathBuf> {
         let paths = self.wal_dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
         paths.filter(|path| path.extension().is_some_and(|extension| extension == "wal") && path.is_file())
     }
 
-    pub(super) fn set(&self) -> io::Result<()> {
+    pub(crate) fn set(&self) -> io::Result<()> {
         fs::create_dir_all(self.path())?;
         File::open(&self.wal_dir)?.sync_all()
     }
 
-    pub(super) fn lift(&self) -> io::Result<()> {
+    pub(crate) fn lift(&self) -> io::Result<()> {
         match fs::remove_dir(self.path()) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(()),
             removed => removed.and_then(|()| File::open(&self.wal_dir)?.sync_all()),
         }
     }
 
-    pub(super) fn seal(&self) -> io::Result<()> {
+    /// Lifts even a sealed fence, once the WAL continues the database again.
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        if self.is_sealed() {
+            fs::remove_file(self.path().join(SEAL))?;
+        }
+        self.lift()
+    }
+
+    pub(crate) fn seal(&self) -> io::Result<()> {
         self.set()?;
         fs::write(self.path().join(SEAL), NOTICE)?;
         File::open(self.path())?.sync_all()

@@ -22,7 +22,7 @@ use crate::layout::{self, ETCD_LOG, MEMBER, UNFINISHED, aside, displaced_member}
 /// The file in [`UNFINISHED`] that states the plan for which its data is complete.
 pub(super) const PLAN: &str = "plan.json";
 
-pub(super) fn is_decided(dir: &Path) -> bool {
+pub(crate) fn is_decided(dir: &Path) -> bool {
     displaced_member(dir).is_some()
 }
 
@@ -39,7 +39,7 @@ pub(super) fn decide(dir: &Path) -> io::Result<()> {
 }
 
 /// Moves all files of the temporary directory into the data directory. Returns the place of etcd's files.
-pub(super) fn complete(dir: &Path) -> io::Result<PathBuf> {
+pub(crate) fn complete(dir: &Path) -> io::Result<PathBuf> {
     let unfinished = dir.join(UNFINISHED);
     let etcd = displaced_member(dir).ok_or(io::ErrorKind::NotFound)?;
     File::open(&unfinished)?.sync_all()?;

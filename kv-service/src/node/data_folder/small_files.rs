@@ -100,6 +100,14 @@ impl SmallFile {
         }
     }
 
+    /// Whether a node gives this name to one of its small files.
+    #[cfg(feature = "server")]
+    pub(crate) fn is_known(name: &str) -> bool {
+        let format = name.strip_prefix(Self::Format.name());
+        format.is_some_and(|number| number.parse::<u32>().is_ok())
+            || Self::ALL.iter().any(|file| file.matches(name))
+    }
+
     fn matches(self, name: &str) -> bool {
         let is_id = |rest: &str| rest.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
         match name.strip_prefix(self.name()) {

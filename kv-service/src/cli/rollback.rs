@@ -1,0 +1,33 @@
+//! The subcommands of `kvd rollback`.
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use kv_client::command::{ROOT, Secret};
+use kv_client::escape::printable;
+use kv_client::input::password;
+
+use super::{Outcome, progress, warn};
+use crate::config::{RollbackConfig, RollbackStep};
+use crate::rollback;
+
+pub(super) fn perform(step: &RollbackStep, settings: &RollbackConfig) -> Outcome {
+    for warning in &settings.warnings {
+        warn(warning);
+    }
+    let report = match step {
+        RollbackStep::Export(file) => rollback::export(settings, file, ask_root_password)?,
+        RollbackStep::Install(files) => rollback::install(settings, files)?,
+    };
+    for line in report {
+        writeln!(io::stdout(), "{}", printable(&line))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn ask_root_password() -> io::Result<Secret> {
+    progress(
+        "etcd cannot check the password of root, so root needs a new one. Enter the same one on every member.",
+    );
+    password::new(ROOT)
+}

@@ -1,0 +1,140 @@
+//! Locates and locks a member's data directory and WAL directory.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::{Path, PathBuf, absolute};
+
+use super::{Outcome, swap};
+use crate::config::RollbackConfig;
+use crate::layout::{self, ETCD_DATABASE, ETCD_LOG, MEMBER};
+use crate::node::data_folder::{LOCK, lock_shared};
+use crate::takeover::fence::Fence;
+use crate::takeover::switch;
+
+/// While this exists, neither kvd nor etcd runs on the directories.
+pub(super) struct Directories {
+    pub(super) data: PathBuf,
+    /// Relative to `member` if it lies below, and otherwise absolute.
+    wal: PathBuf,
+    /// The user and group that run the node.
+    owner: (u32, u32),
+    locks: Vec<File>,
+}
+
+impl Directories {
+    /// Also ends an interrupted swap, of a rollback or of a takeover, so that either kvd or etcd has the directory.
+    pub(super) fn lock(settings: &RollbackConfig) -> Outcome<Self> {
+        let mut directories = Self::locate(settings).map_err(|error| {
+            format!("{}: {error}; check --data-dir or ETCD_DATA_DIR, and run as root", settings.dir.display())
+        })?;
+        directories.lock_directory()?;
+        directories.lock_files()?;
+        swap::settle(&directories)?;
+        let data = &directories.data;
+        if switch::is_decided(data) {
+            switch::complete(data)
+                .map_err(|error| format!("{}: cannot complete the takeover: {error}", data.display()))?;
+        }
+        // Other files can be in place now.
+        directories.owner = owner(data)?;
+        directories.lock_files()?;
+        Ok(directories)
+    }
+
+    fn locate(settings: &RollbackConfig) -> io::Result<Self> {
+        let data = settings.dir.canonicalize()?;
+        let member = data.join(MEMBER);
+        let wal = match &settings.wal_dir {
+            Some(path) => resolve(&absolute(path)?),
+            None => PathBuf::from(ETCD_LOG),
+        };
+        let wal = wal.strip_prefix(&member).unwrap_or(&wal).to_owned();
+        Ok(Self { owner: owner(&data)?, data, wal, locks: Vec::new() })
+    }
+
+    /// A node holds this lock during its takeover.
+    fn lock_directory(&mut self) -> Outcome<()> {
+        let file =
+            File::open(&self.data).map_err(|error| lock_error(&self.data, TryLockError::Error(error)))?;
+        file.try_lock().map_err(|error| lock_error(&self.data, error))?;
+        self.locks.push(file);
+        Ok(())
+    }
+
+    fn lock_files(&mut self) -> Outcome<()> {
+        for path in [layout::data(&self.data).join(LOCK), self.member().join(ETCD_DATABASE)] {
+            if path.exists() {
+                self.locks.extend(lock_shared(&path).map_err(|error| lock_error(&path, error))?);
+            }
+        }
+        if self.fence().is_in_use() {
+            return Err(lock_error(&self.wal(), TryLockError::WouldBlock).into());
+        }
+        Ok(())
+    }
+
+    pub(super) fn member(&self) -> PathBuf {
+        self.data.join(MEMBER)
+    }
+
+    /// Where the takeover has left etcd's `member` directory.
+    pub(super) fn aside(&self) -> PathBuf {
+        let nested = layout::aside(&self.data, true);
+        if nested.exists() { nested } else { layout::aside(&self.data, false) }
+    }
+
+    /// The WAL directory that belongs to a `member` directory at this path.
+    pub(super) fn wal_of(&self, member: &Path) -> PathBuf {
+        member.join(&self.wal)
+    }
+
+    pub(super) fn wal(&self) -> PathBuf {
+        self.wal_of(&self.member())
+    }
+
+    pub(super) fn fence(&self) -> Fence {
+        Fence::of(&self.wal())
+    }
+
+    /// Gives a new file or tree to the node's user, and makes it durable.
+    pub(super) fn hand_over(&self, path: &Path) -> io::Result<()> {
+        let (user, group) = self.owner;
+        let found = path.symlink_metadata()?;
+        if found.is_dir() {
+            for entry in path.read_dir()? {
+                self.hand_over(&entry?.path())?;
+            }
+        }
+        if found.uid() != user {
+            lchown(path, Some(user), Some(group))?;
+        }
+        File::open(path)?.sync_all()
+    }
+}
+
+/// The data directory itself can be a mount point that belongs to root.
+fn owner(data: &Path) -> io::Result<(u32, u32)> {
+    let found = data.join(MEMBER).metadata().or_else(|_| data.metadata())?;
+    Ok((found.uid(), found.gid()))
+}
+
+/// Follows the symlinks in the part of the path that exists.
+fn resolve(path: &Path) -> PathBuf {
+    match (path.canonicalize(), path.parent(), path.file_name()) {
+        (Ok(real), ..) => real,
+        (Err(_), Some(parent), Some(name)) => resolve(parent).join(name),
+        _ => path.to_owned(),
+    }
+}
+
+fn lock_error(path: &Path, error: TryLockError) -> String {
+    match error {
+        TryLockError::WouldBlock => {
+            format!("{} is in use by a running kvd or etcd: stop it first", path.display())
+        }
+        TryLockError::Error(error) => {
+            format!("cannot lock {}: {error}; run the command as root", path.display())
+        }
+    }
+}

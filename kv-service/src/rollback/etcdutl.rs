@@ -1,0 +1,70 @@
+//! Turns an export into a `member` directory with etcd's own tool.
+
+use std::env;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::file::Export;
+use super::plan::State;
+use super::position::Member;
+use crate::layout::{ETCD_DATABASE, MEMBER};
+
+/// etcd 3.4 has no `etcdutl`, and the `etcdctl` of 3.6 cannot restore.
+const PROGRAMS: [&str; 2] = ["etcdutl", "etcdctl"];
+
+/// The tool inherits a lock on this file as its standard input, because it outlives a killed rollback.
+const RUNNING: &str = "running";
+
+/// Returns the new `member` directory, which is below `scratch`.
+pub(super) fn restore(
+    export: &Export,
+    state: &State<'_>,
+    member: &Member,
+    scratch: &Path,
+) -> io::Result<PathBuf> {
+    let snapshot = scratch.join("snapshot.db");
+    let output_dir = scratch.join("data");
+    export.copy_snapshot(&snapshot)?;
+    let lock = File::create_new(scratch.join(RUNNING))?;
+    lock.lock()?;
+    for program in PROGRAMS {
+        let mut command = Command::new(program);
+        command.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir").arg(&output_dir);
+        command.args(["--name", &member.etcd_name()]);
+        command.args(["--initial-advertise-peer-urls", &member.peer_urls.join(",")]);
+        command.args(["--initial-cluster", &state.initial_cluster()]);
+        command.args(["--initial-cluster-token", &state.token]);
+        // These variables could conflict with the flags, or select the v2 API.
+        for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCDCTL_")) {
+            command.env_remove(name);
+        }
+        let output = match command.stdin(lock.try_clone()?).output() {
+            Ok(output) => output,
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            Err(error) => return Err(io::Error::other(format!("cannot run {program}: {error}"))),
+        };
+        let restored = output_dir.join(MEMBER);
+        if !output.status.success() || !restored.join(ETCD_DATABASE).exists() {
+            let log = String::from_utf8_lossy(&output.stderr);
+            let is_error = |line: &&str| ["Error:", "panic:", "fatal"].iter().any(|word| line.contains(word));
+            let reason = log.lines().find(is_error).or(log.lines().last()).unwrap_or("no output");
+            return Err(io::Error::other(format!(
+                "{program} snapshot restore failed ({}): {reason}",
+                output.status
+            )));
+        }
+        fs::remove_file(snapshot)?;
+        return Ok(restored);
+    }
+    Err(io::Error::other("neither etcdutl nor etcdctl is on the PATH"))
+}
+
+/// Waits until no tool writes to `scratch` any more.
+pub(super) fn await_exit(scratch: &Path) -> io::Result<()> {
+    match File::open(scratch.join(RUNNING)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        opened => opened?.lock_shared(),
+    }
+}

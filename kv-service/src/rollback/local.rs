@@ -1,0 +1,200 @@
+//! Reads the position of the member on which the command runs. Changes no file.
+
+use std::fs;
+use std::path::Path;
+
+use raft_core::configuration::{Configuration, MemberRole};
+use raft_core::fs::StdFs;
+use raft_core::types::ClusterId;
+
+use super::Outcome;
+use super::directories::Directories;
+use super::plan::{Own, Wal};
+use super::position::{Log, Member, NO_CLUSTER, Position};
+use super::swap::RECEIPT;
+use crate::backup::etcd::folder::EtcdFolder;
+use crate::backup::{Backup, data_folder};
+use crate::config::{RollbackConfig, Url};
+use crate::layout::{self, Contents, ETCD_DATABASE, ETCD_LOG};
+use crate::membership::restored::{self, Seed};
+use crate::membership::roster::Details;
+use crate::node::data_folder::{DataFolder, SmallFile, superseded_file};
+use crate::takeover::fence::Fence;
+
+/// Also returns kvd's data, if the member has swapped.
+pub(super) fn examine(
+    directories: &Directories,
+    settings: &RollbackConfig,
+) -> Outcome<(Own, Option<Backup>)> {
+    let dir = &directories.data;
+    match Contents::of(dir) {
+        Contents::Etcd => Ok((examine_etcd(directories)?, None)),
+        Contents::Flat | Contents::Nested => {
+            let (position, backup) = examine_kvd(directories, settings)?;
+            Ok((Own { position, receipt: None, is_unused: false, wal: Wal::Outdated }, Some(backup)))
+        }
+        other => Err(other.objection(dir).unwrap_or_else(|| no_data(dir)).into()),
+    }
+}
+
+fn no_data(dir: &Path) -> String {
+    format!(
+        "{} has no member's data: check --data-dir. If the data is lost, roll back the other members, and replace this \
+         one under etcd",
+        dir.display()
+    )
+}
+
+fn examine_etcd(directories: &Directories) -> Outcome<Own> {
+    let member = directories.member();
+    let fence = directories.fence();
+    let wal = if fence.is_sealed() || !fence.has_segments() {
+        Wal::Outdated
+    } else if fence.is_set() {
+        Wal::Fenced
+    } else {
+        Wal::Open
+    };
+    // An installation without `--wal-dir` has left the new WAL in the usual place.
+    let usual = member.join(ETCD_LOG);
+    let wal_dir =
+        if wal == Wal::Outdated && Fence::of(&usual).has_segments() { usual } else { directories.wal() };
+    if !Fence::of(&wal_dir).has_segments() {
+        return Err(format!("{} has no WAL: pass etcd's --wal-dir", wal_dir.display()).into());
+    }
+    let folder = EtcdFolder::peek_member(&member, &wal_dir)?;
+    let log = etcd_log(&folder);
+    // Without a readable receipt, etcd's data is never replaced.
+    let receipt = fs::read(member.join(RECEIPT)).ok().and_then(|json| serde_json::from_slice(&json).ok());
+    let position = Position { name: name(&log), etcd: Some(log), kvd: None };
+    Ok(Own { position, receipt, is_unused: folder.log.is_restored(), wal })
+}
+
+fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<(Position, Backup)> {
+    let aside = directories.aside();
+    let had_separate_wal =
+        aside.join(ETCD_DATABASE).exists() && !Fence::of(&aside.join(ETCD_LOG)).has_segments();
+    if had_separate_wal && settings.wal_dir.is_none() {
+        return Err(format!(
+            "etcd had a separate WAL directory on this member: pass its --wal-dir, or --wal-dir {} if etcd will run \
+             without that flag",
+            directories.wal().display()
+        )
+        .into());
+    }
+    // The operator may have deleted these files, which matter only until kvd has served.
+    let original =
+        EtcdFolder::peek_member(&aside, &directories.wal_of(&aside)).ok().map(|folder| etcd_log(&folder));
+
+    let data = layout::data(&directories.data);
+    let (node, cluster) = DataFolder::identify(&StdFs, &data)?.ok_or_else(|| no_data(&directories.data))?;
+    let (backup, end) = data_folder::read_with_end(&data)?;
+    let members = match &end.configuration {
+        Some(configuration) => kvd_members(configuration, original.as_ref(), settings)?,
+        None => Vec::new(),
+    };
+    // A single member needs nobody to commit, and can stem from `--force-new-cluster`.
+    let may_have_served = end.last.term > restored::TERM || members.len() == 1;
+    let etcd = original.filter(|original| !may_have_served && !is_restored_from_other(&data, original));
+    let log = Log {
+        cluster: cluster.map_or(NO_CLUSTER, |id| id.0),
+        member: node.get(),
+        term: end.last.term.0,
+        index: end.last.index.0,
+        members,
+    };
+    Ok((Position { name: name(etcd.as_ref().unwrap_or(&log)), etcd, kvd: Some(log) }, backup))
+}
+
+/// Whether a backup was restored beside the etcd files of an earlier takeover.
+fn is_restored_from_other(data: &Path, original: &Log) -> bool {
+    let Ok(bytes) = fs::read(data.join(SmallFile::Restored.name())) else { return false };
+    let token = postcard::from_bytes::<Seed>(&bytes).ok().and_then(|seed| seed.token);
+    !token.is_some_and(|token| token.starts_with(&format!("etcd {:x}", original.cluster)))
+}
+
+fn name(log: &Log) -> String {
+    log.find(log.member).map_or_else(|| format!("{:x}", log.member), Member::etcd_name)
+}
+
+fn etcd_log(folder: &EtcdFolder) -> Log {
+    let members = folder.members.iter().map(|member| Member {
+        id: member.id,
+        name: member.name.clone(),
+        peer_urls: member.peer_urls.clone(),
+        is_voter: !member.is_learner,
+        was_voter: !member.is_learner,
+    });
+    Log {
+        cluster: folder.log.cluster_id.into(),
+        member: folder.log.member_id,
+        term: folder.log.last_term,
+        index: folder.log.last_index,
+        members: members.collect(),
+    }
+}
+
+fn kvd_members(
+    configuration: &Configuration,
+    original: Option<&Log>,
+    settings: &RollbackConfig,
+) -> Outcome<Vec<Member>> {
+    // A node records its URLs shortly after its first start. Until then, the configuration has only its address.
+    let earlier = original.iter().flat_map(|log| &log.members).flat_map(|member| &member.peer_urls);
+    let known: Vec<Url> =
+        earlier.filter_map(|url| url.parse().ok()).chain(settings.peer_urls.clone()).collect();
+    let mut members = Vec::new();
+    // The configuration of a restored snapshot has a member without an address.
+    for member in configuration.members().iter().filter(|member| !member.peer_address.is_empty()) {
+        let address = &member.peer_address;
+        let port = Details::of(configuration, member.id).peer;
+        let listed = known.iter().find(|url| url.address().reachable().as_str() == address);
+        let is_voter = member.role.is_incoming_voter();
+        let peer_urls = match (port.urls_at(address), port.is_encrypted().or(listed.map(Url::is_encrypted))) {
+            (Some(urls), _) => urls.to_vec(),
+            (None, Some(true)) => vec![format!("https://{address}")],
+            (None, Some(false)) => vec![format!("http://{address}")],
+            (None, None) if !is_voter => Vec::new(),
+            (None, None) => {
+                let name = &member.name;
+                return Err(format!(
+                    "the data does not record whether {name} uses TLS: list {name}=http://{address} or \
+                     {name}=https://{address} in --initial-cluster"
+                )
+                .into());
+            }
+        };
+        let was_voter =
+            matches!(member.role, MemberRole::Voter | MemberRole::Outgoing | MemberRole::Demoting);
+        members.push(Member {
+            id: member.id.get(),
+            name: member.name.clone(),
+            peer_urls,
+            is_voter,
+            was_voter,
+        });
+    }
+    Ok(members)
+}
+
+/// Refuses data that the node itself would not serve as it is.
+pub(super) fn check_exportable(directories: &Directories, position: &Position) -> Outcome<()> {
+    let Some(log) = &position.kvd else { return Ok(()) };
+    let cluster = ClusterId(log.cluster);
+    for (file, problem) in [
+        (
+            SmallFile::Diverged.name().to_owned(),
+            "its data differs from the majority's: use the other members' exports",
+        ),
+        (superseded_file(cluster), "its cluster was recovered without it: roll back the recovered cluster"),
+        (
+            format!("{}{cluster}", SmallFile::Recovered.name()),
+            "its recovery is incomplete: start the node once",
+        ),
+    ] {
+        if layout::data(&directories.data).join(file).exists() {
+            return Err(format!("cannot export {}, because {problem}", position.name).into());
+        }
+    }
+    Ok(())
+}

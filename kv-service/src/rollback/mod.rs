@@ -1,0 +1,151 @@
+//! Returns the stopped members of a cluster to etcd: `kvd rollback`.
+//!
+//! [`local`] finds a member's position, which travels to the other members in an export [`file`](mod@file). From a
+//! majority's positions, [`plan`] decides what a member does, and [`swap`] carries that out.
+
+mod directories;
+mod etcdutl;
+mod file;
+mod local;
+mod plan;
+mod position;
+mod swap;
+
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use kv_client::command::Secret;
+
+use crate::INITIAL_CLUSTER_VERSION;
+use crate::backup::{Backup, convert};
+use crate::config::RollbackConfig;
+use crate::memory::Allowance;
+use directories::Directories;
+use file::{Export, Header, SnapshotInfo};
+use plan::{Action, Target};
+use position::Receipt;
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+/// Writes this member's export to `path`, and returns the lines of a report.
+pub(crate) fn export(
+    settings: &RollbackConfig,
+    path: &Path,
+    ask_root_password: impl FnOnce() -> io::Result<Secret>,
+) -> Outcome<Vec<String>> {
+    let directories = Directories::lock(settings)?;
+    let (own, backup) = local::examine(&directories, settings)?;
+    local::check_exportable(&directories, &own.position)?;
+    let parent = convert::checked_directory(&directories.data, path)?;
+    if let Some(receipt) = &own.receipt
+        && Export::open(path).is_ok_and(|earlier| earlier.header.position == receipt.replaced)
+    {
+        return Err(format!(
+            "this member has been rolled back already, and other members may still need its export {}: to export \
+             after a new migration, delete that file first",
+            path.display()
+        )
+        .into());
+    }
+    let mut header = Header { position: own.position, snapshot: None };
+    let mut contents = None;
+    if let Some(backup) = &backup {
+        let password = backup.needs_root_password().then(ask_root_password).transpose()?;
+        let converted = convert::etcd_contents(backup, password.as_ref(), path)?;
+        Allowance::reserve_files(parent, converted.length())?;
+        header.snapshot = Some(SnapshotInfo {
+            bytes: converted.length(),
+            revision: backup.store().stats().revision,
+            digest: digest(backup),
+            lost_passwords: convert::lost_passwords(backup, password.is_some()),
+        });
+        contents = Some(converted);
+    }
+    convert::write_file(path, parent, |out| file::write(&header, contents.as_ref(), out))?;
+    Ok(vec![
+        format!("{}: exported {}", path.display(), header.position),
+        "Keep the member stopped. Copy the exports to every member, and run kvd rollback install there."
+            .to_owned(),
+    ])
+}
+
+/// Equal digests mean that etcd gets equal data.
+fn digest(backup: &Backup) -> String {
+    if backup.needs_root_password() {
+        // Each export can have a different new password.
+        return format!("{:032x}", rand::random::<u128>());
+    }
+    // This removes the token secret, which is random in each copy.
+    let mut store = backup.store().clone();
+    store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, 0);
+    format!("{:032x}", store.checkpoint().hash)
+}
+
+/// Prepares this member's directories for etcd, and returns the lines of a report.
+pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Outcome<Vec<String>> {
+    let directories = Directories::lock(settings)?;
+    let exports = paths.iter().map(|path| Export::open(path)).collect::<Outcome<Vec<_>>>()?;
+    let headers: Vec<_> = exports.iter().map(|export| export.header.clone()).collect();
+    let (own, backup) = local::examine(&directories, settings)?;
+    // etcdutl needs the memory.
+    drop(backup);
+    mimalloc::collect(true);
+
+    let target = plan::choose(&headers)?;
+    let done = match plan::action(&target, &headers, &own)? {
+        Action::Nothing => "this state is installed already",
+        Action::LiftFence => {
+            swap::lift_fence(&directories)?;
+            "etcd's files are in place, without a fence"
+        }
+        Action::MoveBack => {
+            swap::move_back(&directories)?;
+            "moved etcd's files back"
+        }
+        Action::Restore { state, member, replaced } => {
+            let receipt = Receipt { token: state.token.clone(), replaced: replaced.clone() };
+            let restore = |scratch: &Path| etcdutl::restore(&exports[state.source], state, member, scratch);
+            swap::replace(&directories, &receipt, restore)?;
+            "installed the newest state"
+        }
+    };
+    let mut lines = vec![format!("{}: {done}", directories.data.display())];
+    lines.extend(describe(&target));
+    Ok(lines)
+}
+
+fn describe(target: &Target<'_>) -> Vec<String> {
+    let state = match target {
+        Target::Original(log) => {
+            return vec![
+                format!("  state     etcd cluster {:x}, which kvd never served", log.cluster),
+                "Install the same exports on the other members, and start etcd.".to_owned(),
+            ];
+        }
+        Target::Converted(state) => state,
+    };
+    let mut lines = vec![
+        format!("  state     {}", state.token),
+        format!("  revision  {}", state.snapshot.revision),
+        format!("  members   {}", state.initial_cluster()),
+        format!(
+            "Install the same exports on the other members, and start etcd 3.5.18 or newer with \
+             --quota-backend-bytes={} or more.",
+            convert::etcd_quota(state.snapshot.bytes)
+        ),
+    ];
+    for member in state.log.members.iter().filter(|member| !member.is_voter) {
+        lines.push(format!(
+            "{} is not a voter, and is left out: add it with etcdctl member add.",
+            member.name
+        ));
+    }
+    if !state.snapshot.lost_passwords.is_empty() {
+        let users = state.snapshot.lost_passwords.join(", ");
+        lines.push(format!(
+            "etcd cannot check the passwords of {users}: set new ones with etcdctl user passwd."
+        ));
+    }
+    lines
+}

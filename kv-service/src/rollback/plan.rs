@@ -1,0 +1,211 @@
+//! Decides from the exports which state etcd gets, and what one member does to install it. Does no I/O.
+//!
+//! Invariant (no lost write): every write that kvd has acknowledged is in the logs of a quorum. So the newest log of any
+//! quorum has them all [Raft §5.4.1], and if no log of a quorum has a leader's entry, etcd's own files are current.
+//! If the cluster ran again after the exports, a quorum has newer logs and refuses them, so etcd gets no quorum.
+//!
+//! Invariant (one state): the token, from which etcd derives its ids, is a hash of the chosen state. So members that
+//! have installed different states never form one cluster.
+
+#[cfg(test)]
+mod tests;
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::file::{Header, SnapshotInfo};
+use super::position::{Log, Member, Position, Receipt};
+
+/// The state that all members get.
+#[derive(Debug)]
+pub(super) enum Target<'a> {
+    /// Each member's own etcd files. This is the newest of their logs.
+    Original(&'a Log),
+    Converted(State<'a>),
+}
+
+#[derive(Debug)]
+pub(super) struct State<'a> {
+    /// The index of the export that has this state.
+    pub(super) source: usize,
+    pub(super) log: &'a Log,
+    pub(super) snapshot: &'a SnapshotInfo,
+    pub(super) token: String,
+}
+
+/// The member on which the command runs.
+#[derive(Debug)]
+pub(super) struct Own {
+    pub(super) position: Position,
+    pub(super) receipt: Option<Receipt>,
+    /// Whether etcd's files are as a restore left them.
+    pub(super) is_unused: bool,
+    pub(super) wal: Wal,
+}
+
+/// The state of the configured WAL directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wal {
+    Open,
+    Fenced,
+    /// It is sealed or empty, so it does not continue the database in `member`.
+    Outdated,
+}
+
+#[derive(Debug)]
+pub(super) enum Action<'a> {
+    Nothing,
+    LiftFence,
+    MoveBack,
+    Restore { state: &'a State<'a>, member: &'a Member, replaced: &'a Position },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("{0} and {1} belong to different clusters or migrations: use only the exports of this rollback")]
+    Foreign(String, String),
+    #[error("{0} has two different exports: use only its latest one")]
+    TwoExports(String),
+    #[error("the exports cover {found} of {voters} voters (expected a majority): add exports from {missing}")]
+    NoMajority { found: usize, voters: usize, missing: String },
+    #[error(
+        "no export is from a node that has joined its cluster, and not all of them have etcd's files: add the other \
+         members' exports, or start kvd on all members once, and export again"
+    )]
+    NoCluster,
+    #[error(
+        "{0} has run since the exports were made, or has a newer log: export again on all members, and install those \
+         files everywhere. If etcd already serves, replace this member with etcdctl member remove and member add"
+    )]
+    Newer(String),
+    #[error(
+        "{0} is not a voter: roll back the others, then add it with etcdctl member add and empty directories"
+    )]
+    NotVoter(String),
+    #[error(
+        "this member has etcd data that can be newer than the exports, so it is not replaced. If the other members have \
+         another state, replace this one with etcdctl member remove and member add"
+    )]
+    UsedByEtcd,
+    #[error(
+        "the WAL directory is older than etcd's database: check --wal-dir, or repeat the earlier installation"
+    )]
+    OutdatedWal,
+}
+
+/// Selects one of a position's two logs.
+type Side = fn(&Position) -> Option<&Log>;
+const ETCD: Side = |position| position.etcd.as_ref();
+const KVD: Side = |position| position.kvd.as_ref();
+
+/// The result depends neither on the member nor on the order of the exports.
+pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
+    if exports.iter().all(|export| export.position.etcd.is_some()) {
+        let (_, log) = newest_of_quorum(exports, ETCD)?;
+        return Ok(Target::Original(log));
+    }
+    let (source, log) = newest_of_quorum(exports, KVD)?;
+    let snapshot = exports[source].snapshot.as_ref().ok_or(Refusal::NoCluster)?;
+    let identity = (log.cluster, log.end(), &log.members, &snapshot.digest);
+    let identity = serde_json::to_vec(&identity).expect("texts and numbers are always JSON");
+    Ok(Target::Converted(State { source, log, snapshot, token: format!("kvd-{:032x}", xxh3_128(&identity)) }))
+}
+
+fn newest_of_quorum(exports: &[Header], side: Side) -> Result<(usize, &Log), Refusal> {
+    let (source, newest) = exports
+        .iter()
+        .enumerate()
+        .filter_map(|(at, export)| Some((at, side(&export.position)?)))
+        .filter(|(_, log)| !log.members.is_empty())
+        .max_by_key(|(_, log)| (log.end(), log.member))
+        .ok_or(Refusal::NoCluster)?;
+    let mut present = Vec::new();
+    for export in exports {
+        let position = &export.position;
+        let Some(log) = side(position).filter(|log| log.is_in_cluster_of(newest)) else {
+            return Err(Refusal::Foreign(position.to_string(), exports[source].position.to_string()));
+        };
+        if present.iter().any(|(member, earlier)| *member == log.member && *earlier != export) {
+            return Err(Refusal::TwoExports(position.name.clone()));
+        }
+        present.push((log.member, export));
+    }
+    let halves: [fn(&&Member) -> bool; 2] = [|member| member.is_voter, |member| member.was_voter];
+    for votes in halves {
+        let voters = newest.members.iter().filter(votes);
+        let (found, missing): (Vec<_>, Vec<_>) =
+            voters.partition(|voter| present.iter().any(|(id, _)| *id == voter.id));
+        if found.len() <= missing.len() {
+            let names: Vec<_> = missing.into_iter().map(Member::etcd_name).collect();
+            return Err(Refusal::NoMajority {
+                found: found.len(),
+                voters: found.len() + names.len(),
+                missing: names.join(", "),
+            });
+        }
+    }
+    Ok((source, newest))
+}
+
+pub(super) fn action<'a>(
+    target: &'a Target<'a>,
+    exports: &[Header],
+    own: &'a Own,
+) -> Result<Action<'a>, Refusal> {
+    match target {
+        Target::Original(newest) => return_to_original(newest, exports, own),
+        Target::Converted(state) => restore(state, exports, own),
+    }
+}
+
+fn return_to_original(newest: &Log, exports: &[Header], own: &Own) -> Result<Action<'static>, Refusal> {
+    let position = &own.position;
+    let Some(log) = &position.etcd else { return Err(Refusal::Newer(position.to_string())) };
+    if !log.is_in_cluster_of(newest) {
+        return Err(Refusal::Foreign(position.to_string(), "the exports".to_owned()));
+    }
+    let has_swapped = position.kvd.is_some();
+    // Without a fence, a repeated installation changes nothing of etcd's, so etcd may have run since.
+    if (has_swapped || own.wal != Wal::Open) && differs_from_export(log, exports, ETCD) {
+        return Err(Refusal::Newer(position.to_string()));
+    }
+    if has_swapped {
+        return Ok(Action::MoveBack);
+    }
+    if own.wal == Wal::Outdated { Err(Refusal::OutdatedWal) } else { Ok(Action::LiftFence) }
+}
+
+fn restore<'a>(state: &'a State<'a>, exports: &[Header], own: &'a Own) -> Result<Action<'a>, Refusal> {
+    let replaced = match &own.receipt {
+        Some(receipt) if receipt.token == state.token && own.wal == Wal::Open => return Ok(Action::Nothing),
+        Some(receipt) if own.is_unused => &receipt.replaced,
+        _ => &own.position,
+    };
+    let log = replaced.kvd.as_ref().ok_or(Refusal::UsedByEtcd)?;
+    if !log.is_in_cluster_of(state.log) {
+        return Err(Refusal::Foreign(replaced.to_string(), exports[state.source].position.to_string()));
+    }
+    if log.end() > state.log.end() || differs_from_export(log, exports, KVD) {
+        return Err(Refusal::Newer(replaced.to_string()));
+    }
+    match state.log.find(log.member) {
+        Some(member) if member.is_voter => Ok(Action::Restore { state, member, replaced }),
+        _ => Err(Refusal::NotVoter(replaced.name.clone())),
+    }
+}
+
+fn differs_from_export(own: &Log, exports: &[Header], side: Side) -> bool {
+    let mut logs = exports.iter().filter_map(|export| side(&export.position));
+    logs.any(|log| log.member == own.member && log.end() != own.end())
+}
+
+impl State<'_> {
+    /// The value of etcd's `--initial-cluster`.
+    pub(super) fn initial_cluster(&self) -> String {
+        let mut entries = Vec::new();
+        for member in self.log.members.iter().filter(|member| member.is_voter) {
+            entries.extend(member.peer_urls.iter().map(|url| format!("{}={url}", member.etcd_name())));
+        }
+        entries.sort();
+        entries.join(",")
+    }
+}

@@ -1,0 +1,140 @@
+use super::*;
+use crate::rollback::position::NO_CLUSTER;
+
+/// `roles` has a letter for each member: voter, learner, incoming or outgoing.
+fn log(cluster: u128, member: u64, (term, index): (u64, u64), roles: &str) -> Log {
+    let describe = |(id, role)| Member {
+        id,
+        name: format!("n{id}"),
+        peer_urls: vec![format!("http://n{id}:2380")],
+        is_voter: matches!(role, 'v' | 'i'),
+        was_voter: matches!(role, 'v' | 'o'),
+    };
+    Log { cluster, member, term, index, members: (1..).zip(roles.chars()).map(describe).collect() }
+}
+
+fn of_etcd(log: Log) -> Position {
+    Position { name: format!("n{}", log.member), etcd: Some(log), kvd: None }
+}
+
+fn of_kvd(log: Log) -> Position {
+    Position { name: format!("n{}", log.member), etcd: None, kvd: Some(log) }
+}
+
+fn unswapped(id: u64) -> Position {
+    of_etcd(log(1, id, (2, 5), "vvv"))
+}
+
+fn swapped(id: u64) -> Position {
+    Position { kvd: Some(log(NO_CLUSTER, id, (1, 5), "")), ..unswapped(id) }
+}
+
+fn served(id: u64, term: u64, index: u64) -> Position {
+    of_kvd(log(2, id, (term, index), "vvv"))
+}
+
+fn headers(positions: &[Position]) -> Vec<Header> {
+    let snapshot = SnapshotInfo { bytes: 0, revision: 1, digest: String::new(), lost_passwords: Vec::new() };
+    let header =
+        |position: &Position| Header { position: position.clone(), snapshot: Some(snapshot.clone()) };
+    positions.iter().map(header).collect()
+}
+
+fn fenced(position: Position) -> Own {
+    Own { position, receipt: None, is_unused: false, wal: Wal::Fenced }
+}
+
+fn token(exports: &[Header]) -> String {
+    let Target::Converted(state) = choose(exports).unwrap() else { panic!("nothing is converted") };
+    state.token
+}
+
+#[track_caller]
+fn check(positions: &[Position], own: &Own, expected: &str) {
+    let exports = headers(positions);
+    let decided = choose(&exports).and_then(|target| match action(&target, &exports, own)? {
+        Action::Restore { state, .. } => Ok(format!("Restore n{}", state.log.member)),
+        other => Ok(format!("{other:?}")),
+    });
+    let found = decided.unwrap_or_else(|refusal| format!("{refusal:?}"));
+    assert!(found.starts_with(expected), "{found}, not {expected}: {positions:?} on {own:?}");
+}
+
+#[test]
+fn each_mix_of_takeover_stages_has_one_outcome() {
+    let stranger = of_kvd(log(3, 2, (2, 9), "vvv"));
+    let without_etcd = |id| Position { etcd: None, ..swapped(id) };
+    for (exports, own, expected) in [
+        ([unswapped(1), unswapped(2)], unswapped(1), "LiftFence"),
+        ([unswapped(1), unswapped(2)], swapped(3), "MoveBack"),
+        ([swapped(1), swapped(2)], unswapped(3), "LiftFence"),
+        ([swapped(1), unswapped(2)], swapped(1), "MoveBack"),
+        ([swapped(1), swapped(2)], served(3, 2, 7), "Newer"),
+        ([unswapped(1), unswapped(2)], of_etcd(log(1, 1, (3, 6), "vvv")), "Newer"),
+        ([unswapped(1), unswapped(2)], of_etcd(log(4, 1, (2, 5), "vvv")), "Foreign"),
+        ([without_etcd(1), swapped(2)], swapped(2), "NoCluster"),
+        ([served(1, 2, 7), swapped(2)], swapped(2), "Restore n1"),
+        ([served(1, 2, 7), swapped(4)], served(1, 2, 7), "Foreign"),
+        ([served(1, 2, 7), unswapped(2)], served(1, 2, 7), "Foreign"),
+        ([served(1, 3, 8), served(2, 2, 9)], served(2, 2, 9), "Restore n1"),
+        ([served(1, 2, 8), served(2, 2, 9)], served(3, 2, 9), "Restore n2"),
+        ([served(1, 2, 8), served(2, 2, 9)], served(3, 2, 10), "Newer"),
+        ([served(1, 2, 7), served(2, 2, 9)], served(1, 2, 8), "Newer"),
+        ([served(1, 2, 9), served(1, 2, 9)], served(1, 2, 9), "NoMajority"),
+        ([served(1, 2, 8), served(1, 2, 9)], served(1, 2, 9), "TwoExports"),
+        ([served(1, 2, 9), stranger.clone()], served(1, 2, 9), "Foreign"),
+        ([served(1, 2, 9), served(2, 2, 9)], stranger, "Foreign"),
+        ([served(1, 2, 9), served(2, 2, 9)], unswapped(1), "UsedByEtcd"),
+    ] {
+        check(&exports, &fenced(own), expected);
+    }
+    check(&[unswapped(1), unswapped(2)], &Own { wal: Wal::Outdated, ..fenced(unswapped(1)) }, "OutdatedWal");
+}
+
+#[test]
+fn a_majority_counts_only_voters_and_both_halves_of_a_change() {
+    for (roles, present, own, expected) in [
+        ("v", &[1][..], 1, "Restore"),
+        ("vvvv", &[1, 2], 1, "NoMajority"),
+        ("vvvl", &[1, 4], 1, "NoMajority"),
+        ("vvvl", &[1, 2], 4, "NotVoter"),
+        ("vvv", &[1, 4], 1, "NoMajority"),
+        ("vvoi", &[1, 3], 1, "NoMajority"),
+        ("vvoi", &[1, 4], 1, "NoMajority"),
+        ("vvoi", &[1, 2], 4, "Restore"),
+        ("vvoi", &[1, 3, 4], 3, "NotVoter"),
+    ] {
+        let position = |id| of_kvd(log(2, id, (2, 9), roles));
+        let exports: Vec<_> = present.iter().copied().map(position).collect();
+        check(&exports, &fenced(position(own)), expected);
+    }
+    let grown = of_kvd(log(2, 2, (2, 9), "vvvvv"));
+    check(&[served(1, 2, 7), grown], &fenced(served(1, 2, 7)), "NoMajority");
+}
+
+#[test]
+fn only_equal_states_get_the_same_token() {
+    let mut exports = headers(&[served(1, 2, 8), served(2, 2, 9)]);
+    let first = token(&exports);
+    assert_eq!(first, token(&headers(&[served(3, 2, 9), served(1, 2, 8)])));
+    assert_ne!(first, token(&headers(&[served(3, 2, 10), served(1, 2, 8)])));
+    exports[1].snapshot.as_mut().unwrap().digest.push('1');
+    assert_ne!(first, token(&exports));
+}
+
+#[test]
+fn an_installed_state_is_replaced_only_until_etcd_has_used_it() {
+    let same = [served(1, 2, 8), served(2, 2, 8)];
+    let newer = [served(1, 2, 8), served(3, 2, 9)];
+    for (exports, is_unused, wal, expected) in [
+        (&same, true, Wal::Open, "Nothing"),
+        (&same, false, Wal::Open, "Nothing"),
+        (&same, true, Wal::Outdated, "Restore"),
+        (&same, false, Wal::Fenced, "UsedByEtcd"),
+        (&newer, true, Wal::Open, "Restore n3"),
+        (&newer, false, Wal::Open, "UsedByEtcd"),
+    ] {
+        let receipt = Some(Receipt { token: token(&headers(&same)), replaced: served(1, 2, 8) });
+        check(exports, &Own { position: unswapped(1), receipt, is_unused, wal }, expected);
+    }
+}

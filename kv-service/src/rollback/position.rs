@@ -1,0 +1,87 @@
+//! What a member's data directory holds. The field names are part of the export format.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Position {
+    /// Only for messages.
+    pub(super) name: String,
+    /// etcd's files, in place or moved aside, unless this member may have helped kvd to commit an entry.
+    pub(super) etcd: Option<Log>,
+    /// kvd's data, once the member has swapped.
+    pub(super) kvd: Option<Log>,
+}
+
+/// The end of a Raft log, of etcd or of kvd.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Log {
+    /// [`NO_CLUSTER`] until a kvd node has met the others.
+    pub(super) cluster: u128,
+    pub(super) member: u64,
+    pub(super) term: u64,
+    pub(super) index: u64,
+    /// Empty until a kvd node has its first configuration.
+    pub(super) members: Vec<Member>,
+}
+
+pub(super) const NO_CLUSTER: u128 = 0;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) id: u64,
+    pub(super) name: String,
+    pub(super) peer_urls: Vec<String>,
+    /// Whether the member votes after the membership change in progress, and before it. Equal if there is none.
+    pub(super) is_voter: bool,
+    pub(super) was_voter: bool,
+}
+
+/// The record that an installation leaves in the restored `member` directory.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Receipt {
+    pub(super) token: String,
+    pub(super) replaced: Position,
+}
+
+impl Log {
+    /// The greater end belongs to the newer log [Raft §5.4.1].
+    pub(super) const fn end(&self) -> (u64, u64) {
+        (self.term, self.index)
+    }
+
+    pub(super) fn find(&self, id: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    pub(super) fn is_in_cluster_of(&self, newest: &Self) -> bool {
+        match self.cluster {
+            NO_CLUSTER => newest.find(self.member).is_some(),
+            cluster => cluster == newest.cluster,
+        }
+    }
+}
+
+impl Member {
+    /// A name that `--initial-cluster` can express. etcd replaces it with its own `--name` at startup.
+    pub(super) fn etcd_name(&self) -> String {
+        let is_plain = self.name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+        if is_plain && !self.name.is_empty() { self.name.clone() } else { format!("{:x}", self.id) }
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (program, log) = match (&self.etcd, &self.kvd) {
+            (Some(log), _) => ("etcd", log),
+            (None, Some(log)) => ("kvd", log),
+            (None, None) => return f.write_str(&self.name),
+        };
+        write!(
+            f,
+            "{} (entry {} of term {} in {program} cluster {:x})",
+            self.name, log.index, log.term, log.cluster
+        )
+    }
+}

@@ -1,0 +1,245 @@
+//! Puts a `member` directory for etcd in place.
+//!
+//! ```text
+//! rollback.part/scratch     files derived from an export; the only ones that are ever deleted
+//!              /restored    the incoming directory, from etcdutl; after the exchange, the outgoing one
+//!              /etcd.old    likewise, if etcd's original files return
+//!              /member      the outgoing directory
+//! kvd.old-N                 the final name of rollback.part
+//! ```
+//! Invariant (one exchange): the incoming directory carries a marker, and one rename exchanges it with `member`.
+//! [`settle`] undoes an attempt that ended before that rename, and completes one that ended after it.
+//!
+//! Invariant (fenced until complete): the incoming directory's WAL has a sealed fence until all files are in place, so
+//! neither etcd nor a new takeover starts on a mix of old and new files.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+
+use super::directories::Directories;
+use super::position::Receipt;
+use super::{Outcome, etcdutl};
+use crate::layout::{self, ASIDE, ETCD_LOG, MEMBER, UNFINISHED};
+use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS, SmallFile};
+use crate::takeover::fence::Fence;
+
+const PART: &str = "rollback.part";
+const SCRATCH: &str = "scratch";
+const RESTORED: &str = "restored";
+
+/// Files in the incoming directory.
+pub(super) const RECEIPT: &str = "rollback.json";
+const MARKER: &str = "rollback.pending";
+/// The restored WAL, until it is in the WAL directory.
+const NEW_WAL: &str = "rollback.wal";
+
+/// Creates no file, because the takeover's copy may have filled the disk.
+pub(super) fn lift_fence(directories: &Directories) -> Outcome<()> {
+    let failed = |error| failure(directories, &error);
+    let copy = directories.data.join(UNFINISHED);
+    if copy.exists() {
+        rename(&copy, &unused_path(&directories.data)).map_err(failed)?;
+    }
+    Ok(directories.fence().lift().map_err(failed)?)
+}
+
+/// Puts the files back that the takeover has moved aside.
+pub(super) fn move_back(directories: &Directories) -> Outcome<()> {
+    attempt(directories, |part| {
+        rename(&directories.aside(), &part.join(ASIDE))?;
+        exchange(directories, &part.join(ASIDE))
+    })
+}
+
+/// Installs the `member` directory that `restore` creates in a scratch directory.
+pub(super) fn replace(
+    directories: &Directories,
+    receipt: &Receipt,
+    restore: impl FnOnce(&Path) -> io::Result<PathBuf>,
+) -> Outcome<()> {
+    attempt(directories, |part| {
+        fs::create_dir(part.join(SCRATCH))?;
+        let restored = restore(&part.join(SCRATCH))?;
+        fs::rename(restored.join(ETCD_LOG), restored.join(NEW_WAL))?;
+        fs::write(restored.join(RECEIPT), serde_json::to_vec(receipt)?)?;
+        directories.hand_over(&restored)?;
+        rename(&restored, &part.join(RESTORED))?;
+        exchange(directories, &part.join(RESTORED))
+    })
+}
+
+/// Settles after a failure too, which frees the space on a full disk.
+fn attempt(directories: &Directories, steps: impl FnOnce(&Path) -> io::Result<()>) -> Outcome<()> {
+    let part = directories.data.join(PART);
+    let attempted = create_directory(directories, &part).and_then(|()| steps(&part));
+    let settled = settle(directories);
+    attempted.map_err(|error| failure(directories, &error))?;
+    settled
+}
+
+fn failure(directories: &Directories, error: &io::Error) -> String {
+    format!(
+        "cannot install into {} and {}: {error}. No data is lost: correct that, and run the command again",
+        directories.data.display(),
+        directories.wal().display()
+    )
+}
+
+fn exchange(directories: &Directories, incoming: &Path) -> io::Result<()> {
+    let member = directories.member();
+    let wal = directories.wal_of(incoming);
+    create_directory(directories, &wal)?;
+    Fence::of(&wal).seal()?;
+    directories.hand_over(&Fence::of(&wal).path())?;
+    File::create(incoming.join(MARKER))?;
+    sync(incoming)?;
+    // The directory of a `kvd run` node has no `member`.
+    if !member.exists() {
+        layout::mark(&directories.data)?;
+        directories.hand_over(&member)?;
+    }
+    match renameat_with(CWD, incoming, CWD, &member, RenameFlags::EXCHANGE) {
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            fs::rename(&member, incoming.with_file_name(MEMBER))?;
+            fs::rename(incoming, member)
+        }
+        exchanged => Ok(exchanged?),
+    }
+}
+
+/// Enforces invariant `one exchange`.
+pub(super) fn settle(directories: &Directories) -> Outcome<()> {
+    let part = directories.data.join(PART);
+    let settled = if directories.member().join(MARKER).exists() {
+        complete(directories, &part)
+    } else if part.exists() {
+        undo(directories, &part)
+    } else {
+        Ok(())
+    };
+    Ok(settled.map_err(|error| failure(directories, &error))?)
+}
+
+fn undo(directories: &Directories, part: &Path) -> io::Result<()> {
+    let member = directories.member();
+    if !member.exists() && part.join(MEMBER).exists() {
+        rename(&part.join(MEMBER), &member)?;
+    }
+    let original = part.join(ASIDE);
+    if original.exists() {
+        Fence::of(&original.join(ETCD_LOG)).remove()?;
+        rename(&original, &layout::aside(&directories.data, member.is_dir()))?;
+    }
+    // Only a directory that was never in place still has its new WAL.
+    if part.join(RESTORED).join(NEW_WAL).exists() {
+        rename(&part.join(RESTORED), &part.join(SCRATCH).join(RESTORED))?;
+    }
+    retire(directories, part)
+}
+
+fn complete(directories: &Directories, part: &Path) -> io::Result<()> {
+    let member = directories.member();
+    sync(&directories.data)?;
+    if part.exists() {
+        if !directories.fence().is_sealed() {
+            return Err(io::Error::other("the interrupted installation had another --wal-dir"));
+        }
+        collect_outgoing(directories, part)?;
+        if member.join(NEW_WAL).exists() {
+            replace_wal(directories, &member.join(NEW_WAL))?;
+            rename(&member.join(NEW_WAL), &part.join(SCRATCH).join(NEW_WAL))?;
+        }
+        retire(directories, part)?;
+    }
+    if !directories.fence().has_segments() {
+        return Err(io::Error::other("the interrupted installation had another --wal-dir"));
+    }
+    directories.fence().remove()?;
+    fs::remove_file(member.join(MARKER))?;
+    sync(&member)
+}
+
+/// Makes `part` a data directory with everything that kvd had, so that a later takeover finds none of it.
+fn collect_outgoing(directories: &Directories, part: &Path) -> io::Result<()> {
+    if !part.join(MEMBER).exists() {
+        let name = if part.join(RESTORED).exists() { RESTORED } else { ASIDE };
+        rename(&part.join(name), &part.join(MEMBER))?;
+    }
+    let is_flat = part.join(MEMBER).is_file() || directories.data.join(LOCK).exists();
+    let mut names = Vec::new();
+    for entry in directories.data.read_dir()? {
+        names.extend(entry?.file_name().into_string());
+    }
+    names.sort_by_key(|name| name == LOCK);
+    for name in names {
+        let is_of_node = [LOCK, LOG, SNAPSHOTS].contains(&&*name) || SmallFile::is_known(&name);
+        if name == UNFINISHED || name == ASIDE || (is_flat && is_of_node) {
+            rename(&directories.data.join(&name), &part.join(&name))?;
+        }
+    }
+    Ok(())
+}
+
+/// The WAL directory can be a mount point, so its old segments stay below it, and the new ones are copied.
+fn replace_wal(directories: &Directories, new_wal: &Path) -> io::Result<()> {
+    let wal = directories.wal();
+    let kept = unused_path(&wal);
+    let outdated: Vec<_> = directories.fence().segments().collect();
+    for segment in outdated {
+        create_directory(directories, &kept)?;
+        rename(&segment, &kept.join(segment.file_name().unwrap_or_default()))?;
+    }
+    for segment in Fence::of(new_wal).segments() {
+        let target = wal.join(segment.file_name().unwrap_or_default());
+        if fs::hard_link(&segment, &target).is_err() {
+            // A partial copy must not fill the disk, or be kept like an old segment.
+            let partial = target.with_extension("tmp");
+            fs::copy(&segment, &partial).inspect_err(|_| drop(fs::remove_file(&partial)))?;
+            fs::rename(partial, &target)?;
+        }
+        directories.hand_over(&target)?;
+    }
+    sync(&wal)
+}
+
+/// Removes the scratch files, and keeps all others.
+fn retire(directories: &Directories, part: &Path) -> io::Result<()> {
+    let scratch = part.join(SCRATCH);
+    if scratch.exists() {
+        etcdutl::await_exit(&scratch)?;
+        fs::remove_dir_all(scratch)?;
+    }
+    if part.read_dir()?.next().is_none() {
+        return fs::remove_dir(part);
+    }
+    rename(part, &unused_path(&directories.data))
+}
+
+fn unused_path(parent: &Path) -> PathBuf {
+    let mut paths = (1..).map(|number| parent.join(format!("kvd.old-{number}")));
+    paths
+        .find(|path| path.symlink_metadata().is_err())
+        .expect("a directory has fewer files than there are numbers")
+}
+
+/// Durably creates a directory and its parents for the node's user.
+fn create_directory(directories: &Directories, path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.exists()) else { return Ok(()) };
+    create_directory(directories, parent)?;
+    fs::create_dir(path)?;
+    directories.hand_over(path)?;
+    sync(parent)
+}
+
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    [to, from].into_iter().filter_map(Path::parent).try_for_each(sync)
+}
+
+fn sync(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}
