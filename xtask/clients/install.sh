@@ -5,6 +5,7 @@
 # With the argument etcd-3.5 or kubernetes, installs only that, for `cargo xtask test images`.
 # With the arguments bench NAME…, installs only these other programs of that command: kubernetes, etcd-load, grpc, strace.
 # With the argument kubernetes-source, installs only what `cargo xtask test conformance` compiles.
+# With the argument vm, installs only what `cargo xtask test vm` boots.
 set -uo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
@@ -19,11 +20,14 @@ provide() {
     fi
 }
 
+debian_mirror() {
+    apt-get indextargets --format '$(REPO_URI)' 'Identifier: Packages' 'Label: Debian' | head -n 1
+}
+
 # Enters the folder $1, and sets `options` so that apt uses the Debian release $2, as if nothing were installed.
 use_release() {
     cd "$1"
-    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Identifier: Packages' 'Label: Debian' | head -n 1)
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $2 main" > sources.list
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $(debian_mirror) $2 main" > sources.list
     mkdir -p lists/partial cache/archives/partial
     touch status
     options=(-o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=/dev/null
@@ -106,6 +110,49 @@ kubernetes_source() {
     echo "$version" > version
 }
 
+# Unpacked with its own libraries, because installing QEMU would remove a qemu-utils of another version.
+qemu() {
+    use_release "$1" trixie
+    mapfile -t packages < <(apt-get "${options[@]}" --simulate --no-install-recommends install qemu-system-x86 |
+        awk '/^Inst (lib|zlib|qemu|seabios)/ { print $2 }')
+    extract "${packages[@]}"
+    rm ./*.deb
+    libraries=$PWD/usr/lib/x86_64-linux-gnu
+    mkdir bin
+    printf '#!/bin/sh\nexec "%s" --library-path "%s" "%s" -L "%s" -L "%s" "$@"\n' "$libraries/ld-linux-x86-64.so.2" \
+        "$libraries" "$PWD"/usr/{bin/qemu-system-x86_64,share/qemu,share/seabios} > bin/qemu-system-x86_64
+    chmod +x bin/qemu-system-x86_64
+    bin/qemu-system-x86_64 --version
+}
+
+# A Debian disk image with systemd, containerd and etcd. The cloud kernel boots from NVMe without an initramfs.
+vm() {
+    command -v mmdebstrap || apt-get install -y --no-install-recommends mmdebstrap
+    use_release "$1" trixie
+    mmdebstrap --variant=apt --skip=chroot/mount --dpkgopt=force-unsafe-io \
+        --include=systemd-sysv,dbus,kmod,iproute2,containerd,etcd-server,etcd-client trixie root "$(debian_mirror)"
+    extract "$(apt-cache "${options[@]}" depends linux-image-cloud-amd64 | awk '/Depends: linux-image/ { print $2 }')"
+    mv boot/vmlinuz-* kernel
+    cp -a usr/lib/modules root/usr/lib
+    chroot root depmod "$(ls usr/lib/modules)"
+    echo node > root/etc/hostname
+    echo 127.0.0.1 localhost node > root/etc/hosts
+    : > root/etc/resolv.conf
+    mkfs.ext4 -q -d root disk.part 8G
+    rm -r root usr ./*.deb
+    mv disk.part disk
+}
+
+if [ "${1-}" = vm ]; then
+    provide kubernetes kubernetes
+    provide etcd-3.5 etcd_3_5
+    [ -e vm/disk ] || rm -rf vm
+    provide vm vm
+    [ -x qemu/bin/qemu-system-x86_64 ] || rm -rf qemu
+    provide qemu qemu
+    [ -e kubernetes ] && [ -e etcd-3.5 ] && [ -e vm ] && [ -e qemu ]
+    exit
+fi
 if [ "${1-}" = kubernetes-source ]; then
     [ -e kubernetes-source/version ] || rm -rf kubernetes-source
     provide kubernetes-source kubernetes_source

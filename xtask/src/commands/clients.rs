@@ -191,6 +191,14 @@ pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
     command::status(test.args([installed("etcd-3.5")?, installed("kubernetes")?]))
 }
 
+/// Migrates and rolls back in a Debian VM, under systemd and a kubelet.
+pub(crate) fn run_vm(bin_dir: &Path) -> Result<ExitCode> {
+    installed("vm")?;
+    let mut test = Command::new("python3");
+    test.arg("-B").arg(scripts().join("vm_test.py")).arg(bin_dir);
+    command::status(test.arg(workspace::target()?.join("clients")))
+}
+
 /// Builds a release, and tests its files outside the repository.
 pub(crate) fn run_installation() -> Result<ExitCode> {
     let mut test = workspace::command("python3");

@@ -23,6 +23,8 @@ pub(super) enum Suite {
     Memory,
     /// Undoing a namespace deletion under a real Kubernetes control plane. Needs 15 minutes
     Undo,
+    /// A migration and rollback under systemd and a kubelet, in an emulated VM. Needs root, Docker and 15 minutes
+    Vm,
     /// The program in docs/library.md, built from the last commit
     Library,
     /// Every release artifact, and cargo install. Needs Docker
@@ -108,7 +110,9 @@ impl SuiteArgs {
         let builds_its_own =
             matches!(suite, None | Some(Suite::Library | Suite::Installation | Suite::Packages));
         if self.bin_dir.is_some() && builds_its_own {
-            return Err("--bin-dir needs the clients, upgrade, conformance, images, memory or undo suite");
+            return Err(
+                "--bin-dir needs the clients, upgrade, conformance, images, memory, undo or vm suite",
+            );
         }
         Ok(suite)
     }
@@ -121,6 +125,7 @@ impl SuiteArgs {
             Suite::Images => clients::run_images(&self.binaries()?, self.compile),
             Suite::Memory => clients::run_memory(&self.binaries()?),
             Suite::Undo => clients::run_undo(&self.binaries()?),
+            Suite::Vm => clients::run_vm(&self.binaries()?),
             Suite::Library => library::run(),
             Suite::Installation => clients::run_installation(),
             Suite::Packages => crate_files::run(),
@@ -149,8 +154,9 @@ mod tests {
 
     #[test]
     fn each_released_flag_selects_the_suite_of_its_name() {
-        // The undo suite never had a flag.
-        for suite in Suite::value_variants().iter().filter(|suite| **suite != Suite::Undo) {
+        // These suites never had a flag.
+        for suite in Suite::value_variants().iter().filter(|suite| !matches!(suite, Suite::Undo | Suite::Vm))
+        {
             let name = suite.to_possible_value().unwrap().get_name().to_owned();
             for line in [format!("--{name}"), name] {
                 assert_eq!(parse(&line).unwrap().suite.selected(), Ok(Some(*suite)), "{line}");
