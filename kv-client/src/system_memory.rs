@@ -102,6 +102,12 @@ impl Cgroup {
         self.limit + self.swap
     }
 
+    /// The memory that the group can still allocate.
+    pub fn available(&self) -> u64 {
+        let charges = self.charges();
+        self.capacity().saturating_sub(charges.anonymous + charges.tmpfs + charges.sockets)
+    }
+
     /// Reads the current charges.
     pub fn charges(&self) -> Charges {
         let statistics = read(self.dir.join("memory.stat"));
@@ -112,6 +118,11 @@ impl Cgroup {
             sockets: first_of(&["sock "]),
         }
     }
+}
+
+/// The memory that the machine can provide without swapping.
+pub fn available() -> Option<u64> {
+    kibibytes(&read("/proc/meminfo".into()), "MemAvailable:")
 }
 
 /// Whether files at this path are kept in memory. The path need not exist yet.

@@ -47,8 +47,13 @@ pub(crate) fn needs_takeover(dir: &Path) -> bool {
     displaced_member(dir).is_some() || Contents::of(dir) == Contents::Etcd
 }
 
-/// The place of etcd's directory `member` within [`UNFINISHED`].
+/// Like [`unfinished_switch`], unless etcd has a database here again. That switch then predates a rollback.
 pub(crate) fn displaced_member(dir: &Path) -> Option<PathBuf> {
+    unfinished_switch(dir).filter(|_| !dir.join(MEMBER).join(ETCD_DATABASE).exists())
+}
+
+/// The place of etcd's directory `member` within [`UNFINISHED`].
+pub(crate) fn unfinished_switch(dir: &Path) -> Option<PathBuf> {
     let unfinished = dir.join(UNFINISHED);
     let exchanged = unfinished.join(MEMBER);
     if exchanged.join(ETCD_DATABASE).exists() {

@@ -42,6 +42,8 @@ mod memory;
 mod node;
 pub mod replica;
 #[cfg(feature = "server")]
+mod rollback;
+#[cfg(feature = "server")]
 mod server;
 #[cfg(feature = "server")]
 mod service;

@@ -22,6 +22,7 @@ pub(super) mod bbolt;
 pub(crate) mod folder;
 mod members;
 pub(super) mod read;
+mod v2_store;
 pub(crate) mod wal;
 mod write;
 

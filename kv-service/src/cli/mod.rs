@@ -1,5 +1,7 @@
 //! The `kvd` binary: performs the [`Action`] of its command line, and chooses the exit code.
 
+mod preflight;
+mod rollback;
 mod snapshot;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -41,7 +43,7 @@ const EXIT_NOT_CONFIRMED: u8 = 4;
 const EXIT_DAMAGED: u8 = 8;
 /// The exit code if the newest moment of a continuous backup is older than `--max-age`.
 const EXIT_TOO_OLD: u8 = 9;
-/// The exit code if the target does not show whether a continuous backup is healthy.
+/// The exit code if a check of a continuous backup or a migration has no result.
 const EXIT_INCONCLUSIVE: u8 = 10;
 
 type Outcome = Result<ExitCode, Box<dyn Error>>;
@@ -50,8 +52,14 @@ type Outcome = Result<ExitCode, Box<dyn Error>>;
 #[must_use]
 pub fn kvd_main() -> ExitCode {
     end_on_panic();
-    let CommandLine { action, sources } =
-        CommandLine::parse(env::args_os()).unwrap_or_else(|error| error.exit());
+    let words: Vec<_> = env::args_os().collect();
+    let CommandLine { action, sources } = match CommandLine::parse(words.clone()) {
+        Ok(parsed) => parsed,
+        Err(error) if error.use_stderr() && CommandLine::is_preflight(&words) => {
+            return preflight::refuse(&error);
+        }
+        Err(error) => error.exit(),
+    };
     perform(&action, &sources).unwrap_or_else(|error| {
         let words = action.node().map_or(Words::KVD, NodeArgs::words);
         report(&daemon::explain(&*error, words, action.intact_input()));
@@ -68,12 +76,14 @@ fn perform(action: &Action, sources: &Sources) -> Outcome {
     // The node's files contain all values and the key that signs tokens, so only their owner may read them.
     let inherited_umask = umask(Mode::RWXG | Mode::RWXO);
     if may_load_a_second_store(action) {
-        // If the memory runs out after all, the kernel must kill this command, and not a node beside it.
+        // If the memory runs out after all, the kernel must kill this command, and not a node beside it. Under
+        // Kubernetes, `memory.oom.group` makes it kill both.
         _ = fs::write("/proc/self/oom_score_adj", "1000");
     }
     match action {
         Action::Run(node) => Ok(run(node, sources, inherited_umask)),
         Action::ShowConfig(node) => show_config(node, sources),
+        Action::Preflight(node) => Ok(preflight::run(node, sources)),
         Action::Inspect(command) => inspect(command),
         Action::Verify { source, max_age } => snapshot::verify(source, *max_age),
         Action::ListBackups { target, max_age } => snapshot::list(target, *max_age),
@@ -83,6 +93,7 @@ fn perform(action: &Action, sources: &Sources) -> Outcome {
         Action::Recover { args, bump_revision, etcd_node } => {
             recover(args, *bump_revision, etcd_node.as_deref(), sources)
         }
+        Action::Rollback { step, settings } => rollback::perform(step, settings),
         Action::WriteManual { dir } => {
             // Man pages are for all users.
             umask(inherited_umask);

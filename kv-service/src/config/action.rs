@@ -12,6 +12,7 @@ use super::convert::{CONVERT, ConvertCommand};
 use super::etcd;
 use super::listing::{AgeArgs, LIST, ListCommand, PLAN_UNDO, PlanUndoCommand};
 use super::node_args::{NodeArgs, Purpose};
+use super::rollback::{ROLLBACK, RollbackCommand, RollbackConfig, RollbackStep};
 use super::sources::Sources;
 use super::undo::UndoArgs;
 use super::{
@@ -25,6 +26,7 @@ use crate::time::{self, Time};
 pub(crate) enum Action {
     Run(Box<NodeArgs>),
     ShowConfig(Box<NodeArgs>),
+    Preflight(Box<NodeArgs>),
     Inspect(InspectCommand),
     Verify {
         source: BackupSource,
@@ -53,6 +55,10 @@ pub(crate) enum Action {
         bump_revision: Option<u64>,
         /// The surviving node, if the command line describes it with etcd flags.
         etcd_node: Option<Box<NodeArgs>>,
+    },
+    Rollback {
+        step: RollbackStep,
+        settings: RollbackConfig,
     },
     WriteManual {
         dir: PathBuf,
@@ -83,6 +89,10 @@ impl Action {
     pub(super) fn parse(sources: &Sources) -> Result<Self, clap::Error> {
         let flags = innermost(&sources.matches);
         let max_age = || AgeArgs::from_arg_matches(flags).map(|args| args.max_age);
+        if let Some(matches) = sources.matches.subcommand_matches(ROLLBACK) {
+            let (step, settings) = RollbackCommand::from_arg_matches(matches)?.resolve()?;
+            return Ok(Self::Rollback { step, settings });
+        }
         // The released `SnapshotCommand` cannot get variants for these.
         match sources.matches.subcommand_matches("snapshot").and_then(ArgMatches::subcommand_name) {
             Some(LIST) => {
@@ -131,7 +141,9 @@ impl Action {
     /// The settings of the node that the subcommand concerns, if it takes any.
     pub(crate) fn node(&self) -> Option<&NodeArgs> {
         match self {
-            Self::Run(node) | Self::ShowConfig(node) | Self::Restore { node, .. } => Some(node),
+            Self::Run(node) | Self::ShowConfig(node) | Self::Preflight(node) | Self::Restore { node, .. } => {
+                Some(node)
+            }
             Self::Recover { etcd_node, .. } => etcd_node.as_deref(),
             _ => None,
         }

@@ -8,6 +8,7 @@ use kv_client::format::Format;
 use super::convert::ConvertCommand;
 use super::extra::flags_of;
 use super::listing::{AgeArgs, ListCommand, PlanUndoCommand};
+use super::rollback::RollbackCommand;
 use super::{DataDir, ExtraSettings, MomentArgs, RestoreArgs, Settings, TlsSettings, VerifyArgs, etcd};
 
 /// `kvd`: a node of the replicated key-value store.
@@ -16,7 +17,7 @@ use super::{DataDir, ExtraSettings, MomentArgs, RestoreArgs, Settings, TlsSettin
     name = "kvd",
     version,
     about = "A replicated, etcd-compatible key-value store",
-    subcommands = [etcd::command()],
+    subcommands = [etcd::command(), RollbackCommand::command()],
     propagate_version = true
 )]
 pub struct Cli {
@@ -36,6 +37,9 @@ pub enum Command {
     /// Print the effective configuration of kvd run, and where each value comes from
     ///
     /// The output is a valid config file. To see the configuration of kvd etcd FLAGS, run kvd config etcd FLAGS.
+    ///
+    /// kvd config etcd --preflight FLAGS instead makes a dry run of the migration beside the running etcd, with the
+    /// credentials in ETCDCTL_*. Exit codes: 0 ready, 1 not ready, 10 not checked.
     ///
     /// Exit codes: 0 success, 1 a certificate or takeover check failed, 2 invalid configuration.
     Config(Box<RunArgs>),

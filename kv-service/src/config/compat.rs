@@ -10,7 +10,7 @@ use super::undo::UndoArgs;
 use super::{
     Action, BackupSource, Command, CommandLine, Config, ConfigError, ConvertArgs, DataDir, ExtraRecoverArgs,
     ExtraSettings, ListenError, ListenSettings, NetworkConfig, NodeConfig, RecoverArgs, RestoreArgs, RunArgs,
-    Settings, SnapshotCommand, Sources, effective,
+    Settings, SnapshotCommand, Sources, effective, usage_error,
 };
 
 /// The parsed command line, and the origins of its settings.
@@ -54,12 +54,12 @@ impl Invocation {
     /// The command line or the file is invalid, or the user has requested help. The error contains
     /// the text that the program prints for the user.
     pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
-        CommandLine::parse(words).map(Self::of)
+        CommandLine::parse(words).and_then(Self::of)
     }
 
     /// Spreads an action over the released fields. The subcommands that [`SnapshotCommand`] lacks were released as a
     /// `Verify` with further options.
-    fn of(CommandLine { action, sources }: CommandLine) -> Self {
+    fn of(CommandLine { action, sources }: CommandLine) -> Result<Self, clap::Error> {
         let extra = action.node().map(|node| node.extra.clone()).unwrap_or_default();
         let mut restore = RestoreArgs::default();
         let mut convert = None;
@@ -76,7 +76,7 @@ impl Invocation {
                 memory_warning = node.memory_warning;
                 Command::Run(node.run)
             }
-            Action::ShowConfig(node) => {
+            Action::ShowConfig(node) | Action::Preflight(node) => {
                 memory_warning = node.memory_warning;
                 Command::Config(node.run)
             }
@@ -107,9 +107,10 @@ impl Invocation {
                 recover.etcd_settings = etcd_node.map(|node| node.run.settings);
                 Command::Recover(args)
             }
+            Action::Rollback { .. } => return Err(usage_error("only the kvd binary can roll back to etcd")),
             Action::WriteManual { dir } => Command::Manual { dir },
         };
-        Self { command, extra, restore, convert, listing, recover, sources, memory_warning }
+        Ok(Self { command, extra, restore, convert, listing, recover, sources, memory_warning })
     }
 
     /// Whether the command line has etcd flags, as with `kvd etcd`.

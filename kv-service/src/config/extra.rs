@@ -103,6 +103,9 @@ pub struct ExtraSettings {
     /// etcd's WAL directory, for a takeover with --etcd-folder [default: member/wal in the data directory]
     #[arg(long, env = "KV_ETCD_WAL_DIR", value_name = "DIR", help_heading = ETCD)]
     pub etcd_wal_dir: Option<PathBuf>,
+    /// Take over etcd's data even if it has v2 keys, which are then lost
+    #[arg(long, env = "KV_DISCARD_V2_KEYS", help_heading = ETCD)]
+    pub(super) discard_v2_keys: bool,
     /// If neither --join nor --advertise-peer is set, bootstrap a single-node cluster that advertises loopback
     /// addresses instead of 0.0.0.0
     #[arg(long, env = "KV_ALONE_WITHOUT_JOIN", help_heading = CLUSTER)]
@@ -164,6 +167,7 @@ pub(super) const TUNING: &[&str] = &[
     "backup-to",
     "client-threads",
     "create-at-once",
+    "discard-v2-keys",
     "history-size",
     "lease-drift",
     "log",

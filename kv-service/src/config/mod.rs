@@ -29,6 +29,7 @@ mod node_args;
 mod plausibility;
 pub(crate) mod port_zero;
 mod request_limits;
+mod rollback;
 mod settings;
 mod size;
 mod sources;
@@ -75,6 +76,7 @@ pub(crate) use node::{
 };
 pub(crate) use node_args::NodeArgs;
 pub(crate) use request_limits::RequestLimits;
+pub(crate) use rollback::{RollbackConfig, RollbackStep};
 pub(crate) use sources::{CommandLine, Sources};
 
 use crate::limits::MAX_REQUEST_FRAME_BYTES;

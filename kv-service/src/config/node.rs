@@ -84,15 +84,20 @@ impl NodeConfig {
     pub(crate) fn fit_log(&mut self) {
         let limit = self.memory.limit;
         let fit = |bytes: u64, parts| Limit::fit(limit, bytes as usize, parts) as u64;
-        self.log.segment_bytes = fit(self.log.segment_bytes, 64);
+        self.log.segment_bytes = self.tmpfs_segment_bytes();
         self.raft.max_lag_bytes = fit(self.raft.max_lag_bytes, 32);
         self.snapshots.every_bytes = Limit::fit(limit, self.snapshots.every_bytes, 32);
         // The entries up to the next aligned index can have any size.
         self.snapshots.alignment = 1;
     }
 
+    fn tmpfs_segment_bytes(&self) -> u64 {
+        Limit::fit(self.memory.limit, self.log.segment_bytes as usize, 64) as u64
+    }
+
     /// A node on trial keeps the flat layout, which the previous release opens.
     pub(crate) fn takeover(&self) -> TakeoverConfig {
+        let is_on_tmpfs = self.memory.limit.is_some_and(|limit| limit.includes(&self.dir));
         TakeoverConfig {
             dir: self.dir.clone(),
             wal_dir: self.startup.etcd_wal_dir.clone(),
@@ -100,6 +105,8 @@ impl NodeConfig {
             client_address: self.network.client_address.to_string(),
             quota: self.service.retention.quota,
             memory_limit: self.memory.limit.map(Limit::bytes),
+            log_segment_bytes: if is_on_tmpfs { self.tmpfs_segment_bytes() } else { self.log.segment_bytes },
+            discards_v2_keys: self.startup.discards_v2_keys,
             nests: !self.membership.is_on_trial,
             is_alone: self.startup.force_new_cluster,
         }
@@ -197,6 +204,7 @@ pub(crate) struct StartupConfig {
     /// Whether the node uses etcd's directory layout, and takes over etcd's data.
     pub(crate) etcd_folder: bool,
     pub(crate) etcd_wal_dir: PathBuf,
+    discards_v2_keys: bool,
     pub(crate) force_new_cluster: bool,
     pub(crate) others_are_lost: bool,
 }
@@ -206,6 +214,7 @@ impl StartupConfig {
         Self {
             etcd_folder: extra.etcd_folder,
             etcd_wal_dir: extra.etcd_wal_dir.clone().unwrap_or_else(|| layout::usual_wal_dir(&config.dir)),
+            discards_v2_keys: extra.discard_v2_keys,
             force_new_cluster: extra.force_new_cluster,
             others_are_lost: extra.others_are_lost,
         }
@@ -221,6 +230,8 @@ pub(crate) struct TakeoverConfig {
     pub(crate) client_address: String,
     pub(crate) quota: u64,
     pub(crate) memory_limit: Option<u64>,
+    pub(crate) log_segment_bytes: u64,
+    pub(crate) discards_v2_keys: bool,
     pub(crate) nests: bool,
     /// Whether the member leaves out the others, as etcd does with `--force-new-cluster`.
     pub(crate) is_alone: bool,

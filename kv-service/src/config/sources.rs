@@ -21,6 +21,8 @@ use super::file::SettingsFile;
 use super::node_args::Purpose;
 use super::{Action, Cli, plausibility, values};
 
+const PREFLIGHT: &str = "--preflight";
+
 /// A parsed command line of `kvd`.
 #[derive(Debug)]
 pub(crate) struct CommandLine {
@@ -41,6 +43,12 @@ impl CommandLine {
     pub(crate) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
         let mut words: Vec<_> = words.into_iter().collect();
         let variables: Vec<_> = env::vars_os().collect();
+        if Self::is_preflight(&words) {
+            words.retain(|word| word != PREFLIGHT);
+            let Self { action, sources } = Self::parse(words)?;
+            let Action::ShowConfig(node) = action else { unreachable!("the subcommand is config") };
+            return Ok(Self { action: Action::Preflight(node), sources });
+        }
         if let Some((subcommand, flags)) = etcd::recognise(&words) {
             return Self::translated(subcommand, etcd::translate(flags, &variables)?);
         }
@@ -70,6 +78,11 @@ impl CommandLine {
             file = Some(read);
         }
         Self::new(matches, file, None)
+    }
+
+    /// Whether the command is `kvd config etcd --preflight`, even if its settings are invalid.
+    pub(crate) fn is_preflight(words: &[OsString]) -> bool {
+        matches!(etcd::recognise(words), Some(("config", flags)) if flags.iter().any(|flag| flag == PREFLIGHT))
     }
 
     /// Parses the result of the translation of etcd's settings as the flags of `subcommand`.

@@ -1,18 +1,19 @@
 //! Prepares the data folder of a node with `--etcd-folder`.
 
+use std::fmt::Display;
 use std::future::pending;
 use std::path::Path;
 
 use raft_net::connector::Listener;
 use tokio::sync::watch;
 
-use super::{Ports, StartError};
+use super::{CertificateFindings, Ports, StartError, certificates};
 use crate::config::NodeConfig;
 use crate::config::listen::Plan;
-use crate::config::url::Dials;
 use crate::layout::{self, Contents};
 use crate::server::waiting;
 use crate::takeover;
+use crate::takeover::preflight::{Objection, Preflight};
 
 /// Checks whether a node with these settings could take over the data of etcd, which may still run. Returns a line for the
 /// operator, or `None` if there is no such data.
@@ -25,16 +26,60 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, Stri
     }
     let dir = config.dir.display();
     match takeover::preview(&config.takeover()) {
-        Ok(checked) => checked.map(|()| Some(format!("{dir}: this member passes the checks of a takeover"))),
-        Err(reason) => Ok(Some(format!("warning: {dir}: the data of etcd cannot be checked now: {reason}"))),
+        Ok(()) => Ok(Some(format!(
+            "{dir}: this member passes the checks of a takeover that need no credentials. Add --preflight to also check \
+             the WAL replay, and that the other members are reachable and have the same data"
+        ))),
+        Err(Objection::NotReady(reason)) => Err(reason),
+        Err(Objection::NotChecked(reason) | Objection::Outdated(reason)) => Ok(Some(format!(
+            "warning: {dir}: the data of etcd cannot be checked now: {reason}. Add --preflight to check a consistent \
+             copy, and the other members"
+        ))),
     }
 }
 
-/// etcd ignores `--initial-cluster` after its first start, so that list can have `http` for members that use TLS by now.
+/// Makes a dry run of the takeover by a node with these settings.
+pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<(), Objection> {
+    let dir = &config.dir;
+    match Contents::of(dir) {
+        Contents::Etcd => {}
+        Contents::Nothing => {
+            let advice = "pass this member's settings, and run as root or as etcd's user";
+            return Err(Objection::NotChecked(format!("found no etcd data in {}: {advice}", dir.display())));
+        }
+        other => {
+            let migrated = || Objection::NotChecked(format!("{} already belongs to kvd", dir.display()));
+            return Err(other.objection(dir).map_or_else(migrated, Objection::NotReady));
+        }
+    }
+    let findings = CertificateFindings::examine(&config.network);
+    for warning in &findings.warnings {
+        progress(&format!("warning: {warning}"));
+    }
+    if !findings.errors.is_empty() {
+        return Err(Objection::NotReady(findings.errors.join("; ")));
+    }
+    let unchecked = |error: &dyn Display| Objection::NotChecked(error.to_string());
+    let mut plan = config.network.plan().map_err(|error| unchecked(&error))?;
+    correct_schemes(&mut plan, config);
+    if plan.client.uses_tls {
+        certificates::load(&plan.client).map_err(|error| unchecked(&error))?;
+    }
+    let peers = Ports::connector(&plan).map_err(|error| unchecked(&error))?;
+    let preflight = Preflight {
+        settings: config.takeover(),
+        client_port: &plan.client,
+        advertised: config.network.advertised().client.0,
+        peers: &*peers,
+        progress,
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| unchecked(&error))?.block_on(preflight.run())
+}
+
+/// etcd ignores `--initial-cluster` after its first start, so only the recorded URLs say which members use TLS.
 pub(super) fn correct_schemes(plan: &mut Plan, config: &NodeConfig) {
-    let is_in_doubt = plan.dials == Dials::Both && plan.listed.iter().any(|url| !url.is_encrypted());
     if config.startup.etcd_folder
-        && is_in_doubt
         && let Some(recorded) = takeover::recorded_urls(&config.takeover())
     {
         plan.listed = recorded;

@@ -42,7 +42,7 @@ pub use certificates::CertificateFindings;
 pub use compat::{run, run_with};
 pub use error::RunError;
 pub(crate) use error::explain;
-pub(crate) use etcd_folder::check_takeover;
+pub(crate) use etcd_folder::{check_takeover, preflight};
 
 use crate::backup::continuous::{Archiver, BackupHost};
 use crate::config::{BackupConfig, NodeConfig, port_zero};

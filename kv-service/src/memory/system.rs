@@ -1,6 +1,8 @@
 //! The kernel's view of this process's memory. `kvctl` needs the measurements too, so they live in kv-client.
 
-pub(crate) use kv_client::system_memory::{Cgroup, Charges, is_on_tmpfs, limit, limit_in, resident};
+pub(crate) use kv_client::system_memory::{
+    Cgroup, Charges, available, is_on_tmpfs, limit, limit_in, resident,
+};
 
 /// Huge pages make writes faster, and cost too much once a process has less than this to spare.
 pub(super) const HUGE_PAGE_BYTES: u64 = 512 << 20;

@@ -9,6 +9,7 @@ use raft_net::connector::{Connector, Listener};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use super::comparison::{self, Digest};
 use super::copy::{self, NewCluster};
 use super::peers::{self, Server};
 use super::plan::{Action, Answer, Plan, Position, Report, next_action};
@@ -33,6 +34,8 @@ struct Agreement<'a> {
     prepared: Option<Plan>,
     /// The position with the newest list of members that this process has seen.
     newest: Position,
+    /// The digest of this member's own data after an entry, kept while a transfer is retried.
+    digest: Option<(u64, Option<Digest>)>,
     logged_at: Instant,
 }
 
@@ -46,6 +49,7 @@ pub(super) async fn reach(
 ) -> Result<(), String> {
     let report = Report {
         position: source.position.clone(),
+        applied_term: source.folder.log.applied_term,
         prepared: prepared.as_ref().map(Plan::token),
         is_fenced: settings.fence().is_set(),
     };
@@ -53,8 +57,17 @@ pub(super) async fn reach(
     let server = Server::new(Arc::clone(source), own.subscribe());
     let known = prepared.iter().flat_map(|plan| &plan.positions).chain([&source.position]);
     let newest = known.max_by_key(|position| position.progress()).expect("there is the own one").clone();
-    let mut agreement =
-        Agreement { settings, source, connector, note, own, prepared, newest, logged_at: Instant::now() };
+    let mut agreement = Agreement {
+        settings,
+        source,
+        connector,
+        note,
+        own,
+        prepared,
+        newest,
+        digest: None,
+        logged_at: Instant::now(),
+    };
     tokio::select! {
         biased;
         agreed = agreement.run(&server) => agreed,
@@ -70,7 +83,7 @@ impl Agreement<'_> {
             let reason = match next_action(&own, self.prepared.as_ref(), &answers)? {
                 Action::Switch => return Ok(()),
                 Action::Wait => Some(self.describe(&own, &voters, &answers)),
-                Action::Prepare(plan) => self.prepare(plan).await?,
+                Action::Prepare(plan) => self.prepare(plan, &answers).await?,
                 Action::Fence => self.fence().map(|()| None)?,
                 Action::Abandon => self.abandon().map(|()| None)?,
             };
@@ -109,20 +122,38 @@ impl Agreement<'_> {
     }
 
     /// Returns the reason to wait if the state has not arrived.
-    async fn prepare(&mut self, plan: Plan) -> Result<Option<String>, String> {
+    async fn prepare(&mut self, plan: Plan, answers: &[Answer]) -> Result<Option<String>, String> {
         let own_id = self.source.position.member_id;
         let origin = printable(&plan.source().name).into_owned();
         tracing::info!("takeover: all voters run kvd, and start from entry {} of {origin}", plan.through);
         self.note.send_replace(Some("it converts the data of etcd".to_owned()));
         let store = if plan.source().member_id == own_id {
+            self.source.check_members(plan.through, plan.members())?;
             let source = Arc::clone(self.source);
             let through = plan.through;
             on_own_thread(move || source.convert(through)).await?
         } else {
-            match peers::fetch_state(self.connector, &plan, self.settings).await? {
+            let own = self.own_digest(&plan, answers).await;
+            let store = match peers::fetch_state(self.connector, &plan, self.settings).await? {
                 Ok(store) => store,
                 Err(error) => return Ok(Some(format!("the data of {origin} ({})", printable(&error)))),
+            };
+            let received = Digest::of(&store);
+            match own {
+                Some(own) if own != received => {
+                    return Err(format!(
+                        "etcd's members have diverged. After entry {}, this member has {own}, but {origin} has \
+                         {received}. {}",
+                        plan.through,
+                        comparison::REMEDY
+                    ));
+                }
+                Some(_) => tracing::info!("takeover: this member has the same keys as {origin}"),
+                None => tracing::info!(
+                    "takeover: this member cannot reach that entry, so its keys are not compared"
+                ),
             }
+            store
         };
         let settings = Arc::clone(self.settings);
         let store_copy = move || {
@@ -136,6 +167,27 @@ impl Agreement<'_> {
         self.own.send_modify(|report| report.prepared = Some(plan.token()));
         self.prepared = Some(plan);
         Ok(None)
+    }
+
+    /// Returns `None` if this member's files prove nothing about the plan's state.
+    async fn own_digest(&mut self, plan: &Plan, answers: &[Answer]) -> Option<Digest> {
+        let through = plan.through;
+        if !plan.is_reachable_from(&self.source.position, answers) {
+            return None;
+        }
+        if let Some((_, digest)) = self.digest.filter(|(entry, _)| *entry == through) {
+            return digest;
+        }
+        let source = Arc::clone(self.source);
+        let replayed = on_own_thread(move || {
+            let digest = source.replay(through).map(|store| Digest::of(&store));
+            // The received state needs the same memory.
+            mimalloc::collect(true);
+            digest
+        });
+        let digest = replayed.await.inspect_err(|reason| tracing::debug!("takeover: {reason}")).ok();
+        self.digest = Some((through, digest));
+        digest
     }
 
     fn fence(&self) -> Result<(), String> {
@@ -170,8 +222,7 @@ impl Agreement<'_> {
                 Answer::Report(report) if own.is_fenced && !report.is_fenced => "it fences etcd",
                 Answer::Report(_) | Answer::Switched => continue,
             };
-            let name =
-                if voter.name.is_empty() { format!("member {:x}", voter.id) } else { voter.name.clone() };
+            let name = voter.label();
             awaited.push(format!("{name} at {} ({why})", voter.address().unwrap_or_default()));
         }
         printable(&awaited.join(", ")).into_owned()

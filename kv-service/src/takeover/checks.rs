@@ -1,5 +1,6 @@
 //! Checks before the point of no return that this member can serve the data of etcd.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -15,11 +16,8 @@ use crate::store::Footprint;
 
 const MIB: u64 = 1 << 20;
 
-/// The first segments of the log.
-const LOG_BYTES: u64 = 8 * MIB;
-
-/// No part of a footprint exceeds the size of the database by more than this factor, even if all keys are empty.
-const MOST_BYTES_PER_DATABASE_BYTE: u64 = 8;
+/// The short first segments of the log, and the metadata files.
+const SMALL_FILES_BYTES: u64 = 4 * MIB;
 
 /// Returns the members that must take part, if nothing but a lack of resources prevents the takeover.
 pub(super) fn members(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<Vec<Member>, String> {
@@ -80,13 +78,36 @@ fn check_files(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), Str
     Ok(())
 }
 
-/// Whether any data in this database fits, so that nobody needs to measure it.
-pub(super) fn certainly_fits(folder: &EtcdFolder, settings: &TakeoverConfig) -> bool {
-    let most = MOST_BYTES_PER_DATABASE_BYTE * folder.database_bytes();
-    resources(Footprint { live: most, history: 0, deletion: most }, settings).is_ok()
+pub(super) fn unique_names<'a>(mut names: impl Iterator<Item = &'a str>) -> Result<(), String> {
+    let mut seen = BTreeSet::new();
+    match names.find(|name| !seen.insert(*name)) {
+        Some(name) => Err(format!("two members have the name {name:?}: give each its own --name")),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn v2_keys(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
+    match folder.v2_keys.first() {
+        Some(key) if !settings.discards_v2_keys => Err(format!(
+            "etcd has {} v2 keys, such as {key:?}, which neither kvd nor a rollback preserves: delete them in etcd, or \
+             accept their loss with --discard-v2-keys on every member",
+            folder.v2_keys.len()
+        )),
+        _ => Ok(()),
+    }
 }
 
 pub(super) fn resources(store: Footprint, settings: &TakeoverConfig) -> Result<(), String> {
+    capacity(store, settings)?;
+    disk_space(store, settings)
+}
+
+fn history_share(store: Footprint) -> String {
+    format!("{} of its {} MiB are history", store.history / MIB, store.size() / MIB)
+}
+
+/// Checks the quota and the memory limit.
+pub(super) fn capacity(store: Footprint, settings: &TakeoverConfig) -> Result<(), String> {
     if store.live >= settings.quota {
         return Err(format!(
             "the keys count as {} MiB in kvd, but the quota is {} MiB: raise --quota-backend-bytes",
@@ -94,7 +115,7 @@ pub(super) fn resources(store: Footprint, settings: &TakeoverConfig) -> Result<(
             settings.quota / MIB
         ));
     }
-    let history = format!("{} of its {} MiB are history", store.history / MIB, store.size() / MIB);
+    let history = history_share(store);
     if let Some(limit) = settings.memory_limit.filter(|limit| !memory::can_serve(*limit, store)) {
         return Err(format!(
             "the data needs about {} MiB of memory, but the limit is {} MiB: raise the limit, or run etcdctl compact \
@@ -103,12 +124,17 @@ pub(super) fn resources(store: Footprint, settings: &TakeoverConfig) -> Result<(
             limit / MIB
         ));
     }
-    // The copy, and the next snapshot with the margin that `disk_space` asks for.
-    let needed = store.size() / 2 * 5 + LOG_BYTES;
+    Ok(())
+}
+
+pub(super) fn disk_space(store: Footprint, settings: &TakeoverConfig) -> Result<(), String> {
+    // The copy, the next snapshot with its margin, and the log's current and preallocated segments.
+    let needed = store.size() / 2 * 5 + 2 * settings.log_segment_bytes + SMALL_FILES_BYTES;
+    let history = history_share(store);
     match StdFs.available(&settings.dir) {
         Ok(free) if free < needed => Err(format!(
-            "the data needs about {} MiB of free disk space, but {} MiB are free: add space, or run etcdctl compact and \
-             defrag ({history})",
+            "the data needs about {} MiB of free disk space, but {} MiB are free: add space, lower --log-segment, or \
+             run etcdctl compact and defrag ({history})",
             needed.div_ceil(MIB),
             free / MIB
         )),

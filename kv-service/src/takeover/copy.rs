@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::path::Path;
 
 use super::checks;
 use super::plan::Plan;
@@ -85,6 +86,18 @@ pub(super) fn record_plan(plan: &Plan, settings: &TakeoverConfig) -> io::Result<
 /// The plan of a complete copy that an earlier process has left.
 pub(super) fn recorded_plan(settings: &TakeoverConfig) -> Option<Plan> {
     serde_json::from_slice(&fs::read(settings.dir.join(UNFINISHED).join(PLAN)).ok()?).ok()
+}
+
+/// Moves an interrupted switch out of the way, after which the operator has rolled back. It contains etcd's earlier files.
+pub(super) fn keep_earlier_switch(dir: &Path) -> io::Result<()> {
+    if layout::unfinished_switch(dir).is_none() {
+        return Ok(());
+    }
+    let mut paths = (1..).map(|number| dir.join(format!("takeover.old-{number}")));
+    let kept = paths.find(|path| !path.exists()).expect("a directory has fewer files than there are numbers");
+    fs::rename(dir.join(UNFINISHED), &kept)?;
+    tracing::info!("takeover: moved the files of an earlier migration to {}", kept.display());
+    File::open(dir)?.sync_all()
 }
 
 /// Lifts the fence, and removes the copy.

@@ -1,7 +1,7 @@
 //! Replaces the data of etcd by that of kvd, on all members of a cluster, at the startup of `kvd etcd`.
 //!
 //! ```text
-//!  check ─► all voters have arrived ─► store a copy ─► all can serve ─► fence ─► all are fenced ─► switch
+//!  check ─► all voters arrive ─► compare, store copy ─► all can serve ─► fence ─► all are fenced ─► switch
 //!  ├───────────── etcd starts here as before ───────────────────────┤ rmdir lifts the fence ┤ etcd fails here
 //! ```
 //! [`plan`] decides each step, and [`agreement`] carries it out. A single member takes the same steps.
@@ -14,13 +14,15 @@
 
 mod agreement;
 mod checks;
+mod comparison;
 mod copy;
-mod fence;
+pub(crate) mod fence;
 mod peers;
 mod plan;
+pub(crate) mod preflight;
 mod replay;
 mod source;
-mod switch;
+pub(crate) mod switch;
 mod wire;
 
 use std::fs::File;
@@ -38,6 +40,7 @@ use crate::layout::{MEMBER, UNFINISHED};
 use crate::node::bootstrap::Note;
 use copy::NewCluster;
 use fence::Fence;
+use preflight::Objection;
 use source::{Source, reason};
 
 impl TakeoverConfig {
@@ -109,7 +112,7 @@ pub(crate) async fn run(
             UNFINISHED
         )
     })?;
-    tracing::warn!(
+    tracing::info!(
         "took over the data of etcd in {}. Its files are unchanged in {}, and get no further writes: remove them when \
          the node works",
         dir.display(),
@@ -151,31 +154,44 @@ async fn prepare(
 /// Locks and checks the data of etcd. Also returns the plan of a copy that is still valid.
 fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), String> {
     let folder = EtcdFolder::open(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
-    let source = Source::new(folder, settings)?;
-    let position = &source.position;
-    let prepared =
-        copy::recorded_plan(settings).filter(|plan| plan.position_of(position.member_id) == Some(position));
+    let mut source = Source::new(folder, settings)?;
+    let earlier_attempt = |error| format!("cannot clear away the files of an earlier attempt: {error}");
+    copy::keep_earlier_switch(&settings.dir).map_err(earlier_attempt)?;
     // A fenced member has promised to switch. Any other one proves again that it can serve, with today's settings.
-    let has_promised = prepared.is_some() && settings.fence().is_set();
-    if has_promised {
-        return Ok((source, prepared));
+    if let Some(plan) = copy::recorded_plan(settings).filter(|_| settings.fence().is_set())
+        && let Some(promised) = plan.position_of(source.position.member_id)
+        && promised.has_same_files(&source.position)
+    {
+        source.position = promised.clone();
+        return Ok((source, Some(plan)));
     }
-    copy::abandon(settings)
-        .map_err(|error| format!("cannot remove the files of an earlier attempt: {error}"))?;
-    source.check_resources(settings).map_err(reason)??;
+    copy::abandon(settings).map_err(earlier_attempt)?;
+    checks::v2_keys(&source.folder, settings)?;
+    let (footprint, warnings) = source.measure().map_err(reason)?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    checks::resources(footprint, settings)?;
     Ok((source, None))
 }
 
-/// Makes the checks of a takeover without a lock, so etcd may run. The outer error says that they could not be made.
-pub(crate) fn preview(settings: &TakeoverConfig) -> Result<Result<(), String>, String> {
-    let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
-    let has_gap = folder.log.gap().is_some();
-    let checked = match Source::new(folder, settings) {
-        Ok(source) => source.check_resources(settings).map_err(reason)?,
-        Err(_) if has_gap => return Err("etcd has changed its files meanwhile: try again".to_owned()),
-        Err(reason) => Err(reason),
-    };
-    Ok(checked.map_err(|reason| settings.refusal(&reason)))
+/// Makes the checks that need neither a lock nor credentials, so etcd may run.
+pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), Objection> {
+    let refuse = |reason: String| Objection::NotReady(settings.refusal(&reason));
+    let unreadable = |error| Objection::NotChecked(reason(error));
+    let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).map_err(unreadable)?;
+    if folder.log.gap().is_some() {
+        return Err(Objection::NotChecked(
+            "its WAL and its database do not match, as when etcd is writing".to_owned(),
+        ));
+    }
+    let source = Source::new(folder, settings).map_err(refuse)?;
+    checks::v2_keys(&source.folder, settings).map_err(refuse)?;
+    let (footprint, _warnings) = source.measure().map_err(|error| match Objection::of_read(error) {
+        Objection::NotReady(reason) => refuse(reason),
+        unproven => unproven,
+    })?;
+    checks::resources(footprint, settings).map_err(refuse)
 }
 
 /// Keeps etcd from replaying a separate WAL directory, once kvd has the data. Also covers takeovers by release 0.1.4.

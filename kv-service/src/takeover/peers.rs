@@ -70,8 +70,8 @@ impl Server {
                 connections.join_next().await;
             }
             match listener.accept().await {
-                Ok(Accepted { stream, access, .. }) if access.is_granted() => {
-                    connections.spawn(Arc::clone(&self).serve(stream));
+                Ok(Accepted { stream, access, remote, .. }) if access.is_granted() => {
+                    connections.spawn(Arc::clone(&self).serve(stream, remote));
                 }
                 Ok(_stranger) => {}
                 Err(_) => sleep(ACCEPT_BACKOFF).await,
@@ -80,7 +80,7 @@ impl Server {
     }
 
     /// Closes the connections of etcd, and of members that have already switched.
-    async fn serve(self: Arc<Self>, mut stream: BoxStream) -> io::Result<()> {
+    async fn serve(self: Arc<Self>, mut stream: BoxStream, remote: String) -> io::Result<()> {
         match timeout(CALL_TIMEOUT, wire::accept(&mut stream)).await?? {
             Request::Report(report) => {
                 self.hear(report);
@@ -88,6 +88,7 @@ impl Server {
                 timeout(CALL_TIMEOUT, wire::open(&mut stream, &own)).await?
             }
             Request::State { source, through } if source == self.source.position => {
+                tracing::info!("takeover: sending the data to {remote}");
                 self.send_state(stream, through).await
             }
             Request::State { .. } => Ok(()),

@@ -11,6 +11,7 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::checks;
 use crate::backup::etcd::folder::{EtcdFolder, Member};
 
 /// What the data directory of one member holds. It changes only while etcd runs there.
@@ -59,7 +60,16 @@ impl Position {
     }
 
     fn holds(&self, index: u64, term: u64) -> bool {
-        self.tail.iter().any(|run| run.term == term && (run.first..=run.last).contains(&index))
+        self.term_of(index) == Some(term)
+    }
+
+    fn term_of(&self, index: u64) -> Option<u64> {
+        self.tail.iter().find(|run| (run.first..=run.last).contains(&index)).map(|run| run.term)
+    }
+
+    /// Whether both describe the same files. Releases can derive different members from those.
+    pub(super) fn has_same_files(&self, other: &Self) -> bool {
+        *self == Self { members: self.members.clone(), ..other.clone() }
     }
 
     /// Of two positions, the greater one has the newer list of members.
@@ -83,14 +93,7 @@ impl Plan {
     /// `positions` has one for each voter.
     pub(super) fn new(mut positions: Vec<Position>) -> Result<Self, String> {
         positions.sort_by_key(|position| position.member_id);
-        for (at, position) in positions.iter().enumerate() {
-            if positions[..at].iter().any(|other| other.name == position.name) {
-                return Err(format!(
-                    "two members have the name {:?}: give each its own --name",
-                    position.name
-                ));
-            }
-        }
+        checks::unique_names(positions.iter().map(|position| &*position.name))?;
         let applied = positions.iter().map(|position| position.applied).max().unwrap_or(0);
         // An acknowledged entry is in the WAL of a majority, and so are all entries before it [Raft §5.3].
         let is_on_majority = |run: &&Run| {
@@ -127,6 +130,19 @@ impl Plan {
         &self.positions.iter().max_by_key(|position| position.progress()).expect("there is a voter").members
     }
 
+    /// Whether a member's own files lead to the entry `through`, so that its data must equal the source's.
+    pub(super) fn is_reachable_from(&self, position: &Position, others: &[Answer]) -> bool {
+        let reported = others.iter().find_map(|answer| match answer {
+            Answer::Report(report) if report.position.applied == self.through => report.applied_term,
+            _ => None,
+        });
+        // Only the same index and term prove the same entries [Raft §5.3].
+        let term = self.source().term_of(self.through).or(reported);
+        let has_entry =
+            position.applied == self.through || term.is_some_and(|term| position.holds(self.through, term));
+        position.is_contiguous && has_entry
+    }
+
     /// Names the plan in reports, and is the token with which the members form their cluster.
     pub(super) fn token(&self) -> String {
         let json = serde_json::to_vec(self).expect("texts and numbers are always JSON");
@@ -138,6 +154,8 @@ impl Plan {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Report {
     pub(super) position: Position,
+    /// The term of the last entry in the database. Release 0.1.5 neither sends nor reads it.
+    pub(super) applied_term: Option<u64>,
     /// The token of the plan whose state the member has stored, and can serve.
     pub(super) prepared: Option<String>,
     pub(super) is_fenced: bool,
@@ -245,10 +263,27 @@ mod tests {
     }
 
     #[test]
+    fn a_member_is_compared_only_if_it_provably_has_the_last_entry() {
+        let source = position(3, 9, &[]);
+        let plan = Plan::new(vec![position(1, 7, &[]), position(2, 7, &[]), source.clone()]).unwrap();
+        for (own, applied_term, expected) in [
+            (position(1, 9, &[]), None, true),
+            (position(1, 7, &[2, 3, 3]), Some(3), true),
+            (position(1, 7, &[2, 2]), Some(3), false),
+            (position(1, 7, &[2, 3]), None, false),
+            (position(1, 7, &[2]), Some(3), false),
+        ] {
+            let report = Report { position: source.clone(), applied_term, prepared: None, is_fenced: false };
+            assert_eq!(plan.is_reachable_from(&own, &[Answer::Report(report)]), expected, "{own:?}");
+        }
+    }
+
+    #[test]
     fn a_member_fences_when_all_are_prepared_and_switches_when_all_are_fenced() {
         let plan = Plan::new((1..=3).map(|id| position(id, 7, &[])).collect()).unwrap();
         let report = |id, step: u8| Report {
             position: position(id, 7, &[]),
+            applied_term: None,
             prepared: (step > 0).then(|| plan.token()),
             is_fenced: step > 1,
         };

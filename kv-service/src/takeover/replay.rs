@@ -3,6 +3,8 @@
 //! etcd checks permissions and alarms when it applies an entry, so its WAL also has the requests that it has refused.
 //! An entry whose outcome is not certain stops the takeover.
 
+mod auth;
+
 use std::collections::BTreeSet;
 
 use kv_client::command::{Command, LEASE_TTL_MS, Operation, Outcome, Transaction, UserId};
@@ -58,26 +60,30 @@ struct Replay<'a> {
     store: &'a mut Store,
     /// The type and the member of each active alarm.
     alarms: BTreeSet<(i32, u64)>,
+    auth_revision: u64,
 }
 
-/// `alarms` are those in the database, from which `store` comes.
+/// `alarms` and `auth_revision` are those in the database, from which `store` comes. Membership changes are skipped.
 pub(super) fn apply<'a>(
     store: &mut Store,
     alarms: &[AlarmMember],
+    auth_revision: u64,
     entries: impl IntoIterator<Item = &'a Unapplied>,
 ) -> Result<(), String> {
     let alarms = alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect();
-    let mut replay = Replay { store, alarms };
+    let mut replay = Replay { store, alarms, auth_revision };
     for entry in entries {
-        replay.entry(entry).map_err(|what| {
-            format!(
-                "its database lacks entry {} of its WAL, which is {what}. Start etcd once more on all members, let it \
-                 complete one write, and stop it with SIGTERM",
-                entry.index
-            )
-        })?;
+        replay.entry(entry).map_err(|what| uncertain(entry, what))?;
     }
     Ok(())
+}
+
+pub(super) fn uncertain(entry: &Unapplied, what: Uncertain) -> String {
+    format!(
+        "its database lacks entry {} of its WAL, which is {what}. With etcd running on all members, write any key, and \
+         stop etcd only with SIGTERM",
+        entry.index
+    )
 }
 
 impl Replay<'_> {
@@ -86,7 +92,8 @@ impl Replay<'_> {
     }
 
     fn entry(&mut self, entry: &Unapplied) -> Result<(), Uncertain> {
-        let request = Request::decode(entry.request.clone().ok_or("a membership change")?);
+        let Some(bytes) = &entry.request else { return Ok(()) };
+        let request = Request::decode(bytes.clone());
         if !entry.is_change() {
             if let Ok(Request { alarm: Some(alarm), .. }) = request {
                 self.alarm(&alarm);
@@ -111,6 +118,8 @@ impl Replay<'_> {
             self.grant(&grant)
         } else if let Some(LeaseRevokeRequest { id }) = request.revoke {
             self.revoke(&header, id.cast_unsigned())
+        } else if auth::has_no_effect(bytes, &header.user, self.store.access()) {
+            Ok(())
         } else {
             Err("a change of users or roles, or an unknown request")
         }
@@ -132,7 +141,7 @@ impl Replay<'_> {
             return Some(UserId::NONE);
         }
         let (user, _) = access.find(&header.user)?;
-        (header.auth_revision >= access.etcd_revision()).then_some(user)
+        (header.auth_revision >= self.auth_revision).then_some(user)
     }
 
     fn transaction(&mut self, header: &Header, request: &TxnRequest, is_txn: bool) -> Result<(), Uncertain> {
@@ -227,7 +236,7 @@ mod tests {
             request: request.map(Into::into),
         };
         let entries: Vec<_> = (2..).zip(requests).map(entry).collect();
-        apply(&mut store, &[], &entries)?;
+        apply(&mut store, &[], 1, &entries)?;
         Ok(store.keys().map(|pair| pair.key.to_vec()).collect())
     }
 
@@ -240,11 +249,10 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_members_or_users_stops_the_replay() {
-        assert!(
-            replayed(vec![None]).unwrap_err().contains("entry 2 of its WAL, which is a membership change")
-        );
+    fn a_change_of_users_stops_the_replay() {
         let add_user = b"\xe2\x44\x00".to_vec();
-        assert!(replayed(vec![Some(Vec::new()), Some(add_user)]).unwrap_err().contains("users or roles"));
+        assert!(
+            replayed(vec![None, Some(Vec::new()), Some(add_user)]).unwrap_err().contains("users or roles")
+        );
     }
 }

@@ -5,14 +5,15 @@ use std::sync::{Mutex, PoisonError};
 use super::plan::Position;
 use super::{checks, replay};
 use crate::backup::BackupError;
-use crate::backup::etcd::folder::{EtcdFolder, Unusable};
+use crate::backup::etcd::folder::{EtcdFolder, Member, Unusable};
 use crate::config::TakeoverConfig;
-use crate::store::{Keep, Store};
+use crate::store::{Footprint, Keep, Store};
 
 /// A locked data directory of etcd. All methods block.
 pub(super) struct Source {
     pub(super) folder: EtcdFolder,
     pub(super) position: Position,
+    is_alone: bool,
     /// The result of the last conversion, with its last entry. The other members get the same one.
     converted: Mutex<Option<(u64, Store)>>,
 }
@@ -21,35 +22,43 @@ impl Source {
     pub(super) fn new(folder: EtcdFolder, settings: &TakeoverConfig) -> Result<Self, String> {
         let members = checks::members(&folder, settings)?;
         let position = Position::of(&folder, &settings.name, members);
-        Ok(Self { folder, position, converted: Mutex::default() })
+        Ok(Self { folder, position, is_alone: settings.is_alone, converted: Mutex::default() })
     }
 
-    /// Checks the resources for this member's own data, without holding its values in memory.
-    pub(super) fn check_resources(
-        &self,
-        settings: &TakeoverConfig,
-    ) -> Result<Result<(), String>, BackupError> {
-        if checks::certainly_fits(&self.folder, settings) {
-            return Ok(Ok(()));
+    /// Measures the database without holding its values in memory. Also returns what kvd cannot take over.
+    pub(super) fn measure(&self) -> Result<(Footprint, Vec<String>), BackupError> {
+        let (loaded, warnings) = self.folder.read_database(Keep::Summary)?;
+        Ok((loaded.summary.footprint, warnings))
+    }
+
+    /// If the WAL has membership changes beyond the database, checks that those up to `through` lead to `voters`.
+    pub(super) fn check_members(&self, through: u64, voters: &[Member]) -> Result<(), String> {
+        match self.folder.log.unapplied.iter().rfind(|entry| entry.request.is_none()) {
+            Some(change) if !self.is_alone && !self.folder.has_voters(through, voters) => {
+                Err(replay::uncertain(change, "a membership change"))
+            }
+            _ => Ok(()),
         }
-        let (loaded, _) = self.folder.read_database(Keep::Summary)?;
-        Ok(checks::resources(loaded.summary.footprint, settings))
     }
 
     /// Returns the state after the entry `through`.
+    pub(super) fn replay(&self, through: u64) -> Result<Store, String> {
+        let EtcdFolder { log, alarms, auth_revision, .. } = &self.folder;
+        let (loaded, _warnings) = self.folder.read_database(Keep::Everything).map_err(reason)?;
+        let mut store = loaded.store;
+        let entries = log.unapplied.iter().take_while(|entry| entry.index <= through);
+        replay::apply(&mut store, alarms, *auth_revision, entries)?;
+        Ok(store)
+    }
+
+    /// Like [`replay`](Self::replay), but keeps the result for the other members.
     pub(super) fn convert(&self, through: u64) -> Result<Store, String> {
         let mut converted = self.converted.lock().unwrap_or_else(PoisonError::into_inner);
         converted.take_if(|(last, _)| *last != through);
         if let Some((_, store)) = &*converted {
             return Ok(store.clone());
         }
-        let (loaded, warnings) = self.folder.read_database(Keep::Everything).map_err(reason)?;
-        for warning in warnings {
-            tracing::warn!("{warning}");
-        }
-        let mut store = loaded.store;
-        let entries = self.folder.log.unapplied.iter().take_while(|entry| entry.index <= through);
-        replay::apply(&mut store, &self.folder.alarms, entries)?;
+        let store = self.replay(through)?;
         *converted = Some((through, store.clone()));
         Ok(store)
     }

@@ -8,18 +8,25 @@
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use kv_client::escape::shell_option;
 use kv_client::etcd::etcdserverpb::AlarmMember;
 use serde::{Deserialize, Serialize};
 
+use super::members::Membership;
+use super::read;
+use super::v2_store::V2Store;
 use super::wal::Log;
-use super::{members, read};
 use crate::backup::file::read_error;
+use crate::backup::format::ReadError;
 use crate::backup::{Backup, BackupError};
 use crate::config::url::Url;
 use crate::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER};
 use crate::store::{Keep, Loaded};
+
+/// The head of a database is so short that a running etcd rarely commits while it is read.
+const HEAD_ATTEMPTS: u32 = 5;
 
 /// A member, as etcd describes it in JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +47,11 @@ impl Member {
         Some(Url::new(url.address().reachable(), url.is_encrypted()))
     }
 
+    /// The name, or the ID of a member that has never started.
+    pub(crate) fn label(&self) -> String {
+        if self.name.is_empty() { format!("member {:x}", self.id) } else { self.name.clone() }
+    }
+
     pub(crate) fn address(&self) -> Option<String> {
         Some(self.url()?.address().to_string())
     }
@@ -58,40 +70,70 @@ pub(crate) struct EtcdFolder {
     pub(crate) log: Log,
     pub(crate) members: Vec<Member>,
     pub(crate) alarms: Vec<AlarmMember>,
+    /// etcd refuses a request whose token is older than this revision of its users and roles.
+    pub(crate) auth_revision: u64,
+    /// The live keys of the v2 API.
+    pub(crate) v2_keys: Vec<String>,
+    /// The members in the newest Raft snapshot.
+    membership: Option<Membership>,
 }
 
 impl EtcdFolder {
     /// Locks the directory of a stopped etcd.
     pub(crate) fn open(dir: &Path, log_dir: Option<&Path>) -> Result<Self, BackupError> {
-        Self::open_with(dir, log_dir, File::try_lock_shared)
+        let database = open_database(dir)?;
+        if !try_lock(dir, &database)? {
+            return Err(unusable(dir, "etcd is using it: stop etcd with SIGTERM".to_owned()));
+        }
+        Self::load(dir, log_dir, database, u64::MAX)
     }
 
-    /// Takes no lock. If etcd runs, a read can fail, or give a mix of two states.
+    /// Like [`peek`](Self::peek), for a `member` directory under any name.
+    pub(crate) fn peek_member(member: &Path, log_dir: &Path) -> Result<Self, BackupError> {
+        let path = member.join(ETCD_DATABASE);
+        let database =
+            File::open(&path).map_err(|source| BackupError::Read { path: path.clone(), source })?;
+        Self::load_from(member.parent().unwrap_or(member), path, Some(log_dir), database, u64::MAX)
+    }
+
+    /// Whether etcd is running in the directory.
+    pub(crate) fn is_in_use(dir: &Path) -> Result<bool, BackupError> {
+        Ok(!try_lock(dir, &open_database(dir)?)?)
+    }
+
+    /// Takes no lock. If etcd runs, a read can fail, and the WAL can seem to have a gap.
     pub(crate) fn peek(dir: &Path, log_dir: Option<&Path>) -> Result<Self, BackupError> {
-        Self::open_with(dir, log_dir, |_| Ok(()))
+        Self::load(dir, log_dir, open_database(dir)?, u64::MAX)
     }
 
-    fn open_with(
+    /// Combines a snapshot of a running etcd with its WAL, up to an entry that it had applied before the snapshot.
+    pub(crate) fn with_copy(
         dir: &Path,
-        log_dir: Option<&Path>,
-        lock: fn(&File) -> Result<(), TryLockError>,
+        log_dir: &Path,
+        copy: File,
+        through: u64,
     ) -> Result<Self, BackupError> {
-        let path = dir.join(MEMBER).join(ETCD_DATABASE);
-        let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
-        let (length, database) = opened.map_err(|error| {
-            let advice = "check that this user can read it. If it is lost, move the folder member away, and restore a snapshot";
-            unusable(dir, format!("cannot open {}: {error}; {advice}", path.display()))
-        })?;
-        lock(&database).map_err(|error| match error {
-            TryLockError::WouldBlock => unusable(dir, "etcd is using it: stop etcd with SIGTERM".to_owned()),
-            TryLockError::Error(source) => BackupError::Read { path: path.clone(), source },
-        })?;
-        let (applied, listed) =
-            read::read_position(&database, length).map_err(|error| read_error(&path, length, error))?;
-        let alarms =
-            read::read_alarms(&database, length).map_err(|error| read_error(&path, length, error))?;
+        Self::load(dir, Some(log_dir), copy, through)
+    }
+
+    fn load(dir: &Path, log_dir: Option<&Path>, database: File, through: u64) -> Result<Self, BackupError> {
+        Self::load_from(dir, database_path(dir), log_dir, database, through)
+    }
+
+    fn load_from(
+        dir: &Path,
+        path: PathBuf,
+        log_dir: Option<&Path>,
+        database: File,
+        through: u64,
+    ) -> Result<Self, BackupError> {
+        let attempt = || {
+            read_between_commits(dir, &database, |file, length| Ok((read::read_head(file, length)?, length)))
+        };
+        let (head, length) =
+            (1..HEAD_ATTEMPTS).fold(attempt(), |outcome, _| outcome.or_else(|_| attempt()))?;
         let log_dir = log_dir.map_or_else(|| dir.join(MEMBER).join(ETCD_LOG), Path::to_owned);
-        let log = Log::read(&log_dir, applied).map_err(|error| {
+        let log = Log::read(&log_dir, head.applied, through.max(head.applied)).map_err(|error| {
             let problem = format!("cannot read the log of etcd in {}: {error}", log_dir.display());
             let advice = "If the log is elsewhere, start kvd etcd with etcd's --wal-dir. To use the database without it";
             unusable(dir, format!("{problem}. {advice}, {}", unproven(dir, "FLAGS")))
@@ -99,16 +141,27 @@ impl EtcdFolder {
         // After a restore by release 3.4, only the log has the members.
         let described = match log.is_restored() {
             true => log.member_changes.iter().map(|(_, founder)| founder.description.clone()).collect(),
-            false => listed,
+            false => head.members,
         };
         let members: Result<_, _> = described.iter().map(|json| serde_json::from_slice(json)).collect();
-        let snap_dir = path.with_file_name("");
+        let v2_store = V2Store::read(&path.with_file_name(""), log.applied);
+        let membership = v2_store.as_ref().and_then(|store| Membership::of(store, &log));
         let mut members =
             members.map_err(|error| BackupError::Damaged { path, reason: format!("a member: {error}") })?;
-        if !log.is_restored() {
-            members::correct(&mut members, &snap_dir, &log);
+        if let Some(membership) = membership.as_ref().filter(|_| !log.is_restored()) {
+            membership.correct(&mut members, &log);
         }
-        Ok(Self { dir: dir.to_owned(), database, length, log, members, alarms })
+        Ok(Self {
+            dir: dir.to_owned(),
+            database,
+            length,
+            v2_keys: v2_store.unwrap_or_default().live_keys(&log.v2_requests, SystemTime::now()),
+            log,
+            members,
+            alarms: head.alarms,
+            auth_revision: head.auth_revision,
+            membership,
+        })
     }
 
     /// Reads the database, if it has each change of the log.
@@ -122,9 +175,12 @@ impl EtcdFolder {
 
     /// Reads the database as it is. Also returns warnings about what the store could not take over.
     pub(crate) fn read_database(&self, keep: Keep) -> Result<(Loaded, Vec<String>), BackupError> {
-        let path = self.dir.join(MEMBER).join(ETCD_DATABASE);
-        let read = read::read(&self.database, self.length, false, keep);
-        read.map_err(|error| read_error(&path, self.length, error))
+        read_between_commits(&self.dir, &self.database, |file, length| read::read(file, length, false, keep))
+    }
+
+    /// Whether the files prove that exactly these voters form the cluster after the entry `through`.
+    pub(crate) fn has_voters(&self, through: u64, voters: &[Member]) -> bool {
+        self.membership.as_ref().is_some_and(|base| base.after(&self.log, through).has_only_voters(voters))
     }
 
     pub(crate) const fn database_bytes(&self) -> u64 {
@@ -176,6 +232,43 @@ impl EtcdFolder {
         ];
         flags.join(" ")
     }
+}
+
+fn database_path(dir: &Path) -> PathBuf {
+    dir.join(MEMBER).join(ETCD_DATABASE)
+}
+
+fn open_database(dir: &Path) -> Result<File, BackupError> {
+    let path = database_path(dir);
+    File::open(&path).map_err(|error| {
+        let advice = "check that this user can read it. If it is lost, move the folder member away, and restore a snapshot";
+        unusable(dir, format!("cannot open {}: {error}; {advice}", path.display()))
+    })
+}
+
+/// Returns false if etcd holds the lock.
+fn try_lock(dir: &Path, database: &File) -> Result<bool, BackupError> {
+    match database.try_lock_shared() {
+        Ok(()) => Ok(true),
+        Err(TryLockError::WouldBlock) => Ok(false),
+        Err(TryLockError::Error(source)) => Err(BackupError::Read { path: database_path(dir), source }),
+    }
+}
+
+/// Discards the outcome of a read during which etcd has committed, because it can be a mix of two states.
+fn read_between_commits<T>(
+    dir: &Path,
+    database: &File,
+    read: impl FnOnce(&File, u64) -> Result<T, ReadError>,
+) -> Result<T, BackupError> {
+    let failed = |source| BackupError::Read { path: database_path(dir), source };
+    let commit = read::last_commit(database);
+    let length = database.metadata().map_err(failed)?.len();
+    let outcome = read(database, length);
+    if read::last_commit(database) != commit {
+        return Err(failed(io::Error::new(io::ErrorKind::ResourceBusy, "etcd is writing to it")));
+    }
+    outcome.map_err(|error| read_error(&database_path(dir), length, error))
 }
 
 /// The commands that restore a file in the place of etcd's data. They also work as root, and if the folder is a mount point.

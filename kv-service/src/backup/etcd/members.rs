@@ -1,36 +1,20 @@
 //! Corrects the members in etcd's database from its Raft snapshot and its WAL.
 //!
 //! Before 3.5.20, etcd stores neither a promotion nor a new peer URL in its database, and an upgrade keeps the outdated
-//! record. etcd itself reads the members from the v2 store in the newest `*.snap`, and from the later entries.
+//! record. A restore by 3.4 also keeps the former members there.
+//! etcd itself reads the members from the v2 store in the newest `*.snap`, and from the later entries.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::Path;
 
-use prost::Message;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::folder::Member;
+use super::v2_store::V2Store;
 use super::wal::{Log, MemberChange};
 
 const REMOVE: i32 = 1;
 const UPDATE: i32 = 2;
-
-#[derive(Message)]
-struct SnapFile {
-    #[prost(uint32, tag = "1")]
-    checksum: u32,
-    #[prost(bytes = "vec", tag = "2")]
-    snapshot: Vec<u8>,
-}
-
-#[derive(Message)]
-struct RaftSnapshot {
-    /// The v2 store, as JSON.
-    #[prost(bytes = "vec", tag = "1")]
-    store: Vec<u8>,
-}
 
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
@@ -43,66 +27,75 @@ struct Attributes {
     is_promotion: bool,
 }
 
-#[derive(Default)]
-struct Membership {
+/// The members after a log entry.
+#[derive(Clone)]
+pub(super) struct Membership {
+    index: u64,
     members: BTreeMap<u64, Attributes>,
     removed: BTreeSet<u64>,
 }
 
-/// Leaves the members as they are if the files do not continue each other. Adds none, because a setting can have made
-/// etcd refuse an addition in its WAL.
-pub(super) fn correct(members: &mut Vec<Member>, snap_dir: &Path, log: &Log) {
-    let Some(known) = replay(snap_dir, log) else { return };
-    members.retain(|member| !known.removed.contains(&member.id));
-    for member in members {
-        if let Some(Attributes { peer_urls: Some(urls), is_learner, .. }) = known.members.get(&member.id) {
-            member.peer_urls.clone_from(urls);
-            member.is_learner = *is_learner;
-        }
-    }
-}
-
-fn replay(snap_dir: &Path, log: &Log) -> Option<Membership> {
-    let mut snapshots = BTreeMap::new();
-    for path in snap_dir.read_dir().ok()?.flatten().map(|file| file.path()) {
-        let index = path.file_name()?.to_str().and_then(|name| name.strip_suffix(".snap")?.split_once('-'));
-        if let Some(index) = index.and_then(|(_term, index)| u64::from_str_radix(index, 16).ok()) {
-            snapshots.insert(index, path);
-        }
-    }
-    let (base, mut membership) = match snapshots.range(..=log.applied).next_back() {
-        Some((index, path)) => (*index, read_snapshot(&fs::read(path).ok()?)?),
-        None => (0, Membership::default()),
-    };
-    if base < log.applied && log.contiguous_from > base + 1 {
-        return None;
-    }
-    for (_, change) in log.member_changes.iter().filter(|(index, _)| (base + 1..=log.applied).contains(index))
-    {
-        membership.apply(change);
-    }
-    Some(membership)
-}
-
-fn read_snapshot(bytes: &[u8]) -> Option<Membership> {
-    let file = SnapFile::decode(bytes).ok().filter(|file| crc32c::crc32c(&file.snapshot) == file.checksum)?;
-    let store: Value = serde_json::from_slice(&RaftSnapshot::decode(&file.snapshot[..]).ok()?.store).ok()?;
-    let children = |directory: &str| {
-        let found = store.pointer(&format!("/Root/Children/0/Children/{directory}/Children"));
-        let named = found.and_then(Value::as_object).into_iter().flatten();
-        named.filter_map(|(id, node)| Some((u64::from_str_radix(id, 16).ok()?, node)))
-    };
-    let attributes = |(id, node): (u64, &Value)| {
-        let json = node.pointer("/Children/raftAttributes/Value")?.as_str()?;
-        Some((id, serde_json::from_str(json).ok()?))
-    };
-    Some(Membership {
-        members: children("members").map(attributes).collect::<Option<_>>()?,
-        removed: children("removed_members").map(|(id, _)| id).collect(),
-    })
-}
-
 impl Membership {
+    /// Returns `None` if the WAL does not continue the snapshot.
+    pub(super) fn of(store: &V2Store, log: &Log) -> Option<Self> {
+        if store.index < log.applied && log.contiguous_from > store.index + 1 {
+            return None;
+        }
+        let children = |directory: &str| {
+            let found = store.tree.pointer(&format!("/Root/Children/0/Children/{directory}/Children"));
+            let named = found.and_then(Value::as_object).into_iter().flatten();
+            named.filter_map(|(id, node)| Some((u64::from_str_radix(id, 16).ok()?, node)))
+        };
+        let attributes = |(id, node): (u64, &Value)| {
+            let json = node.pointer("/Children/raftAttributes/Value")?.as_str()?;
+            Some((id, serde_json::from_str(json).ok()?))
+        };
+        Some(Self {
+            index: store.index,
+            members: children("members").map(attributes).collect::<Option<_>>()?,
+            removed: children("removed_members").map(|(id, _)| id).collect(),
+        })
+    }
+
+    pub(super) fn after(&self, log: &Log, through: u64) -> Self {
+        let mut later = Self { index: through, ..self.clone() };
+        for (_, change) in
+            log.member_changes.iter().filter(|(index, _)| (self.index + 1..=through).contains(index))
+        {
+            later.apply(change);
+        }
+        later
+    }
+
+    /// Adds no member, because a setting can have made etcd refuse an addition in its WAL.
+    ///
+    /// etcd 3.4 applies a membership change without advancing the database's position, so promotions and URLs come from
+    /// the whole WAL. The takeover verifies them once it knows which entries count.
+    pub(super) fn correct(&self, members: &mut Vec<Member>, log: &Log) {
+        let applied = self.after(log, log.applied);
+        members.retain(|member| !applied.removed.contains(&member.id));
+        let is_known = |id| {
+            self.members.contains_key(&id) || log.member_changes.iter().any(|(_, change)| change.member == id)
+        };
+        if is_known(log.member_id) {
+            members.retain(|member| is_known(member.id));
+        }
+        let newest = applied.after(log, u64::MAX);
+        for member in members {
+            let attributes = newest.members.get(&member.id).or_else(|| applied.members.get(&member.id));
+            if let Some(Attributes { peer_urls: Some(urls), is_learner, .. }) = attributes {
+                member.peer_urls.clone_from(urls);
+                member.is_learner = *is_learner;
+            }
+        }
+    }
+
+    /// Whether these are all the members, and all of them vote.
+    pub(super) fn has_only_voters(&self, voters: &[Member]) -> bool {
+        let votes = |voter: &Member| self.members.get(&voter.id).is_some_and(|member| !member.is_learner);
+        self.members.len() == voters.len() && voters.iter().all(votes)
+    }
+
     /// The WAL also has the changes that etcd has refused when it applied them.
     fn apply(&mut self, change: &MemberChange) {
         let id = change.member;

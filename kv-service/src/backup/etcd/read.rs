@@ -28,7 +28,7 @@ use crate::memory::Allowance;
 use crate::store::export::{Import, Record};
 use crate::store::{Builder, Keep, Loaded, MOST_COUNTED};
 use bbolt::Database;
-pub(in crate::backup) use bbolt::is_database;
+pub(in crate::backup) use bbolt::{is_database, last_commit};
 
 /// The number of bytes that the check of the hash reads at once.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -91,32 +91,41 @@ pub(in crate::backup) fn read(
     while_hashing(file, length, || convert(&database, length, keep))
 }
 
-/// Returns the last entry that the database of a data folder has applied, and the descriptions of its members.
-pub(super) fn read_position(file: &File, length: u64) -> Result<(u64, Vec<Vec<u8>>), ReadError> {
+/// What a takeover needs from a database besides the store.
+#[derive(Default)]
+pub(super) struct Head {
+    /// The last applied entry.
+    pub(super) applied: u64,
+    /// The members, as JSON.
+    pub(super) members: Vec<Vec<u8>>,
+    pub(super) alarms: Vec<AlarmMember>,
+    pub(super) auth_revision: u64,
+}
+
+pub(super) fn read_head(file: &File, length: u64) -> Result<Head, ReadError> {
     let database = Database::open(file, length)?;
-    let mut index = 0;
+    let mut head = Head::default();
     database.scan("meta", |name, value| {
         if name == b"consistent_index" {
-            index = counter(value)?;
+            head.applied = counter(value)?;
         }
         Ok(())
     })?;
-    let mut members = Vec::new();
     database.scan("members", |_id, value| {
-        members.push(value.to_vec());
+        head.members.push(value.to_vec());
         Ok(())
     })?;
-    Ok((index, members))
-}
-
-/// Returns the active alarms in the database of a data directory.
-pub(super) fn read_alarms(file: &File, length: u64) -> Result<Vec<AlarmMember>, ReadError> {
-    let mut alarms = Vec::new();
-    Database::open(file, length)?.scan("alarm", |alarm, _| {
-        alarms.push(AlarmMember::decode(alarm).map_err(damaged)?);
+    database.scan("alarm", |alarm, _| {
+        head.alarms.push(AlarmMember::decode(alarm).map_err(damaged)?);
         Ok(())
     })?;
-    Ok(alarms)
+    database.scan("auth", |name, value| {
+        if name == b"authRevision" {
+            head.auth_revision = counter(value)?;
+        }
+        Ok(())
+    })?;
+    Ok(head)
 }
 
 /// Checks the hash on a second thread. A wrong hash has priority over the result of `read`.

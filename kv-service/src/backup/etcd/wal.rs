@@ -15,6 +15,8 @@ use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
+use super::v2_store::V2Request;
+
 const IDS: i64 = 1;
 const ENTRY: i64 = 2;
 const CHECKSUM: i64 = 4;
@@ -78,6 +80,8 @@ pub(super) struct MemberChange {
 struct Snapshot {
     #[prost(uint64, tag = "1")]
     index: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
 }
 
 /// An entry that the database has not applied.
@@ -101,21 +105,26 @@ impl Unapplied {
 pub(crate) struct Log {
     pub(crate) member_id: u64,
     pub(crate) cluster_id: u64,
-    pub(super) last_term: u64,
-    pub(super) last_index: u64,
+    pub(crate) last_term: u64,
+    pub(crate) last_index: u64,
     /// All membership changes, with the indexes of their entries.
     pub(super) member_changes: Vec<(u64, MemberChange)>,
+    /// The requests that change v2 keys, with the indexes of their entries.
+    pub(super) v2_requests: Vec<(u64, V2Request)>,
     /// The files have each entry from this one on.
     pub(super) contiguous_from: u64,
     snapshot: u64,
     /// The last entry that the database has applied.
     pub(crate) applied: u64,
+    /// The term of that entry, unless the files lack it.
+    pub(crate) applied_term: Option<u64>,
     pub(crate) unapplied: Vec<Unapplied>,
 }
 
 impl Log {
-    /// Reads all files in `dir`, for a database that has applied the entry `applied`.
-    pub(super) fn read(dir: &Path, applied: u64) -> io::Result<Self> {
+    /// Reads all files in `dir`, for a database that has applied the entry `applied`. Ignores what follows the entry
+    /// `through`.
+    pub(super) fn read(dir: &Path, applied: u64, through: u64) -> io::Result<Self> {
         let mut paths = Vec::new();
         for file in dir.read_dir()? {
             paths.push(file?.path());
@@ -130,7 +139,7 @@ impl Log {
             let length = file.metadata()?.len();
             let is_last = at + 1 == paths.len();
             let mut frames = Frames { input: BufReader::new(file), position: 0, length, is_last };
-            let read = log.read_file(&mut frames, &mut checksum);
+            let read = log.read_file(&mut frames, &mut checksum, through);
             let place = || format!("{} at byte {}", path.display(), frames.position);
             read.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", place())))?;
         }
@@ -140,12 +149,30 @@ impl Log {
         Ok(log)
     }
 
-    fn read_file(&mut self, frames: &mut Frames<impl Read>, checksum: &mut Option<u32>) -> io::Result<()> {
+    fn read_file(
+        &mut self,
+        frames: &mut Frames<impl Read>,
+        checksum: &mut Option<u32>,
+        through: u64,
+    ) -> io::Result<()> {
         while let Some(Record { kind, data, .. }) = frames.next(checksum)? {
             match kind {
                 IDS => Ids { member: self.member_id, cluster: self.cluster_id } = Ids::decode(data)?,
-                ENTRY => self.add(&Entry::decode(data)?)?,
-                SNAPSHOT => self.snapshot = Snapshot::decode(data)?.index.max(self.snapshot),
+                ENTRY => {
+                    let entry = Entry::decode(data)?;
+                    if entry.index <= through {
+                        self.add(&entry)?;
+                    }
+                }
+                SNAPSHOT => {
+                    let Snapshot { index, term } = Snapshot::decode(data)?;
+                    if index <= through {
+                        self.snapshot = self.snapshot.max(index);
+                    }
+                    if index == self.applied {
+                        self.applied_term = Some(term);
+                    }
+                }
                 _ => {}
             }
         }
@@ -157,8 +184,14 @@ impl Log {
             self.contiguous_from = entry.index;
         }
         self.member_changes.truncate(self.member_changes.partition_point(|(index, _)| *index < entry.index));
-        if entry.kind != 0 {
+        self.v2_requests.truncate(self.v2_requests.partition_point(|(index, _)| *index < entry.index));
+        if entry.kind == 0 {
+            self.v2_requests.extend(V2Request::of_entry(&entry.data).map(|request| (entry.index, request)));
+        } else {
             self.member_changes.push((entry.index, MemberChange::decode(&entry.data[..])?));
+        }
+        if entry.index == self.applied {
+            self.applied_term = Some(entry.term);
         }
         self.last_term = entry.term;
         self.last_index = entry.index;
@@ -314,7 +347,7 @@ mod tests {
         for (number, bytes) in files.iter().enumerate() {
             fs::write(dir.path().join(format!("{number}.wal")), bytes).unwrap();
         }
-        Log::read(dir.path(), applied)
+        Log::read(dir.path(), applied, u64::MAX)
     }
 
     #[test]

@@ -23,8 +23,8 @@ use std::path::Path;
 use clap::error::ErrorKind;
 use kv_client::escape::printable;
 
-use super::Settings;
 use super::extra::TUNING;
+use super::{RollbackConfig, Settings};
 use given::Given;
 pub(super) use translation::Translation;
 
@@ -100,6 +100,25 @@ pub(super) fn translate(
         }
     }
     Ok(translation)
+}
+
+/// Reads the same sources as [`translate`], but does not require settings with which a node could start.
+pub(super) fn rollback_settings(
+    flags: &[OsString],
+    variables: &[(OsString, OsString)],
+) -> Result<RollbackConfig, String> {
+    let given = Given::from_arguments(flags)?;
+    if given.is_on("help") || given.is_on("version") {
+        return Err("--help and --version must come before the file names".to_owned());
+    }
+    let given = complete(given, variables)?;
+    let listed = [given.list(cluster::OWN_URLS), given.list(cluster::MEMBERS)].concat();
+    Ok(RollbackConfig {
+        dir: cluster::dir(&given).into(),
+        wal_dir: given.own_text("etcd-wal-dir").or(given.text("wal-dir")).map(Into::into),
+        peer_urls: listed.iter().filter_map(|entry| entry.rsplit('=').next()?.parse().ok()).collect(),
+        warnings: given.notes,
+    })
 }
 
 /// Adds the variables to the flags, or replaces both by the settings file.

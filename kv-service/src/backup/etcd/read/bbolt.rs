@@ -26,6 +26,11 @@ pub(in crate::backup) fn is_database(file: &File) -> bool {
     file.read_exact_at(&mut start, 0).is_ok() && start[..8] == [0; 8] && start.ends_with(&MAGIC.to_le_bytes())
 }
 
+/// The number of the last commit. bbolt reuses no page of a transaction until a later one has committed.
+pub(in crate::backup) fn last_commit(file: &File) -> Option<u64> {
+    Meta::newest(file).map(|meta| meta.transaction)
+}
+
 /// Decodes the number of `N` bytes at `at`. The caller has checked the length of `bytes`.
 fn number<const N: usize>(bytes: &[u8], at: usize) -> u64 {
     let mut wide = [0; 8];

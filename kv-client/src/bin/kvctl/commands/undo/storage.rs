@@ -189,9 +189,7 @@ impl Draft {
 
 fn check_memory(needed: u64, plan_bytes: u64) -> io::Result<()> {
     let Some(cgroup) = Cgroup::find() else { return Ok(()) };
-    let charges = cgroup.charges();
-    let free = cgroup.capacity().saturating_sub(charges.anonymous + charges.tmpfs + charges.sockets);
-    if free < needed + MEMORY_RESERVE_BYTES.min(cgroup.capacity() / 8).min(plan_bytes) {
+    if cgroup.available() < needed + MEMORY_RESERVE_BYTES.min(cgroup.capacity() / 8).min(plan_bytes) {
         return Err(io::Error::other("the plan would exhaust this container's memory"));
     }
     Ok(())

@@ -1,0 +1,36 @@
+//! `kvd config etcd --preflight`, which always ends with one verdict on standard output.
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use super::{EXIT_INCONCLUSIVE, progress, warn};
+use crate::config::{NodeArgs, Sources};
+use crate::daemon;
+use crate::takeover::preflight::Objection;
+
+pub(super) fn run(node: &NodeArgs, sources: &Sources) -> ExitCode {
+    for warning in node.warnings(sources) {
+        warn(&warning);
+    }
+    let config = node.resolve(sources).map_err(Objection::NotReady);
+    conclude(config.and_then(|config| daemon::preflight(&config, &progress)))
+}
+
+/// A node would not start with settings that cannot be parsed.
+pub(super) fn refuse(error: &clap::Error) -> ExitCode {
+    let text = error.to_string();
+    let reason = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
+    conclude(Err(Objection::NotReady(reason.to_owned())))
+}
+
+fn conclude(verdict: Result<(), Objection>) -> ExitCode {
+    let Err(objection) = verdict else {
+        _ = writeln!(io::stdout(), "ready");
+        return ExitCode::SUCCESS;
+    };
+    _ = writeln!(io::stdout(), "{objection}");
+    match objection {
+        Objection::NotReady(_) => ExitCode::FAILURE,
+        Objection::NotChecked(_) | Objection::Outdated(_) => EXIT_INCONCLUSIVE.into(),
+    }
+}

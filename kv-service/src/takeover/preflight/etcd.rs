@@ -1,0 +1,159 @@
+//! A connection to a running etcd member, with `etcdctl`'s credentials.
+
+use std::env;
+use std::fs::File;
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv_client::etcd::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, Member, MemberListRequest, MemberListResponse, RangeRequest,
+    RangeResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+};
+use kv_client::grpc::{Grpc, GrpcError};
+use raft_net::connector::{Connector, TcpConnector};
+use raft_net::tls::{Identity, Servers, Tls, TlsConnector, TlsOptions};
+use tokio::time::timeout;
+
+use super::Objection;
+use crate::config::listen::Port;
+use crate::config::url::Url;
+
+pub(super) const ADVICE: &str = "The preflight needs the access of etcdctl snapshot save: set ETCDCTL_CACERT, ETCDCTL_CERT \
+    and ETCDCTL_KEY, and with authentication ETCDCTL_USER and ETCDCTL_PASSWORD";
+
+/// The time for a connection, a response, or the next part of a snapshot.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Flushing a large backlog of dirty pages would stall etcd's own fsyncs.
+const FSYNC_BYTES: usize = 8 << 20;
+
+pub(super) struct Credentials {
+    tls: TlsOptions,
+    login: Option<AuthenticateRequest>,
+}
+
+impl Credentials {
+    /// The member's own CA and certificate stand in for unset environment variables.
+    pub(super) fn new(port: &Port) -> Self {
+        let variable = |name: &str| env::var(format!("ETCDCTL_{name}")).ok().filter(|text| !text.is_empty());
+        let mut tls = TlsOptions::default();
+        tls.authority = variable("CACERT").map(Into::into).or_else(|| port.tls.authority.clone());
+        tls.identity = match variable("CERT").zip(variable("KEY")) {
+            Some((certificate, key)) => Some(Identity::from_files(certificate.into(), key.into())),
+            None => port.tls.identity.clone(),
+        };
+        tls.accepts_simple_certificates = true;
+        let skips = variable("INSECURE_SKIP_TLS_VERIFY");
+        let skips = skips.is_some_and(|text| ["1", "t", "true"].contains(&&*text.to_lowercase()));
+        let has_auto_tls = port.uses_tls && port.tls.identity.is_none() && tls.authority.is_none();
+        tls.servers = if skips || has_auto_tls { Servers::Unverified } else { Servers::Host };
+        let login = variable("USER").map(|user| match (variable("PASSWORD"), user.split_once(':')) {
+            (None, Some((name, password))) => {
+                AuthenticateRequest { name: name.into(), password: password.into() }
+            }
+            (password, _) => AuthenticateRequest { name: user, password: password.unwrap_or_default() },
+        });
+        Self { tls, login }
+    }
+
+    fn connector(&self, url: &Url) -> Result<Box<dyn Connector>, String> {
+        if !url.is_encrypted() {
+            return Ok(Box::new(TcpConnector));
+        }
+        let tls = Tls::load_with(self.tls.clone()).map_err(|error| error.to_string())?;
+        Ok(Box::new(TlsConnector::for_http2(TcpConnector, Arc::new(tls))))
+    }
+}
+
+pub(super) struct Etcd {
+    grpc: Grpc,
+    pub(super) url: Url,
+    /// The status when the connection was made.
+    pub(super) status: StatusResponse,
+}
+
+async fn timed<T>(request: impl Future<Output = Result<T, GrpcError>>) -> Result<T, String> {
+    match timeout(TIMEOUT, request).await {
+        Ok(response) => response.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("no response within {TIMEOUT:?}")),
+    }
+}
+
+impl Etcd {
+    /// Uses the first URL that works, and that leads to `member_id` if one is given.
+    pub(super) async fn connect(
+        urls: &[Url],
+        credentials: &Credentials,
+        member_id: Option<u64>,
+    ) -> Result<Self, String> {
+        let mut failures = Vec::new();
+        for url in urls {
+            let url = Url::new(url.address().reachable(), url.is_encrypted());
+            match Self::connect_to(url.clone(), credentials).await {
+                Ok(etcd) if member_id.is_none_or(|id| id == etcd.member_id()) => return Ok(etcd),
+                Ok(_) => failures.push(format!("{url}: another member responds there")),
+                Err(error) => failures.push(format!("{url}: {error}")),
+            }
+        }
+        failures.dedup();
+        Err(failures.join("; "))
+    }
+
+    async fn connect_to(url: Url, credentials: &Credentials) -> Result<Self, String> {
+        let mut grpc = timed(Grpc::connect(&*credentials.connector(&url)?, url.address().as_str())).await?;
+        if let Some(login) = &credentials.login {
+            match timed(grpc.call("etcdserverpb.Auth/Authenticate", login)).await {
+                Ok(AuthenticateResponse { token, .. }) => grpc = grpc.with_header("token", token),
+                Err(error) if error.contains("authentication is not enabled") => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let status = timed(grpc.call("etcdserverpb.Maintenance/Status", &StatusRequest::default())).await?;
+        Ok(Self { grpc, url, status })
+    }
+
+    pub(super) fn member_id(&self) -> u64 {
+        self.status.header.as_ref().map_or(0, |header| header.member_id)
+    }
+
+    fn failure(&self, request: &str, error: &str) -> Objection {
+        if self.status.is_learner {
+            return Objection::NotReady(
+                "this member is a learner: promote or remove it with etcdctl first".to_owned(),
+            );
+        }
+        Objection::NotChecked(format!("etcd at {} did not send {request} ({error}). {ADVICE}", self.url))
+    }
+
+    pub(super) async fn members(&self) -> Result<Vec<Member>, Objection> {
+        let response =
+            timed(self.grpc.call("etcdserverpb.Cluster/MemberList", &MemberListRequest::default())).await;
+        let MemberListResponse { members, .. } =
+            response.map_err(|error| self.failure("its members", &error))?;
+        Ok(members)
+    }
+
+    pub(super) async fn snapshot(&self, file: &mut File) -> Result<(), Objection> {
+        let failed = |error: String| self.failure("a snapshot", &error);
+        let unwritable = |error| Objection::NotChecked(format!("cannot write the copy: {error}; set TMPDIR"));
+        let mut call =
+            self.grpc.open("etcdserverpb.Maintenance/Snapshot").map_err(|error| failed(error.to_string()))?;
+        call.send(&SnapshotRequest::default());
+        call.end();
+        let mut dirty_bytes = 0;
+        while let Some(SnapshotResponse { blob, .. }) = timed(call.next()).await.map_err(failed)? {
+            file.write_all(&blob).map_err(unwritable)?;
+            dirty_bytes += blob.len();
+            if dirty_bytes >= FSYNC_BYTES {
+                file.sync_data().map_err(unwritable)?;
+                dirty_bytes = 0;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, String> {
+        timed(self.grpc.call("etcdserverpb.KV/Range", request)).await
+    }
+}

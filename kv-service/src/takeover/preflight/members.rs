@@ -1,0 +1,160 @@
+//! Checks that every member would take part in the takeover, and has the same data.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use kv_client::command::{KeyMeta, KeyValue};
+use kv_client::etcd::etcdserverpb::{Member as Listed, RangeRequest};
+use kv_client::etcd::mvccpb;
+use raft_net::connector::Connector;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
+
+use super::Objection;
+use super::etcd::{Credentials, Etcd};
+use crate::backup::etcd::folder::Member;
+use crate::store::Store;
+use crate::takeover::plan::{Answer, Position, Report};
+use crate::takeover::{checks, comparison, peers};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_HEADER_BYTES: u64 = 16 << 10;
+
+/// etcd builds each page in memory.
+const PAGE_BYTES: usize = 1 << 20;
+const PAGE_KEYS: usize = 5000;
+
+/// etcd's marker for the lowest key, and for a range without an end.
+const OPEN: &[u8] = b"\0";
+
+/// Compares the members that the takeover reads from the files with those that etcd lists.
+pub(super) fn check_list(position: &Position, listed: &[Listed]) -> Result<(), String> {
+    let describe = |id: u64, urls: &[String]| format!("{id:x}={}", urls.join(","));
+    let recorded: BTreeSet<_> =
+        position.members.iter().map(|member| describe(member.id, &member.peer_urls)).collect();
+    let live: BTreeSet<_> = listed.iter().map(|member| describe(member.id, &member.peer_ur_ls)).collect();
+    if recorded != live {
+        return Err(format!(
+            "etcd lists the members {live:?}, but its files have {recorded:?}: remove any member that never started, or \
+             migrate by restoring a snapshot"
+        ));
+    }
+    // A member that never started has no name yet.
+    checks::unique_names(listed.iter().map(|member| &*member.name).filter(|name| !name.is_empty()))
+}
+
+/// Connects to the other members as the takeover would: at their first peer URLs, with this member's peer certificate.
+pub(super) async fn check_reachable(connector: &dyn Connector, position: &Position) -> Result<(), String> {
+    let others = position.members.iter().filter(|member| member.id != position.member_id);
+    join_all(others.map(|member| probe(connector, member, position))).await.into_iter().collect()
+}
+
+async fn probe(connector: &dyn Connector, member: &Member, position: &Position) -> Result<(), String> {
+    let address = member.address().unwrap_or_default();
+    let found = timeout(PROBE_TIMEOUT, cluster_id(connector, &address)).await;
+    let problem = match found.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
+        Ok(id) if id == position.cluster_id => return Ok(()),
+        Ok(id) => format!("cluster {id:x} responds there"),
+        Err(error) => error.to_string(),
+    };
+    // The member may already run kvd, and wait for this one.
+    let own = Report { position: position.clone(), applied_term: None, prepared: None, is_fenced: false };
+    if let Answer::Report(_) = peers::ask(connector, member, &own).await {
+        return Ok(());
+    }
+    Err(format!(
+        "the takeover needs every member, but cannot reach {} at {address} ({problem}): start it, check its peer URL and \
+         certificate, or run etcdctl member remove {:x}",
+        member.label(),
+        member.id
+    ))
+}
+
+/// etcd's peer port states the cluster ID in a response header.
+async fn cluster_id(connector: &dyn Connector, address: &str) -> io::Result<u64> {
+    let mut stream = connector.connect(address).await?;
+    stream.write_all(b"GET /members HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
+    stream.flush().await?;
+    let mut lines = BufReader::new(stream.take(MAX_HEADER_BYTES)).lines();
+    while let Some(line) = lines.next_line().await? {
+        if let Some(id) = line.to_ascii_lowercase().strip_prefix("x-etcd-cluster-id:") {
+            return u64::from_str_radix(id.trim(), 16).map_err(io::Error::other);
+        }
+    }
+    Err(io::Error::other("no etcd responds there"))
+}
+
+/// Compares the converted keys with those that a member serves at the same revision, and describes the result.
+pub(super) async fn compare(
+    member: &Listed,
+    credentials: &Credentials,
+    store: &Store,
+) -> Result<String, Objection> {
+    let name = &member.name;
+    let urls: Vec<_> = member.client_ur_ls.iter().filter_map(|url| url.parse().ok()).collect();
+    // Members need not reach each other's client ports.
+    let etcd = match Etcd::connect(&urls, credentials, Some(member.id)).await {
+        Ok(etcd) => etcd,
+        Err(error) => {
+            return Ok(format!("note: only the takeover can compare the keys with {name} ({error})"));
+        }
+    };
+    let revision = store.stats().revision;
+    let difference = match first_difference(&etcd, store).await {
+        Ok(None) => return Ok(format!("{name} has the same keys")),
+        Ok(Some(key)) => format!("{name} differs from this member at revision {revision}, in key {key:?}"),
+        // A linearizable read has waited for every entry that this member's copy contains.
+        Err(error) if error.contains("future revision") => {
+            format!("{name} lacks this member's revision {revision}")
+        }
+        Err(error) => return Err(Objection::Outdated(format!("cannot read the keys of {name}: {error}"))),
+    };
+    Err(Objection::NotReady(format!("etcd's members have diverged: {difference}. {}", comparison::REMEDY)))
+}
+
+/// Each page has an explicit end, because etcd walks its index to the end of a range regardless of the limit.
+async fn first_difference(etcd: &Etcd, store: &Store) -> Result<Option<String>, String> {
+    let mut keys = store.keys().peekable();
+    let mut start = OPEN;
+    loop {
+        let mut ours = Vec::new();
+        let mut bytes = 0;
+        while let Some(pair) = keys.next_if(|_| bytes < PAGE_BYTES && ours.len() < PAGE_KEYS) {
+            bytes += pair.key.len() + pair.value.len();
+            ours.push(pair);
+        }
+        let end = keys.peek().map(|pair| pair.key);
+        let request = RangeRequest {
+            key: Bytes::copy_from_slice(start),
+            range_end: Bytes::copy_from_slice(end.unwrap_or(OPEN)),
+            limit: ours.len() as i64 + 1,
+            revision: store.stats().revision.cast_signed(),
+            ..RangeRequest::default()
+        };
+        let page = etcd.range(&request).await?;
+        let theirs: Vec<_> = page.kvs.iter().map(key_value).collect();
+        let equal = ours.iter().zip(&theirs).take_while(|(ours, theirs)| ours == theirs).count();
+        if let Some(key) =
+            [ours.get(equal), theirs.get(equal)].into_iter().flatten().map(|pair| pair.key).min()
+        {
+            return Ok(Some(String::from_utf8_lossy(key).into_owned()));
+        }
+        match end {
+            Some(end) => start = end,
+            None => return Ok(None),
+        }
+    }
+}
+
+fn key_value(pair: &mvccpb::KeyValue) -> KeyValue<'_> {
+    let meta = KeyMeta {
+        create_revision: pair.create_revision.cast_unsigned(),
+        mod_revision: pair.mod_revision.cast_unsigned(),
+        version: pair.version.cast_unsigned(),
+        lease: pair.lease.cast_unsigned(),
+    };
+    KeyValue { meta, key: &pair.key, value: &pair.value }
+}

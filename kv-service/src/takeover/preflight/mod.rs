@@ -1,0 +1,179 @@
+//! `kvd config etcd --preflight`: a dry run of the takeover beside a running etcd.
+//!
+//! etcd's snapshot stream gives a consistent copy of the database. Together with the WAL up to the entry that etcd had
+//! applied, that is what a clean shutdown would leave, so the takeover's own checks and conversion run on it.
+
+mod etcd;
+mod members;
+mod scratch;
+
+use std::fmt;
+
+use kv_client::escape::printable;
+use raft_net::connector::Connector;
+
+use super::checks;
+use super::source::{Source, reason};
+use crate::backup::BackupError;
+use crate::backup::etcd::folder::EtcdFolder;
+use crate::config::TakeoverConfig;
+use crate::config::listen::Port;
+use crate::config::url::Url;
+use crate::memory;
+use crate::store::Store;
+use etcd::{Credentials, Etcd};
+
+/// A check starts again if etcd compacts its history, rotates its files or changes its members meanwhile.
+const ATTEMPTS: u32 = 3;
+
+/// Why the verdict is not "ready".
+pub(crate) enum Objection {
+    /// The takeover would fail or wait.
+    NotReady(String),
+    NotChecked(String),
+    /// Another attempt may succeed.
+    Outdated(String),
+}
+
+impl fmt::Display for Objection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotReady(reason) => write!(f, "not ready: {}", printable(reason)),
+            Self::NotChecked(reason) | Self::Outdated(reason) => {
+                write!(f, "not checked: {}", printable(reason))
+            }
+        }
+    }
+}
+
+impl Objection {
+    /// Classifies an error from reading a database. Only its contents prove that the takeover would fail too.
+    pub(super) fn of_read(error: BackupError) -> Self {
+        match &error {
+            BackupError::Read { source, .. } if source.kind() != std::io::ErrorKind::Other => {
+                Self::NotChecked(reason(error))
+            }
+            _ => Self::NotReady(reason(error)),
+        }
+    }
+}
+
+pub(crate) struct Preflight<'a> {
+    pub(crate) settings: TakeoverConfig,
+    pub(crate) client_port: &'a Port,
+    pub(crate) advertised: Vec<Url>,
+    /// The connector with which the takeover would reach the other members.
+    pub(crate) peers: &'a dyn Connector,
+    pub(crate) progress: &'a dyn Fn(&str),
+}
+
+impl Preflight<'_> {
+    /// Blocks the runtime during the conversion.
+    pub(crate) async fn run(&self) -> Result<(), Objection> {
+        if !EtcdFolder::is_in_use(&self.settings.dir).map_err(|error| Objection::NotChecked(reason(error)))? {
+            return self.check_stopped();
+        }
+        for _ in 1..ATTEMPTS {
+            match self.check_running().await {
+                Err(Objection::Outdated(reason)) => (self.progress)(&format!("trying again: {reason}")),
+                verdict => return verdict,
+            }
+        }
+        self.check_running().await
+    }
+
+    fn check_stopped(&self) -> Result<(), Objection> {
+        let settings = &self.settings;
+        let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).map_err(Objection::of_read)?;
+        let source = Source::new(folder, settings).map_err(Objection::NotReady)?;
+        if source.position.members.len() > 1 {
+            return Err(Objection::NotChecked(
+                "etcd is not running on this member, so it cannot be compared with the others: start etcd"
+                    .to_owned(),
+            ));
+        }
+        self.convert(source).map(drop)
+    }
+
+    async fn check_running(&self) -> Result<(), Objection> {
+        let credentials = Credentials::new(self.client_port);
+        let urls = [&self.client_port.urls[..], &self.advertised].concat();
+        let local = Etcd::connect(&urls, &credentials, None).await.map_err(|error| {
+            Objection::NotChecked(format!("cannot connect to this member's etcd ({error}). {}", etcd::ADVICE))
+        })?;
+        let listed = local.members().await?;
+        let source = self.copy(&local).await?;
+        let position = source.position.clone();
+        if !self.settings.is_alone {
+            if local.members().await? != listed {
+                return Err(Objection::Outdated("the members have changed".to_owned()));
+            }
+            members::check_list(&position, &listed).map_err(Objection::NotReady)?;
+            members::check_reachable(self.peers, &position).await.map_err(Objection::NotReady)?;
+        }
+        let store = self.convert(source)?;
+        if !self.settings.is_alone {
+            for member in &listed {
+                let outcome = members::compare(member, &credentials, &store).await?;
+                (self.progress)(&outcome);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns what this member's directory would contain if etcd stopped now.
+    async fn copy(&self, local: &Etcd) -> Result<Source, Objection> {
+        let settings = &self.settings;
+        let database_bytes = local.status.db_size.cast_unsigned();
+        let mut file = scratch::create(settings, database_bytes).map_err(Objection::NotChecked)?;
+        (self.progress)(&format!(
+            "copying {} MiB from etcd at {}",
+            database_bytes.div_ceil(1 << 20),
+            local.url
+        ));
+        local.snapshot(&mut file).await?;
+        let folder =
+            EtcdFolder::with_copy(&settings.dir, &settings.wal_dir, file, local.status.raft_applied_index);
+        let folder = folder.map_err(|error| Objection::Outdated(reason(error)))?;
+        if folder.log.member_id != local.member_id() {
+            return Err(Objection::NotChecked(format!(
+                "{} is member {:x}, but the WAL belongs to member {:x}: pass all of this member's settings",
+                local.url,
+                local.member_id(),
+                folder.log.member_id
+            )));
+        }
+        if let Some(gap) = folder.log.gap() {
+            return Err(Objection::Outdated(gap));
+        }
+        Source::new(folder, settings).map_err(Objection::NotReady)
+    }
+
+    fn convert(&self, source: Source) -> Result<Store, Objection> {
+        let settings = &self.settings;
+        checks::v2_keys(&source.folder, settings).map_err(Objection::NotReady)?;
+        let database_bytes = source.folder.database_bytes();
+        scratch::check_memory(database_bytes, database_bytes).map_err(Objection::NotChecked)?;
+        let (footprint, warnings) = source.measure().map_err(Objection::of_read)?;
+        for warning in warnings {
+            (self.progress)(&format!("warning: {warning}"));
+        }
+        checks::capacity(footprint, settings).map_err(Objection::NotReady)?;
+        scratch::check_memory(memory::needed_limit(footprint), database_bytes)
+            .map_err(Objection::NotChecked)?;
+        let through = source.folder.log.unapplied.last().map_or(source.position.applied, |entry| entry.index);
+        source.check_members(through, &source.position.members).map_err(Objection::NotReady)?;
+        let store = source.replay(through).map_err(Objection::NotReady)?;
+        // The copy may be on the data directory's disk.
+        drop(source);
+        checks::disk_space(footprint, settings).map_err(Objection::NotReady)?;
+        let stats = store.stats();
+        (self.progress)(&format!(
+            "converted {} keys at revision {}; kvd needs a memory limit of at least {} MiB for them",
+            stats.keys,
+            stats.revision,
+            memory::needed_limit(footprint).div_ceil(1 << 20)
+        ));
+        Ok(store)
+    }
+}

@@ -1,0 +1,61 @@
+//! Keeps the preflight from taking the disk space and memory that etcd needs.
+
+use std::env;
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use raft_core::fs::{Fs, StdFs};
+
+use crate::config::TakeoverConfig;
+use crate::memory::system::{self, Cgroup};
+
+const MIB: u64 = 1 << 20;
+
+/// etcd preallocates WAL segments of 64 MB, one of them in advance.
+const ETCD_WAL_BYTES: u64 = 128 * MIB;
+
+/// Creates a private file without a name, which even a killed preflight does not leave behind.
+pub(super) fn create(settings: &TakeoverConfig, bytes: u64) -> Result<File, String> {
+    let mut failures = Vec::new();
+    for dir in [env::temp_dir(), "/var/tmp".into(), settings.dir.clone()] {
+        let checked = check_disk(&dir, settings, bytes);
+        match checked.and_then(|()| tempfile::tempfile_in(&dir).map_err(|error| error.kind().to_string())) {
+            Ok(file) => return Ok(file),
+            Err(failure) => failures.push(format!("{}: {failure}", dir.display())),
+        }
+    }
+    Err(format!("no directory can hold a copy of the database ({}): set TMPDIR", failures.join("; ")))
+}
+
+fn check_disk(dir: &Path, settings: &TakeoverConfig, bytes: u64) -> Result<(), String> {
+    let free = StdFs.available(dir).map_err(|error| error.kind().to_string())?;
+    let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    let is_shared = [&settings.dir, &settings.wal_dir].iter().any(|own| device(own) == device(dir));
+    // etcd must still be able to defragment, or to receive a snapshot.
+    let needed = if is_shared { 2 * bytes + ETCD_WAL_BYTES } else { bytes + bytes / 8 };
+    if free < needed {
+        return Err(format!("needs {} MiB, has {} MiB free", needed.div_ceil(MIB), free / MIB));
+    }
+    if system::is_on_tmpfs(dir) {
+        // The converted store needs memory beside the copy.
+        check_memory(3 * bytes, bytes)?;
+    }
+    Ok(())
+}
+
+/// Leaves etcd the page cache for its memory-mapped database, and a quarter of the rest.
+pub(super) fn check_memory(needed: u64, database_bytes: u64) -> Result<(), String> {
+    let in_cgroup = Cgroup::find().map(|cgroup| cgroup.available());
+    let Some(available) = system::available().into_iter().chain(in_cgroup).min() else { return Ok(()) };
+    let spare = available.saturating_sub(database_bytes) / 4 * 3;
+    if needed > spare {
+        return Err(format!(
+            "the dry run needs {} MiB of memory, but only {} MiB are spare beside etcd: add memory, run it outside etcd's \
+             container, or compact and defragment etcd",
+            needed.div_ceil(MIB),
+            spare / MIB
+        ));
+    }
+    Ok(())
+}
