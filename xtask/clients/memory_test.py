@@ -599,6 +599,18 @@ def create_network():
     return subnet.rsplit(".", 1)[0]
 
 
+def undo_in_a_read_only_container():
+    """The plan stays in memory, where it must neither exhaust the limit nor make the node compact its source."""
+    for mount in "", "--tmpfs /tmp":
+        with Cluster([128], mount=f"-v /data --read-only {mount}") as cluster:
+            [node] = cluster.nodes
+            for number in range(200):
+                put = cluster.insist("kv/put", {"key": b"app/%d" % number, "value": bytes(128 << 10)})
+            node.succeed("/bin/kvctl del app/ --prefix")
+            undo = f"/bin/kvctl --timeout 60s undo app/ --prefix --rev {put['header']['revision']} --yes"
+            assert "done: restore 200" in node.succeed(undo)
+
+
 def clean_up():
     remove = f"docker rm --force --volumes $(docker ps -aq --filter label={OWN})"
     line = f"{remove}; docker network rm {OWN}; docker rmi {OWN}"
@@ -614,6 +626,7 @@ SCENARIOS = [
     mostly_full_store,
     history_that_does_not_fit,
     idle_connections_yield_to_keys,
+    undo_in_a_read_only_container,
     random_loads,
 ]
 parser = argparse.ArgumentParser(description=__doc__)

@@ -92,7 +92,8 @@ async fn a_terminating_or_recreated_namespace_is_refused_and_its_plan_is_kept() 
     let (cluster, client) = start().await;
     let last = create(&client).await;
     let expected = state(&client).await;
-    undo(&cluster, "-n shop --yes").await.fails(3, &["check the name"]);
+    undo(&cluster, "-n shop --yes").await.fails(4, &["the namespace exists"]);
+    undo(&cluster, "-n shoe --yes").await.fails(3, &["check the name"]);
     let inside = begin_deletion(&client).await;
     let words = format!("-n shop --rev {last} --yes");
     undo(&cluster, &format!("-n shop --rev {inside} --yes")).await.fails(4, &[&format!("--rev {last}")]);

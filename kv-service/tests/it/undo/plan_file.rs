@@ -55,6 +55,8 @@ async fn a_corrupt_plan_writes_nothing_and_an_intact_one_serves_the_original_com
     }
     fs::write(plan.with_extension("part"), kept).unwrap();
     fs::write(&plan, intact).unwrap();
+    // Without --as-of, a second delete is undone too.
+    delete_prefix(&client).await;
     undo(&cluster, &words).await.succeeds();
     assert!(state(&client).await == expected && plans(&cluster).is_empty());
 }

@@ -3,9 +3,18 @@
 //! A `source` turns the history or the backup into a stream of steps. A dry run only prints them. With `--yes`, all
 //! steps go to a `plan_file` before the first write, because the undo's own writes can compact the history.
 
+/// Like `eprintln!`, but a closed terminal or pipe does not stop the undo.
+macro_rules! say {
+    ($($argument:tt)*) => {{
+        use std::io::Write as _;
+        _ = writeln!(std::io::stderr(), $($argument)*);
+    }};
+}
+
 mod backup;
 mod conflicts;
 mod history;
+mod medium;
 mod namespace;
 mod plan_file;
 mod range;

@@ -81,7 +81,11 @@ impl Output {
         }
         let kind = match self.child.wait().await?.code() {
             Some(0) => return Ok(None),
-            Some(2) => Kind::Usage,
+            Some(2) => {
+                let message =
+                    "kvd refuses these options, so nothing was changed (kvd must be as new as kvctl)";
+                return Err(Kind::Usage.error(message));
+            }
             Some(8) => Kind::Damaged,
             _ => Kind::Other,
         };

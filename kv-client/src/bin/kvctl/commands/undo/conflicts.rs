@@ -60,7 +60,7 @@ impl<'a> LaterDeletes<'a> {
             let next = self.watch.seen() + 1;
             let oldest = compacted_before(&error).ok_or(error)?;
             if !self.has_warned {
-                eprintln!(
+                say!(
                     "warning: revision {next} is compacted, so later deletes can no longer be detected: a key that \
                      another client has written and deleted again since then may come back"
                 );

@@ -63,10 +63,7 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     if state == State::Active {
         let missing = run.missing(plan.revision).await?;
         if missing.is_empty() {
-            eprintln!(
-                "namespace {} already has all its objects of revision {}",
-                namespace.name, plan.revision
-            );
+            say!("namespace {} already has all its objects of revision {}", namespace.name, plan.revision);
             PlanFile::remove_finished(undo, &plan);
             return Ok(());
         }
@@ -96,7 +93,7 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
         return Err(advice.vanished(&vanished));
     }
     PlanFile::remove_finished(undo, &plan);
-    eprintln!("namespace {} is back: start the controllers that you stopped", namespace.name);
+    say!("namespace {} is back: start the controllers that you stopped", namespace.name);
     Ok(run.report.finish()?)
 }
 
@@ -138,9 +135,7 @@ impl Run<'_> {
         }
         if state == State::Deleted {
             for key in newer {
-                eprintln!(
-                    "note: {key} exists although the chosen point lacks it, and stays in the namespace"
-                );
+                say!("note: {key} exists although the chosen point lacks it, and stays in the namespace");
             }
         }
         let mut leases = Leases::default();

@@ -8,8 +8,7 @@
 //! Numbers are little-endian. Only the progress, which counts the finished steps, is ever overwritten.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::{fmt, io};
 
@@ -19,6 +18,7 @@ use kv_client::undo::{Action, Plan, Step};
 use serde::{Deserialize, Serialize};
 
 use super::Undo;
+use super::medium::Medium;
 use super::request::{AsOf, Request};
 use super::storage::{self, Spool};
 
@@ -27,7 +27,7 @@ const RECORD_HEAD_BYTES: u64 = 8;
 const PROGRESS_OFFSET: u64 = MAGIC.len() as u64;
 const HEADER_OFFSET: u64 = PROGRESS_OFFSET + RECORD_HEAD_BYTES + 8;
 
-/// The unit in which a plan is written, and in which the memory of finished steps is released.
+/// The unit in which a plan is written.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The cluster and the keys to which a plan applies.
@@ -88,7 +88,8 @@ impl PlanWriter {
     pub(super) fn finish(mut self) -> Result<PlanFile> {
         push_record(&mut self.buffer, &[]);
         self.spool.append(&self.buffer)?;
-        let published = self.spool.publish().and_then(|(file, path)| PlanFile::open(file, path));
+        let published =
+            self.spool.publish().and_then(|(medium, length, path)| PlanFile::read(medium, length, path));
         published
             .context("cannot save the plan, so nothing was changed (--plan-dir chooses another directory)")
     }
@@ -96,7 +97,7 @@ impl PlanWriter {
 
 #[derive(Clone)]
 pub(super) struct PlanFile {
-    file: Rc<File>,
+    medium: Rc<Medium>,
     length: u64,
     /// `None` if the plan is only in memory.
     path: Option<PathBuf>,
@@ -121,11 +122,10 @@ impl PlanFile {
         let scope = Scope::of(undo);
         let mut plans = Vec::new();
         for path in storage::saved_plans(undo) {
-            let file = File::options().read(true).write(true).open(&path).or_else(|_| File::open(&path));
-            match file.and_then(|file| Self::open(file, Some(path.clone()))) {
+            match Self::open(&path) {
                 Ok(plan) if plan.header.scope == scope => plans.push(plan),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    eprintln!("warning: ignoring the plan {}: {error}", printable(&path.to_string_lossy()));
+                    say!("warning: ignoring the plan {}: {error}", printable(&path.to_string_lossy()));
                 }
                 _ => {}
             }
@@ -143,28 +143,33 @@ impl PlanFile {
             let plan = file.plan();
             let is_covered = plan.revision == finished.revision && plan.as_of <= finished.as_of;
             if !is_covered && !plan.is_from_backup() {
-                eprintln!(
+                say!(
                     "note: {file} has an unfinished undo to revision {}; delete it if unwanted",
                     plan.revision
                 );
             } else if let Some(Err(error)) = file.path.as_ref().map(fs::remove_file) {
-                eprintln!("warning: cannot delete {file}, which contains stored values: {error}");
+                say!("warning: cannot delete {file}, which contains stored values: {error}");
             }
         }
     }
 
-    fn open(file: File, path: Option<PathBuf>) -> io::Result<Self> {
+    fn open(path: &Path) -> io::Result<Self> {
+        let file = File::options().read(true).write(true).open(path).or_else(|_| File::open(path))?;
+        let length = file.metadata()?.len();
+        Self::read(Medium::File(file), length, Some(path.to_owned()))
+    }
+
+    fn read(medium: Medium, length: u64, path: Option<PathBuf>) -> io::Result<Self> {
         let mut magic = [0; MAGIC.len()];
-        file.read_exact_at(&mut magic, 0)?;
+        medium.read_at(&mut magic, 0)?;
         if magic != *MAGIC {
             return Err(io::Error::other("unknown format; use the kvctl that wrote it"));
         }
-        let length = file.metadata()?.len();
         let progress =
-            read_record(&file, length, PROGRESS_OFFSET).ok().and_then(|bytes| bytes.try_into().ok());
-        let header = read_record(&file, length, HEADER_OFFSET)?;
+            read_record(&medium, length, PROGRESS_OFFSET).ok().and_then(|bytes| bytes.try_into().ok());
+        let header = read_record(&medium, length, HEADER_OFFSET)?;
         Ok(Self {
-            file: Rc::new(file),
+            medium: Rc::new(medium),
             length,
             path,
             first_step: HEADER_OFFSET + RECORD_HEAD_BYTES + header.len() as u64,
@@ -175,6 +180,14 @@ impl PlanFile {
 
     pub(super) const fn plan(&self) -> &Plan {
         &self.header.plan
+    }
+
+    /// Makes the plan undo the deletes through `revision` too, even those of keys that an earlier run has restored.
+    pub(super) const fn include_deletes_through(&mut self, revision: u64) {
+        if self.header.plan.checked_through < revision {
+            self.header.plan.checked_through = revision;
+        }
+        self.finished = 0;
     }
 
     pub(super) const fn is_durable(&self) -> bool {
@@ -196,7 +209,7 @@ impl PlanFile {
     pub(super) fn save_progress(&self, finished: u64) {
         let mut record = Vec::new();
         push_record(&mut record, &finished.max(self.finished).to_le_bytes());
-        _ = self.file.write_all_at(&record, PROGRESS_OFFSET);
+        _ = self.medium.write_at(&record, PROGRESS_OFFSET);
     }
 
     /// Reads the steps in order, and marks the finished ones as skipped. This consumes a plan in memory, so that a node
@@ -204,7 +217,6 @@ impl PlanFile {
     pub(super) fn steps(&self) -> impl Iterator<Item = Result<Step>> + use<> {
         let plan = self.clone();
         let mut offset = self.first_step;
-        let mut released = 0;
         (0..).map_while(move |index: u64| {
             let mut step = plan.read_step(&mut offset).transpose()?;
             if let Ok(step) = &mut step
@@ -213,10 +225,7 @@ impl PlanFile {
             {
                 step.action = Action::Changed;
             }
-            if !plan.is_durable() && offset >= released + CHUNK_BYTES as u64 {
-                storage::release_memory(&plan.file, offset);
-                released = offset;
-            }
+            plan.medium.release_before(offset);
             Some(step)
         })
     }
@@ -242,7 +251,7 @@ impl PlanFile {
     fn read_step(&self, offset: &mut u64) -> Result<Option<Step>> {
         let context =
             || format!("cannot read the plan in {self} at byte {offset} (move it away to plan again)");
-        let payload = read_record(&self.file, self.length, *offset).with_context(context)?;
+        let payload = read_record(&self.medium, self.length, *offset).with_context(context)?;
         if payload.is_empty() {
             return Ok(None);
         }
@@ -266,18 +275,18 @@ fn push_record(buffer: &mut Vec<u8>, payload: &[u8]) {
     buffer.extend_from_slice(payload);
 }
 
-fn read_record(file: &File, file_length: u64, offset: u64) -> io::Result<Vec<u8>> {
+fn read_record(medium: &Medium, file_length: u64, offset: u64) -> io::Result<Vec<u8>> {
     let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "the file is corrupt");
     let available = file_length.checked_sub(offset + RECORD_HEAD_BYTES).ok_or_else(corrupt)?;
     let mut head = [[0; 4]; 2];
-    file.read_exact_at(head.as_flattened_mut(), offset)?;
+    medium.read_at(head.as_flattened_mut(), offset)?;
     let [length, expected] = head;
     let length = u32::from_le_bytes(length);
     if u64::from(length) > available {
         return Err(corrupt());
     }
     let mut payload = vec![0; length as usize];
-    file.read_exact_at(&mut payload, offset + RECORD_HEAD_BYTES)?;
+    medium.read_at(&mut payload, offset + RECORD_HEAD_BYTES)?;
     if checksum(&payload) != expected {
         return Err(corrupt());
     }

@@ -55,19 +55,19 @@ fn report_no_changes(undo: &Undo<'_>, plan: &Plan) {
     match &undo.request.selection {
         Selection::Key(key) => {
             let selection = Selection::Prefix(key.clone());
-            eprintln!(
+            say!(
                 "this single key is the same at revisions {revision} and {as_of}; for all keys that start with it: {}",
                 undo.command(&Request { selection, applies: false, ..undo.request.clone() })
             );
         }
-        _ => eprintln!("the keys at revision {as_of} are as at revision {revision}"),
+        _ => say!("the keys at revision {as_of} are as at revision {revision}"),
     }
     suggest_later_revision(undo, plan);
 }
 
 fn suggest_later_revision(undo: &Undo<'_>, plan: &Plan) {
     if let Some(later) = plan.later_revision {
-        eprintln!("to include the newer keys: {}", undo.command(&undo.request.dry_run_at(plan, later)));
+        say!("to include the newer keys: {}", undo.command(&undo.request.dry_run_at(plan, later)));
     }
 }
 
@@ -146,7 +146,7 @@ impl Run<'_> {
         if let Some((count, last)) = self.deletes.summary().filter(|_| !plan.is_from_backup()) {
             let later =
                 Request { as_of: Some(AsOf::Revision(last)), applies: false, ..self.undo.request.clone() };
-            eprintln!(
+            say!(
                 "note: {count} keys were deleted after revision {}; to include them: {}",
                 plan.as_of,
                 self.undo.command(&later)
@@ -156,7 +156,7 @@ impl Run<'_> {
 
     fn warn_of_kubernetes(&self) {
         if self.has_kubernetes_keys {
-            eprintln!(
+            say!(
                 "warning: these are Kubernetes keys. Objects can return as terminating or before their owners, and \
                  Kubernetes then deletes them again. For a deleted namespace, use undo --namespace NAME instead"
             );
@@ -165,16 +165,14 @@ impl Run<'_> {
 
     fn advise(&self, plan: &Plan) {
         if self.restored_locks > 0 {
-            eprintln!(
+            say!(
                 "warning: {} restored keys belong to locks or elections. One that was released blocks the others until \
                  its lease ends: delete it again",
                 self.restored_locks
             );
         }
         if !self.undo.request.reverts_puts() && self.report.count(|action| action == Action::Changed) > 0 {
-            eprintln!(
-                "only deleted keys come back: to undo writes too, give the end of the mistake with --as-of"
-            );
+            say!("only deleted keys come back: to undo writes too, give the end of the mistake with --as-of");
         }
         suggest_later_revision(self.undo, plan);
     }

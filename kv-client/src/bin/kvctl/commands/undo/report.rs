@@ -44,14 +44,14 @@ impl<'a> Report<'a> {
     /// Says how to recover from an interruption. Call this before the first write.
     pub(super) fn announce(&self, file: &PlanFile) {
         if file.is_durable() {
-            eprintln!("the plan is saved in {file}");
+            say!("the plan is saved in {file}");
         } else if !file.plan().is_from_backup() {
-            eprintln!(
+            say!(
                 "warning: no directory can hold the plan, so it is only in memory. Do not interrupt the undo: its \
                  writes can compact the history that a second run would need"
             );
         }
-        eprintln!("after an interruption, repeat with: {}", self.command);
+        say!("after an interruption, repeat with: {}", self.command);
     }
 
     pub(super) fn add(&mut self, action: Action, key: &[u8]) {
@@ -89,12 +89,12 @@ impl<'a> Report<'a> {
         }
         let counts = self.counts.iter().filter(|(_, count)| *count > 0);
         let counts: Vec<_> = counts.map(|(action, count)| format!("{} {count}", action.name())).collect();
-        eprintln!("{}: {}", if self.undo.request.applies { "done" } else { "planned" }, counts.join(", "));
+        say!("{}: {}", if self.undo.request.applies { "done" } else { "planned" }, counts.join(", "));
     }
 
     pub(super) fn finish(self) -> io::Result<()> {
         if !self.undo.request.applies {
-            eprintln!("nothing was changed yet; to apply this plan: {}", self.command);
+            say!("nothing was changed yet; to apply this plan: {}", self.command);
         }
         self.printed
     }

@@ -33,9 +33,14 @@ impl Source {
             Some(file) if is_fixed => Self::resume(file),
             saved => match (new_plan(undo).await, saved) {
                 (Ok((plan, steps)), _) => Self { plan, steps, resumed: None },
-                (Err(error), Some(file)) if may_fall_back(request, &error) => {
-                    eprintln!(
-                        "warning: the saved plan undoes only the changes through revision {}, and a new plan failed: {}",
+                (Err(error), Some(mut file)) if may_fall_back(request, &error) => {
+                    if request.reverts_puts() {
+                        file.include_deletes_through(
+                            newest_revision(undo.client, &request.selection.range()).await?,
+                        );
+                    }
+                    say!(
+                        "warning: the saved plan has only the keys that had changed by revision {}, and a new plan failed: {}",
                         file.plan().as_of,
                         printable(&error.to_string())
                     );
@@ -56,14 +61,14 @@ impl Source {
             )));
         }
         if plan.is_from_backup() {
-            eprintln!("comparing the keys with revision {} at {}", plan.revision, printable(&plan.time));
+            say!("comparing the keys with revision {} at {}", plan.revision, printable(&plan.time));
         }
         warn(plan);
         Ok(source)
     }
 
     fn resume(file: PlanFile) -> Self {
-        eprintln!("resuming the undo from {file}");
+        say!("reading the plan of an earlier run from {file}");
         let steps = stream::iter(file.steps()).boxed_local();
         Self { plan: file.plan().clone(), steps, resumed: Some(file) }
     }
@@ -77,12 +82,12 @@ fn may_fall_back(request: &Request, error: &Error) -> bool {
 
 fn suggest_resuming(undo: &Undo<'_>, file: &PlanFile) {
     let command = undo.command(&undo.request.applying(file.plan()));
-    eprintln!("note: an earlier undo has not finished; to resume it: {command}");
+    say!("note: an earlier undo has not finished; to resume it: {command}");
 }
 
 fn warn(plan: &Plan) {
     for warning in &plan.warnings {
-        eprintln!("warning: {}", printable(warning));
+        say!("warning: {}", printable(warning));
     }
 }
 
@@ -117,22 +122,25 @@ async fn before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan
         return Ok(history::plan_namespace(undo.client, namespace, revision, lifetimes).await?);
     }
     let name = &namespace.name;
-    let Some(target) = &undo.backup else {
-        return Err(Kind::KeyNotFound.error(format!(
-            "the history does not have the start of a deletion of namespace {name}, and the cluster has no --backup-to, \
-             so nothing was changed: check the name and --etcd-prefix, or give a continuous backup with --from"
-        )));
-    };
-    eprintln!("searching the continuous backup for the deletion of namespace {name}");
-    let (plan, steps) = backup::plan(undo, target).await?;
-    if plan.revision == 0 {
+    let mut searched = "the history, and the cluster has no --backup-to";
+    if let Some(target) = &undo.backup {
+        say!("searching the continuous backup for the deletion of namespace {name}");
+        let (plan, steps) = backup::plan(undo, target).await?;
+        if plan.revision != 0 {
+            return Ok((plan, steps));
+        }
         warn(&plan);
-        return Err(Kind::KeyNotFound.error(format!(
-            "the continuous backup has no deletion of namespace {name}, so nothing was changed: check the name and \
-             --etcd-prefix"
-        )));
+        searched = "the history or the continuous backup";
     }
-    Ok((plan, steps))
+    let (kind, advice) = match undo.client.get(namespace.key()).await?.value {
+        Some(_) => {
+            (Kind::ConditionFailed, "the namespace exists; if it is terminating, wait until it is gone")
+        }
+        None => (Kind::KeyNotFound, "check the name and --etcd-prefix"),
+    };
+    Err(kind.error(format!(
+        "no deletion of namespace {name} begins in {searched}, so nothing was changed: {advice}"
+    )))
 }
 
 /// Adds advice to the error of a read that came before the first write.

@@ -1,17 +1,18 @@
 //! Finds space for the plan of an undo, without taking the disk space or memory that a node beside `kvctl` needs.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read, Seek};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::{env, fmt};
+use std::{env, fmt, io};
 
 use anyhow::{Result, bail};
 use kv_client::system_memory::{Cgroup, is_on_tmpfs};
 use tempfile::TempPath;
 
 use super::Undo;
+use super::medium::Medium;
 use crate::state_dir;
 
 const NAME_PREFIX: &str = "kvctl-undo-";
@@ -24,6 +25,12 @@ const DISK_RESERVE_FACTOR: u64 = 3;
 
 /// The most memory that must stay free in a container, for the buffers of the node and of `kvctl`.
 const MEMORY_RESERVE_BYTES: u64 = 32 << 20;
+
+/// A node counts tmpfs files in its container as its own memory, and compacts its history to make up for them. So a plan
+/// on tmpfs gets only this fraction of a memory limit.
+const TMPFS_DIVISOR: u64 = 64;
+
+const COPY_BYTES: u64 = 1 << 20;
 
 enum Location {
     Directory(PathBuf),
@@ -94,7 +101,7 @@ impl Spool {
     pub(super) fn append(&mut self, bytes: &[u8]) -> Result<()> {
         loop {
             if let Some(draft) = &mut self.current {
-                match draft.append(bytes, bytes.len() as u64) {
+                match draft.append(bytes) {
                     Ok(()) => return Ok(()),
                     Err(error) => self.failures.push(format!("{}: {error}", draft.location)),
                 }
@@ -106,7 +113,7 @@ impl Spool {
     fn relocate(&mut self) -> Result<()> {
         while let Some(location) = self.untried.pop_front() {
             let name = location.to_string();
-            match Draft::create(location, self.current.as_mut()) {
+            match Draft::create(location, self.current.as_ref()) {
                 Ok(draft) => {
                     self.current = Some(draft);
                     return Ok(());
@@ -121,70 +128,79 @@ impl Spool {
         )
     }
 
-    /// Makes the file durable under its final name. A file in memory has no path.
-    pub(super) fn publish(self) -> io::Result<(File, Option<PathBuf>)> {
-        let Draft { file, path, location, .. } = self.current.expect("a plan is never empty");
-        let (Some(temporary), Location::Directory(dir)) = (path, location) else { return Ok((file, None)) };
+    /// Makes the file durable under its final name, and also returns its length. A plan in memory has no path.
+    pub(super) fn publish(self) -> io::Result<(Medium, u64, Option<PathBuf>)> {
+        let Draft { medium, path, location, length } = self.current.expect("a plan is never empty");
+        let (Some(temporary), Location::Directory(dir)) = (path, location) else {
+            return Ok((medium, length, None));
+        };
         let path = temporary.with_extension(COMPLETE);
         temporary.persist(&path)?;
         // Some file systems cannot fsync a directory. The plan then still survives the process.
         _ = File::open(dir).and_then(|dir| dir.sync_all());
-        Ok((file, Some(path)))
+        Ok((medium, length, Some(path)))
     }
 }
 
 struct Draft {
     location: Location,
-    file: File,
+    medium: Medium,
     path: Option<TempPath>,
     length: u64,
 }
 
 impl Draft {
-    fn create(location: Location, previous: Option<&mut Self>) -> io::Result<Self> {
-        let (file, path) = match &location {
-            Location::Directory(dir) => create_private(dir).map(|(file, path)| (file, Some(path)))?,
-            Location::Memory { .. } => (create_in_memory()?, None),
+    fn create(location: Location, previous: Option<&Self>) -> io::Result<Self> {
+        let (medium, path) = match &location {
+            Location::Directory(dir) => {
+                create_private(dir).map(|(file, path)| (Medium::File(file), Some(path)))?
+            }
+            Location::Memory { .. } => {
+                // If memory runs out after all, the kernel should prefer this process to a node beside it.
+                _ = fs::write("/proc/self/oom_score_adj", "1000");
+                (Medium::Memory(RefCell::default()), None)
+            }
         };
-        let mut draft = Self { location, file, path, length: 0 };
-        if let Some(previous) = previous {
-            previous.file.rewind()?;
-            draft.append(&previous.file, previous.length)?;
+        let mut draft = Self { location, medium, path, length: 0 };
+        while let Some(previous) = previous.filter(|previous| draft.length < previous.length) {
+            let mut chunk = vec![0; COPY_BYTES.min(previous.length - draft.length) as usize];
+            previous.medium.read_at(&mut chunk, draft.length)?;
+            draft.append(&chunk)?;
         }
         Ok(draft)
     }
 
-    fn append(&mut self, source: impl Read, bytes: u64) -> io::Result<()> {
-        self.check_space(bytes)?;
-        io::copy(&mut source.take(bytes), &mut self.file)?;
-        // Dirty pages count towards a container's memory limit.
-        self.file.sync_data()?;
-        self.length += bytes;
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let added = bytes.len() as u64;
+        let plan_bytes = self.length + added;
+        match &self.location {
+            Location::Directory(dir) => check_disk(dir, added, plan_bytes)?,
+            Location::Memory { shrinks: true } => check_memory(added, plan_bytes)?,
+            // The node grows by the size of the plan, while the plan still exists.
+            Location::Memory { shrinks: false } => check_memory(added + plan_bytes, plan_bytes)?,
+        }
+        self.medium.write_at(bytes, self.length)?;
+        if let Medium::File(file) = &self.medium {
+            // Dirty pages count towards a container's memory limit.
+            file.sync_data()?;
+        }
+        self.length = plan_bytes;
         Ok(())
     }
+}
 
-    fn check_space(&self, bytes: u64) -> io::Result<()> {
-        let plan_bytes = self.length + bytes;
-        match &self.location {
-            Location::Memory { shrinks: true } => check_memory(bytes, plan_bytes),
-            // The node grows by the size of the plan, while the plan still exists.
-            Location::Memory { shrinks: false } => check_memory(bytes + plan_bytes, plan_bytes),
-            Location::Directory(dir) => {
-                if is_on_tmpfs(dir) {
-                    check_memory(bytes + plan_bytes, plan_bytes)?;
-                }
-                let disk = rustix::fs::fstatvfs(&self.file)?;
-                let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-                // A file system without a size limit reports no blocks.
-                if disk.f_blocks > 0 && free < bytes + DISK_RESERVE_FACTOR * plan_bytes {
-                    return Err(io::Error::other(
-                        "the plan would take more than a quarter of the free space",
-                    ));
-                }
-                Ok(())
-            }
-        }
+fn check_disk(dir: &Path, needed: u64, plan_bytes: u64) -> io::Result<()> {
+    if is_on_tmpfs(dir) && Cgroup::find().is_some_and(|cgroup| plan_bytes > cgroup.capacity() / TMPFS_DIVISOR)
+    {
+        return Err(io::Error::other("it is on tmpfs, which takes this container's memory"));
     }
+    let disk = rustix::fs::statvfs(dir)?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    // A file system without a size limit reports no blocks.
+    if disk.f_blocks > 0 && free < needed + DISK_RESERVE_FACTOR * plan_bytes {
+        return Err(io::Error::other("the plan would take more than a quarter of the free space"));
+    }
+    Ok(())
 }
 
 fn check_memory(needed: u64, plan_bytes: u64) -> io::Result<()> {
@@ -203,25 +219,3 @@ fn create_private(dir: &Path) -> io::Result<(File, TempPath)> {
     file.as_file().lock()?;
     Ok(file.into_parts())
 }
-
-#[cfg(target_os = "linux")]
-fn create_in_memory() -> io::Result<File> {
-    // If memory runs out after all, the kernel must kill this process, and not a node beside it.
-    _ = fs::write("/proc/self/oom_score_adj", "1000");
-    Ok(rustix::fs::memfd_create(NAME_PREFIX, rustix::fs::MemfdFlags::CLOEXEC)?.into())
-}
-
-#[cfg(not(target_os = "linux"))]
-fn create_in_memory() -> io::Result<File> {
-    tempfile::tempfile()
-}
-
-/// Discards the first `bytes` of a plan in memory.
-#[cfg(target_os = "linux")]
-pub(super) fn release_memory(file: &File, bytes: u64) {
-    use rustix::fs::{FallocateFlags, fallocate};
-    _ = fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, bytes);
-}
-
-#[cfg(not(target_os = "linux"))]
-pub(super) fn release_memory(_file: &File, _bytes: u64) {}

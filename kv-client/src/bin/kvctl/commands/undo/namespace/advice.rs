@@ -108,12 +108,12 @@ impl Advice<'_> {
         };
         match file {
             Some(file) if file.is_durable() => {
-                eprintln!("the plan is saved in {file}, where it outlasts a compaction")
+                say!("the plan is saved in {file}, where it outlasts a compaction")
             }
             Some(_) => {
-                eprintln!("warning: no directory can hold the plan, so it was not saved: add --plan-dir")
+                say!("warning: no directory can hold the plan, so it was not saved: add --plan-dir")
             }
-            None if self.has_only_history() => eprintln!(
+            None if self.has_only_history() => say!(
                 "warning: Kubernetes compacts the history within minutes. Add --yes now to save the plan for later"
             ),
             None => {}
@@ -138,7 +138,7 @@ impl Advice<'_> {
 
     pub(super) fn vanished(&self, keys: &BTreeSet<&[u8]>) -> Error {
         for key in keys {
-            eprintln!("vanished     {}", format::text(key));
+            say!("vanished     {}", format::text(key));
         }
         Kind::Other.error(format!(
             "{} objects were deleted again or replaced. Stop kube-controller-manager and the operators that manage them, \
@@ -161,7 +161,7 @@ impl Advice<'_> {
             *counts.entry(resource_name(&format::text(resource))).or_default() += 1;
         }
         for (resource, count) in counts {
-            eprintln!("{count:>7}  {resource}");
+            say!("{count:>7}  {resource}");
         }
         let revision = self.plan.revision;
         for lifetime in &self.plan.lifetimes {
@@ -169,19 +169,17 @@ impl Advice<'_> {
             let deletion = if lifetime.contains(revision) { "the deletion" } else { "another deletion" };
             let found = format!("revision {last} is the last one before {deletion} began");
             if last == revision {
-                eprintln!("{found}");
+                say!("{found}");
             } else {
-                eprintln!("note: {found}; to restore that state instead: {}", self.dry_run_at(last));
+                say!("note: {found}; to restore that state instead: {}", self.dry_run_at(last));
             }
         }
         if objects[own].metadata.is_none() {
-            eprintln!(
-                "note: the Namespace is encrypted, so its deletion is dated by its default ServiceAccount"
-            );
+            say!("note: the Namespace is encrypted, so its deletion is dated by its default ServiceAccount");
         }
-        eprintln!("{LIMITS}");
+        say!("{LIMITS}");
         if self.has_only_history() {
-            eprintln!(
+            say!(
                 "warning: there is no continuous backup, and Kubernetes compacts the history within minutes"
             );
         }
@@ -191,7 +189,7 @@ impl Advice<'_> {
 /// `kubectl delete -f DIRECTORY` deletes some objects before their namespace.
 pub(super) fn name_terminating(objects: &[Object]) {
     for object in objects.iter().filter(|object| object.is_terminating()) {
-        eprintln!(
+        say!(
             "warning: {} was already terminating at this point, so Kubernetes will delete it; only an earlier point \
              keeps it",
             format::text(&object.key)
