@@ -10,6 +10,7 @@ use raft_core::fs::{Fs, StdFs};
 use super::fence::Fence;
 use crate::backup::etcd::folder::{EtcdFolder, Member};
 use crate::config::TakeoverConfig;
+use crate::config::url::Url;
 use crate::layout::{ASIDE, ETCD_LOG, MEMBER};
 use crate::memory;
 use crate::store::Footprint;
@@ -86,7 +87,27 @@ pub(super) fn unique_names<'a>(mut names: impl Iterator<Item = &'a str>) -> Resu
     }
 }
 
-pub(super) fn v2_keys(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
+/// The checks that a setting resolves. A fenced member skips them, because it has promised to switch.
+pub(super) fn flags(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
+    peer_scheme(folder, settings)?;
+    v2_keys(folder, settings)
+}
+
+/// A node publishes its recorded address with the scheme of its advertised URL, which must not belong to another port.
+fn peer_scheme(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
+    let has_peers = folder.members.len() > 1 && !settings.is_alone;
+    let Some(recorded) = folder.own().and_then(Member::url).filter(|_| has_peers) else { return Ok(()) };
+    let fits =
+        |url: &Url| url.is_encrypted() == recorded.is_encrypted() || url.address() == recorded.address();
+    if settings.peer_urls.iter().any(fits) {
+        return Ok(());
+    }
+    Err(format!(
+        "etcd has recorded another peer URL for this member: set --initial-advertise-peer-urls={recorded}"
+    ))
+}
+
+fn v2_keys(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
     match folder.v2_keys.first() {
         Some(key) if !settings.discards_v2_keys => Err(format!(
             "etcd has {} v2 keys, such as {key:?}, which neither kvd nor a rollback preserves: delete them in etcd, or \

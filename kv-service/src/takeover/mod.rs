@@ -166,7 +166,7 @@ fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), St
         return Ok((source, Some(plan)));
     }
     copy::abandon(settings).map_err(earlier_attempt)?;
-    checks::v2_keys(&source.folder, settings)?;
+    checks::flags(&source.folder, settings)?;
     let (footprint, warnings) = source.measure().map_err(reason)?;
     for warning in warnings {
         tracing::warn!("{warning}");
@@ -186,7 +186,7 @@ pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), Objection> {
         ));
     }
     let source = Source::new(folder, settings).map_err(refuse)?;
-    checks::v2_keys(&source.folder, settings).map_err(refuse)?;
+    checks::flags(&source.folder, settings).map_err(refuse)?;
     let (footprint, _warnings) = source.measure().map_err(|error| match Objection::of_read(error) {
         Objection::NotReady(reason) => refuse(reason),
         unproven => unproven,

@@ -2,7 +2,7 @@
 //!
 //! The store is a tree in JSON. Its directory `/0` has the members, and `/1` has the keys of clients.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -13,6 +13,9 @@ use serde_json::Value;
 use crate::time;
 
 const CLIENT_KEYS: &str = "/1";
+
+/// The length of the name that a `POST` creates.
+const NUMBER_DIGITS: usize = 20;
 
 #[derive(Message)]
 struct SnapFile {
@@ -73,9 +76,11 @@ struct Wrapper {
 impl V2Request {
     /// Decodes an entry that can change the keys of clients. etcd stores such requests both bare and wrapped.
     pub(super) fn of_entry(data: &[u8]) -> Option<Self> {
-        let request = match Wrapper::decode(data) {
-            Ok(wrapper) => wrapper.request?,
-            Err(_) => Self::decode(data).ok()?,
+        let request = match Wrapper::decode(data).map(|wrapper| wrapper.request) {
+            Ok(None) => return None,
+            // The text POST in a bare request happens to be a valid message too.
+            Ok(Some(request)) if !request.method.is_empty() => request,
+            _ => Self::decode(data).ok()?,
         };
         (request.method == "SYNC" || request.path.starts_with(CLIENT_KEYS.as_bytes())).then_some(request)
     }
@@ -111,7 +116,7 @@ impl V2Store {
             nodes.apply(*index, request);
         }
         nodes.expire(now);
-        let keys = nodes.0.iter().filter(|(_, node)| node.value.is_some());
+        let keys = nodes.by_path.iter().filter(|(_, node)| node.value.is_some());
         keys.filter_map(|(path, _)| path.strip_prefix(CLIENT_KEYS)).map(str::to_owned).collect()
     }
 }
@@ -124,7 +129,16 @@ struct Node {
 
 /// The keys and the explicit directories, by path.
 #[derive(Default)]
-struct Nodes(BTreeMap<String, Node>);
+struct Nodes {
+    by_path: BTreeMap<String, Node>,
+    /// The numbered keys that clients have deleted.
+    dequeued: BTreeSet<String>,
+}
+
+fn is_numbered(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or_default();
+    name.len() == NUMBER_DIGITS && name.bytes().all(|byte| byte.is_ascii_digit())
+}
 
 fn unix_time(nanoseconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds)
@@ -137,7 +151,7 @@ impl Nodes {
         // Go writes the year 1 for a key without a TTL.
         let expiry = node["ExpireTime"].as_str().filter(|time| !time.starts_with("0001-"));
         let expires_at = expiry.and_then(|time| time::parse(time, now).ok());
-        self.0.insert(path.to_owned(), Node { value, expires_at });
+        self.by_path.insert(path.to_owned(), Node { value, expires_at });
         for (name, child) in children.into_iter().flatten() {
             self.load(&format!("{path}/{name}"), child, now);
         }
@@ -146,7 +160,7 @@ impl Nodes {
     /// A condition on the index of an existing key is assumed to hold.
     fn apply(&mut self, index: u64, request: &V2Request) {
         let path = String::from_utf8_lossy(&request.path).into_owned();
-        let old = self.0.get(&path);
+        let old = self.by_path.get(&path);
         let old_value = old.and_then(|node| node.value.clone());
         let needs_key = request.must_exist == Some(true) || request.previous_index != 0 || request.is_refresh;
         let is_refused = match old {
@@ -161,18 +175,28 @@ impl Nodes {
         };
         match &*request.method {
             "SYNC" => self.expire(unix_time(request.time)),
-            "POST" => _ = self.0.insert(format!("{path}/{index:020}"), node),
+            "POST" => _ = self.by_path.insert(format!("{path}/#{index:020}"), node),
+            "DELETE" if is_numbered(&path) => self.dequeue(path),
             // The root is read-only.
             _ if is_refused || path == CLIENT_KEYS => {}
-            "PUT" => _ = self.0.insert(path, node),
+            "PUT" => _ = self.by_path.insert(path, node),
             "DELETE" if request.is_recursive => self.remove_tree(&path),
-            "DELETE" => _ = self.0.remove(&path),
+            "DELETE" => _ = self.by_path.remove(&path),
             _ => {}
         }
     }
 
+    /// The WAL lacks the number that a `POST` has given its key, so an unknown number stands for the oldest such key.
+    fn dequeue(&mut self, path: String) {
+        let is_first_delete = self.dequeued.insert(path.clone());
+        if self.by_path.remove(&path).is_none() && is_first_delete {
+            let directory = &path[..path.len() - NUMBER_DIGITS];
+            self.by_path.extract_if(format!("{directory}#")..format!("{directory}$"), |_, _| true).next();
+        }
+    }
+
     fn expire(&mut self, now: SystemTime) {
-        let expired = self.0.iter().filter(|(_, node)| node.expires_at.is_some_and(|time| time <= now));
+        let expired = self.by_path.iter().filter(|(_, node)| node.expires_at.is_some_and(|time| time <= now));
         let paths: Vec<_> = expired.map(|(path, _)| path.clone()).collect();
         for path in paths {
             self.remove_tree(&path);
@@ -180,8 +204,8 @@ impl Nodes {
     }
 
     fn remove_tree(&mut self, path: &str) {
-        self.0.remove(path);
-        self.0.extract_if(format!("{path}/")..format!("{path}0"), |_, _| true).for_each(drop);
+        self.by_path.remove(path);
+        self.by_path.extract_if(format!("{path}/")..format!("{path}0"), |_, _| true).for_each(drop);
     }
 }
 
@@ -219,6 +243,8 @@ mod tests {
         }
         let delete = V2Request { is_recursive: true, ..request("DELETE", "/d") };
         assert_eq!(keys_after(vec![request("PUT", "/d2"), delete]), ["/d2"]);
-        assert_eq!(keys_after(vec![request("POST", "/queue")]).len(), 2);
+        let post = || request("POST", "/queue");
+        let take = || request("DELETE", "/queue/00000000000000000007");
+        assert_eq!(keys_after(vec![post(), post(), take(), take()]).len(), 2);
     }
 }

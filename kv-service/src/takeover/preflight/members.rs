@@ -43,7 +43,8 @@ pub(super) fn check_list(position: &Position, listed: &[Listed]) -> Result<(), S
         ));
     }
     // A member that never started has no name yet.
-    checks::unique_names(listed.iter().map(|member| &*member.name).filter(|name| !name.is_empty()))
+    let others = listed.iter().filter(|member| member.id != position.member_id && !member.name.is_empty());
+    checks::unique_names(others.map(|member| &*member.name).chain([&*position.name]))
 }
 
 /// Connects to the other members as the takeover would: at their first peer URLs, with this member's peer certificate.

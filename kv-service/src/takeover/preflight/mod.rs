@@ -151,7 +151,7 @@ impl Preflight<'_> {
 
     fn convert(&self, source: Source) -> Result<Store, Objection> {
         let settings = &self.settings;
-        checks::v2_keys(&source.folder, settings).map_err(Objection::NotReady)?;
+        checks::flags(&source.folder, settings).map_err(Objection::NotReady)?;
         let database_bytes = source.folder.database_bytes();
         scratch::check_memory(database_bytes, database_bytes).map_err(Objection::NotChecked)?;
         let (footprint, warnings) = source.measure().map_err(Objection::of_read)?;
