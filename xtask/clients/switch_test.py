@@ -54,9 +54,10 @@ class Machine:
 
 def in_place(_site, _client, machines):
     [check] = blocks("Migrate in place", "##")
-    [on_each] = blocks("Replace the binary")
+    _, on_each = blocks("Replace the binary")
     for machine in machines:
-        machine.run(check)
+        assert machine.run(check) == "ready\n"
+    for machine in machines:
         assert machine.paste(on_each)
         assert machine.paste(on_each)
         assert machine.paste('test ! "$(command -v etcd).old" -ef "$(command -v kvd)"'), "etcd is lost"
