@@ -50,6 +50,8 @@ enum Step {
     Memory,
     /// Undoing a namespace deletion under a real Kubernetes control plane
     Undo,
+    /// Migrations and rollbacks of aged etcd clusters
+    Migration,
     /// Search: the simulator of raft-core
     Consensus,
     /// Search: the simulations of the store and of whole nodes
@@ -83,6 +85,7 @@ impl Step {
             Self::Images => vec![xtask("test images --compile")],
             Self::Installation => vec![xtask("test installation")],
             Self::Memory => vec![xtask("test memory")],
+            Self::Migration => vec![xtask("test migration")],
             Self::Undo => vec![xtask("test undo")],
             Self::Advisories => vec![".ci/deny advisories".to_owned()],
             Self::Features => vec![xtask("lint --feature-sets")],

@@ -191,6 +191,23 @@ pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
     command::status(test.args([installed("etcd-3.5")?, installed("kubernetes")?]))
 }
 
+/// Runs the preflight, migration and rollback tests that are too long for CI.
+pub(crate) fn run_migration(bin_dir: &Path) -> Result<ExitCode> {
+    let own = [bin_dir.to_owned(), installed("etcd-3.5")?, installed("etcd-3.4-server")?];
+    let inherited = env::var_os("PATH").unwrap_or_default();
+    let path = env::join_paths(own.into_iter().chain(env::split_paths(&inherited)))?;
+    for (script, options) in [
+        ("preflight_test.py", &[][..]),
+        ("rollback_test.py", &["--all"]),
+        ("aged_migration_test.py", &["--runs=40"]),
+    ] {
+        command::run(
+            Command::new("python3").arg("-B").arg(scripts().join(script)).args(options).env("PATH", &path),
+        )?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Migrates and rolls back in a Debian VM, under systemd and a kubelet.
 pub(crate) fn run_vm(bin_dir: &Path) -> Result<ExitCode> {
     installed("vm")?;

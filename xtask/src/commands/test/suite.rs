@@ -23,6 +23,8 @@ pub(super) enum Suite {
     Memory,
     /// Undoing a namespace deletion under a real Kubernetes control plane. Needs 15 minutes
     Undo,
+    /// Preflights, migrations and rollbacks of aged etcd clusters. Needs 15 minutes
+    Migration,
     /// A migration and rollback under systemd and a kubelet, in an emulated VM. Needs root, Docker and 15 minutes
     Vm,
     /// The program in docs/library.md, built from the last commit
@@ -111,7 +113,7 @@ impl SuiteArgs {
             matches!(suite, None | Some(Suite::Library | Suite::Installation | Suite::Packages));
         if self.bin_dir.is_some() && builds_its_own {
             return Err(
-                "--bin-dir needs the clients, upgrade, conformance, images, memory, undo or vm suite",
+                "--bin-dir needs the clients, upgrade, conformance, images, memory, undo, migration or vm suite",
             );
         }
         Ok(suite)
@@ -124,6 +126,7 @@ impl SuiteArgs {
             Suite::Conformance => conformance::run(&self.binaries()?),
             Suite::Images => clients::run_images(&self.binaries()?, self.compile),
             Suite::Memory => clients::run_memory(&self.binaries()?),
+            Suite::Migration => clients::run_migration(&self.binaries()?),
             Suite::Undo => clients::run_undo(&self.binaries()?),
             Suite::Vm => clients::run_vm(&self.binaries()?),
             Suite::Library => library::run(),
@@ -155,7 +158,9 @@ mod tests {
     #[test]
     fn each_released_flag_selects_the_suite_of_its_name() {
         // These suites never had a flag.
-        for suite in Suite::value_variants().iter().filter(|suite| !matches!(suite, Suite::Undo | Suite::Vm))
+        for suite in Suite::value_variants()
+            .iter()
+            .filter(|suite| !matches!(suite, Suite::Undo | Suite::Migration | Suite::Vm))
         {
             let name = suite.to_possible_value().unwrap().get_name().to_owned();
             for line in [format!("--{name}"), name] {
