@@ -64,7 +64,7 @@ pub(crate) enum Command {
     /// Campaign in a leader election, or print the current winner
     Elect(lock::ElectArgs),
     /// Roll back a key or prefix, or restore a deleted Kubernetes namespace
-    Undo(undo::UndoArgs),
+    Undo(Box<undo::UndoArgs>),
     /// Discard the history before a revision
     Compact {
         /// Oldest revision to keep readable; every write prints its revision

@@ -87,7 +87,7 @@ async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, com
         Command::Lease(command) => lease::lease(client, global.output, command).await?,
         Command::Lock(args) => return lock::lock(client, args).await,
         Command::Elect(args) => lock::elect(client, global, args).await?,
-        Command::Undo(args) => undo::undo(client, global, args).await?,
+        Command::Undo(args) => undo::undo(client, global, *args).await?,
         Command::Compact { revision } => write::compact(client, global.output, revision).await?,
         Command::Status => return status::status(client, global).await,
         Command::Health(args) => return health::health(global, &args).await,
