@@ -67,6 +67,14 @@ pub(crate) fn aside(dir: &Path, nests: bool) -> PathBuf {
     if nests { dir.join(MEMBER).join(ASIDE) } else { dir.join(ASIDE) }
 }
 
+/// The first free path `dir/NAME.old-N`, to which files can move without meeting older ones.
+pub(crate) fn unused_old_path(dir: &Path, name: &str) -> PathBuf {
+    let mut paths = (1..).map(|number| dir.join(format!("{name}.old-{number}")));
+    paths
+        .find(|path| path.symlink_metadata().is_err())
+        .expect("a directory has fewer files than there are numbers")
+}
+
 /// What a data folder contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contents {

@@ -42,7 +42,7 @@ pub(super) fn lift_fence(directories: &Directories) -> Outcome<()> {
     let failed = |error| failure(directories, &error);
     let copy = directories.data.join(UNFINISHED);
     if copy.exists() {
-        rename(&copy, &unused_path(&directories.data)).map_err(failed)?;
+        rename(&copy, &layout::unused_old_path(&directories.data, "kvd")).map_err(failed)?;
     }
     Ok(directories.fence().lift().map_err(failed)?)
 }
@@ -187,7 +187,7 @@ fn collect_outgoing(directories: &Directories, part: &Path) -> io::Result<()> {
 /// The WAL directory can be a mount point, so its old segments stay below it, and the new ones are copied.
 fn replace_wal(directories: &Directories, new_wal: &Path) -> io::Result<()> {
     let wal = directories.wal();
-    let kept = unused_path(&wal);
+    let kept = layout::unused_old_path(&wal, "kvd");
     let outdated: Vec<_> = directories.fence().segments().collect();
     for segment in outdated {
         create_directory(directories, &kept)?;
@@ -216,14 +216,7 @@ fn retire(directories: &Directories, part: &Path) -> io::Result<()> {
     if part.read_dir()?.next().is_none() {
         return fs::remove_dir(part);
     }
-    rename(part, &unused_path(&directories.data))
-}
-
-fn unused_path(parent: &Path) -> PathBuf {
-    let mut paths = (1..).map(|number| parent.join(format!("kvd.old-{number}")));
-    paths
-        .find(|path| path.symlink_metadata().is_err())
-        .expect("a directory has fewer files than there are numbers")
+    rename(part, &layout::unused_old_path(&directories.data, "kvd"))
 }
 
 /// Durably creates a directory and its parents for the node's user.

@@ -93,8 +93,7 @@ pub(super) fn keep_earlier_switch(dir: &Path) -> io::Result<()> {
     if layout::unfinished_switch(dir).is_none() {
         return Ok(());
     }
-    let mut paths = (1..).map(|number| dir.join(format!("takeover.old-{number}")));
-    let kept = paths.find(|path| !path.exists()).expect("a directory has fewer files than there are numbers");
+    let kept = layout::unused_old_path(dir, "takeover");
     fs::rename(dir.join(UNFINISHED), &kept)?;
     tracing::info!("takeover: moved the files of an earlier migration to {}", kept.display());
     File::open(dir)?.sync_all()

@@ -22,7 +22,7 @@ use crate::backup::file::read_error;
 use crate::backup::format::ReadError;
 use crate::backup::{Backup, BackupError};
 use crate::config::url::Url;
-use crate::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER};
+use crate::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER, unused_old_path};
 use crate::store::{Keep, Loaded};
 
 /// The head of a database is so short that a running etcd rarely commits while it is read.
@@ -273,7 +273,7 @@ fn read_between_commits<T>(
 
 /// The commands that restore a file in the place of etcd's data. They also work as root, and if the folder is a mount point.
 fn restore(dir: &Path, file: &str, flags: &str) -> String {
-    let old = shell_word(&unused_path(dir));
+    let old = shell_word(&unused_old_path(dir, MEMBER));
     let dir = shell_word(dir);
     format!(
         "mv -T {dir}/member {old} && kvd snapshot restore {file} --data-dir {dir} {flags} && chown -R --reference {old} \
@@ -283,16 +283,8 @@ fn restore(dir: &Path, file: &str, flags: &str) -> String {
 
 /// The advice to restore the database without a proof.
 fn unproven(dir: &Path, flags: &str) -> String {
-    let file = format!("{} --skip-hash-check", shell_word(&unused_path(dir).join(ETCD_DATABASE)));
+    let file = format!("{} --skip-hash-check", shell_word(&unused_old_path(dir, MEMBER).join(ETCD_DATABASE)));
     format!("run: {}", restore(dir, &file, flags))
-}
-
-/// A path for etcd's folder `member`. An earlier folder at the same path would supply older data.
-fn unused_path(dir: &Path) -> PathBuf {
-    let mut paths = (1..).map(|number| dir.join(format!("member.old-{number}")));
-    paths
-        .find(|path| path.symlink_metadata().is_err())
-        .expect("a folder has fewer files than there are numbers")
 }
 
 fn shell_word(dir: &Path) -> String {
