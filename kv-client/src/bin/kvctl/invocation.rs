@@ -25,11 +25,17 @@ pub(crate) fn of(matches: &ArgMatches, global: &Global) -> String {
     words.extend(SWITCHES.into_iter().filter(|id| matches.get_flag(id)).map(flag));
     for id in OPTIONS {
         if let Some(value) = value(matches, id) {
-            let separator = if value.starts_with(b"-") { '=' } else { ' ' };
-            words.push(format!("{}{separator}{}", flag(id), shell_bytes(&value)));
+            words.push(option(&flag(id), value));
         }
     }
     words.join(" ")
+}
+
+/// Like [`kv_client::escape::shell_option`], for a value that need not be UTF-8.
+pub(crate) fn option(name: &str, value: impl AsRef<[u8]>) -> String {
+    let value = value.as_ref();
+    let separator = if value.starts_with(b"-") { '=' } else { ' ' };
+    format!("{name}{separator}{}", shell_bytes(value))
 }
 
 /// Returns a value as the user wrote it, without a password. A value that equals the default counts too, because it

@@ -11,6 +11,7 @@ use kv_client::escape::{shell_bytes, shell_option};
 use kv_client::protocol::Consistency;
 use serde::Serialize;
 
+use super::undo::is_namespace_name;
 use crate::browsing::{Reader, encoded, key_cell, value_cell};
 use crate::exit::Usage;
 use crate::format::{self, Format};
@@ -179,7 +180,5 @@ fn offer_undo(global: &Global, revisions: &[Revision]) {
 fn deleted_namespace(found: &Revision) -> Option<&str> {
     let [only] = &found.first[..] else { return None };
     let name = str::from_utf8(&only.key.0).ok()?.strip_prefix(NAMESPACES)?;
-    let is_label =
-        !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
-    (deletes(found) && is_label).then_some(name)
+    (deletes(found) && is_namespace_name(name)).then_some(name)
 }

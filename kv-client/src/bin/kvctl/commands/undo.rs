@@ -33,8 +33,8 @@ use kv_client::command::RangeQuery;
 use crate::diagnosis::ask_all;
 use crate::exit::Kind;
 use crate::options::Global;
-pub(crate) use request::UndoArgs;
 use request::{Request, Selection};
+pub(crate) use request::{UndoArgs, is_namespace_name};
 
 /// One run of the command.
 struct Undo<'a> {

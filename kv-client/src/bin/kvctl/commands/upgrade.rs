@@ -74,7 +74,7 @@ fn has_setting(node: &NodeStatus) -> bool {
     node.shared_settings.get(SETTING).is_some_and(|value| value == "true")
 }
 
-/// Tells whether an upgrade that is under way has a way back. `finish` is the command that ends a trial.
+/// Tells whether an upgrade that is under way can be rolled back. `finish` is the command that ends a trial.
 pub(crate) fn notice<'a>(
     nodes: impl Iterator<Item = &'a NodeStatus> + Clone,
     finish: &str,

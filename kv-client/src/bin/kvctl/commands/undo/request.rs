@@ -11,6 +11,7 @@ use kv_client::undo::Plan;
 use kv_client::undo::kubernetes::Namespace;
 
 use crate::exit::Usage;
+use crate::invocation::option;
 use crate::value::Key;
 
 /// The default of the API server's `--etcd-prefix`.
@@ -62,9 +63,12 @@ pub(crate) struct UndoArgs {
     yes: bool,
 }
 
+pub(crate) fn is_namespace_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+}
+
 fn namespace(name: &str) -> Result<String, &'static str> {
-    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    if name.is_empty() || !name.bytes().all(is_allowed) {
+    if !is_namespace_name(name) {
         return Err("expected a namespace name: lowercase letters, digits and hyphens");
     }
     Ok(name.to_owned())
@@ -256,10 +260,4 @@ impl Request {
         words.extend(last.map(|key| format!("-- {}", shell_bytes(key))));
         words.join(" ")
     }
-}
-
-fn option(name: &str, value: impl AsRef<[u8]>) -> String {
-    let value = value.as_ref();
-    let separator = if value.starts_with(b"-") { '=' } else { ' ' };
-    format!("{name}{separator}{}", shell_bytes(value))
 }
