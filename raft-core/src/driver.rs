@@ -243,7 +243,7 @@ where
     M: StateMachine,
 {
     /// Creates a driver and loads the newest snapshot into the state machine, which may take long. A state
-    /// [on disk](StateMachine::durably_applied) that contains the snapshot stays as it is.
+    /// [on disk](StateMachine::durably_applied) that contains the snapshot is kept, except after a restore from a backup.
     ///
     /// # Errors
     /// [`StartError`]: the options are invalid, the stores contradict each other, or the snapshot cannot be
@@ -253,8 +253,10 @@ where
             parts;
         let (snapshot, reader) = snapshots.reader().unzip();
         let snapshot = snapshot.unwrap_or(SnapshotMeta::NONE);
-        let (last, on_disk) = (snapshot.last, state_machine.durably_applied());
-        let resumed = on_disk.filter(|applied| applied.index >= last.index);
+        let last = snapshot.last;
+        let on_disk = state_machine.durably_applied();
+        let resumed =
+            on_disk.filter(|applied| applied.index >= last.index && !recovered.is_just_restored(&snapshot));
         if let Some(mut reader) = reader.filter(|_| resumed.is_none()) {
             state_job::restore(&mut state_machine, &mut *reader, last)
                 .map_err(|source| StartError::Restore { last, source })?;
@@ -275,7 +277,7 @@ where
             log,
             transport,
             snapshots,
-            applier: Applier::new(state_machine, last, on_disk, schedule),
+            applier: Applier::new(state_machine, last, resumed.or(on_disk.and(Some(last))), schedule),
             proposals: Proposals::default(),
             gathering: BlockBuilder::with_capacity(GATHERED_ENTRIES, GATHERED_BYTES),
             tickets: Vec::new(),

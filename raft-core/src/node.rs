@@ -14,6 +14,7 @@
 //! the task handles all inputs that have arrived, and then calls [`Driver::flush`] once. So under a higher
 //! load, more proposals share one disk write. The task never waits for a disk or a peer.
 
+mod background_drop;
 mod clock;
 mod event_loop;
 mod handle;
@@ -39,6 +40,7 @@ use crate::state_machine::StateMachine;
 use crate::storage::{LogEvent, LogStore, Sink, SnapshotEvent, SnapshotStore};
 use crate::transport::{Transport, TransportEvent};
 use crate::types::{EntryId, LogIndex};
+use background_drop::BackgroundDrop;
 use event_loop::EventLoop;
 
 #[doc(hidden)]
@@ -91,7 +93,7 @@ pub fn channels() -> (Sinks, Events) {
 pub type NodeTask = JoinHandle<Result<(), Halt>>;
 
 /// Starts a node on the current tokio runtime. First loads the newest snapshot into the state machine, on the
-/// caller's thread. Loading can take a long time.
+/// caller's thread. If that is slow, or needs `Handle::block_on`, call this function inside `spawn_blocking`.
 ///
 /// # Errors
 /// [`StartError`]: the options are invalid, the stores contradict each other, or the snapshot cannot be
@@ -126,6 +128,8 @@ pub struct ExtraParts<M: StateMachine> {
     pub applied: Option<Sink<Block>>,
     /// Whether a background thread calls [`StateMachine::freeze`]. Set it if a copy of the state can take long.
     pub freezes_in_background: bool,
+    /// Whether a background thread drops the stores and the state machine. Set it if writing a snapshot needs the runtime.
+    pub drops_in_background: bool,
     /// Like [`NodeHandle::read_in_background`], but the node gets the read before it applies any entry.
     #[doc(hidden)]
     pub first_look: Option<FirstLook<M>>,
@@ -141,6 +145,7 @@ impl<M: StateMachine> Default for ExtraParts<M> {
             unclaimed: None,
             applied: None,
             freezes_in_background: false,
+            drops_in_background: false,
             first_look: None,
         }
     }
@@ -165,6 +170,17 @@ where
     M: StateMachine,
 {
     let driver = Driver::new(extra.clock.now(), parts)?;
-    let (event_loop, handle) = EventLoop::new(driver, extra, mpsc::channel(REQUEST_QUEUE), events);
-    Ok((handle, tokio::spawn(event_loop.run())))
+    let drops_in_background = extra.drops_in_background;
+    let (mut event_loop, handle) = EventLoop::new(driver, extra, mpsc::channel(REQUEST_QUEUE), events);
+    if !drops_in_background {
+        return Ok((handle, tokio::spawn(async move { event_loop.run().await })));
+    }
+    let (mut event_loop, dropped) = BackgroundDrop::new(event_loop);
+    let task = tokio::spawn(async move {
+        let result = event_loop.get_mut().run().await;
+        drop(event_loop);
+        _ = dropped.await;
+        result
+    });
+    Ok((handle, task))
 }

@@ -96,7 +96,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns `Some` if the state is on disk: the last entry that this state contains, or [`EntryId::ZERO`]. A starting
-    /// node continues after that entry, and loads its snapshot only if the snapshot is newer. It calls
+    /// node continues after that entry, and loads its snapshot only if the snapshot is newer or was just restored from a backup. It calls
     /// [`apply`](Self::apply) on a background thread, so `apply` may wait for the disk. The node stops if
     /// [`restore`](Self::restore) changes the result to another entry than that of the snapshot.
     ///

@@ -205,6 +205,17 @@ impl Recovered {
         never_written && (vote == (Term(1), None) || has_campaigned)
     }
 
+    /// Whether the log and the snapshot are as a restore from a backup leaves them: the snapshot founds a single-member
+    /// cluster, which has held no election yet. A state on disk then predates this cluster, whatever entry it is at.
+    pub(crate) fn is_just_restored(&self, snapshot: &SnapshotMeta) -> bool {
+        let is_alone = snapshot.configuration.as_ref().is_some_and(|members| members.members().len() == 1);
+        let is_empty = self.base == snapshot.last && self.last == snapshot.last;
+        is_alone
+            && is_empty
+            && snapshot.configuration_index == snapshot.last.index
+            && self.hard_state.current_term == snapshot.last.term
+    }
+
     /// Whether entries are missing between the snapshot that ends at `snapshot` and the start of the log. If
     /// so, a newer snapshot covered these entries and has been lost.
     #[must_use]

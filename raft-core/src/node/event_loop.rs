@@ -80,7 +80,9 @@ where
 {
     pub(super) fn new(
         mut driver: Driver<L, T, S, M>,
-        ExtraParts { clock, unclaimed, applied: blocks, freezes_in_background, first_look }: ExtraParts<M>,
+        ExtraParts { clock, unclaimed, applied: blocks, freezes_in_background, first_look, .. }: ExtraParts<
+            M,
+        >,
         (sender, requests): (mpsc::Sender<Request<M>>, mpsc::Receiver<Request<M>>),
         events: Events,
     ) -> (Self, NodeHandle<M>) {
@@ -126,7 +128,7 @@ where
         (event_loop, NodeHandle::new(sender, observations, applies, metrics, clock))
     }
 
-    pub(super) async fn run(mut self) -> Result<(), Halt> {
+    pub(super) async fn run(&mut self) -> Result<(), Halt> {
         let result = self.run_until_stopped().await;
         self.refuse_all().await;
         // The next start needs the files of a state on disk, and a job still has them open.
