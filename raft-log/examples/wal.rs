@@ -1,4 +1,4 @@
-//! Uses raft-log alone, as a write-ahead log: appends records, waits for the sync, reopens the log and replays it.
+//! Uses raft-log alone, as a write-ahead log: appends records, waits for the fsync, compacts, reopens and replays.
 //! Run it with `cargo run -p raft-log --example wal`
 
 use std::error::Error;
@@ -42,11 +42,17 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     println!("{} records are durable", RECORDS.len());
+
+    // Suppose that the application has saved its state after the first record. It must store this checkpoint durably
+    // before it compacts, and pass it to each later `open`, which otherwise reports the compacted entries as lost.
+    let checkpoint = EntryId::new(TERM, LogIndex(1));
+    log.compact(checkpoint.index);
     drop(log);
 
     // After a crash, the same call also removes an incomplete write from the end of the log.
-    let (log, opened) = raft_log::open(&dir, StdFs, &options, EntryId::ZERO, Arc::new(drop))?;
-    let (mut from, through) = (LogIndex(opened.recovered.base.index.0 + 1), opened.recovered.last.index);
+    let (log, opened) = raft_log::open(&dir, StdFs, &options, checkpoint, Arc::new(drop))?;
+    let mut from = checkpoint.index.next();
+    let through = opened.recovered.last.index;
     let mut replayed = Vec::new();
     while from <= through {
         let answer = log.reader().read(ReadRequest { id: 0, from, through, max_bytes: 1 << 20 });
@@ -58,6 +64,6 @@ fn main() -> Result<(), Box<dyn Error>> {
             from = LogIndex(entry.id.index.0 + 1);
         }
     }
-    assert_eq!(replayed, RECORDS);
+    assert_eq!(replayed, RECORDS[1..]);
     Ok(())
 }
