@@ -3,7 +3,7 @@
 //! Like postcard, it ignores the names of types and fields, and the widths of integers. It also ignores the order in
 //! sequences and maps, because serde does not tell a `HashSet` from a `Vec`. It does not resist an attacker.
 //!
-//! Two other readings of a value use the same serializer: one sees the order in strings of bytes, and one only the variants.
+//! Two other readings of a value use the same serializer: one hashes byte strings like text, and one only the variants.
 
 use std::any::type_name;
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ pub(super) fn unordered<T: Serialize>(value: &T) -> Option<(u64, u64)> {
     read::<UNORDERED, T>(value).map(|digest| (digest.value, digest.byte_strings))
 }
 
-/// Like [`digest_of`], but the order in each string of bytes counts.
+/// Like [`digest_of`], but a byte string has the digest of a `String` with the same bytes, so its order counts.
 pub(super) fn with_byte_order<T: Serialize>(value: &T) -> Option<u64> {
     read::<BYTE_ORDER, T>(value).map(|digest| digest.value)
 }
@@ -63,6 +63,25 @@ impl<const READING: u8> Digest<READING> {
             self.value = mixed ^ mixed >> 31;
         }
         self
+    }
+
+    /// Gives the same result as `serialize_str`.
+    fn add_as_text(&mut self, bytes: impl Iterator<Item: Serialize>) -> Result<(), Error> {
+        let length = bytes.size_hint().0;
+        self.add(length as u64);
+        let mut word = [0; 8];
+        for (position, byte) in bytes.enumerate() {
+            postcard::to_slice(&byte, &mut word[position % 8..]).map_err(|_| Error)?;
+            if position % 8 == 7 {
+                self.add(u64::from_le_bytes(word));
+            }
+        }
+        self.add_partial_word(&word[..length % 8]);
+        Ok(())
+    }
+
+    fn add_partial_word(&mut self, bytes: &[u8]) {
+        self.add(bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)));
     }
 
     fn add_variant(&mut self, position: u32) -> &mut Self {
@@ -209,7 +228,8 @@ impl<'a, const READING: u8> Serializer for &'a mut Digest<READING> {
         let digest = words
             .iter()
             .fold(self.add(text.len() as u64), |digest, word| digest.add(u64::from_le_bytes(*word)));
-        digest.serialize_u64(rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)))
+        digest.add_partial_word(rest);
+        Ok(())
     }
 
     /// `Bytes` has the encoding of a `Vec<u8>`, so one can replace the other without a new version.
@@ -259,10 +279,10 @@ impl<'a, const READING: u8> Serializer for &'a mut Digest<READING> {
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<(), Error> {
         if is_byte_string::<I>() {
             self.byte_strings += 1;
-            if READING != UNORDERED {
-                items.into_iter().try_for_each(|byte| byte.serialize(&mut *self))?;
-                // No byte has this value, so it marks the end.
-                return self.serialize_u64(u64::MAX);
+            match READING {
+                BYTE_ORDER => return self.add_as_text(items.into_iter()),
+                VARIANTS => return Ok(()),
+                _ => {}
             }
         }
         let mut sequence = self.serialize_seq(None)?;
@@ -326,7 +346,10 @@ mod tests {
     fn the_order_of_bytes_counts_only_outside_sets() {
         let text = |bytes: &[u8]| with_byte_order(&BTreeMap::from([(1, bytes)]));
         assert_ne!(text(b"19"), text(b"91"));
-        assert_eq!(text(b"19"), Some(9_088_135_982_433_089_781));
+        for length in 0..20 {
+            let string = &"nineteen characters"[..length];
+            assert_eq!(text(string.as_bytes()), digest_of(&BTreeMap::from([(1, string)])));
+        }
         assert_eq!(text(b"19"), with_byte_order(&[(1, VecDeque::from(*b"19"))].to_vec()));
         assert_eq!(digest_of(&b"19".to_vec()), digest_of(&b"91".to_vec()));
         let set = || with_byte_order(&(0..=u8::MAX).collect::<HashSet<_>>());

@@ -17,10 +17,14 @@ pub(super) struct Fingerprint {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ByteOrder {
-    /// A set of bytes can replace a string without a new version. Equal states then differ in this number.
+    /// The number of byte strings, plus [`HASHED_AS_TEXT`]. Unequal digests mean nothing unless these numbers are equal,
+    /// because a set of bytes can replace a byte string without a new version.
     strings: u64,
     digest: u64,
 }
+
+/// Releases up to 0.1.5 hash byte strings in another way. This bit keeps either side from warning about that.
+const HASHED_AS_TEXT: u64 = 1 << 63;
 
 /// Continues a warning about states that differ only in the order of bytes.
 pub(super) const BYTE_ORDER_ADVICE: &str = "That is harmless if `Serialize` builds those bytes from a HashMap or HashSet. \
@@ -36,8 +40,11 @@ impl Fingerprint {
     /// Returns the default digest of a state.
     pub(super) fn note(state: &impl Serialize) -> Option<u64> {
         let (digest, strings) = digest::unordered(state)?;
-        let ordered = if strings > 0 { digest::with_byte_order(state)? } else { digest };
-        DEFAULT.set(Some(Self { digest, byte_order: Some(ByteOrder { strings, digest: ordered }) }));
+        let byte_order = match strings {
+            0 => ByteOrder { strings, digest },
+            _ => ByteOrder { strings: strings | HASHED_AS_TEXT, digest: digest::with_byte_order(state)? },
+        };
+        DEFAULT.set(Some(Self { digest, byte_order: Some(byte_order) }));
         Some(digest)
     }
 
@@ -48,8 +55,10 @@ impl Fingerprint {
         Some(default.unwrap_or(Self { digest, byte_order: None }))
     }
 
+    /// `String` and `Bytes` have the same encoding, so replacing one with the other is no difference.
     pub(super) fn differs_from(self, other: Self) -> bool {
-        self.digest != other.digest
+        let orders = self.byte_order.zip(other.byte_order);
+        self.digest != other.digest && orders.is_none_or(|(one, other)| one.digest != other.digest)
     }
 
     /// Equal states can differ in this way, for example if they serialize a `HashMap` as the bytes of its JSON.
@@ -68,6 +77,22 @@ mod tests {
 
     fn default(state: impl Serialize + Send + 'static) -> Fingerprint {
         Fingerprint::compute(Box::new(move || Fingerprint::note(&state))).expect("the state is plain data")
+    }
+
+    #[test]
+    fn text_equals_only_the_same_bytes() {
+        let text = default(("page", b"key".to_vec()));
+        assert!(!text.differs_from(default((b"page".to_vec(), b"key".to_vec()))));
+        assert!(!text.differs_from(default(("page", "key"))));
+        assert!(text.differs_from(default((b"gape".to_vec(), b"key".to_vec()))));
+    }
+
+    #[test]
+    fn the_byte_order_digest_of_an_earlier_release_causes_no_warning() {
+        let current = default(vec![(1, b"19".to_vec())]);
+        let byte_order = Some(ByteOrder { strings: 1, digest: 9_088_135_982_433_089_781 });
+        let released = Fingerprint { byte_order, ..current };
+        assert!(!current.differs_from(released) && !current.differs_only_in_byte_order(released));
     }
 
     #[test]

@@ -77,13 +77,15 @@ impl Round {
 
     /// The names of the members with the same state. The largest group is first.
     fn groups(&self) -> Vec<Vec<String>> {
-        let mut by_digest = BTreeMap::<u64, Vec<String>>::new();
+        let mut by_state = Vec::<(Fingerprint, Vec<String>)>::new();
         for member in self.members.members() {
-            if let Some(fingerprint) = self.fingerprint(member.id) {
-                by_digest.entry(fingerprint.digest).or_default().push(member.name.clone());
+            let Some(fingerprint) = self.fingerprint(member.id) else { continue };
+            match by_state.iter_mut().find(|(first, _)| !first.differs_from(fingerprint)) {
+                Some((_, names)) => names.push(member.name.clone()),
+                None => by_state.push((fingerprint, vec![member.name.clone()])),
             }
         }
-        let mut groups: Vec<_> = by_digest.into_values().collect();
+        let mut groups: Vec<_> = by_state.into_iter().map(|(_, names)| names).collect();
         groups.iter_mut().for_each(|names| names.sort());
         groups.sort_by(|one, other| other.len().cmp(&one.len()).then_with(|| one.cmp(other)));
         groups

@@ -167,3 +167,29 @@ async fn a_new_program_has_the_digest_of_the_old_one_and_an_application_can_repl
     })
     .await;
 }
+
+#[tokio::test]
+async fn replacing_text_with_bytes_raises_no_alarm_during_or_after_the_upgrade() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Pages<T>(Vec<(T, Vec<u8>)>);
+    impl<T: From<String> + Clone + Serialize + serde::de::DeserializeOwned + Send + 'static> Application
+        for Pages<T>
+    {
+        type Command = String;
+        type Reply = ();
+
+        fn apply(&mut self, text: String) {
+            self.0.push((text.clone().into(), text.into()));
+        }
+    }
+    let site = Site::new(3);
+    let old = join_all((0..3).map(|at| start(&site, at, Pages::<String>::default()))).await;
+    old[0].execute(&"more than a word".to_owned()).await.unwrap();
+    old[0].compared().await.unwrap();
+    let mut new = Vec::new();
+    for (at, replica) in old.into_iter().enumerate() {
+        replica.stop().await.unwrap();
+        new.push(start(&site, at, Pages::<Vec<u8>>::default()).await);
+        assert_eq!(new[at].compared().await, Ok(()));
+    }
+}
