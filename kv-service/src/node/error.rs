@@ -156,6 +156,16 @@ pub enum StartError {
     /// The signal handlers cannot be installed.
     #[error("cannot watch for signals: {0}")]
     Signals(#[source] io::Error),
+    /// A `DiskApplication` cannot read its stored entry id.
+    #[error(
+        "cannot read the last applied entry from the database: {source}; repair the database, or move it aside so that \
+         the replica rebuilds it"
+    )]
+    #[non_exhaustive]
+    Database {
+        /// The application's error.
+        source: raft_core::state_machine::ApplyError,
+    },
 }
 
 fn listen_remedy(kind: io::ErrorKind, port: &str) -> String {

@@ -1,30 +1,26 @@
 //! A simple interface for the state machine of an application.
 
 use std::any::Any;
-use std::cmp::Ordering;
 use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Configuration;
-use raft_core::error::ProposeError;
 use raft_core::snapshot::{SnapshotCheck, SnapshotView};
 use raft_core::state_machine::{ApplyError, Digester, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::commands::{self, Codec, undecodable};
 use super::copies::Copied;
 use super::digest::variants;
-use super::encoding::{SKIPPED_VARIANT, Stored, UNSUPPORTED, Unencodable, encode};
+use super::encoding::{SKIPPED_VARIANT, UNSUPPORTED};
 use super::ending::panic_text;
 use super::old_version::{OldVersion, Own, StateForm};
 use super::schemas::Reflection;
-use super::shape::{Shape, Shapes};
+use super::shape::Shapes;
 use super::state_stream::StateReader;
 use super::versions;
-
-const CHANGED_TYPE: &str =
-    "if its type has changed, raise `Application::VERSION`, and convert the old type in `old_version`";
 
 /// The state of an application. Commands change the state one at a time. Applying a command must be
 /// deterministic: replies and changes depend only on the state and the command, and not on clocks or random
@@ -90,7 +86,7 @@ impl<A: Application> StateMachine for Simple<A> {
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Self::Reply>) -> Result<(), ApplyError> {
         for entry in batch.iter().flat_map(Block::entries) {
             let apply = || {
-                decode_command::<A>(entry.payload).map(|(version, command)| self.0.apply_at(version, command))
+                codec::<A>().decode(entry.payload).map(|(version, command)| self.0.apply_at(version, command))
             };
             let reply = (entry.kind == EntryKind::Normal).then(|| {
                 // The node halts after the error, so nothing reads the state that the panic has left.
@@ -135,19 +131,12 @@ impl<A: Application> StateMachine for Simple<A> {
     }
 }
 
-/// Returns the conversions for `version`, or `None` for the version of the program. The error continues a sentence about
-/// a stored value.
+pub(super) const fn codec<A: Application>() -> Codec<A::Command> {
+    Codec { newest: A::VERSION, old_version: |version| A::old_version(version).map(|old| old.commands) }
+}
+
 fn conversions<A: Application>(version: u32) -> Result<Option<OldVersion<A>>, String> {
-    let own = A::VERSION;
-    let unsupported =
-        || format!("has version {version}, but `Application::old_version` has no conversions for it");
-    match version.cmp(&own) {
-        Ordering::Equal => Ok(None),
-        Ordering::Less => A::old_version(version).map(Some).ok_or_else(unsupported),
-        Ordering::Greater => {
-            Err(format!("has version {version}, but the program has version {own}: start the newer program"))
-        }
-    }
+    commands::conversions(version, A::VERSION, A::old_version)
 }
 
 fn state_form<A: Application>(version: u32) -> Result<Box<dyn StateForm<A>>, String> {
@@ -156,14 +145,7 @@ fn state_form<A: Application>(version: u32) -> Result<Box<dyn StateForm<A>>, Str
 
 /// Returns `None` if the program does not support this version.
 pub(super) fn shapes<A: Application>(version: u32) -> Option<Shapes> {
-    Some(match conversions::<A>(version).ok()? {
-        Some(old) => Shapes { command: (old.command_shape)(), state: old.form.shape() },
-        None => Shapes { command: Shape::of::<A::Command>(), state: Shape::of::<A>() },
-    })
-}
-
-fn undecodable(version: u32, reason: &str) -> String {
-    format!("does not decode as version {version} ({reason}): {CHANGED_TYPE}")
+    Some(Shapes { command: codec::<A>().shape(version)?, state: state_form::<A>(version).ok()?.shape() })
 }
 
 fn read_state<A: Application>(reader: &mut dyn Read) -> Result<A, ApplyError> {
@@ -173,37 +155,6 @@ fn read_state<A: Application>(reader: &mut dyn Read) -> Result<A, ApplyError> {
         .and_then(|form| form.read(&mut from).map_err(|reason| undecodable(version, &reason)));
     from.error.map_or(Ok(()), Err)?;
     Ok(state.map_err(|reason| format!("the state in the snapshot {reason}"))?)
-}
-
-/// Returns the version and the command of an entry.
-pub(super) fn decode_command<A: Application>(payload: &[u8]) -> Result<(u32, A::Command), String> {
-    let read = |stored: Stored<'_>| {
-        let command = conversions::<A>(stored.version)?
-            .map_or_else(|| stored.decode(), |old| (old.read_command)(stored));
-        command
-            .map(|command| (stored.version, command))
-            .map_err(|reason| undecodable(stored.version, &reason))
-    };
-    let stored = Stored::entry(payload);
-    read(stored).or_else(|reason| stored.whole().and_then(|whole| read(whole).ok()).ok_or(reason))
-}
-
-/// Returns the bytes of a command in this version.
-pub(super) fn encode_command<A: Application>(
-    command: &A::Command,
-    version: u32,
-) -> Result<Vec<u8>, ProposeError> {
-    let encoded = if version == A::VERSION {
-        Some(encode(command))
-    } else {
-        A::old_version(version).and_then(|old| (old.write_command)(command))
-    };
-    match encoded {
-        Some(Ok(bytes)) => Ok(bytes),
-        Some(Err(Unencodable::OtherVariant)) => Err(ProposeError::Misread),
-        Some(Err(error)) => panic!("postcard cannot encode and decode the command: {error}"),
-        None => Err(ProposeError::TooNew { version }),
-    }
 }
 
 /// Returns the view that writes `state` in its form of `version`.
@@ -254,6 +205,7 @@ mod tests {
     use serde::Deserialize;
 
     use super::*;
+    use crate::replica::encoding::encode;
 
     #[derive(Clone, Debug, Default, Serialize, Deserialize)]
     struct Sums(Vec<u64>);
@@ -279,7 +231,7 @@ mod tests {
         }
         let mut command = vec![1];
         super::super::encoding::seal_entry(&mut command, 9, [3; 16]);
-        assert_eq!(decode_command::<Sink>(&encode(&command).unwrap()), Ok((1, command)));
+        assert_eq!(codec::<Sink>().decode(&encode(&command).unwrap()), Ok((1, command)));
     }
 
     #[test]

@@ -94,6 +94,8 @@ impl<M: StateMachine> Replica<M> {
 /// Creates the folder of a replica from a backup. The replica is the only member of a new cluster. Start it as usual,
 /// start the others with empty folders, and [add](Replica::add_member) them.
 ///
+/// If the state is in a database, the replica's first start replaces that database's contents with the backup.
+///
 /// Only the first of [`Options::replicas`] can be restored, because each restore creates a cluster of its own.
 ///
 /// # Errors

@@ -243,7 +243,8 @@ impl<M: StateMachine> Replica<M> {
             }
             let missing = round.missing();
             if missing.is_empty() {
-                let reason = "members have no digest: see `compare_interval` and `prepare_digest`";
+                let reason =
+                    "members have no digest: see `compare_interval`, `freeze_canonical` and `prepare_digest`";
                 return Err(CompareError::Incomplete(reason.to_owned()));
             }
             if Instant::now() >= deadline {

@@ -2,7 +2,8 @@
 //! replicas, and creates a cluster with them.
 //!
 //! `kvd` is such a replica with a server for clients. For your own application, implement
-//! [`Application`]. This module needs no feature of the crate, and `docs/library.md` is its guide.
+//! [`Application`], or [`DiskApplication`] if its state is in a database.
+//! This module needs no feature of the crate, and `docs/library.md` is its guide.
 //!
 //! ```no_run
 //! use kv_service::replica::{Application, Options, Replica};
@@ -33,9 +34,11 @@
 mod application;
 mod backup;
 mod changes;
+mod commands;
 mod comparison;
 mod copies;
 mod digest;
+mod disk;
 mod encoding;
 mod ending;
 mod fingerprint;
@@ -68,6 +71,8 @@ use bytes::Bytes;
 use raft_core::node::{self, NodeHandle};
 use raft_log::LogStats;
 use raft_net::{Local, Statistics};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
@@ -76,7 +81,11 @@ pub use crate::node::address::{Address, AddressError};
 pub use crate::node::data_folder::FolderError;
 pub use application::{Application, Simple};
 pub use backup::{Backup, BackupError, restore_backup};
+pub use commands::OldCommands;
 pub use digest::digest_of;
+#[cfg(any(test, feature = "testing"))]
+pub use disk::conformance;
+pub use disk::{Batch, DatabaseView, DiskApplication, DiskReplica, OnDisk, SnapshotReader, SnapshotWriter};
 pub use ending::Stopped;
 pub use health::CompareError;
 pub use members::MemberError;
@@ -100,6 +109,7 @@ pub use streams::{Event, Events, Leaders, Leadership};
 use crate::node::data_folder::DataFolder;
 use crate::node::{calls, places, wiring};
 use changes::Changer;
+use commands::Codec;
 use comparison::Comparison;
 use ending::Ending;
 use health::Health;
@@ -171,23 +181,8 @@ impl<A: Application> Replica<Simple<A>> {
     /// # Panics
     /// If postcard does not support the command, see [`Application`]. The command is then not proposed.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
-        let deadline = self.proposer.deadline();
-        let unavailable = |error| match error {
-            ReadError::Stopped => ProposeError::Stopped,
-            _ => ProposeError::NotLeader { leader: self.node().observe().borrow().leader },
-        };
-        loop {
-            let version = self.versions.current(&self.proposer, deadline).await.map_err(unavailable)?;
-            match application::encode_command::<A>(command, version) {
-                Ok(bytes) => {
-                    self.schemas.admit(&bytes, version, &self.proposer.forwarder, deadline).await?;
-                    let applied = self.proposer.execute(bytes, version, deadline).await?;
-                    return Ok(applied.reply.expect("each command has a reply"));
-                }
-                Err(ProposeError::TooNew { .. }) if self.versions.rises(version, deadline).await => {}
-                Err(refusal) => return Err(refusal),
-            }
-        }
+        let reply = self.execute_with(application::codec::<A>(), command).await?;
+        Ok(reply.expect("each command has a reply"))
     }
 
     /// Calls `look` with the state, and returns its result. A linearizable read sees all commands
@@ -234,7 +229,7 @@ impl<M: StateMachine> Replica<M> {
         extra: ExtraOptions,
         state_machine: M,
     ) -> Result<Self, StartError> {
-        start::start(options, &extra, None, state_machine).await
+        start::start(options, extra, None, state_machine, |_, _| Ok(())).await
     }
 
     /// Like [`start_with_extra`](Self::start_with_extra), but the replica binds no port. It accepts the other replicas from
@@ -249,7 +244,32 @@ impl<M: StateMachine> Replica<M> {
         extra: ExtraOptions,
         state_machine: M,
     ) -> Result<Self, StartError> {
-        start::start(options, &extra, Some(Box::new(listener)), state_machine).await
+        start::start(options, extra, Some(Box::new(listener)), state_machine, |_, _| Ok(())).await
+    }
+
+    /// Proposes a command in the cluster's version.
+    async fn execute_with<C: Serialize + DeserializeOwned>(
+        &self,
+        codec: Codec<C>,
+        command: &C,
+    ) -> Result<M::Reply, ProposeError> {
+        let deadline = self.proposer.deadline();
+        let unavailable = |error| match error {
+            ReadError::Stopped => ProposeError::Stopped,
+            _ => ProposeError::NotLeader { leader: self.node().observe().borrow().leader },
+        };
+        loop {
+            let version = self.versions.current(&self.proposer, deadline).await.map_err(unavailable)?;
+            match codec.encode(command, version) {
+                Ok(bytes) => {
+                    self.schemas.admit(&bytes, version, &self.proposer.forwarder, deadline).await?;
+                    let applied = self.proposer.execute(bytes, version, deadline).await?;
+                    return Ok(applied.reply);
+                }
+                Err(ProposeError::TooNew { .. }) if self.versions.rises(version, deadline).await => {}
+                Err(refusal) => return Err(refusal),
+            }
+        }
     }
 
     /// Replicates an encoded command, and returns its reply when this replica has applied it. The call works on

@@ -6,13 +6,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::application::Application;
-use super::encoding::{Stored, Unencodable, encode};
+use super::commands::OldCommands;
 use super::fingerprint::Fingerprint;
 use super::shape::Shape;
 use super::state_stream::{self, StateReader};
-
-type ReadCommand<C> = Box<dyn Fn(Stored<'_>) -> Result<C, String>>;
-type WriteCommand<C> = Box<dyn Fn(&C) -> Option<Result<Vec<u8>, Unencodable>>>;
 
 /// The state in its form of one version.
 pub(super) trait StateForm<A> {
@@ -73,9 +70,7 @@ impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old
 /// The conversions go both ways, because a cluster keeps the old version until all its members run the new program.
 #[must_use]
 pub struct OldVersion<A: Application> {
-    pub(super) read_command: ReadCommand<A::Command>,
-    pub(super) write_command: WriteCommand<A::Command>,
-    pub(super) command_shape: fn() -> Shape,
+    pub(super) commands: OldCommands<A::Command>,
     pub(super) form: Box<dyn StateForm<A>>,
 }
 
@@ -87,12 +82,7 @@ impl<A: Application> OldVersion<A> {
         from_old: impl Fn(Old) -> A::Command + 'static,
         to_old: impl Fn(&A::Command) -> Option<Old> + 'static,
     ) -> Self {
-        Self {
-            read_command: Box::new(move |stored| stored.decode().map(&from_old)),
-            write_command: Box::new(move |command| to_old(command).map(|old| encode(&old))),
-            command_shape: Shape::of::<Old>,
-            form: Box::new(Own),
-        }
+        Self { commands: OldCommands::new(from_old, to_old), form: Box::new(Own) }
     }
 
     /// Converts the state from and to its old type. Both together must keep each state that commands of the old version

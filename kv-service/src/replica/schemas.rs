@@ -32,7 +32,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before the next question to a member that has not answered.
 const RETRY: Duration = Duration::from_secs(1);
 
-const CONVERT: &str = "raise `Application::VERSION`, and convert the earlier types in `old_version`";
+const CONVERT: &str = "raise `VERSION`, and convert the earlier types in `old_version`";
 
 /// Returns the shapes of a version, if the program supports it.
 #[derive(Clone, Copy)]
@@ -135,7 +135,7 @@ impl Schemas {
         for field in self.of_versions([self.newest]).values().flat_map(Shapes::unknown_fields) {
             tracing::warn!(
                 "the type check cannot inspect `{field}`, so it misses a new variant or another change in or after that \
-                 field: raise `Application::VERSION` with each change"
+                 field: raise `VERSION` with each change"
             );
         }
         let mut has_data_of_newest = false;

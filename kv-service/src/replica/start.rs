@@ -1,5 +1,6 @@
 //! Opens the folder of a replica, and starts its node and its tasks.
 
+use std::panic::resume_unwind;
 use std::sync::Arc;
 
 use raft_core::block::Block;
@@ -9,7 +10,7 @@ use raft_core::state_machine::StateMachine;
 use raft_net::Local;
 use raft_net::connector::Listener;
 use tokio::sync::{broadcast, oneshot, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
 use super::comparison::Comparison;
 use super::ending::{self, Ending};
@@ -28,24 +29,48 @@ use crate::node::remedies::Words;
 use crate::node::wiring::{Connected, Wired};
 use crate::node::{Host, Os, StartError, calls, disk_space, promise};
 
+/// Prepares a state machine for its node. It runs on a blocking thread, once the data directory is locked.
+type Attach<M> = fn(&mut M, &mut ExtraParts<M>) -> Result<(), StartError>;
+
 pub(super) async fn start<M: StateMachine>(
     options: Options,
-    extra: &ExtraOptions,
+    extra: ExtraOptions,
     listener: Option<Box<dyn Listener>>,
     state_machine: M,
+    attach: Attach<M>,
 ) -> Result<Replica<M>, StartError> {
-    let max_entry_bytes = options.raft.max_entry_bytes;
     let newest = state_machine.application_version();
     let program = Program { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
     let reflection = Reflection::of(&state_machine, extra.check_types);
-    let Prepared { connected, folder, port, schemas } =
-        prepare(options, extra, listener, program, reflection).await?;
+    let prepared = prepare(options, &extra, listener, program, reflection).await?;
+    // Loading a snapshot blocks. If the caller gives up meanwhile, the thread drops the replica, which stops it.
+    let launched = spawn_blocking(move || launch(prepared, &extra, program, state_machine, attach)).await;
+    let replica = match launched.map_err(JoinError::try_into_panic) {
+        Ok(replica) => replica?,
+        Err(Ok(panic)) => resume_unwind(panic),
+        Err(Err(cancelled)) => return Err(StartError::Threads(cancelled.into())),
+    };
+    if let Some(status) = replica.node().status().await {
+        replica.proposer.tags.start_after(status.applied.index);
+    }
+    Ok(replica)
+}
+
+fn launch<M: StateMachine>(
+    Prepared { connected, folder, port, schemas }: Prepared,
+    extra: &ExtraOptions,
+    program: Program,
+    mut state_machine: M,
+    attach: Attach<M>,
+) -> Result<Replica<M>, StartError> {
+    let max_entry_bytes = connected.raft.max_entry_bytes;
     let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
     let in_snapshot = connected.opened.newest_snapshot().configuration.as_deref();
     let snapshot_version = in_snapshot.and_then(versions::of).unwrap_or(1);
     let version = connected.opened.configuration().map_or(1, |members| program.version_in(members));
-    let observers = Observers::new(newest);
+    let observers = Observers::new(program.newest);
     let mut parts = observers.parts();
+    attach(&mut state_machine, &mut parts)?;
     let proof = Proof::load(folder.side_files(), local.node_id);
     let replay = proof.prepare(version, &mut parts);
     let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
@@ -79,9 +104,6 @@ pub(super) async fn start<M: StateMachine>(
     replica.tasks.spawn(disk_space::run(StdFs, dir, replica.node().clone(), log_reserve));
     replica.start_checks(replay, snapshot_version);
     replica.start_following(extra.create_at_once, note);
-    if let Some(status) = replica.node().status().await {
-        replica.proposer.tags.start_after(status.applied.index);
-    }
     Ok(replica)
 }
 

@@ -11,7 +11,7 @@ use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use tokio::sync::{broadcast, watch};
 use tokio::task::{JoinError, JoinHandle};
 
-use super::application::{Application, Simple, decode_command};
+use super::application::{Application, Simple, codec};
 
 /// The number of applied blocks that a replica keeps for a slow stream.
 pub(super) const KEPT_BLOCKS: usize = 1024;
@@ -64,7 +64,7 @@ impl<A: Application> Events<A> {
                     self.known = Some(known.next());
                     if let Some(entry) = entry.entries().find(|entry| entry.kind == EntryKind::Normal) {
                         let (_, command) =
-                            decode_command::<A>(entry.payload).expect("the replica has decoded the command");
+                            codec::<A>().decode(entry.payload).expect("the replica has decoded the command");
                         return Some(Event::Command(entry.id.index, command));
                     }
                 }

@@ -20,6 +20,7 @@ fn the_example_of_the_four_crates_runs_three_processes_and_survives_a_killed_lea
 #[test]
 fn the_example_of_a_shared_port_survives_a_restart_with_a_snapshot() {
     let output = ran("shared_port");
+    assert!(output.contains("a second group counts on its own: 100\n"), "{output}");
     assert!(output.ends_with("reads from a snapshot: 5\nits clients write again: 7\n"), "{output}");
 }
 

@@ -10,7 +10,7 @@ use raft_core::testing::dice::Dice;
 use super::Cause;
 use super::history::{Comparable, Finding, History, REPEATS, apply, entry_bytes, panic_in_apply, read, save};
 use super::text::{name, shown, sorted};
-use crate::replica::application::{Application, decode_command, encode_command, shapes};
+use crate::replica::application::{Application, codec, shapes};
 
 /// The number of old commands that the new program must read before an unknown variant counts as a new command.
 const PROBES: usize = 256;
@@ -205,9 +205,9 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
 
     /// Whether there is evidence that two readings of one entry have different meanings.
     fn is_misread(old: &Old::Command, new: &A::Command) -> bool {
-        let is_unconverted = encode_command::<Old>(old, Old::VERSION) == encode_command::<A>(new, A::VERSION);
+        let is_unconverted = codec::<Old>().encode(old, Old::VERSION) == codec::<A>().encode(new, A::VERSION);
         let returned =
-            entry_bytes::<A>(new, Old::VERSION).and_then(|bytes| decode_command::<Old>(&bytes).ok());
+            entry_bytes::<A>(new, Old::VERSION).and_then(|bytes| codec::<Old>().decode(&bytes).ok());
         is_unconverted && sorted(old) != sorted(new)
             || returned.is_none_or(|(_, returned)| sorted(&returned) != sorted(old))
     }
@@ -215,7 +215,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
     /// Generates an entry of the old program, and checks that the new program reads it.
     pub(super) fn old_command(&self, dice: &mut Dice) -> Result<Vec<u8>, Finding> {
         let (command, bytes) = self.old.generate(dice).map_err(Finding::in_old_program)?;
-        let Err(reason) = decode_command::<A>(&bytes) else { return Ok(bytes) };
+        let Err(reason) = codec::<A>().decode(&bytes) else { return Ok(bytes) };
         Err(Self::mistake(
             Cause::ChangedCommand,
             "a command has a new field, or a field or variant is removed or moved: the new program cannot read a command \
@@ -230,7 +230,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
     pub(super) fn new_command(&self, dice: &mut Dice) -> Result<Option<Vec<u8>>, Finding> {
         let (command, own) = self.new.generate(dice)?;
         let Some(bytes) = entry_bytes::<A>(&command, Old::VERSION) else { return Ok(None) };
-        let Err(reason) = decode_command::<Old>(&bytes) else {
+        let Err(reason) = codec::<Old>().decode(&bytes) else {
             return self.check_conversion(&command, &own, &bytes).map(|()| Some(bytes));
         };
         // After a changed field, any byte can look like an unknown variant.
@@ -252,7 +252,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
     /// compared, and two different ones can mean the same. `own` and `converted` are its entries in both versions.
     fn check_conversion(&self, command: &A::Command, own: &[u8], converted: &[u8]) -> Result<(), Finding> {
         let decode = |bytes| {
-            decode_command::<A>(bytes).map(|(_, command)| command).map_err(|reason| Finding {
+            codec::<A>().decode(bytes).map(|(_, command)| command).map_err(|reason| Finding {
                 cause: Cause::Encoding,
                 description: format!("the command {} {reason}", shown(command)),
             })

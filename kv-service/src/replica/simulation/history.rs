@@ -13,7 +13,7 @@ use raft_core::types::LogIndex;
 
 use super::text::shown;
 use super::{Cause, Transition};
-use crate::replica::application::{Application, Simple, decode_command, encode_command, frozen};
+use crate::replica::application::{Application, Simple, codec, frozen};
 use crate::replica::encoding::{UNSUPPORTED, encode, seal_entry};
 use crate::replica::ending::panic_text;
 use crate::replica::tags::TAG_BYTES;
@@ -237,14 +237,14 @@ pub(super) fn save<A: Application>(state: &A, version: u32) -> Result<Vec<u8>, S
 
 /// Returns the entry that `execute` proposes in a cluster of this version, or `None` if it refuses the command.
 pub(super) fn entry_bytes<A: Application>(command: &A::Command, version: u32) -> Option<Vec<u8>> {
-    let mut bytes = encode_command::<A>(command, version).ok()?;
+    let mut bytes = codec::<A>().encode(command, version).ok()?;
     seal_entry(&mut bytes, version, [0xA5; TAG_BYTES]);
     Some(bytes)
 }
 
 /// Returns the version and the command of an entry.
 pub(super) fn read<A: Application>(entry: &Entry) -> Result<(u32, A::Command), Finding> {
-    decode_command::<A>(&entry.bytes).map_err(|reason| Finding {
+    codec::<A>().decode(&entry.bytes).map_err(|reason| Finding {
         cause: Cause::Encoding,
         description: format!("the command in entry {} {reason}", entry.index),
     })

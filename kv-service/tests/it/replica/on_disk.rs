@@ -140,7 +140,7 @@ async fn each_command_is_applied_once_although_the_processes_are_killed() {
 async fn a_database_without_its_log_is_refused_and_a_log_without_its_database_rebuilds_it() {
     let site = Site::new(1);
     let mut process = Process::start(&site, 0);
-    assert_eq!(process.ask("append key text").await.unwrap(), "Ok(Some(4))");
+    assert_eq!(process.ask("append key text").await.unwrap(), "Ok(4)");
     process.child.kill().await.unwrap();
     let [raft, database, away] = ["0/raft", "0/texts.redb", "away"].map(|name| site.dir.path().join(name));
     fs::rename(&raft, &away).unwrap();

@@ -1,0 +1,119 @@
+//! Kills an application in the middle of its work.
+//!
+//! No callback can observe the gap between two of the application's transactions, so a real process must die there. The
+//! child process runs the calling test again. Its earlier calls of `check` return the parent's results at once, and the
+//! current call performs the job until a timer kills the process.
+
+use std::cell::RefCell;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Instant;
+use std::{env, fs, thread};
+
+use raft_core::state_machine::ApplyError;
+use rustix::process::{Signal, getpid, kill_process};
+use serde::{Deserialize, Serialize};
+
+use super::workload::{ENTRIES, Log, restore};
+use super::{Checked, Rule};
+use crate::replica::disk::DiskApplication;
+
+/// Gives a child process the path of its job file.
+const JOB_VARIABLE: &str = "KV_CONFORMANCE_JOB";
+
+/// The child times this many steps, and is killed within the same time again.
+const TIMED_STEPS: usize = 4;
+
+thread_local! {
+    /// The results of this thread's completed checks.
+    static RESULTS: RefCell<Vec<Checked>> = const { RefCell::new(Vec::new()) };
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum Work {
+    /// Applies the log entry by entry.
+    Apply(Log),
+    /// Restores these snapshots in turn.
+    Restore([Vec<u8>; 2]),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Job {
+    earlier_results: Vec<Checked>,
+    dir: PathBuf,
+    work: Work,
+}
+
+/// Runs `suite` in the parent, and the job in a child.
+pub(super) fn run_or_be_killed<A: DiskApplication>(
+    open: &dyn Fn(&Path) -> Result<A, ApplyError>,
+    suite: impl FnOnce() -> Checked,
+) -> Checked {
+    let result = match env::var_os(JOB_VARIABLE) {
+        None => suite(),
+        Some(path) => as_child(open, Path::new(&path)).unwrap_or_else(|error| {
+            eprintln!("{error}");
+            std::process::exit(1)
+        }),
+    };
+    RESULTS.with_borrow_mut(|results| results.push(result.clone()));
+    result
+}
+
+fn as_child<A: DiskApplication>(
+    open: &dyn Fn(&Path) -> Result<A, ApplyError>,
+    job_file: &Path,
+) -> Result<Checked, ApplyError> {
+    let job: Job = postcard::from_bytes(&fs::read(job_file)?)?;
+    if let Some(result) = job.earlier_results.get(RESULTS.with_borrow(Vec::len)) {
+        return Ok(result.clone());
+    }
+    let mut application = open(&job.dir)?;
+    let began = Instant::now();
+    for step in 0..ENTRIES {
+        if step == TIMED_STEPS {
+            let delay = began.elapsed().mul_f64(rand::random());
+            thread::spawn(move || {
+                thread::sleep(delay);
+                kill_process(getpid(), Signal::KILL)
+            });
+        }
+        match &job.work {
+            Work::Apply(log) => drop(log.apply(&mut application, step, step + 1)?),
+            Work::Restore(snapshots) => restore(&mut application, &snapshots[step % 2][..])?,
+        }
+    }
+    kill_process(getpid(), Signal::KILL)?;
+    Err("the process has survived SIGKILL".into())
+}
+
+/// Performs the work on a new database in `dir`, in a process that is killed at a random point.
+pub(super) fn kill_during(work: &Work, dir: &Path) -> Checked {
+    Rule::Setup.requires("running the test in a child process", spawn(work, dir))
+}
+
+fn spawn(work: &Work, dir: &Path) -> Result<(), ApplyError> {
+    const OWN_THREAD: &str = "call `check` on the test's own thread or from `main`";
+    let job =
+        Job { earlier_results: RESULTS.with_borrow(Vec::clone), dir: dir.to_owned(), work: work.clone() };
+    let job_file = dir.with_extension("job");
+    fs::write(&job_file, postcard::to_stdvec(&job)?)?;
+    let mut child = Command::new(env::current_exe()?);
+    // The test harness names each thread after its test.
+    match thread::current().name() {
+        Some("main") => child.args(env::args_os().skip(1)),
+        Some(test) if !test.contains('-') => {
+            child.args([test, "--exact", "--include-ignored", "--nocapture"])
+        }
+        _ => return Err(OWN_THREAD.into()),
+    };
+    let output = child.env(JOB_VARIABLE, &job_file).output()?;
+    if output.status.success() {
+        return Err(format!("the child did not reach the check: {OWN_THREAD}").into());
+    }
+    if output.status.signal() != Some(Signal::KILL.as_raw()) {
+        return Err(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(fs::remove_file(job_file)?)
+}

@@ -1,0 +1,288 @@
+//! The scenarios of the conformance check. Each compares a database with a reference run, which applies one entry at a
+//! time without faults.
+
+use std::cell::Cell;
+use std::fmt::Debug;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use raft_core::state_machine::ApplyError;
+use raft_core::types::EntryId;
+
+use super::kills::{Work, kill_during};
+use super::workload::{ENTRIES, Log, digest, entry_id, expect_entry, export, restore};
+use super::{Checked, Rule};
+use crate::replica::disk::DiskApplication;
+
+/// The entries at which the scenarios take their snapshots.
+const EARLY: usize = ENTRIES / 3;
+const LATE: usize = 2 * ENTRIES / 3;
+
+/// The number of kills for each kind of work. A gap that takes a tenth of the time is missed in 1 of 70 checks.
+const KILLS: usize = 40;
+
+/// The number of characters of a value that a message shows.
+const MAX_SHOWN_CHARS: usize = 400;
+
+struct Suite<'a, A: DiskApplication, S> {
+    open: &'a dyn Fn(&Path) -> Result<A, ApplyError>,
+    contents: &'a dyn Fn(&A) -> Result<S, ApplyError>,
+    log: Log,
+    /// The reference run's contents after each entry, starting with the new database.
+    states: Vec<S>,
+    /// Its replies to each entry.
+    replies: Vec<Vec<A::Reply>>,
+    root: PathBuf,
+    directories: Cell<usize>,
+}
+
+pub(super) fn run<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq>(
+    open: &dyn Fn(&Path) -> Result<A, ApplyError>,
+    command: impl FnMut(u64) -> A::Command,
+    contents: &dyn Fn(&A) -> Result<S, ApplyError>,
+) -> Checked {
+    let mut suite = Suite {
+        open,
+        contents,
+        log: Log::generate(command)?,
+        states: Vec::new(),
+        replies: Vec::new(),
+        root: env::temp_dir().join(format!("kv-conformance-{:016x}", rand::random::<u64>())),
+        directories: Cell::new(0),
+    };
+    suite.record_reference()?;
+    suite.batch_sizes()?;
+    suite.reopens()?;
+    suite.kills_during_apply()?;
+    suite.repeated_batches()?;
+    let snapshots = [suite.snapshot(EARLY)?, suite.snapshot(LATE)?];
+    suite.restores(&snapshots[1])?;
+    suite.snapshots_beside_writes(&snapshots[1])?;
+    suite.canonical_streams(&snapshots[0])?;
+    suite.interrupted_restores(&snapshots)
+}
+
+impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'_, A, S> {
+    fn record_reference(&mut self) -> Checked {
+        let mut application = self.create_at(&self.new_dir()?, 0)?;
+        self.states.push(Rule::Setup.requires("`contents`", (self.contents)(&application))?);
+        for index in 1..=ENTRIES {
+            let replies = self.log.apply(&mut application, index - 1, index);
+            self.replies.push(Rule::Apply.requires(&format!("applying entry {index}"), replies)?);
+            self.states.push(Rule::Setup.requires("`contents`", (self.contents)(&application))?);
+        }
+        if self.states[EARLY] == self.states[LATE] {
+            return Err(
+                Rule::Setup.broken(format!("the contents are the same after entries {EARLY} and {LATE}"))
+            );
+        }
+        Ok(())
+    }
+
+    fn batch_sizes(&self) -> Checked {
+        for size in [3, 20, ENTRIES] {
+            let mut application = self.create_at(&self.new_dir()?, 0)?;
+            for through in (size..=ENTRIES).step_by(size) {
+                self.advance(
+                    Rule::Determinism,
+                    &format!("with batches of {size}"),
+                    &mut application,
+                    through,
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    fn reopens(&self) -> Checked {
+        let dir = self.new_dir()?;
+        for through in (1..=ENTRIES).step_by(17) {
+            let mut application = self.reopen(Rule::AtomicApply, "after a reopen", &dir)?;
+            self.advance(Rule::Determinism, "after a reopen", &mut application, through)?;
+        }
+        Ok(())
+    }
+
+    fn kills_during_apply(&self) -> Checked {
+        let work = Work::Apply(self.log.clone());
+        for _ in 0..KILLS {
+            let dir = self.new_dir()?;
+            kill_during(&work, &dir)?;
+            self.reopen(Rule::AtomicApply, "after a kill", &dir)?;
+            _ = fs::remove_dir_all(dir);
+        }
+        Ok(())
+    }
+
+    fn repeated_batches(&self) -> Checked {
+        for (after, through) in [(0, EARLY), (EARLY - 1, LATE), (EARLY + 1, LATE)] {
+            let dir = self.new_dir()?;
+            let mut application = self.create_at(&dir, EARLY)?;
+            let situation = format!("after entries {} to {through} were applied at entry {EARLY}", after + 1);
+            _ = self.log.apply(&mut application, after, through);
+            // An error stops the replica, so only the reopened database counts.
+            drop(application);
+            let application = self.reopen(Rule::RepeatedBatch, &situation, &dir)?;
+            if self.verify(Rule::RepeatedBatch, &situation, &application)? > EARLY {
+                return Err(Rule::RepeatedBatch.broken(format!("{situation}, the entry id has advanced")));
+            }
+        }
+        Ok(())
+    }
+
+    fn restores(&self, late: &[u8]) -> Checked {
+        for before in [0, EARLY, ENTRIES] {
+            let dir = self.new_dir()?;
+            let mut application = self.create_at(&dir, before)?;
+            let situation = format!("after a restore over entry {before}");
+            Rule::Restore.requires("`restore`", restore(&mut application, late))?;
+            self.verify(Rule::Restore, &situation, &application)?;
+            self.advance(Rule::Restore, &situation, &mut application, ENTRIES)?;
+            drop(application);
+            self.reopen(Rule::Restore, &format!("{situation} and a reopen"), &dir)?;
+        }
+        Ok(())
+    }
+
+    /// A backup can overlap a snapshot, and the leader's snapshot can arrive during both.
+    fn snapshots_beside_writes(&self, late: &[u8]) -> Checked {
+        let rule = Rule::SnapshotIsolation;
+        let mut application = self.create_at(&self.new_dir()?, EARLY)?;
+        let first = rule.requires("`freeze`", application.freeze())?;
+        self.advance(rule, "beside a view", &mut application, EARLY + 5)?;
+        let second = rule.requires("a second `freeze`", application.freeze())?;
+        rule.requires("`restore` beside a view", restore(&mut application, late))?;
+        self.advance(rule, "beside a view", &mut application, ENTRIES)?;
+        for (view, index) in [(first, EARLY), (second, EARLY + 5)] {
+            let snapshot = rule.requires("writing a view after later writes", export::<A>(view, index))?;
+            let mut copy = self.create_at(&self.new_dir()?, 0)?;
+            rule.requires("restoring that view", restore(&mut copy, &snapshot[..]))?;
+            self.verify(rule, "in a view that was written late", &copy)?;
+        }
+        Ok(())
+    }
+
+    fn canonical_streams(&self, early: &[u8]) -> Checked {
+        let rule = Rule::Canonical;
+        let direct = self.create_at(&self.new_dir()?, LATE)?;
+        let expected = digest::<A>(rule.requires("`freeze_canonical`", direct.freeze_canonical())?, LATE)?;
+        let mut restored = self.create_at(&self.new_dir()?, ENTRIES)?;
+        Rule::Restore.requires("`restore`", restore(&mut restored, early))?;
+        self.advance(Rule::Restore, "after a restore", &mut restored, LATE)?;
+        let view = rule.requires("`freeze_canonical`", restored.freeze_canonical())?;
+        self.advance(Rule::SnapshotIsolation, "beside a canonical view", &mut restored, ENTRIES)?;
+        if digest::<A>(view, LATE)? != expected {
+            return Err(
+                rule.broken("the bytes differ for a database that was restored earlier and written to later")
+            );
+        }
+        Ok(())
+    }
+
+    fn interrupted_restores(&self, snapshots: &[Vec<u8>; 2]) -> Checked {
+        let late = &snapshots[1];
+        for length in (1..8).map(|eighths| late.len() * eighths / 8).chain([late.len() - 1]) {
+            let dir = self.new_dir()?;
+            _ = restore(&mut self.create_at(&dir, EARLY)?, &late[..length]);
+            self.repeat_restore("after a read error", &dir, late)?;
+        }
+        let work = Work::Restore(snapshots.clone());
+        for _ in 0..KILLS {
+            let dir = self.new_dir()?;
+            kill_during(&work, &dir)?;
+            self.repeat_restore("after a kill", &dir, late)?;
+            _ = fs::remove_dir_all(dir);
+        }
+        Ok(())
+    }
+
+    fn repeat_restore(&self, situation: &str, dir: &Path, snapshot: &[u8]) -> Checked {
+        let rule = Rule::AtomicRestore;
+        let mut application = rule.requires(&format!("{situation}, `open`"), (self.open)(dir))?;
+        if expect_entry(&application, EntryId::ZERO).is_err() {
+            self.verify(rule, situation, &application)?;
+        }
+        rule.requires(&format!("{situation}, the next `restore`"), restore(&mut application, snapshot))?;
+        self.verify(rule, &format!("{situation} and the next restore"), &application).map(drop)
+    }
+
+    fn new_dir(&self) -> Checked<PathBuf> {
+        let dir = self.root.join(self.directories.replace(self.directories.get() + 1).to_string());
+        Rule::Setup.requires(&format!("creating {}", dir.display()), fs::create_dir_all(&dir))?;
+        Ok(dir)
+    }
+
+    fn create_at(&self, dir: &Path, index: usize) -> Checked<A> {
+        let mut application = Rule::Setup.requires("`open`", (self.open)(dir))?;
+        Rule::Setup.requires("checking the new database", expect_entry(&application, EntryId::ZERO))?;
+        if index > 0 {
+            self.advance(Rule::Determinism, "in another database", &mut application, index)?;
+        }
+        Ok(application)
+    }
+
+    fn reopen(&self, rule: Rule, situation: &str, dir: &Path) -> Checked<A> {
+        let application = rule.requires(&format!("{situation}, `open`"), (self.open)(dir))?;
+        self.verify(rule, situation, &application)?;
+        Ok(application)
+    }
+
+    fn snapshot(&self, index: usize) -> Checked<Vec<u8>> {
+        let application = self.create_at(&self.new_dir()?, index)?;
+        let view = Rule::Restore.requires("`freeze`", application.freeze())?;
+        Rule::Restore.requires("writing a view", export::<A>(view, index))
+    }
+
+    /// Applies the entries through `through` in one batch, and compares the results with the reference.
+    fn advance(&self, rule: Rule, situation: &str, application: &mut A, through: usize) -> Checked {
+        let after = self.verify(rule, situation, application)?;
+        let replies =
+            rule.requires(&format!("{situation}, `apply`"), self.log.apply(application, after, through))?;
+        let expected =
+            (after..through).flat_map(|at| self.replies[at].iter().map(move |reply| (at + 1, reply)));
+        for (found, (index, expected)) in replies.iter().zip(expected) {
+            compare(rule, &format!("{situation}, the reply to entry {index}"), found, expected)?;
+        }
+        self.verify(rule, situation, application).map(drop)
+    }
+
+    /// Checks that the contents belong to the stored entry id, and returns its index.
+    fn verify(&self, rule: Rule, situation: &str, application: &A) -> Checked<usize> {
+        let applied = rule.requires(&format!("{situation}, `applied`"), application.applied())?;
+        let Some(index) = (0..=ENTRIES).find(|index| entry_id(*index) == applied) else {
+            return Err(
+                rule.broken(format!("{situation}, `applied` returns {applied}, which is not in the log"))
+            );
+        };
+        let contents = rule.requires(&format!("{situation}, `contents`"), (self.contents)(application))?;
+        compare(
+            rule,
+            &format!("{situation}, the database at entry {index}"),
+            &contents,
+            &self.states[index],
+        )?;
+        Ok(index)
+    }
+}
+
+fn compare<T: Debug + PartialEq>(rule: Rule, subject: &str, found: &T, expected: &T) -> Checked {
+    if found == expected {
+        return Ok(());
+    }
+    let found = format!("{found:?}");
+    let expected = format!("{expected:?}");
+    let common = found.chars().zip(expected.chars()).take_while(|(one, other)| one == other).count();
+    let skipped = common.saturating_sub(MAX_SHOWN_CHARS / 2);
+    let excerpt = |text: &str| text.chars().skip(skipped).take(MAX_SHOWN_CHARS).collect::<String>();
+    Err(rule.broken(format!(
+        "{subject} differs:\n   found: {}\nexpected: {}",
+        excerpt(&found),
+        excerpt(&expected)
+    )))
+}
+
+impl<A: DiskApplication, S> Drop for Suite<'_, A, S> {
+    fn drop(&mut self) {
+        _ = fs::remove_dir_all(&self.root);
+    }
+}

@@ -1,0 +1,87 @@
+//! The log that the conformance check applies, and the snapshot operations that it performs.
+
+use std::io::{self, Read};
+
+use raft_core::state_machine::ApplyError;
+use raft_core::types::{EntryId, LogIndex, Term};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{Checked, Rule};
+use crate::replica::disk::snapshot::{self, Header};
+use crate::replica::disk::{Batch, DatabaseView, DiskApplication, SnapshotReader};
+use crate::replica::encoding::encode;
+
+pub(super) const ENTRIES: usize = 120;
+const ENTRIES_PER_TERM: usize = 25;
+
+/// The encoded command of each entry. A term begins with an entry that has none.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Log(Vec<Option<Vec<u8>>>);
+
+pub(super) const fn entry_id(index: usize) -> EntryId {
+    EntryId::new(Term(index.div_ceil(ENTRIES_PER_TERM) as u64), LogIndex(index as u64))
+}
+
+impl Log {
+    pub(super) fn generate<C: Serialize + DeserializeOwned>(
+        mut command: impl FnMut(u64) -> C,
+    ) -> Checked<Self> {
+        let mut entries = Vec::new();
+        for index in 1..=ENTRIES {
+            let encoded = (index % ENTRIES_PER_TERM != 1).then(|| encode(&command(index as u64)));
+            entries.push(Rule::Setup.requires("encoding a command", encoded.transpose())?);
+        }
+        Ok(Self(entries))
+    }
+
+    /// Applies the entries after `after` through `through` as one batch.
+    pub(super) fn apply<A: DiskApplication>(
+        &self,
+        application: &mut A,
+        after: usize,
+        through: usize,
+    ) -> Result<Vec<A::Reply>, ApplyError> {
+        let mut commands = Vec::new();
+        for bytes in self.0[after..through].iter().flatten() {
+            commands.push((A::VERSION, postcard::from_bytes(bytes)?));
+        }
+        let count = commands.len();
+        let last = entry_id(through);
+        let replies = application.apply(Batch { previous: entry_id(after), last, commands })?;
+        if replies.len() != count {
+            return Err(format!("it returns {} replies for {count} commands", replies.len()).into());
+        }
+        expect_entry(application, last)?;
+        Ok(replies)
+    }
+}
+
+pub(super) fn expect_entry(application: &impl DiskApplication, expected: EntryId) -> Result<(), ApplyError> {
+    let found = application.applied()?;
+    if found != expected {
+        return Err(format!("`applied` returns {found} instead of {expected}").into());
+    }
+    Ok(())
+}
+
+pub(super) fn export<A: DiskApplication>(view: DatabaseView, index: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    snapshot::write(view, Header { last: entry_id(index), version: A::VERSION }, &mut bytes)?;
+    Ok(bytes)
+}
+
+pub(super) fn digest<A: DiskApplication>(view: Option<DatabaseView>, index: usize) -> Checked<Option<u64>> {
+    let header = Header { last: entry_id(index), version: A::VERSION };
+    let digest = view.map(|view| snapshot::digest(view, header));
+    Rule::Canonical.requires("writing the canonical stream", digest.transpose())
+}
+
+pub(super) fn restore(
+    application: &mut impl DiskApplication,
+    mut source: impl Read,
+) -> Result<(), ApplyError> {
+    let mut snapshot = SnapshotReader::open(&mut source)?;
+    application.restore(&mut snapshot)?;
+    expect_entry(application, snapshot.finish()?)
+}

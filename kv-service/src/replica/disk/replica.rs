@@ -1,0 +1,91 @@
+//! Starts and uses the replica of a [`DiskApplication`].
+
+use std::ops::Deref;
+
+use raft_core::error::{Halt, ProposeError, ReadError};
+use raft_core::node::Consistency;
+use raft_net::connector::Listener;
+
+use super::DiskApplication;
+use super::state_machine::{OnDisk, codec};
+use crate::node::StartError;
+use crate::replica::start::start;
+use crate::replica::{ExtraOptions, Options, Replica};
+
+/// A running replica of a [`DiskApplication`]. It dereferences to [`Replica`], which provides membership changes, backups,
+/// health checks and metrics.
+#[non_exhaustive]
+pub struct DiskReplica<A: DiskApplication> {
+    replica: Replica<OnDisk<A>>,
+}
+
+impl<A: DiskApplication> DiskReplica<A> {
+    /// Starts a replica, which resumes after the database's last entry. Returns before the cluster has a leader.
+    ///
+    /// # Errors
+    /// The errors of [`Replica::start_with_extra`], and a database that is unreadable or belongs to another log.
+    pub async fn start(options: Options, extra: ExtraOptions, application: A) -> Result<Self, StartError> {
+        let replica = start(options, extra, None, OnDisk::new(application), OnDisk::attach).await?;
+        Ok(Self { replica })
+    }
+
+    /// Like [`start`](Self::start), but shares the application's port as [`Replica::start_on`] does.
+    ///
+    /// # Errors
+    /// The errors of [`start`](Self::start).
+    pub async fn start_on(
+        listener: impl Listener,
+        options: Options,
+        extra: ExtraOptions,
+        application: A,
+    ) -> Result<Self, StartError> {
+        let state_machine = OnDisk::new(application);
+        let replica = start(options, extra, Some(Box::new(listener)), state_machine, OnDisk::attach).await?;
+        Ok(Self { replica })
+    }
+
+    /// Replicates a command, and returns its reply once the local database contains it. Like [`Replica::execute`], it
+    /// works on every replica, retries during a failover, and applies the command at most once.
+    ///
+    /// # Errors
+    /// The errors of [`Replica::execute`].
+    ///
+    /// # Panics
+    /// If postcard does not support the command, which is then not proposed.
+    pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
+        let reply = self.replica.execute_with(codec::<A>(), command).await?;
+        Ok(reply.expect("each command has a reply"))
+    }
+
+    /// Runs `query` on a thread that may block. This replica's commands and other reads wait for it, but heartbeats do
+    /// not. To run queries in parallel, pass an empty closure, and then use a database connection of your own.
+    ///
+    /// # Errors
+    /// The errors of [`Replica::read`].
+    ///
+    /// # Panics
+    /// If `query` panics. The replica keeps running.
+    pub async fn read<R: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        query: impl FnOnce(&A) -> R + Send + 'static,
+    ) -> Result<R, ReadError> {
+        self.replica.read_state_in_background(consistency, |state| query(&state.application)).await
+    }
+
+    /// Like [`Replica::stop`]. When it returns, the application has been dropped, so the database can be reopened.
+    ///
+    /// # Errors
+    /// [`Halt`] if the replica had already stopped by itself.
+    pub async fn stop(self) -> Result<(), Halt> {
+        self.replica.stop().await
+    }
+}
+
+impl<A: DiskApplication> Deref for DiskReplica<A> {
+    type Target = Replica<OnDisk<A>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.replica
+    }
+}

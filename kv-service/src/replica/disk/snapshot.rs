@@ -1,0 +1,325 @@
+//! Streams a database to and from a snapshot.
+//!
+//! ```text
+//! snapshot   frame(term) | frame(index, version) | frame(1, payload)… | frame(0)
+//! frame      length u64, little-endian | that many bytes of postcard
+//! ```
+//! A payload is one record, or a piece of a byte stream. A missing version means 1, so the snapshots that the `on_disk`
+//! example wrote in releases up to 0.1.5 load too.
+
+use std::fmt;
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
+
+use raft_core::types::{EntryId, LogIndex, Term};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::DatabaseView;
+use crate::replica::encoding::UNSUPPORTED;
+
+const BUFFER_BYTES: usize = 64 << 10;
+const MAX_HEADER_FRAME_BYTES: u64 = 16;
+const END: u8 = 0;
+const PAYLOAD: u8 = 1;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Header {
+    pub(super) last: EntryId,
+    pub(super) version: u32,
+}
+
+/// Receives a database's contents, either as [records](Self::record) or as a byte stream through [`Write`].
+#[non_exhaustive]
+pub struct SnapshotWriter<'a> {
+    emit: &'a mut dyn FnMut(&[u8]) -> io::Result<()>,
+    version: u32,
+    /// The first error fails the snapshot, even if the application ignores or wraps it.
+    error: Option<io::Error>,
+}
+
+impl SnapshotWriter<'_> {
+    /// The application version whose records to write. During an upgrade it is the old one, which all members can read.
+    #[must_use]
+    pub const fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Writes one value, such as a row. For several tables, use an enum.
+    ///
+    /// # Errors
+    /// The disk has failed, the replica is stopping, or postcard cannot encode the value.
+    pub fn record(&mut self, record: &impl Serialize) -> io::Result<()> {
+        let written = encode(record).and_then(|bytes| (self.emit)(&bytes));
+        written.map_err(|error| remember(&mut self.error, error))
+    }
+}
+
+impl Write for SnapshotWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = &bytes[..bytes.len().min(BUFFER_BYTES)];
+        if !piece.is_empty() {
+            (self.emit)(piece).map_err(|error| remember(&mut self.error, error))?;
+        }
+        Ok(piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Keeps the first error, and returns a copy of it.
+fn remember(first: &mut Option<io::Error>, error: io::Error) -> io::Error {
+    let first = first.get_or_insert(error);
+    io::Error::new(first.kind(), first.to_string())
+}
+
+fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    postcard::to_stdvec(value)
+        .map_err(|error| io::Error::other(format!("cannot encode a snapshot record: {error}. {UNSUPPORTED}")))
+}
+
+/// Passes each of the view's payloads to `emit`.
+fn stream(
+    view: DatabaseView,
+    header: Header,
+    emit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut writer = SnapshotWriter { emit, version: header.version, error: None };
+    let seen = view(&mut writer);
+    writer.error.map_or(Ok(()), Err)?;
+    let seen = seen.map_err(io::Error::other)?;
+    if seen != header.last {
+        return Err(io::Error::other(format!(
+            "the view was frozen at entry {}, but shows entry {seen}: `freeze` must begin a read transaction, and read \
+             from it before returning",
+            header.last
+        )));
+    }
+    Ok(())
+}
+
+pub(super) fn write(view: DatabaseView, header: Header, out: &mut dyn Write) -> io::Result<()> {
+    let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
+    let mut frame = |head: &[u8], tail: &[u8]| {
+        out.write_all(&((head.len() + tail.len()) as u64).to_le_bytes())?;
+        out.write_all(head)?;
+        out.write_all(tail)
+    };
+    frame(&encode(&header.last.term.0)?, &[])?;
+    frame(&encode(&header.last.index.0)?, &encode(&header.version)?)?;
+    stream(view, header, &mut |payload| frame(&[PAYLOAD], payload))?;
+    frame(&[END], &[])?;
+    out.flush()
+}
+
+/// Combines the length and the CRC-32 of all payloads. Different releases compare this number, so it must never change.
+pub(super) fn digest(view: DatabaseView, header: Header) -> io::Result<u64> {
+    let mut checksum = crc32fast::Hasher::new();
+    let mut length = 0;
+    stream(view, header, &mut |payload| {
+        checksum.update(payload);
+        length += payload.len() as u64;
+        Ok(())
+    })?;
+    Ok(length << 32 | u64::from(checksum.finalize()))
+}
+
+/// Returns what a [`SnapshotWriter`] received, either as [records](Self::record) or as a byte stream through [`Read`].
+#[non_exhaustive]
+pub struct SnapshotReader<'a> {
+    source: BufReader<&'a mut dyn Read>,
+    header: Header,
+    frame: Vec<u8>,
+    /// The start of the unread bytes in `frame`.
+    position: usize,
+    /// The first error fails all later calls, so a restore that ignores it gets no entry id to store.
+    error: Option<io::Error>,
+}
+
+impl<'a> SnapshotReader<'a> {
+    pub(super) fn open(source: &'a mut dyn Read) -> io::Result<Self> {
+        let mut source = BufReader::with_capacity(BUFFER_BYTES, source);
+        let mut frame = Vec::new();
+        read_frame(&mut source, &mut frame, MAX_HEADER_FRAME_BYTES)?;
+        let term = postcard::from_bytes(&frame).map_err(|_| foreign())?;
+        read_frame(&mut source, &mut frame, MAX_HEADER_FRAME_BYTES)?;
+        let (index, rest) = postcard::take_from_bytes(&frame).map_err(|_| foreign())?;
+        let version = if rest.is_empty() { 1 } else { postcard::from_bytes(rest).map_err(|_| foreign())? };
+        let header = Header { last: EntryId::new(Term(term), LogIndex(index)), version };
+        Ok(Self { source, header, frame: Vec::new(), position: 0, error: None })
+    }
+
+    /// The application version in which the snapshot was [written](SnapshotWriter::version).
+    #[must_use]
+    pub const fn version(&self) -> u32 {
+        self.header.version
+    }
+
+    /// Reads the next record. Returns `None` after the last one.
+    ///
+    /// # Errors
+    /// The disk has failed, or the record has another type.
+    pub fn record<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
+        let Some(payload) = self.unread()? else { return Ok(None) };
+        let reason = match postcard::take_from_bytes(payload) {
+            Ok((record, [])) => {
+                self.position = self.frame.len();
+                return Ok(Some(record));
+            }
+            Ok((_, rest)) => format!("{} bytes are left over", rest.len()),
+            Err(error) => error.to_string(),
+        };
+        let message = format!(
+            "a version {} snapshot record does not decode as `{}` ({reason}): `restore` must read the types that `freeze` \
+             writes for that version",
+            self.header.version,
+            std::any::type_name::<T>()
+        );
+        Err(remember(&mut self.error, io::Error::new(ErrorKind::InvalidData, message)))
+    }
+
+    /// Checks that the whole snapshot has been read, and returns the entry id to store. Call it before you commit.
+    ///
+    /// # Errors
+    /// Data is left, or an earlier read has failed.
+    pub fn finish(&mut self) -> io::Result<EntryId> {
+        match self.unread()? {
+            Some(_) => {
+                Err(io::Error::other("`restore` must read the whole snapshot before it calls `finish`"))
+            }
+            None => Ok(self.header.last),
+        }
+    }
+
+    /// Returns the rest of the current payload, or else the next one.
+    fn unread(&mut self) -> io::Result<Option<&[u8]>> {
+        let advanced = match self.error.take() {
+            Some(error) => Err(error),
+            None if self.position == self.frame.len() && self.frame != [END] => self.advance(),
+            None => Ok(()),
+        };
+        advanced.map_err(|error| remember(&mut self.error, error))?;
+        Ok((self.frame != [END]).then(|| &self.frame[self.position..]))
+    }
+
+    fn advance(&mut self) -> io::Result<()> {
+        read_frame(&mut self.source, &mut self.frame, u64::MAX)?;
+        self.position = 1;
+        match self.frame[..] {
+            [PAYLOAD, ..] => Ok(()),
+            [END] if self.source.read(&mut [0])? == 0 => Ok(()),
+            _ => Err(foreign()),
+        }
+    }
+}
+
+impl Read for SnapshotReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.unread()?.unwrap_or_default().read(buffer)?;
+        self.position += count;
+        Ok(count)
+    }
+}
+
+fn read_frame(source: &mut impl Read, frame: &mut Vec<u8>, max_bytes: u64) -> io::Result<()> {
+    let mut length = [0; 8];
+    source.read_exact(&mut length)?;
+    let length = u64::from_le_bytes(length);
+    frame.clear();
+    if length > max_bytes || source.take(length).read_to_end(frame)? as u64 != length {
+        return Err(foreign());
+    }
+    Ok(())
+}
+
+fn foreign() -> io::Error {
+    let message = "the snapshot was not written by a `DiskApplication`: use this application's own data directory or backup";
+    io::Error::new(ErrorKind::InvalidData, message)
+}
+
+impl fmt::Debug for SnapshotWriter<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SnapshotWriter").field("version", &self.version).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for SnapshotReader<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SnapshotReader").field("header", &self.header).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LAST: EntryId = EntryId::new(Term(2), LogIndex(7));
+    const HEADER: Header = Header { last: LAST, version: 3 };
+    const ROW_AND_END: &[u8] = b"\x05\0\0\0\0\0\0\0\x01\x01k\x01v\x01\0\0\0\0\0\0\0\0";
+
+    fn one_row() -> DatabaseView {
+        Box::new(|out| Ok(out.record(&("k", "v")).map(|()| LAST)?))
+    }
+
+    fn written(view: DatabaseView) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        write(view, HEADER, &mut bytes).unwrap();
+        bytes
+    }
+
+    #[test]
+    fn the_format_is_fixed_and_includes_that_of_the_released_example() {
+        let current = [b"\x01\0\0\0\0\0\0\0\x02\x02\0\0\0\0\0\0\0\x07\x03", ROW_AND_END].concat();
+        let released = [b"\x01\0\0\0\0\0\0\0\x02\x01\0\0\0\0\0\0\0\x07", ROW_AND_END].concat();
+        assert_eq!(written(one_row()), current);
+        assert_eq!(digest(one_row(), HEADER).unwrap(), 4 << 32 | u64::from(crc32fast::hash(b"\x01k\x01v")));
+        for (mut bytes, version) in [(&current[..], 3), (&released[..], 1)] {
+            let mut snapshot = SnapshotReader::open(&mut bytes).unwrap();
+            assert_eq!(snapshot.version(), version);
+            assert!(snapshot.finish().is_err(), "a row is left");
+            assert_eq!(snapshot.record().unwrap(), Some(("k".to_owned(), "v".to_owned())));
+            assert_eq!(snapshot.record::<()>().unwrap(), None);
+            assert_eq!(snapshot.finish().unwrap(), LAST);
+        }
+    }
+
+    #[test]
+    fn a_byte_stream_arrives_whole_and_its_digest_ignores_the_write_sizes() {
+        let file = || (0..200_000_u32).map(|number| number as u8).collect::<Vec<_>>();
+        let view = |size| -> DatabaseView {
+            Box::new(move |out| {
+                Ok(file().chunks(size).try_for_each(|piece| out.write_all(piece)).map(|()| LAST)?)
+            })
+        };
+        let mut restored = Vec::new();
+        SnapshotReader::open(&mut &written(view(150_000))[..]).unwrap().read_to_end(&mut restored).unwrap();
+        assert!(restored == file());
+        assert_eq!(digest(view(999), HEADER).unwrap(), digest(view(150_000), HEADER).unwrap());
+    }
+
+    #[test]
+    fn a_restore_that_ignores_errors_gets_no_entry_id() {
+        fn careless<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<EntryId> {
+            let mut snapshot = SnapshotReader::open(&mut bytes)?;
+            while let Ok(Some(_)) = snapshot.record::<T>() {}
+            snapshot.finish()
+        }
+        let bytes = written(one_row());
+        for length in 0..=bytes.len() {
+            assert_eq!(careless::<(String, String)>(&bytes[..length]).is_ok(), length == bytes.len());
+        }
+        assert!(careless::<String>(&bytes).unwrap_err().to_string().contains("2 bytes are left over"));
+    }
+
+    #[test]
+    fn a_full_disk_or_a_late_view_fails_the_snapshot() {
+        let careless: DatabaseView = Box::new(|out| {
+            _ = out.write_all(&vec![0; 200_000]);
+            Ok(LAST)
+        });
+        assert_eq!(write(careless, HEADER, &mut &mut [0; 99][..]).unwrap_err().kind(), ErrorKind::WriteZero);
+        let late: DatabaseView = Box::new(|_| Ok(EntryId::new(Term(2), LogIndex(8))));
+        assert!(write(late, HEADER, &mut io::sink()).unwrap_err().to_string().contains("read transaction"));
+    }
+}

@@ -1,0 +1,158 @@
+//! Tests replicas of a `DiskApplication`. The runtimes have one thread, so a callback that blocks it hangs the test.
+
+#[cfg(feature = "testing")]
+mod conformance;
+mod ledger;
+
+use std::fs;
+use std::path::PathBuf;
+
+use futures_util::future::join_all;
+use kv_service::replica::Consistency::Linearizable;
+use kv_service::replica::{CompareError, DiskReplica, ExtraOptions, Options, ProposeError, restore_backup};
+use tokio::sync::oneshot;
+
+use super::Site;
+use crate::cluster::{PATIENCE, eventually};
+use ledger::Command::{Clear, Push};
+use ledger::{Ledger, Quirk};
+
+fn home(site: &Site, at: usize) -> PathBuf {
+    site.dir.path().join(at.to_string())
+}
+
+fn options(site: &Site, at: usize) -> (Options, ExtraOptions) {
+    let address = site.addresses[at].parse().expect("an address");
+    let mut extra = ExtraOptions::default();
+    extra.timeout = PATIENCE;
+    extra.log.segment_bytes = 1 << 20;
+    extra.create_at_once = true;
+    (Options::new(home(site, at).join("raft"), address, &site.addresses), extra)
+}
+
+async fn start<const VERSION: u32>(site: &Site, at: usize, quirk: Quirk) -> DiskReplica<Ledger<VERSION>> {
+    let (options, extra) = options(site, at);
+    DiskReplica::start(options, extra, Ledger::open(&home(site, at), quirk))
+        .await
+        .expect("the replica starts")
+}
+
+async fn rows<const VERSION: u32>(replica: &DiskReplica<Ledger<VERSION>>) -> Vec<u64> {
+    let loaded = replica.read(Linearizable, Ledger::load).await.expect("a leader confirms the read");
+    loaded.expect("the database is readable").1
+}
+
+/// Changes the rows behind the replica's back.
+fn corrupt(site: &Site, at: usize) {
+    let ledger = Ledger::<1>::open(&home(site, at), Quirk::None);
+    ledger.load().and_then(|(applied, _)| ledger.commit(applied, &[666])).expect("the database is writable");
+}
+
+#[tokio::test]
+async fn a_new_command_and_a_new_rule_wait_for_the_last_upgrade() {
+    let site = Site::new(3);
+    let mut new = join_all((0..2).map(|at| start::<2>(&site, at, Quirk::Async))).await;
+    let old = start::<1>(&site, 2, Quirk::Async).await;
+    assert_eq!(old.execute(&Push(5)).await, Ok(1));
+    assert_eq!(new[0].execute(&Push(6)).await, Ok(2));
+    assert_eq!(new[0].execute(&Clear).await, Err(ProposeError::TooNew { version: 1 }));
+    assert_eq!(rows(&new[1]).await, [5, 6]);
+    assert_eq!(new[1].save_backup(site.dir.path().join("backup")).await.unwrap().version, 1);
+    old.stop().await.unwrap();
+
+    new.push(start(&site, 2, Quirk::Async).await);
+    eventually("version 2", async || new[0].execute(&Clear).await.ok()).await;
+    new[1].execute(&Push(7)).await.unwrap();
+    for replica in &new {
+        assert_eq!(rows(replica).await, [14]);
+        assert_eq!(replica.compared().await, Ok(()));
+    }
+}
+
+#[tokio::test]
+async fn an_undecodable_command_stops_the_replica_before_the_database_passes_it() {
+    let site = Site::new(1);
+    let replica = start::<1>(&site, 0, Quirk::None).await;
+    replica.execute(&Push(5)).await.unwrap();
+    let stored = || Ledger::<1>::open(&home(&site, 0), Quirk::None).load().unwrap();
+    let before = stored();
+    assert!(replica.propose(vec![9]).await.is_err());
+    let reason = replica.stopped().await.reason;
+    assert!(reason.contains("does not decode as version 1"), "{reason}");
+    assert_eq!(stored(), before);
+}
+
+#[tokio::test]
+async fn a_restore_replaces_a_database_at_or_after_the_backup() {
+    for later_commands in [0, 3] {
+        let site = Site::new(1);
+        let backup = site.dir.path().join("backup");
+        let replica = start::<1>(&site, 0, Quirk::Async).await;
+        replica.execute(&Push(5)).await.unwrap();
+        replica.save_backup(&backup).await.unwrap();
+        for _ in 0..later_commands {
+            replica.execute(&Push(6)).await.unwrap();
+        }
+        replica.stop().await.unwrap();
+        corrupt(&site, 0);
+        let (options, extra) = options(&site, 0);
+        fs::remove_dir_all(&options.dir).unwrap();
+        restore_backup(&backup, &options, &extra).await.unwrap();
+
+        let replica = start::<1>(&site, 0, Quirk::Async).await;
+        assert_eq!(rows(&replica).await, [5]);
+        replica.execute(&Push(7)).await.unwrap();
+        replica.stop().await.unwrap();
+        // A second restore would repeat the rows.
+        assert_eq!(rows(&start::<1>(&site, 0, Quirk::RestoreAppends).await).await, [5, 7]);
+    }
+}
+
+#[tokio::test]
+async fn states_are_compared_only_on_request() {
+    for quirk in [Quirk::Uncompared, Quirk::None] {
+        let site = Site::new(2);
+        let replicas = join_all((0..2).map(|at| start::<1>(&site, at, quirk))).await;
+        replicas[1].execute(&Push(5)).await.unwrap();
+        let lose_rows = |ledger: &Ledger| ledger.commit(ledger.load()?.0, &[]);
+        replicas[1].read(Linearizable, lose_rows).await.unwrap().unwrap();
+        replicas[1].execute(&Push(6)).await.unwrap();
+        let is_different = matches!(replicas[0].compared().await, Err(CompareError::Different(_)));
+        assert_eq!(is_different, quirk == Quirk::None);
+    }
+}
+
+#[tokio::test]
+async fn a_replica_keeps_replicating_during_a_query() {
+    let site = Site::new(2);
+    let replicas = join_all((0..2).map(|at| start::<1>(&site, at, Quirk::None))).await;
+    let leader = usize::from(replicas[1].is_leader().await.unwrap());
+    let (began, has_begun) = oneshot::channel();
+    let (finish, may_finish) = oneshot::channel();
+    let query = replicas[leader].read(Linearizable, |_| {
+        began.send(()).unwrap();
+        may_finish.blocking_recv().unwrap()
+    });
+    let other = async {
+        has_begun.await.unwrap();
+        let replica = &replicas[1 - leader];
+        let is_applied = eventually("the command", async || (rows(replica).await == [5]).then_some(()));
+        let release = async {
+            is_applied.await;
+            finish.send("done").unwrap();
+        };
+        tokio::join!(replica.execute(&Push(5)), release).0
+    };
+    assert_eq!(tokio::join!(query, other), (Ok("done"), Ok(1)));
+}
+
+#[tokio::test]
+async fn a_replica_stops_while_an_async_driver_writes_its_snapshot() {
+    let site = Site::new(1);
+    let replica = start::<1>(&site, 0, Quirk::EndlessView).await;
+    replica.execute(&Push(5)).await.unwrap();
+    replica.node().trigger_snapshot().await;
+    eventually("the export", async || home(&site, 0).join("ledger.exporting").exists().then_some(())).await;
+    replica.stop().await.unwrap();
+    assert_eq!(rows(&start::<1>(&site, 0, Quirk::None).await).await, [5]);
+}
