@@ -206,14 +206,14 @@ impl Recovered {
     }
 
     /// Whether the log and the snapshot are as a restore from a backup leaves them: the snapshot founds a single-member
-    /// cluster, which has held no election yet. A state on disk then predates this cluster, whatever entry it is at.
+    /// cluster, which has appended nothing yet. A state on disk then predates this cluster, whatever entry it is at.
     pub(crate) fn is_just_restored(&self, snapshot: &SnapshotMeta) -> bool {
         let is_alone = snapshot.configuration.as_ref().is_some_and(|members| members.members().len() == 1);
         let is_empty = self.base == snapshot.last && self.last == snapshot.last;
         is_alone
             && is_empty
             && snapshot.configuration_index == snapshot.last.index
-            && self.hard_state.current_term == snapshot.last.term
+            && self.floor == VoteFloor::LastEntry
     }
 
     /// Whether entries are missing between the snapshot that ends at `snapshot` and the start of the log. If

@@ -236,7 +236,7 @@ pub(super) fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restore
     };
     let last = EntryId::new(TERM, stats.applied_index);
     let (member, cluster) =
-        write_alone(dir, &log_options(), |id| (member(id), Vec::new()), last, store.freeze())?;
+        write_alone(dir, &log_options(), |id| (member(id), Vec::new()), last, last.term, store.freeze())?;
     Ok(Restored { member, cluster, stats })
 }
 

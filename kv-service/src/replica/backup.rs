@@ -3,19 +3,24 @@
 mod file;
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use raft_core::configuration::{Member, MemberRole};
 use raft_core::error::ReadError;
 use raft_core::node::Consistency;
 use raft_core::state_machine::StateMachine;
-use raft_core::types::EntryId;
+use raft_core::types::{EntryId, Term};
 use tokio::task::spawn_blocking;
 
 use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
 use super::{ExtraOptions, Options, Replica, recovery, schemas};
 use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
 use file::Head;
+
+/// A restored cluster must not reuse the entry ids of the original or of another restore. A database from there would
+/// otherwise pass for one of its own.
+const SKIPPED_TERMS: Range<u64> = 1_000_000..2_000_000;
 
 /// Describes a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,9 +137,17 @@ pub async fn restore_backup(
             peer_address: address.clone(),
             client_address: address,
         };
+        let term = Term(last.term.0 + rand::random_range(SKIPPED_TERMS));
         fill(&dir, |folder, unfinished| {
             schemas::record_in(&folder.side_files(), shapes);
-            write_alone(unfinished, &log, |id| (member(id), versions::note(version)), last, Box::new(state))
+            write_alone(
+                unfinished,
+                &log,
+                |id| (member(id), versions::note(version)),
+                last,
+                term,
+                Box::new(state),
+            )
         })?;
         Ok(Backup { last, version })
     })

@@ -33,7 +33,8 @@ pub trait DiskApplication: Send + 'static {
     /// The result of a command.
     type Reply: Send + 'static;
 
-    /// The application's version. Raise it whenever the commands, their effects or the snapshot records change, and
+    /// The application's version. Raise it whenever the commands, their effects, the snapshot records or the canonical stream
+    /// change, and
     /// implement [`old_version`](Self::old_version). The cluster switches to a version once all members support it.
     const VERSION: u32 = 1;
 

@@ -61,6 +61,12 @@ impl Fingerprint {
         self.digest != other.digest && orders.is_none_or(|(one, other)| one.digest != other.digest)
     }
 
+    /// Whether [`differs_from`](Self::differs_from) cannot excuse that replacement, because the digest is the application's
+    /// own, or from an earlier release.
+    pub(super) fn is_text_sensitive(self) -> bool {
+        self.byte_order.is_none_or(|order| (1..HASHED_AS_TEXT).contains(&order.strings))
+    }
+
     /// Equal states can differ in this way, for example if they serialize a `HashMap` as the bytes of its JSON.
     pub(super) fn differs_only_in_byte_order(self, other: Self) -> bool {
         let orders = self.byte_order.zip(other.byte_order);
@@ -93,6 +99,7 @@ mod tests {
         let byte_order = Some(ByteOrder { strings: 1, digest: 9_088_135_982_433_089_781 });
         let released = Fingerprint { byte_order, ..current };
         assert!(!current.differs_from(released) && !current.differs_only_in_byte_order(released));
+        assert!(released.is_text_sensitive() && !current.is_text_sensitive());
     }
 
     #[test]

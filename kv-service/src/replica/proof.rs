@@ -48,6 +48,17 @@ impl Proof {
         Self { node, file, agreed: Mutex::new(agreed), is_checked: watch::Sender::new(false) }
     }
 
+    /// Removes a stored digest that a switch between `String` and `Bytes` has made meaningless. A raised alarm stays.
+    pub(super) fn discard_if_text_sensitive(files: &SideFiles) {
+        let agreed = files.load::<Agreed>(SmallFile::Digest);
+        if agreed.is_some_and(|agreed| agreed.fingerprint.is_text_sensitive() && !agreed.replay_differs) {
+            tracing::info!(
+                "replay check skipped, because the stored digest predates a switch between text and bytes"
+            );
+            files.remove(SmallFile::Digest);
+        }
+    }
+
     /// Lets the node copy its state at the stored entry. `version` is that of the cluster.
     pub(super) fn prepare<M: StateMachine>(&self, version: u32, parts: &mut ExtraParts<M>) -> Replay {
         let (sender, replay) = oneshot::channel();

@@ -157,6 +157,13 @@ impl Schemas {
         Ok(())
     }
 
+    /// Whether the state has swapped a `String` and a byte string since the last start.
+    pub(super) fn has_retyped_text(&self) -> bool {
+        let written = lock(&self.state).recorded.own.get(&self.newest).cloned();
+        let own = self.of_versions([self.newest]).remove(&self.newest);
+        written.zip(own).is_some_and(|(written, own)| written.state_changes(&own).has_retyped_text)
+    }
+
     fn check_version(&self, version: u32, written: &Shapes, members: &Configuration) -> Result<(), String> {
         let state = &mut lock(&self.state);
         let Some(own) = self.own(state, version) else { return Ok(()) };
@@ -165,7 +172,8 @@ impl Schemas {
             let remedy = if version == self.newest { CONVERT } else { "use its types in `old_version`" };
             return Err(format!(
                 "the program would misread the data of version {version}: {misread}. Start the earlier program, or \
-                 {remedy}. If no data has these types, remove {}",
+                 {remedy}. After a restore, check that the backup belongs to this application. \
+                 If no data has these types, remove {}",
                 self.file.path().display()
             ));
         }

@@ -42,9 +42,10 @@ pub(super) async fn start<M: StateMachine>(
     let newest = state_machine.application_version();
     let program = Program { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
     let reflection = Reflection::of(&state_machine, extra.check_types);
-    let prepared = prepare(options, &extra, listener, program, reflection).await?;
-    // Loading a snapshot blocks. If the caller gives up meanwhile, the thread drops the replica, which stops it.
-    let launched = spawn_blocking(move || launch(prepared, &extra, program, state_machine, attach)).await;
+    let prepared = prepare(options, &extra, listener, program, reflection).await;
+    // Loading a snapshot blocks, and so can closing a database after an error.
+    // If the caller gives up meanwhile, the thread drops the replica, which stops it.
+    let launched = spawn_blocking(move || launch(prepared?, &extra, program, state_machine, attach)).await;
     let replica = match launched.map_err(JoinError::try_into_panic) {
         Ok(replica) => replica?,
         Err(Ok(panic)) => resume_unwind(panic),
@@ -240,8 +241,12 @@ async fn prepare(
         return Err(StartError::OldApplication { dir, reason });
     }
     let schemas = Arc::new(Schemas::load(folder.side_files(), reflection, program.newest));
+    let has_retyped_text = schemas.has_retyped_text();
     let checked = schemas.check_folder(opened.newest_snapshot().configuration.as_deref(), members.as_ref());
     checked.await.map_err(|reason| StartError::ChangedTypes { dir, reason })?;
+    if has_retyped_text {
+        Proof::discard_if_text_sensitive(&folder.side_files());
+    }
     bootstrap::resume(&folder, members.as_ref(), &mut local, Rules::LIBRARY, Words::LIBRARY, &connector)
         .await?;
     folder.add_format(FORMAT)?;

@@ -198,6 +198,8 @@ async fn timed_a_leader_without_followers_keeps_its_time_limit_and_does_not_lead
     };
     let mut replicas = join_all((0..3).map(|at| site.start(at, "", slow))).await;
     let alone = replicas.remove(leader(&replicas).await);
+    // The first command waits for the other members' types, and is not proposed if that takes all its time.
+    eventually("a first command", async || alone.execute(&0).await.ok()).await;
     drop(replicas);
     assert_eq!(alone.execute(&1).await, Err(ProposeError::Unknown));
     let read = alone.read(Consistency::Linearizable, |counter| counter.0).await;

@@ -11,7 +11,7 @@ use raft_core::configuration::{Configuration, Member};
 use raft_core::fs::{Fs, StdFs};
 use raft_core::snapshot::{SnapshotMeta, SnapshotView};
 use raft_core::storage::{StoreError, Write};
-use raft_core::types::{ClusterId, EntryId, HardState, NodeId, WriteId};
+use raft_core::types::{ClusterId, EntryId, HardState, NodeId, Term, WriteId};
 use raft_log::LogOptions;
 
 use super::{
@@ -80,6 +80,7 @@ pub(crate) fn write_alone(
     log: &LogOptions,
     member: impl FnOnce(NodeId) -> (Member, Vec<u8>),
     last: EntryId,
+    current_term: Term,
     state: Box<dyn SnapshotView>,
 ) -> Result<(Member, ClusterId), FoundingError> {
     let folder = DataFolder::lock(dir)?;
@@ -89,7 +90,7 @@ pub(crate) fn write_alone(
         .map_err(|reason| FoundingError::Store { path: dir.to_owned(), reason: Arc::new(reason) })?;
     let alone = alone.with_notes([(id, note)].into());
     let cluster = mint_cluster_id()?;
-    let hard_state = HardState { cluster_id: Some(cluster), current_term: last.term, voted_for: Some(id) };
+    let hard_state = HardState { cluster_id: Some(cluster), current_term, voted_for: Some(id) };
     let meta = SnapshotMeta { last, configuration_index: last.index, configuration: Some(Arc::new(alone)) };
     write_first_snapshot(&folder, log, hard_state, meta, state)?;
     Ok((member, cluster))

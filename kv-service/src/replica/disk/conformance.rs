@@ -55,7 +55,9 @@ impl fmt::Display for Rule {
             Self::AtomicRestore => {
                 "an interrupted `restore` must leave the old state, or the entry id `EntryId::ZERO`"
             }
-            Self::Canonical => "`freeze_canonical` must write the same bytes for equal states",
+            Self::Canonical => {
+                "`freeze_canonical` must write the same bytes for equal states, and only for those"
+            }
         })
     }
 }

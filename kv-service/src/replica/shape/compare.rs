@@ -16,6 +16,8 @@ pub(in crate::replica) struct Changes {
     pub(super) doubtful: Vec<String>,
     /// The last variants that the reader lacks. They are doubtful too.
     pub(super) removed: Vec<String>,
+    /// Whether a `String` has become a byte string, or the reverse.
+    pub(in crate::replica) has_retyped_text: bool,
 }
 
 impl Changes {
@@ -188,6 +190,7 @@ impl<'a> Pair<'a> {
                 || can_replace(self.reader, read, self.writer, written) =>
             {
                 self.changes.doubtful.push(change());
+                self.changes.has_retyped_text |= *written == Kind::Text || *read == Kind::Text;
             }
             _ => self.changes.misread.push(change()),
         }

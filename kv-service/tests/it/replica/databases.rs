@@ -9,7 +9,9 @@ use std::path::PathBuf;
 
 use futures_util::future::join_all;
 use kv_service::replica::Consistency::Linearizable;
-use kv_service::replica::{CompareError, DiskReplica, ExtraOptions, Options, ProposeError, restore_backup};
+use kv_service::replica::{
+    CompareError, DiskReplica, ExtraOptions, Options, ProposeError, StartError, restore_backup,
+};
 use tokio::sync::oneshot;
 
 use super::Site;
@@ -106,6 +108,30 @@ async fn a_restore_replaces_a_database_at_or_after_the_backup() {
         // A second restore would repeat the rows.
         assert_eq!(rows(&start::<1>(&site, 0, Quirk::RestoreAppends).await).await, [5, 7]);
     }
+}
+
+#[tokio::test]
+async fn a_database_from_before_a_restore_is_refused_later() {
+    let site = Site::new(1);
+    let [backup, aside, database] = ["backup", "aside", "ledger"].map(|name| home(&site, 0).join(name));
+    let push = async |row| {
+        let replica = start::<1>(&site, 0, Quirk::None).await;
+        replica.execute(&Push(row)).await.unwrap();
+        replica
+    };
+    let replica = push(5).await;
+    replica.save_backup(&backup).await.unwrap();
+    replica.stop().await.unwrap();
+    push(666).await.stop().await.unwrap();
+    fs::rename(&database, &aside).unwrap();
+    let (options, extra) = options(&site, 0);
+    fs::remove_dir_all(&options.dir).unwrap();
+    restore_backup(&backup, &options, &extra).await.unwrap();
+    push(7).await.stop().await.unwrap();
+
+    fs::rename(&aside, &database).unwrap();
+    let started = DiskReplica::start(options, extra, Ledger::<1>::open(&home(&site, 0), Quirk::None)).await;
+    assert!(matches!(started, Err(StartError::Node(raft_core::StartError::StateNotInLog { .. }))));
 }
 
 #[tokio::test]

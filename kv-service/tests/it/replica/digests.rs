@@ -193,3 +193,29 @@ async fn replacing_text_with_bytes_raises_no_alarm_during_or_after_the_upgrade()
         assert_eq!(new[at].compared().await, Ok(()));
     }
 }
+
+#[tokio::test]
+async fn replacing_text_with_bytes_leaves_no_alarm_about_a_digest_that_tells_them_apart() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Page<T>(T);
+    impl<T: From<String> + Clone + Serialize + serde::de::DeserializeOwned + Send + 'static> Application
+        for Page<T>
+    {
+        type Command = String;
+        type Reply = ();
+
+        fn apply(&mut self, text: String) {
+            self.0 = text.into();
+        }
+
+        fn state_digest(&self, _: u32) -> Option<u64> {
+            kv_service::replica::digest_of(self)
+        }
+    }
+    let site = Site::new(1);
+    let old = start(&site, 0, Page(String::new())).await;
+    old.execute(&"text".to_owned()).await.unwrap();
+    old.compared().await.unwrap();
+    old.stop().await.unwrap();
+    assert_eq!(start(&site, 0, Page(Vec::<u8>::new())).await.compared().await, Ok(()));
+}

@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -10,7 +11,7 @@ use raft_core::state_machine::ApplyError;
 use raft_core::types::EntryId;
 
 use super::kills::{Work, kill_during};
-use super::workload::{ENTRIES, Log, digest, entry_id, expect_entry, export, restore};
+use super::workload::{ENTRIES, Log, beside_view, digest, entry_id, expect_entry, export, restore};
 use super::{Checked, Rule};
 use crate::replica::disk::DiskApplication;
 
@@ -119,8 +120,8 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
             let dir = self.new_dir()?;
             let mut application = self.create_at(&dir, EARLY)?;
             let situation = format!("after entries {} to {through} were applied at entry {EARLY}", after + 1);
-            _ = self.log.apply(&mut application, after, through);
-            // An error stops the replica, so only the reopened database counts.
+            _ = catch_unwind(AssertUnwindSafe(|| self.log.apply(&mut application, after, through)));
+            // An error or a panic stops the replica, so only the reopened database counts.
             drop(application);
             let application = self.reopen(Rule::RepeatedBatch, &situation, &dir)?;
             if self.verify(Rule::RepeatedBatch, &situation, &application)? > EARLY {
@@ -138,8 +139,13 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
             Rule::Restore.requires("`restore`", restore(&mut application, late))?;
             self.verify(Rule::Restore, &situation, &application)?;
             self.advance(Rule::Restore, &situation, &mut application, ENTRIES)?;
+            Rule::Restore.requires("a second `restore`", restore(&mut application, late))?;
             drop(application);
-            self.reopen(Rule::Restore, &format!("{situation} and a reopen"), &dir)?;
+            let application = self.reopen(Rule::Restore, &format!("{situation} and a reopen"), &dir)?;
+            Rule::Restore.requires(
+                "keeping the restored state across a reopen",
+                expect_entry(&application, entry_id(LATE)),
+            )?;
         }
         Ok(())
     }
@@ -149,11 +155,15 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         let rule = Rule::SnapshotIsolation;
         let mut application = self.create_at(&self.new_dir()?, EARLY)?;
         let first = rule.requires("`freeze`", application.freeze())?;
-        self.advance(rule, "beside a view", &mut application, EARLY + 5)?;
-        let second = rule.requires("a second `freeze`", application.freeze())?;
-        rule.requires("`restore` beside a view", restore(&mut application, late))?;
-        self.advance(rule, "beside a view", &mut application, ENTRIES)?;
-        for (view, index) in [(first, EARLY), (second, EARLY + 5)] {
+        let (first, second) = beside_view(first, || {
+            self.advance(rule, "beside a view", &mut application, EARLY + 5)?;
+            rule.requires("a second `freeze`", application.freeze())
+        })?;
+        let (views, ()) = beside_view([(first, EARLY), (second, EARLY + 5)], || {
+            rule.requires("`restore` beside a view", restore(&mut application, late))?;
+            self.advance(rule, "beside a view", &mut application, ENTRIES)
+        })?;
+        for (view, index) in views {
             let snapshot = rule.requires("writing a view after later writes", export::<A>(view, index))?;
             let mut copy = self.create_at(&self.new_dir()?, 0)?;
             rule.requires("restoring that view", restore(&mut copy, &snapshot[..]))?;
@@ -166,11 +176,18 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         let rule = Rule::Canonical;
         let direct = self.create_at(&self.new_dir()?, LATE)?;
         let expected = digest::<A>(rule.requires("`freeze_canonical`", direct.freeze_canonical())?, LATE)?;
+        let earlier = self.create_at(&self.new_dir()?, EARLY)?;
+        let other = digest::<A>(rule.requires("`freeze_canonical`", earlier.freeze_canonical())?, EARLY)?;
+        if other.is_some() && other == expected {
+            return Err(rule.broken(format!("the bytes are the same at entries {EARLY} and {LATE}")));
+        }
         let mut restored = self.create_at(&self.new_dir()?, ENTRIES)?;
         Rule::Restore.requires("`restore`", restore(&mut restored, early))?;
         self.advance(Rule::Restore, "after a restore", &mut restored, LATE)?;
         let view = rule.requires("`freeze_canonical`", restored.freeze_canonical())?;
-        self.advance(Rule::SnapshotIsolation, "beside a canonical view", &mut restored, ENTRIES)?;
+        let (view, ()) = beside_view(view, || {
+            self.advance(Rule::SnapshotIsolation, "beside a canonical view", &mut restored, ENTRIES)
+        })?;
         if digest::<A>(view, LATE)? != expected {
             return Err(
                 rule.broken("the bytes differ for a database that was restored earlier and written to later")

@@ -1,11 +1,15 @@
 //! The log that the conformance check applies, and the snapshot operations that it performs.
 
 use std::io::{self, Read};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::thread;
+use std::time::Duration;
 
 use raft_core::state_machine::ApplyError;
 use raft_core::types::{EntryId, LogIndex, Term};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
 
 use super::{Checked, Rule};
 use crate::replica::disk::snapshot::{self, Header};
@@ -14,6 +18,9 @@ use crate::replica::encoding::encode;
 
 pub(super) const ENTRIES: usize = 120;
 const ENTRIES_PER_TERM: usize = 25;
+
+/// A write that takes this long counts as blocked by a view.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The encoded command of each entry. A term begins with an entry that has none.
 #[derive(Clone, Serialize, Deserialize)]
@@ -63,6 +70,26 @@ pub(super) fn expect_entry(application: &impl DiskApplication, expected: EntryId
         return Err(format!("`applied` returns {found} instead of {expected}").into());
     }
     Ok(())
+}
+
+/// Runs `work` while another thread holds `view`. If the work hangs, that thread drops the view to release it.
+pub(super) fn beside_view<V: Send + 'static, T>(
+    view: V,
+    work: impl FnOnce() -> Checked<T>,
+) -> Checked<(V, T)> {
+    let (working, finished) = channel::<()>();
+    let runtime = Handle::try_current();
+    let holder = thread::spawn(move || {
+        let _context = runtime.as_ref().map(Handle::enter);
+        (finished.recv_timeout(BLOCKED_TIMEOUT) != Err(RecvTimeoutError::Timeout)).then_some(view)
+    });
+    let result = work();
+    drop(working);
+    match holder.join() {
+        Ok(Some(view)) => Ok((view, result?)),
+        _ => Err(Rule::SnapshotIsolation
+            .broken(format!("an open view has blocked the application for {BLOCKED_TIMEOUT:?}"))),
+    }
 }
 
 pub(super) fn export<A: DiskApplication>(view: DatabaseView, index: usize) -> io::Result<Vec<u8>> {
