@@ -124,6 +124,8 @@ pub(crate) struct Account {
     lacks_for_open: Lack,
     /// The requests that the node has stopped reading until it has memory for them.
     delayed_requests: AtomicUsize,
+    /// The reads that were refused for lack of memory, and that the node is retrying.
+    retried_reads: AtomicUsize,
     /// Only one task of a connection polls often for memory, and the others wait here in their order.
     polling: Semaphore,
     may_be_evicted: Notify,
@@ -138,6 +140,22 @@ pub(crate) struct Share {
     account: Option<Arc<Account>>,
     purpose: Use,
     bytes: usize,
+}
+
+/// Adds one to a counter until it is dropped.
+struct CountGuard<'a>(&'a AtomicUsize);
+
+impl<'a> CountGuard<'a> {
+    fn new(counter: &'a AtomicUsize) -> Self {
+        counter.fetch_add(1, Relaxed);
+        Self(counter)
+    }
+}
+
+impl Drop for CountGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
 }
 
 impl Budget {
@@ -186,6 +204,7 @@ impl Budget {
             lacks_for_calls: Lack::default(),
             lacks_for_open: Lack::default(),
             delayed_requests: AtomicUsize::new(0),
+            retried_reads: AtomicUsize::new(0),
             polling: Semaphore::new(1),
             may_be_evicted: Notify::new(),
             stalled: Stalled::default(),
@@ -243,6 +262,8 @@ impl Account {
         };
         let reserve = match held {
             ..=MAX_SMALL_CONNECTION_BYTES => 0,
+            // Otherwise a backlog takes all that an eviction frees, before a client with a single read retries.
+            _ if length > MAX_SHORT_RESERVATION_BYTES && self.retried_reads.load(Relaxed) > 1 => total / 8,
             // The long requests of a connection leave memory for its short ones.
             _ if length > MAX_SHORT_RESERVATION_BYTES => total / 16,
             _ => total / 32,
@@ -255,6 +276,11 @@ impl Account {
             shortage.notify_one();
         }
         fits
+    }
+
+    /// Counts a refused read as being retried, until the result is dropped.
+    pub(crate) fn retry_read(&self) -> impl Send + '_ {
+        CountGuard::new(&self.retried_reads)
     }
 
     /// Counts memory that is already in use.

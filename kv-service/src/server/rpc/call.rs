@@ -249,10 +249,13 @@ impl Api {
         deadline: Instant,
         send: impl Fn() -> Result<F, Status>,
     ) -> Result<Answered, Status> {
-        let (mut turn, mut pause) = (None, INITIAL_MEMORY_BACKOFF);
+        let mut turn = None;
+        let mut backlog = None;
+        let mut pause = INITIAL_MEMORY_BACKOFF;
         while answered.must_repeat(is_change) {
             let wait = async {
                 if !is_change && answered.result == Err(Refusal::Busy) && turn.is_none() {
+                    backlog = Some(self.client.memory.retry_read());
                     turn = self.retries.acquire().await.ok();
                 }
                 sleep(pause).await;

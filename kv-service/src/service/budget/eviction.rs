@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use super::{Account, Budget, Share, Use};
+use super::{Account, Budget, CountGuard, Share, Use};
 use crate::limits::eviction::{EVICTION_GRACE_TIME, EVICTION_INTERVAL, STALLED_STREAM_TIME};
 use crate::limits::{GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES};
 
@@ -68,14 +68,7 @@ pub(super) struct Stalled {
 impl Account {
     /// Waits until the whole length of a partly arrived request is reserved. The caller reads nothing meanwhile.
     pub(crate) async fn expect(self: &Arc<Self>, bytes: usize) -> Share {
-        struct Delay<'a>(&'a AtomicUsize);
-        impl Drop for Delay<'_> {
-            fn drop(&mut self) {
-                self.0.fetch_sub(1, Relaxed);
-            }
-        }
-        self.delayed_requests.fetch_add(1, Relaxed);
-        let _delay = Delay(&self.delayed_requests);
+        let _delay = CountGuard::new(&self.delayed_requests);
         self.take(Use::Expected, bytes).await
     }
 

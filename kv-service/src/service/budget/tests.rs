@@ -309,3 +309,18 @@ async fn the_newest_connections_are_closed_for_memory_except_those_of_probes_and
     crate::memory::Clients::close_some(&*budget);
     assert!(is_evicted(&accounts[198]) && !is_evicted(&accounts[199]));
 }
+
+#[test]
+fn connections_with_a_backlog_of_reads_leave_memory_for_a_single_read() {
+    let budget = Budget::new(16 * MIB);
+    let mut unread = Vec::new();
+    for _ in 0..100 {
+        let account = budget.open_account();
+        let _backlog = [account.retry_read(), account.retry_read()];
+        unread.extend((0..2).filter_map(|_| account.try_take(Use::Answers, MIB)));
+    }
+    assert!((50..200).contains(&unread.len()));
+    let quiet = budget.open_account();
+    let _read = quiet.retry_read();
+    assert!(quiet.admits(Use::Answers, MIB));
+}
