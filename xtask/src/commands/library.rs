@@ -1,6 +1,9 @@
-//! `test library`: builds the program of docs/library.md outside the repository, and runs it as the guide does.
+//! `test library`: builds the programs of the library guides outside the repository, and runs them as the guides do.
 //!
 //! The crate depends on this repository through a git URL, so it uses the last commit and not the working tree.
+
+mod database;
+mod sqlite_cluster;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -24,6 +27,7 @@ const PAYMENTS: u64 = 900;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn run() -> Result<ExitCode> {
+    database::run()?;
     let root = workspace::root();
     let guide = fs::read_to_string(root.join("docs/library.md")).context("cannot read docs/library.md")?;
     let dependencies = blocks(&guide, "toml Cargo.toml").concat();
@@ -269,19 +273,28 @@ fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
 struct Replica {
     child: KillOnDrop,
     answers: Receiver<String>,
+    /// Finishes when the process has ended.
+    peak_memory: thread::JoinHandle<u64>,
 }
 
 impl Replica {
     fn start(program: &Path, dir: &Path, address: &str, founders: &str) -> Result<Self> {
         let mut command = Command::new(program);
-        command.arg(dir).args([address, founders]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+        command.arg(dir).args([address, founders]);
+        Self::spawn(command)
+    }
+
+    fn spawn(mut command: Command) -> Result<Self> {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
+        let pid = child.id();
+        let peak_memory = thread::spawn(move || sample_peak_memory(pid));
         let (output, (sender, answers)) =
             (child.stdout.take().context("the program has no output")?, channel());
         thread::spawn(move || {
             BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        Ok(Self { child: KillOnDrop(child), answers })
+        Ok(Self { child: KillOnDrop(child), answers, peak_memory })
     }
 
     fn send(&mut self, lines: &str) -> Result<()> {
@@ -302,4 +315,14 @@ impl Replica {
         ensure!(found == expected, "{line}: found {found}, expected {expected}");
         Ok(())
     }
+}
+
+/// Returns the most anonymous memory that the process has had, in bytes. The kernel's own peak includes the mapped log.
+fn sample_peak_memory(pid: u32) -> u64 {
+    let sample = || {
+        thread::sleep(Duration::from_millis(10));
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    std::iter::from_fn(sample).max().unwrap_or(0) << 10
 }

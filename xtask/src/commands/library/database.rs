@@ -1,0 +1,110 @@
+//! Builds the SQLite service of docs/library-database.md, runs its conformance check with planted mistakes, and
+//! benchmarks it. `sqlite_cluster` runs the service under faults.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{Crate, blocks, sqlite_cluster};
+use crate::{command, workspace};
+
+/// The rule that the check must name, and the replacements in `notes.rs` that break it.
+const MISTAKES: [(&str, &[(&str, &str)]); 5] = [
+    (
+        "AtomicApply",
+        &[
+            ("UPDATE applied SET term = ?1, idx = ?2 WHERE", "UPDATE applied SET idx = idx WHERE"),
+            (
+                "tx.commit()?;",
+                "tx.commit()?; self.0.execute(\"UPDATE applied SET term = ?1, idx = ?2\", (ids.0, ids.1))?;",
+            ),
+        ],
+    ),
+    ("RepeatedBatch", &[("WHERE idx = ?3", "WHERE ?3 >= 0")]),
+    ("SnapshotIsolation", &[("view.applied()?;", "")]),
+    ("Restore", &[("tx.execute(\"DELETE FROM notes\", ())?;", ""), ("INSERT INTO", "REPLACE INTO")]),
+    (
+        "AtomicRestore",
+        &[("execute(\"DELETE FROM notes\", ())", "execute_batch(\"DELETE FROM notes; COMMIT; BEGIN\")")],
+    ),
+];
+
+pub(super) fn run() -> Result<()> {
+    let root = workspace::root();
+    let guide = fs::read_to_string(root.join("docs/library-database.md")).context("cannot read the guide")?;
+    let block = |label: &str| blocks(&guide, label).concat();
+    let dependencies = block("toml Cargo.toml").replace("REPOSITORY", &format!("file://{}", root.display()));
+    let service = Crate::new("notes", &dependencies)?;
+    for file in ["src/rules.rs", "src/notes.rs", "src/main.rs"] {
+        fs::write(service.dir.join(file), block(&format!("rust {file}")))?;
+    }
+    let insert =
+        |file, anchor: &str, label| replace(&service, file, anchor, &(anchor.to_owned() + &block(label)));
+    insert("notes.rs", "type Reply = u64;\n", "rust comparison")?;
+    let first = build(&service, "notes-1")?;
+    check_conformance(&service)?;
+
+    insert("rules.rs", "Append { name: String, text: String },\n", "rust variant of version 2")?;
+    insert("rules.rs", "match command {\n", "rust rule of version 2")?;
+    insert("main.rs", "collect::<Vec<_>>()[..] {\n", "rust input of version 2")?;
+    insert("notes.rs", "type Reply = u64;\n", "rust conversion of version 2")?;
+    let second = build(&service, "notes-2")?;
+    create_certificates(&service.dir.join("certs"))?;
+    sqlite_cluster::run(&service.dir, &first, &second)?;
+
+    fs::copy(root.join("xtask/library/sqlite_bench.rs"), service.dir.join("src/main.rs"))?;
+    command::run(&mut service.cargo(["run", "--release"]))?;
+    let glue = block("rust src/notes.rs").lines().filter(|line| !line.is_empty()).count();
+    println!(
+        "database: {glue} lines of glue; the conformance check names {} planted mistakes",
+        MISTAKES.len()
+    );
+    Ok(())
+}
+
+fn replace(service: &Crate, file: &str, old: &str, new: &str) -> Result<()> {
+    let path = service.dir.join("src").join(file);
+    let source = fs::read_to_string(&path)?;
+    ensure!(source.matches(old).count() == 1, "the guide's {file} must contain `{old}` once");
+    Ok(fs::write(path, source.replace(old, new))?)
+}
+
+fn build(service: &Crate, name: &str) -> Result<PathBuf> {
+    command::run(&mut service.cargo(["build", "--release"]))?;
+    let binary = service.dir.join(name);
+    fs::copy(service.target.join("release/notes"), &binary)?;
+    Ok(binary)
+}
+
+fn check_conformance(service: &Crate) -> Result<()> {
+    let passed = command::output(&mut service.cargo(["test"]))?;
+    ensure!(passed.contains("1 passed"), "the guide has no conformance test: {passed}");
+    let path = service.dir.join("src/notes.rs");
+    let correct = fs::read(&path)?;
+    for (rule, replacements) in MISTAKES {
+        replacements.iter().try_for_each(|(old, new)| replace(service, "notes.rs", old, new))?;
+        let output = service.cargo(["test"]).output()?;
+        let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        ensure!(output.contains(&format!("value: {rule}: ")), "the check does not name {rule}: {output}");
+        fs::write(&path, &correct)?;
+    }
+    Ok(())
+}
+
+/// Creates the files that `kvctl cert node notes` would, without building `kvctl`.
+fn create_certificates(dir: &Path) -> Result<()> {
+    const NEW_KEY: &str = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+    fs::create_dir_all(dir)?;
+    for arguments in [
+        "-subj /CN=ca -keyout ca-key.pem -out ca.pem",
+        "-subj /CN=notes -keyout notes-key.pem -out notes.pem -CA ca.pem -CAkey ca-key.pem \
+         -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:node.kvd",
+    ] {
+        command::output(
+            Command::new("openssl").args(NEW_KEY.split(' ')).args(arguments.split(' ')).current_dir(dir),
+        )?;
+    }
+    Ok(())
+}
