@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::escape::printable;
 
 /// The maximum length of a text in a table cell, in characters.
-const MOST_CELL_CHARS: usize = 60;
+const MAX_CELL_CHARS: usize = 60;
 
 /// The spaces after each column.
 const PADDING: u16 = 2;
@@ -108,7 +108,7 @@ pub fn text(bytes: &[u8]) -> String {
 #[must_use]
 pub fn cell(bytes: &[u8]) -> String {
     let text = text(bytes);
-    match text.char_indices().nth(MOST_CELL_CHARS) {
+    match text.char_indices().nth(MAX_CELL_CHARS) {
         Some((at, _)) => format!("{}…", &text[..at]),
         None => text,
     }

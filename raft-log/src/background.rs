@@ -40,7 +40,7 @@ use crate::stats::LogStats;
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The maximum number of compacted segment files that the log keeps for reuse.
-const MOST_RECYCLED: usize = 8;
+const MAX_RECYCLED: usize = 8;
 
 /// The log keeps files for reuse only while the free space is at least this multiple of the [`Reserve`].
 const AMPLE: u64 = 2;
@@ -227,7 +227,7 @@ impl<F: Fs> Background<F> {
 
     fn remove(&self, files: &mut Files<F>, segment: Arc<Segment<F>>) -> bool {
         let (path, length) = (segment.path.clone(), segment.capacity);
-        let is_useful = files.recycled.len() < MOST_RECYCLED && length == self.0.usual;
+        let is_useful = files.recycled.len() < MAX_RECYCLED && length == self.0.usual;
         let file = if is_useful { segment.into_unused_file() } else { None };
         let removed = self.remove_file(files, path, file, length);
         let is_removed = removed.is_ok();

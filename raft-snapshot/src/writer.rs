@@ -5,7 +5,7 @@
 //! splits its writes.
 //!
 //! A large file must not delay the log, which syncs to the same disk. So the writer syncs after each piece of
-//! [`PIECE_BYTES`]. Then it pauses for as long as writing the piece took, but at most for [`LONGEST_PAUSE`].
+//! [`PIECE_BYTES`]. Then it pauses for as long as writing the piece took, but at most for [`MAX_PAUSE`].
 //! A writer without throttling does neither, and an urgent snapshot has no pauses.
 
 use std::io::{self, Write};
@@ -25,7 +25,7 @@ use crate::page;
 pub(crate) const PIECE_BYTES: u64 = 4 << 20;
 
 /// The maximum time for which the writer pauses after each sync.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// A file that is being written. The caller writes the header, then the body, through [`Write`].
 pub(crate) struct FileWriter<'a, F> {
@@ -142,7 +142,7 @@ impl<'a, F: File> FileWriter<'a, F> {
         // Linux also starts to write the unsynced pages here, so the disk works while the next piece is encoded.
         self.file.drop_cache()?;
         self.failed = false;
-        let end = Instant::now() + self.piece.1.elapsed().min(LONGEST_PAUSE);
+        let end = Instant::now() + self.piece.1.elapsed().min(MAX_PAUSE);
         // When the store closes, it unparks this thread, which ends the pause early.
         while self.is_throttled
             && !self.view.is_some_and(SnapshotView::is_urgent)

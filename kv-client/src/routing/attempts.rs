@@ -15,10 +15,10 @@ use crate::error::{Cause, Error, NodeError};
 use crate::protocol::Body;
 
 /// The initial backoff between two attempts, before jitter. The backoff doubles with each pause.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
+const MIN_PAUSE: Duration = Duration::from_millis(20);
 
 /// The maximum backoff between two attempts, before jitter.
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(crate) struct Attempts {
@@ -90,7 +90,7 @@ impl Attempts {
     /// Sleeps before the next attempt, with exponential backoff. Random jitter keeps callers from retrying at
     /// the same time.
     pub(crate) async fn pause(&mut self) {
-        let nominal = SHORTEST_PAUSE.saturating_mul(1 << self.pauses.min(8)).min(LONGEST_PAUSE);
+        let nominal = MIN_PAUSE.saturating_mul(1 << self.pauses.min(8)).min(MAX_PAUSE);
         self.pauses += 1;
         let pause = crate::jitter::within(nominal / 2..=nominal);
         sleep_until(self.limit.ends_at.min(Instant::now() + pause)).await;

@@ -18,10 +18,10 @@ use crate::protocol::Refusal;
 
 /// The initial backoff between two search rounds, measured from start to start and before jitter. The backoff
 /// doubles with each round.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
+const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 /// The maximum backoff between two search rounds, before jitter.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state of the search, which all callers of a client share.
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ impl Search {
         if let Some(begins_at) = self.begins_at.filter(|begins_at| *begins_at > now) {
             return Err(begins_at);
         }
-        let nominal = SHORTEST_PAUSE.saturating_mul(1 << self.rounds.min(8)).min(LONGEST_PAUSE);
+        let nominal = MIN_PAUSE.saturating_mul(1 << self.rounds.min(8)).min(MAX_PAUSE);
         self.begins_at = Some(now + crate::jitter::within(nominal / 2..=nominal));
         self.rounds += 1;
         self.first += usize::from(self.rounds > 1);

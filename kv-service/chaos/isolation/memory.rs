@@ -10,7 +10,7 @@ use crate::testkit::node::memory;
 
 const INTERVAL: Duration = Duration::from_millis(20);
 /// The sampler kills a node with more memory, to protect the machine.
-const MOST_BYTES: u64 = 2_000_000_000;
+const MAX_BYTES: u64 = 2_000_000_000;
 
 #[derive(Clone, Default)]
 pub(super) struct Sample {
@@ -54,7 +54,7 @@ impl Sample {
             return;
         };
         self.peak = self.peak.max(bytes);
-        if bytes > MOST_BYTES && kill_process(process, Signal::KILL).is_ok() {
+        if bytes > MAX_BYTES && kill_process(process, Signal::KILL).is_ok() {
             self.end = Some("was killed, because it used more than 2 GB");
         }
     }

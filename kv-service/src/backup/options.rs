@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::store::MOST_COUNTED;
+use crate::store::MAX_COUNTED;
 
 /// The options of [`restore_with`](super::restore_with).
 #[derive(Clone, Debug, Default)]
@@ -37,7 +37,7 @@ impl RestoreOptions {
 
     /// Checks the options for this node, and a backup at this revision.
     pub(super) fn check(&self, name: &str, peer_address: &str, revision: u64) -> Result<(), String> {
-        let most = MOST_COUNTED.saturating_sub(revision);
+        let most = MAX_COUNTED.saturating_sub(revision);
         if self.bump_revision > most {
             return Err(format!("--bump-revision is {} (expected at most {most})", self.bump_revision));
         }

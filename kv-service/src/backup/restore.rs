@@ -17,7 +17,7 @@ use crate::membership::restored::{Seed, write_state};
 use crate::memory::Allowance;
 use crate::node::data_folder::DataFolder;
 use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
-use crate::store::{LEAST_SKIPPED, Stats, Store, VERSION_5};
+use crate::store::{MIN_SKIPPED, Stats, Store, VERSION_5};
 use crate::tasks::retention::used_bytes;
 use crate::wall_clock::system_ms;
 
@@ -143,7 +143,7 @@ fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOpt
     {
         let first = match options.bump_revision {
             // All members must choose the same revision, even if the target grows between their restores.
-            0 if options.initial_cluster.len() > 1 => after.next_multiple_of(LEAST_SKIPPED) + LEAST_SKIPPED,
+            0 if options.initial_cluster.len() > 1 => after.next_multiple_of(MIN_SKIPPED) + MIN_SKIPPED,
             0 => unique,
             bump => after.saturating_add(bump),
         };

@@ -26,7 +26,7 @@ use crate::INITIAL_CLUSTER_VERSION;
 use crate::layout::{self, Contents};
 use crate::memory::Allowance;
 use crate::node::data_folder::{LOG, SNAPSHOTS, SideFiles, SmallFile, stated_formats};
-use crate::store::{Access, Entry, LEAST_SKIPPED, Store, VERSION_5};
+use crate::store::{Access, Entry, MIN_SKIPPED, Store, VERSION_5};
 use crate::wall_clock::system_ms;
 
 /// A failing disk can corrupt thousands of batches.
@@ -165,7 +165,7 @@ impl Salvaged {
     pub(crate) fn restore(self, node: &NewNode, options: &RestoreOptions) -> Result<String, BackupError> {
         let Self { mut store, highest_revision, report, .. } = self;
         // The margin covers entries that have left no trace, and those with several revisions.
-        let margin = options.bump_revision.max(LEAST_SKIPPED);
+        let margin = options.bump_revision.max(MIN_SKIPPED);
         let lost = report.written_through.since(report.kept_through);
         let mut revision = highest_revision.saturating_add(lost).saturating_add(margin);
         let mut warnings = Vec::new();

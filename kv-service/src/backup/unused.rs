@@ -1,7 +1,7 @@
 //! The revisions with which a restored or recovered cluster can start.
 
 use crate::store::journal::Moment;
-use crate::store::{EARLIEST_MS, LEAST_SKIPPED};
+use crate::store::{EARLIEST_MS, MIN_SKIPPED};
 use crate::time::Time;
 use crate::wall_clock::TOLERANCE_MS;
 
@@ -43,7 +43,7 @@ impl Unused {
         }
         // The clock of this machine can be behind.
         let unique = Some(now_ms * 1000 + lead).filter(|unique| *unique > after);
-        Self { after, unique: unique.unwrap_or(after + LEAST_SKIPPED), newest_ms }
+        Self { after, unique: unique.unwrap_or(after + MIN_SKIPPED), newest_ms }
     }
 }
 

@@ -27,7 +27,7 @@ use crate::config::{
     Action, Cli, CommandLine, InspectCommand, LogFormat, NodeArgs, RecoverArgs, Sources, logging, usage_error,
 };
 use crate::daemon::{self, CertificateFindings};
-use crate::node::remedies::Words;
+use crate::node::remedies::RemedyTexts;
 use crate::tools::inspect::{self, InspectError};
 use crate::tools::recover::{Outlook, Prospect, Survivor};
 
@@ -61,7 +61,7 @@ pub fn kvd_main() -> ExitCode {
         Err(error) => error.exit(),
     };
     perform(&action, &sources).unwrap_or_else(|error| {
-        let words = action.node().map_or(Words::KVD, NodeArgs::words);
+        let words = action.node().map_or(RemedyTexts::KVD, NodeArgs::words);
         report(&daemon::explain(&*error, words, action.intact_input()));
         match error.downcast_ref() {
             Some(

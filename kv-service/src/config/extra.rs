@@ -15,9 +15,9 @@ use super::{Address, ByteSize, ListenSettings, Location, RequestLimits};
 use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
 use crate::limits::{DEFAULT_CALLS_PER_CONNECTION, DEFAULT_PROGRESS_INTERVAL};
 use crate::memory::Limit;
-use crate::store::bcrypt::{LEAST_COST, MOST_COST, nearest_cost};
+use crate::store::bcrypt::{MAX_COST, MIN_COST, nearest_cost};
 
-const MOST_THREADS: u64 = 1024;
+const MAX_THREADS: u64 = 1024;
 
 /// A mistake on a Friday evening can be undone on Monday.
 pub(super) const DEFAULT_BACKUP_RETENTION: Duration = Duration::from_hours(72);
@@ -226,7 +226,7 @@ impl ExtraSettings {
     pub(super) fn checked(mut self) -> Result<Self, String> {
         let most_bytes = RequestLimits::MAX_REQUEST_BYTES as u64;
         for (flag, value, most) in [
-            ("client-threads", self.client_threads.map(u64::from), MOST_THREADS),
+            ("client-threads", self.client_threads.map(u64::from), MAX_THREADS),
             ("max-request-bytes", self.max_request_bytes.map(ByteSize::bytes), most_bytes),
         ] {
             if let Some(value) = value.filter(|value| !(1..=most).contains(value)) {
@@ -234,7 +234,7 @@ impl ExtraSettings {
             }
         }
         if let Some(cost) = self.bcrypt_cost.filter(|cost| *cost != u32::from(nearest_cost(*cost))) {
-            return Err(format!("--bcrypt-cost is {cost} (expected {LEAST_COST} to {MOST_COST})"));
+            return Err(format!("--bcrypt-cost is {cost} (expected {MIN_COST} to {MAX_COST})"));
         }
         let zeros = [
             ("memory-limit", self.memory_limit.is_some_and(|limit| limit.bytes() == 0)),

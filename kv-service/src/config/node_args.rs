@@ -11,10 +11,10 @@ use super::{
     Config, ConfigError, ExtraSettings, LogFormat, NetworkConfig, NodeConfig, RunArgs, Settings, effective,
     etcd,
 };
-use crate::node::remedies::Words;
+use crate::node::remedies::RemedyTexts;
 
 /// The smallest quota, in bytes. The store counts this many bytes for each key, in addition to its length.
-const LEAST_QUOTA: u64 = 100;
+const MIN_QUOTA: u64 = 100;
 
 #[derive(Debug)]
 pub(crate) struct NodeArgs {
@@ -92,8 +92,8 @@ impl NodeArgs {
     }
 
     /// The commands that remedies in error messages should name.
-    pub(crate) const fn words(&self) -> &'static Words {
-        if self.extra.etcd_membership { Words::ETCD } else { Words::KVD }
+    pub(crate) const fn words(&self) -> &'static RemedyTexts {
+        if self.extra.etcd_membership { RemedyTexts::ETCD } else { RemedyTexts::KVD }
     }
 
     pub(crate) fn warnings(&self, sources: &Sources) -> Vec<String> {
@@ -130,7 +130,7 @@ pub(super) fn check(
 /// Only the binary refuses a useless quota: a test that embeds a node may want one.
 fn combine(settings: Settings, extra: &ExtraSettings) -> Result<Config, String> {
     let quota = settings.quota.bytes();
-    if quota < LEAST_QUOTA {
+    if quota < MIN_QUOTA {
         let example = if quota == 0 { 8 } else { quota };
         return Err(format!(
             "--quota is {quota} bytes, which is too small for one key (expected a size with a unit, such as \

@@ -11,7 +11,7 @@ use crate::backup::{BackupError, salvage};
 use crate::config::ListenError;
 use crate::layout::Contents;
 use crate::node::StartError;
-use crate::node::remedies::Words;
+use crate::node::remedies::RemedyTexts;
 
 /// The reason why a node failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,11 @@ pub enum RunError {
 
 /// Returns the message of an error, with a remedy that names the commands in `words`. `input` is the path that the
 /// failed command has read.
-pub(crate) fn explain(error: &(dyn Error + 'static), words: &'static Words, input: Option<&Path>) -> String {
+pub(crate) fn explain(
+    error: &(dyn Error + 'static),
+    words: &'static RemedyTexts,
+    input: Option<&Path>,
+) -> String {
     let message = in_words(error, words);
     match input.filter(|path| matches!(Contents::of(path), Contents::Flat | Contents::Nested)) {
         Some(dir) if is_corruption(error) => format!("{message}. {}", salvage::advice(dir)),
@@ -65,7 +69,7 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
         || error.downcast_ref().is_some_and(RecoverError::is_corruption)
 }
 
-fn in_words(error: &(dyn Error + 'static), words: &'static Words) -> String {
+fn in_words(error: &(dyn Error + 'static), words: &'static RemedyTexts) -> String {
     if let Some(RunError::Start(start)) = error.downcast_ref()
         && let StartError::Folder(folder) = &**start
     {

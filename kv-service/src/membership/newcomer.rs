@@ -13,7 +13,9 @@ use super::claim::claim;
 use super::restored::Seed;
 use crate::config::Profile;
 use crate::node::StartError;
-use crate::node::bootstrap::{Contacts, Decision, Facts, Folder, Herald, Introduction, Note, Origin, decide};
+use crate::node::bootstrap::{
+    Contacts, Decision, Facts, Folder, Introduction, Note, Origin, WaitLogger, decide,
+};
 use crate::node::data_folder::{DataFolder, Peers, error_sinks};
 
 /// A starting node, with its peer port.
@@ -83,12 +85,12 @@ impl<F: Fs> Start<'_, F> {
             Folder::Restored { .. } => Origin::Restore,
             _ => Origin::Flags,
         };
-        let mut herald = Herald::new(self.note, words, origin);
+        let mut wait_logger = WaitLogger::new(self.note, words, origin);
         let decided = async {
             loop {
                 match decide(Facts { rules, own, folder, answers: &contacts.answers, waited: Duration::ZERO })
                 {
-                    Decision::Wait(reason) => herald.tell(reason),
+                    Decision::Wait(reason) => wait_logger.tell(reason),
                     Decision::Refuse(objection) => return Err(objection.into_error(dir, words)),
                     decision => return Ok(decision),
                 }

@@ -5,7 +5,7 @@ use raft_net::Local;
 use super::roster::{Applicant, Port};
 use crate::config::Profile;
 use crate::node::bootstrap::{Rules, Statement};
-use crate::node::remedies::Words;
+use crate::node::remedies::RemedyTexts;
 use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
 
 /// The token of etcd's nodes that have none of their own.
@@ -31,8 +31,8 @@ impl Profile {
         if self.is_like_etcd { Rules::ETCD } else { Rules::KVD }
     }
 
-    pub(crate) const fn words(&self) -> &'static Words {
-        if self.is_like_etcd { Words::ETCD } else { Words::KVD }
+    pub(crate) const fn words(&self) -> &'static RemedyTexts {
+        if self.is_like_etcd { RemedyTexts::ETCD } else { RemedyTexts::KVD }
     }
 
     /// Adds the token to the greetings of a node.

@@ -20,14 +20,14 @@ use crate::limits::affordable_workers;
 const PAGE_KIBIBYTES: c_long = 64;
 
 /// A worker that was busy for less has touched few pages, and trimming would cost more than its work.
-const LEAST_BUSY_TIME: Duration = Duration::from_micros(100);
+const MIN_BUSY_TIME: Duration = Duration::from_micros(100);
 
 /// Makes each worker release its empty pages before it sleeps. For more workers than the memory affords.
 pub(crate) fn trim_idle_workers(workers: &mut Builder) {
     thread_local!(static WOKEN_AT: Cell<Instant> = Cell::new(Instant::now()));
     workers.on_thread_unpark(|| WOKEN_AT.set(Instant::now()));
     workers.on_thread_park(|| {
-        if WOKEN_AT.get().elapsed() >= LEAST_BUSY_TIME {
+        if WOKEN_AT.get().elapsed() >= MIN_BUSY_TIME {
             mimalloc::collect(false);
         }
     });

@@ -7,7 +7,7 @@ use raft_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// A member outside the majority gets less history for its sake, but no less than this.
-const LEAST_HISTORY_BYTES: u64 = 16 << 20;
+const MIN_HISTORY_BYTES: u64 = 16 << 20;
 
 /// What a member tells the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ impl Reports {
     pub(crate) fn ceiling(&self, members: &Configuration, live: u64) -> u64 {
         let capacities = members.quorum().voters().into_iter().map(|id| self.capacity(id));
         let for_history =
-            capacities.filter(|size| *size > live).map(|size| size.max(live + LEAST_HISTORY_BYTES));
+            capacities.filter(|size| *size > live).map(|size| size.max(live + MIN_HISTORY_BYTES));
         for_history.fold(self.of_majority(members), u64::min)
     }
 

@@ -11,11 +11,11 @@ use super::system::{Cgroup, Charges};
 use super::{Limit, Memory, system};
 
 /// The longest and the shortest time between two measurements.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 /// No node takes memory faster. So the next measurement comes before the free memory is used up.
-const MOST_BYTES_PER_MICROSECOND: u64 = 2000;
+const MAX_BYTES_PER_MICROSECOND: u64 = 2000;
 
 /// The time between two readings of the limit.
 const LIMIT_PAUSE: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ impl Memory {
                 // A waiting write ends the pause early.
                 let parked_at = Instant::now();
                 thread::park_timeout(pause);
-                sleep(SHORTEST_PAUSE.saturating_sub(parked_at.elapsed()));
+                sleep(MIN_PAUSE.saturating_sub(parked_at.elapsed()));
             }
         })?;
         self.monitor.get_or_init(|| thread.thread().clone());
@@ -71,7 +71,7 @@ impl Monitor {
             measured.map_or(0, |reading| reading.for_writes(memory.of_members.load(Relaxed)))
         });
         // If the measurement fails, the earlier figures stay.
-        let Some(reading) = measured else { return LONGEST_PAUSE / 10 };
+        let Some(reading) = measured else { return MAX_PAUSE / 10 };
         let copies = &memory.activity.copies;
         copies.set_available(reading.for_copies(copies.kept()));
         memory.activity.memory.set_free(reading.for_entries(copies.kept()));
@@ -91,10 +91,10 @@ impl Monitor {
         }
         self.allocator.follow(&reading);
         if has_waiters {
-            return 2 * SHORTEST_PAUSE;
+            return 2 * MIN_PAUSE;
         }
         let left = reading.limit.saturating_sub(reading.resident + reading.other_processes);
-        Duration::from_micros(left / MOST_BYTES_PER_MICROSECOND).clamp(2 * SHORTEST_PAUSE, LONGEST_PAUSE)
+        Duration::from_micros(left / MAX_BYTES_PER_MICROSECOND).clamp(2 * MIN_PAUSE, MAX_PAUSE)
     }
 
     fn follow_limit(&mut self, memory: &Memory) {

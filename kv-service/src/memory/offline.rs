@@ -19,23 +19,23 @@ const MIB: u64 = 1 << 20;
 const OWN_RESERVE_BYTES: u64 = 12 * MIB;
 
 /// The other processes in the container can still double their memory, up to this growth.
-const MOST_OTHERS_RESERVE_BYTES: u64 = 24 * MIB;
+const MAX_OTHERS_RESERVE_BYTES: u64 = 24 * MIB;
 
 /// A byte of a backup takes less memory than this, even if all keys are empty.
-const MOST_MEMORY_PER_BYTE: u64 = 16;
+const MAX_MEMORY_PER_BYTE: u64 = 16;
 
 /// The least input between two measurements, and before the first one.
-const LEAST_STEP_BYTES: u64 = 64 << 10;
+const MIN_STEP_BYTES: u64 = 64 << 10;
 
 /// The most, because the other processes grow too.
-const MOST_STEP_BYTES: u64 = 4 * MIB;
+const MAX_STEP_BYTES: u64 = 4 * MIB;
 
 /// A command does not fit into its container.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error(
     "this command needs about {} MiB of memory, but its container has {} MiB left; nothing was changed: raise the \
      memory limit, or use another container",
-    (.needed.max(.left) + OWN_RESERVE_BYTES + MOST_OTHERS_RESERVE_BYTES) / MIB,
+    (.needed.max(.left) + OWN_RESERVE_BYTES + MAX_OTHERS_RESERVE_BYTES) / MIB,
     (.left + .reserve) / MIB
 )]
 pub(crate) struct Shortage {
@@ -78,7 +78,7 @@ impl Allowance {
             cgroup,
             input: Cell::new(input_bytes),
             consumed: Cell::new(0),
-            measure_at: Cell::new(LEAST_STEP_BYTES),
+            measure_at: Cell::new(MIN_STEP_BYTES),
             shortage: Cell::new(None),
         }
     }
@@ -87,7 +87,7 @@ impl Allowance {
     pub(crate) fn restart(&self, input_bytes: u64) {
         self.input.set(input_bytes);
         self.consumed.set(0);
-        self.measure_at.set(LEAST_STEP_BYTES);
+        self.measure_at.set(MIN_STEP_BYTES);
     }
 
     /// Call this before `bytes` of the input become a part of the store.
@@ -95,8 +95,8 @@ impl Allowance {
         self.verdict()?;
         let consumed = self.consumed.get() + bytes;
         if consumed >= self.measure_at.get() {
-            let step = self.reserve(bytes)? / MOST_MEMORY_PER_BYTE;
-            self.measure_at.set(consumed + step.clamp(LEAST_STEP_BYTES, MOST_STEP_BYTES));
+            let step = self.reserve(bytes)? / MAX_MEMORY_PER_BYTE;
+            self.measure_at.set(consumed + step.clamp(MIN_STEP_BYTES, MAX_STEP_BYTES));
         }
         self.consumed.set(consumed);
         Ok(())
@@ -108,7 +108,7 @@ impl Allowance {
             return Ok(());
         }
         let tombstones = store.deletion_bytes_of(block);
-        if tombstones >= LEAST_STEP_BYTES {
+        if tombstones >= MIN_STEP_BYTES {
             self.reserve(tombstones)?;
         }
         self.consume(block.entries().map(|entry| entry.payload.len() as u64).sum())
@@ -138,7 +138,7 @@ impl Allowance {
         let charges = cgroup.charges();
         let others = charges.anonymous.saturating_sub(own);
         let unused = cgroup.capacity().saturating_sub(others + charges.tmpfs + charges.sockets);
-        let reserve = unused.min(OWN_RESERVE_BYTES + others.min(MOST_OTHERS_RESERVE_BYTES));
+        let reserve = unused.min(OWN_RESERVE_BYTES + others.min(MAX_OTHERS_RESERVE_BYTES));
         let left = unused - reserve;
         if left < own + system::HUGE_PAGE_BYTES {
             system::disable_huge_pages();

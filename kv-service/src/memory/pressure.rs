@@ -25,8 +25,8 @@ const IDLE_BYTES: u64 = 16 * MIB;
 
 /// The assumed memory for 100 further bytes of the store lies between these bounds. The allocator rounds sizes up by at
 /// most a quarter. The costliest data are empty keys: 100 bytes in the quota, and 144 more reserved for their deletion.
-const LEAST_COST_PERCENT: u64 = 125;
-const MOST_COST_PERCENT: u64 = 250;
+const MIN_COST_PERCENT: u64 = 125;
+const MAX_COST_PERCENT: u64 = 250;
 
 /// The stack and the partly used pages of a worker that [caches nothing](super::allocator).
 const WORKER_BYTES: u64 = MIB / 2;
@@ -67,7 +67,7 @@ const fn limit_for(used: u64) -> u64 {
 
 /// The most memory that this many bytes of a store take.
 pub(crate) const fn allocated(store_bytes: u64) -> u64 {
-    (store_bytes / 100).saturating_mul(LEAST_COST_PERCENT)
+    (store_bytes / 100).saturating_mul(MIN_COST_PERCENT)
 }
 
 /// Estimates the limit with which a node accepts writes to this store.
@@ -86,7 +86,7 @@ pub(crate) const fn can_serve(limit: u64, store: Footprint) -> bool {
 
 /// Estimates the memory after `remaining` more bytes of snapshots and entries, if `loaded` bytes have taken `used`.
 pub(super) fn extrapolate(used: u64, loaded: u64, remaining: u64) -> u64 {
-    let percent = (100 * used / loaded.max(MIB)).max(LEAST_COST_PERCENT);
+    let percent = (100 * used / loaded.max(MIB)).max(MIN_COST_PERCENT);
     used.saturating_add((remaining / 100).saturating_mul(percent))
 }
 
@@ -130,7 +130,7 @@ impl Reading {
     pub(super) fn capacity(&self) -> u64 {
         let size = self.store.size();
         let measured = 100 * (self.of_store() + self.store.deletion) / size.max(BASE_BYTES);
-        let mut percent = measured.clamp(LEAST_COST_PERCENT, MOST_COST_PERCENT);
+        let mut percent = measured.clamp(MIN_COST_PERCENT, MAX_COST_PERCENT);
         if self.has_data_on_tmpfs {
             percent += 100 * COPIES_ON_DISK;
         }

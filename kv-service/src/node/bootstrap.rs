@@ -24,7 +24,7 @@ use raft_net::{Local, Peers};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::remedies::Words;
+use super::remedies::RemedyTexts;
 pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, Reservation};
 pub(crate) use decision::{Decision, Facts, Folder, LONE_FOUNDER_WAIT, decide};
 pub(crate) use introduction::{Introduction, Statement};
@@ -47,7 +47,7 @@ pub(crate) type Note = watch::Sender<Option<String>>;
 /// A running node without a cluster.
 pub(crate) struct Newcomer {
     pub(crate) rules: Rules,
-    pub(crate) words: &'static Words,
+    pub(crate) words: &'static RemedyTexts,
     pub(crate) local: Local,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) peers: Peers,
@@ -65,7 +65,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: Node
     let began = Instant::now();
     let mut contacts = Contacts::new(&connector, &local, own.others().cloned().collect());
     let mut observed = node.observe();
-    let mut herald = Herald::new(note, words, Origin::Flags);
+    let mut wait_logger = WaitLogger::new(note, words, Origin::Flags);
     let mut first_caller = None;
     loop {
         // A caller counts even after its calls have ended, because they also end when its cluster removes the member.
@@ -73,7 +73,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: Node
         let caller = first_caller.as_ref().map(|first| (&first.caller, first.cluster_id, first.expected));
         let folder = Folder::Identified { creates_at_once, caller };
         match decide(Facts { rules, own, folder, answers: &contacts.answers, waited: began.elapsed() }) {
-            Decision::Wait(reason) => herald.tell(reason),
+            Decision::Wait(reason) => wait_logger.tell(reason),
             Decision::Found(configuration) => found(&node, configuration).await,
             Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {
                 unreachable!("the node already runs")
@@ -108,16 +108,16 @@ async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configurati
 }
 
 /// Logs why this node waits: each time the reason changes, and again at intervals. Dropping it clears the note.
-pub(crate) struct Herald<'a> {
+pub(crate) struct WaitLogger<'a> {
     note: &'a Note,
-    words: &'a Words,
+    words: &'a RemedyTexts,
     origin: Origin,
     began: Instant,
     last: Option<(Reason, Instant)>,
 }
 
-impl<'a> Herald<'a> {
-    pub(crate) fn new(note: &'a Note, words: &'a Words, origin: Origin) -> Self {
+impl<'a> WaitLogger<'a> {
+    pub(crate) fn new(note: &'a Note, words: &'a RemedyTexts, origin: Origin) -> Self {
         Self { note, words, origin, began: Instant::now(), last: None }
     }
 
@@ -143,7 +143,7 @@ impl<'a> Herald<'a> {
     }
 }
 
-impl Drop for Herald<'_> {
+impl Drop for WaitLogger<'_> {
     fn drop(&mut self) {
         self.note.send_replace(None);
     }

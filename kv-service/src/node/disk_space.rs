@@ -37,7 +37,7 @@ const AMPLE_BYTES: u64 = 4 << 30;
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 
 /// The maximum time by which transfers to peers delay a snapshot that is taken to free space.
-const LONGEST_DELAY: Duration = Duration::from_secs(600);
+const MAX_DELAY: Duration = Duration::from_secs(600);
 
 /// The disk space that the log leaves free while the node waits for the replacement of a lost
 /// snapshot. The size of the replacement is unknown, so this value is a guess. If more than this is
@@ -155,7 +155,7 @@ impl Pace {
         if demand.is_receiving {
             self.abandoned_at = now + SNAPSHOT_PAUSE;
         }
-        let latest = self.next_at + LONGEST_DELAY;
+        let latest = self.next_at + MAX_DELAY;
         let due_at = match demand {
             Demand { is_full: false, is_urgent: false, .. } => {
                 self.next_at = self.next_at.max(now);

@@ -24,7 +24,7 @@ pub(crate) const LEFT_BEHIND: &str = "\
     node in --join, and add it with kvctl member add";
 
 /// The settings and the commands that an operator uses.
-pub(crate) struct Words {
+pub(crate) struct RemedyTexts {
     pub(crate) list: &'static str,
     pub(crate) list_noun: &'static str,
     pub(crate) address: &'static str,
@@ -44,7 +44,7 @@ pub(crate) struct Words {
     pub(crate) create_at_once: &'static str,
 }
 
-impl Words {
+impl RemedyTexts {
     /// `kvd run` and `kvctl`.
     pub(crate) const KVD: &Self = &Self {
         list: "--join",

@@ -25,7 +25,7 @@ use super::tags::Tags;
 use super::{ExtraOptions, Options, Replica, recovery, streams, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
 use crate::node::data_folder::{DataFolder, FORMAT, Peers};
-use crate::node::remedies::Words;
+use crate::node::remedies::RemedyTexts;
 use crate::node::wiring::{Connected, Wired};
 use crate::node::{Host, Os, StartError, calls, disk_space, promise};
 
@@ -129,7 +129,7 @@ impl<M: StateMachine> Replica<M> {
         let Proposer { node, forwarder, .. } = &self.proposer;
         let newcomer = Newcomer {
             rules: Rules::LIBRARY,
-            words: Words::LIBRARY,
+            words: RemedyTexts::LIBRARY,
             local: self.local.clone(),
             connector: Arc::clone(&self.connector),
             peers: forwarder.calls.peers().clone(),
@@ -143,7 +143,7 @@ impl<M: StateMachine> Replica<M> {
             observed: node.observe(),
             election_timeout: forwarder.election_timeout,
             files: self.folder.side_files(),
-            words: Words::LIBRARY,
+            words: RemedyTexts::LIBRARY,
             learner: self.health.learner.clone(),
         };
         let node = node.clone();
@@ -154,7 +154,7 @@ impl<M: StateMachine> Replica<M> {
                 bootstrap::join_cluster(newcomer, node.clone(), &note).await;
             }
             note.send_replace(tokio::select! {
-                ended = search.run() => folder.upgrade().map(|folder| ended.record(&folder, Words::LIBRARY)),
+                ended = search.run() => folder.upgrade().map(|folder| ended.record(&folder, RemedyTexts::LIBRARY)),
                 reason = versions.follow() => reason,
             });
             node.shutdown().await;
@@ -247,8 +247,15 @@ async fn prepare(
     if has_retyped_text {
         Proof::discard_if_text_sensitive(&folder.side_files());
     }
-    bootstrap::resume(&folder, members.as_ref(), &mut local, Rules::LIBRARY, Words::LIBRARY, &connector)
-        .await?;
+    bootstrap::resume(
+        &folder,
+        members.as_ref(),
+        &mut local,
+        Rules::LIBRARY,
+        RemedyTexts::LIBRARY,
+        &connector,
+    )
+    .await?;
     folder.add_format(FORMAT)?;
     promise::outlast_earlier(&folder.side_files(), &raft).await;
     let connected = Connected {

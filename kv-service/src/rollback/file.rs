@@ -21,7 +21,7 @@ const MAGIC: &str = "kvd rollback export ";
 const VERSION: &str = "1\n";
 
 /// Limits the memory that a file of another kind can take.
-const LONGEST_LINE: u64 = 16 << 20;
+const MAX_LINE: u64 = 16 << 20;
 
 const CORRUPT: &str = "the export is truncated or corrupt: copy it again";
 
@@ -103,7 +103,7 @@ fn read(mut input: impl BufRead + Seek) -> io::Result<(Header, u64)> {
 
 fn read_line(input: impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
-    Read::take(input, LONGEST_LINE).read_until(b'\n', &mut line)?;
+    Read::take(input, MAX_LINE).read_until(b'\n', &mut line)?;
     Ok(line)
 }
 

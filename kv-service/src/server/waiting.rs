@@ -121,9 +121,9 @@ async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Resu
     const PREFACE_BYTES: usize = 24;
     const FRAME_HEAD_BYTES: usize = 9;
     const HEADERS: u8 = 1;
-    const MOST_BYTES: usize = 4 << 10;
+    const MAX_BYTES: usize = 4 << 10;
     let mut frame = PREFACE_BYTES;
-    while frame < MOST_BYTES {
+    while frame < MAX_BYTES {
         match bytes.get(frame..frame + FRAME_HEAD_BYTES) {
             Some([_, _, _, HEADERS, ..]) => return Ok(()),
             Some(head) => {

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
-use eviction::{Lack, Stalled};
+use eviction::{Shortfall, Stalled};
 use pressure::Pressure;
 pub(crate) use windows::WindowGrant;
 
@@ -108,7 +108,7 @@ pub(crate) struct Budget {
     /// Notified when an account does not get the memory that it asks for.
     shortage: Notify,
     /// What the connections that have closed were lacking: for a call, and for [`Use::Open`].
-    left_lacking: [Lack; 2],
+    left_lacking: [Shortfall; 2],
     evictions: AtomicU64,
 }
 
@@ -120,8 +120,8 @@ pub(crate) struct Account {
     held: Counters,
     /// The total of the bytes that the client has sent and read.
     transferred: AtomicUsize,
-    lacks_for_calls: Lack,
-    lacks_for_open: Lack,
+    lacks_for_calls: Shortfall,
+    lacks_for_open: Shortfall,
     /// The requests that the node has stopped reading until it has memory for them.
     delayed_requests: AtomicUsize,
     /// The reads that were refused for lack of memory, and that the node is retrying.
@@ -201,8 +201,8 @@ impl Budget {
             id: self.last_id.fetch_add(1, Relaxed),
             held: Counters::default(),
             transferred: AtomicUsize::new(0),
-            lacks_for_calls: Lack::default(),
-            lacks_for_open: Lack::default(),
+            lacks_for_calls: Shortfall::default(),
+            lacks_for_open: Shortfall::default(),
             delayed_requests: AtomicUsize::new(0),
             retried_reads: AtomicUsize::new(0),
             polling: Semaphore::new(1),

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::peers::PeerRequest;
-use super::{Parts, Service, Told};
+use super::{Parts, Service, StatusMessage};
 use crate::limits::guards::{DIVERGENCE_BACKOFF, FIRST_HASH_CHECK_DELAY, HASH_CHECK_INTERVAL};
 use crate::node::data_folder::SmallFile;
 use crate::store::{Alarm, AlarmKind};
@@ -124,7 +124,7 @@ impl Service {
         let hashes = Hashes::of(others.iter().map(|told| &told.report.status).chain([&own]));
         let before = self.divergence.found().clone();
         let refusing = others.iter().filter(|told| told.fitness.as_ref().is_some_and(|it| it.has_diverged));
-        let mut refusing: Vec<_> = refusing.filter_map(Told::id).collect();
+        let mut refusing: Vec<_> = refusing.filter_map(StatusMessage::id).collect();
         refusing.sort_unstable();
         let mut found = Found { has_difference: hashes.have_difference(), refusing, ..before.clone() };
         match hashes.verdict(self.parts.local.node_id, &members) {

@@ -12,11 +12,11 @@ use crate::memory::Reports;
 use crate::node::poller::Poller;
 
 /// The shortest and the longest time between two requests for the reports.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// No store grows faster.
-const MOST_BYTES_PER_MICROSECOND: u64 = 500;
+const MAX_BYTES_PER_MICROSECOND: u64 = 500;
 
 /// The pause between two attempts to hand over.
 const HAND_OVER_BACKOFF: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ impl Service {
             }
             if self.follows() {
                 memory.follow_members(u64::MAX, false);
-                poller.wait(SHORTEST_PAUSE, false).await;
+                poller.wait(MIN_PAUSE, false).await;
                 continue;
             }
             let answers = self.call_members(&PeerRequest::Memory).await.into_iter();
@@ -72,10 +72,7 @@ impl Service {
                 }
             }
             let left = memory.ceiling().saturating_sub(store.size());
-            sleep(
-                Duration::from_micros(left / MOST_BYTES_PER_MICROSECOND).clamp(SHORTEST_PAUSE, LONGEST_PAUSE),
-            )
-            .await;
+            sleep(Duration::from_micros(left / MAX_BYTES_PER_MICROSECOND).clamp(MIN_PAUSE, MAX_PAUSE)).await;
         }
     }
 

@@ -86,7 +86,7 @@ use request::Effect;
 pub(crate) use request::{Caller, Request, RequestContext};
 #[cfg(test)]
 pub(crate) use status::Fitness;
-pub(crate) use status::{Told, member_status};
+pub(crate) use status::{StatusMessage, member_status};
 use top::{LastScan, Load, SlowLog, Stage};
 pub(crate) use top::{Meter, Trace, Watching};
 

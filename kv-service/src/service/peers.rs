@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::reply::{Answered, CallId, Outlet, Reply};
-use super::{Caller, Request, RequestContext, Service, Told, Use, own_credentials};
+use super::{Caller, Request, RequestContext, Service, StatusMessage, Use, own_credentials};
 use crate::limits::top::PEER_COUNTS_TIMEOUT;
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
@@ -72,12 +72,12 @@ pub(super) fn decode_answer(Message { head, tail }: Message) -> Option<Answered>
     Some(Answered { revision, term, index, result, data: tail })
 }
 
-fn decode_status(answer: Message) -> Option<Told> {
+fn decode_status(answer: Message) -> Option<StatusMessage> {
     serde_json::from_slice(&decode_answer(answer)?.data).ok()
 }
 
 /// Requests the status of any node, over its peer port.
-pub(crate) async fn ask_status(stream: PeerStream) -> Option<Told> {
+pub(crate) async fn ask_status(stream: PeerStream) -> Option<StatusMessage> {
     decode_status(call_once(stream, &PeerRequest::Status.encode(Bytes::new()), PEER_STATUS_TIMEOUT).await?)
 }
 
@@ -261,7 +261,7 @@ impl Service {
     }
 
     /// Returns the status of each other member that answers in time.
-    pub(super) async fn ask_members(&self) -> Vec<Told> {
+    pub(super) async fn ask_members(&self) -> Vec<StatusMessage> {
         self.call_members(&PeerRequest::Status).await.into_iter().filter_map(decode_status).collect()
     }
 

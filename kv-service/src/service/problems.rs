@@ -4,7 +4,7 @@ use kv_client::protocol::{NodeProblem, Severity};
 
 use super::Service;
 use crate::node::health::{Problem, ProblemKind};
-use crate::node::remedies::{AWAIT_SNAPSHOT, Words};
+use crate::node::remedies::{AWAIT_SNAPSHOT, RemedyTexts};
 
 /// Released programs start the note of a node that never votes again with these words.
 pub(super) const LOST_LOG_END: &str = "the end of its log is lost";
@@ -54,7 +54,7 @@ const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
 }
 
 /// Returns why this running node cannot lead or cannot vote, or `None` if it can do both.
-fn storage_problem(raft: &raft_core::Status, words: &Words) -> Option<Problem> {
+fn storage_problem(raft: &raft_core::Status, words: &RemedyTexts) -> Option<Problem> {
     let corrupt = |text: String| Some(ProblemKind::CorruptStorage.with(text));
     if !raft.may_vote {
         return corrupt(format!("{LOST_LOG_END}, so the node never votes again: {}", words.replace));
@@ -78,10 +78,10 @@ mod tests {
     use raft_core::storage::Recovered;
     use raft_core::{LogIndex, NodeId, Options, Raft, Time};
 
-    use super::{Words, storage_problem};
+    use super::{RemedyTexts, storage_problem};
 
     fn ailment(raft: &raft_core::Status) -> Option<String> {
-        storage_problem(raft, Words::KVD).map(|problem| problem.message)
+        storage_problem(raft, RemedyTexts::KVD).map(|problem| problem.message)
     }
 
     #[test]

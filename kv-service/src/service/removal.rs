@@ -38,7 +38,7 @@ enum Removal {
     #[error(
         "this node is no longer a member of its cluster: {by} reports so, and no leader contacts this node"
     )]
-    Told { by: String },
+    StatusMessage { by: String },
 }
 
 /// The answer of another node to the question whether this node is a member.
@@ -77,7 +77,9 @@ pub(crate) async fn run(
                 .map(|why| format!("{why}. It does not vote or answer reads. Stop it, or {remedy}"));
             match &text {
                 // The start script of Bitnami's image waits for the words in parentheses.
-                Some(text) if profile.is_like_etcd && matches!(found, Some(Removal::Told { .. })) => {
+                Some(text)
+                    if profile.is_like_etcd && matches!(found, Some(Removal::StatusMessage { .. })) =>
+                {
                     tracing::warn!(
                         "{text} (for scripts: the member has been permanently removed from the cluster)"
                     );
@@ -189,7 +191,9 @@ impl Detector {
         let theirs = told.cluster_id.clone()?;
         let knows = theirs == cluster_id && told.leader_id.is_some() && told.term >= observation.term.0;
         let lists_it = told.members.iter().any(|member| member.node_id == own);
-        knows.then(|| if lists_it { Verdict::Member } else { Verdict::Removal(Removal::Told { by: by() }) })
+        knows.then(|| {
+            if lists_it { Verdict::Member } else { Verdict::Removal(Removal::StatusMessage { by: by() }) }
+        })
     }
 }
 

@@ -31,7 +31,7 @@ use crate::tasks::retention::{live_bytes, used_bytes};
 
 /// The status as it is sent. The released type has no fields for what only other nodes need, and ignores them.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Told {
+pub(crate) struct StatusMessage {
     #[serde(flatten)]
     pub(crate) report: NodeReport,
     /// `None` from release 0.1.3 and older ones.
@@ -48,7 +48,7 @@ pub(crate) struct Fitness {
     pub(crate) has_diverged: bool,
 }
 
-impl Told {
+impl StatusMessage {
     pub(super) fn id(&self) -> Option<NodeId> {
         parse_id(&self.report.status.node_id)
     }
@@ -164,7 +164,7 @@ impl Service {
     }
 
     /// Returns the status of the node, or `None` if the node has stopped.
-    pub(crate) async fn told(&self) -> Option<Told> {
+    pub(crate) async fn told(&self) -> Option<StatusMessage> {
         let status = self.parts.node.status().await?;
         let look = self.parts.node.read(Consistency::Serializable, store_status);
         let store = match timeout(STORE_STATUS_TIMEOUT, look).await {
@@ -188,7 +188,7 @@ impl Service {
             shared_settings: self.parts.shared_settings.clone(),
             ..self.node_status(&status, &observation)
         };
-        Some(Told { report: NodeReport::new(status, problems), fitness })
+        Some(StatusMessage { report: NodeReport::new(status, problems), fitness })
     }
 
     fn fitness(&self, raft: &raft_core::Status) -> Fitness {

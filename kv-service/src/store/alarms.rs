@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use kv_client::layout::Reader;
 
 /// The store ignores further alarms. A change of this limit needs a new cluster version.
-const MOST_ALARMS: usize = 64;
+const MAX_ALARMS: usize = 64;
 
 /// What an alarm reports. The numbers are part of the formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +59,7 @@ impl Alarms {
     pub(super) fn raise(&mut self, alarm: Alarm) {
         match self.search(alarm) {
             Ok(at) => self.0[at].is_automatic &= alarm.is_automatic,
-            Err(at) if self.0.len() < MOST_ALARMS => self.0.insert(at, alarm),
+            Err(at) if self.0.len() < MAX_ALARMS => self.0.insert(at, alarm),
             Err(_) => {}
         }
     }

@@ -12,7 +12,7 @@ use super::keys::Keys;
 use super::{Feed, Position};
 
 /// The maximum number of copies. It bounds the memory if the notifier cannot keep up with the writes.
-const MOST_COPIES: usize = 16;
+const MAX_COPIES: usize = 16;
 
 /// The copies of the history from before recent compactions. Clones share the same copies.
 #[derive(Clone, Debug, Default)]
@@ -74,7 +74,7 @@ impl Backlog {
         let mut state = self.state();
         let is_needed = |from| from < after.oldest_watchable() && from <= before.revision();
         let removes = before.history_start() < after.history_start();
-        if removes && state.needed_from.is_some_and(is_needed) && state.copies.len() < MOST_COPIES {
+        if removes && state.needed_from.is_some_and(is_needed) && state.copies.len() < MAX_COPIES {
             state.copies.push_back(before.only_history());
         }
     }

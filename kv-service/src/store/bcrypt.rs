@@ -10,8 +10,8 @@ use kv_client::command::PasswordHash;
 use subtle::ConstantTimeEq;
 
 /// Each step of the cost doubles the time of a check. This cost takes seconds, during which other logins wait.
-pub(crate) const MOST_COST: u8 = 16;
-pub(crate) const LEAST_COST: u8 = 4;
+pub(crate) const MAX_COST: u8 = 16;
+pub(crate) const MIN_COST: u8 = 4;
 
 /// The default of etcd.
 pub(crate) const USUAL_COST: u8 = 10;
@@ -37,7 +37,7 @@ pub(crate) fn parse(text: &[u8]) -> Option<PasswordHash> {
 
 /// Returns the supported cost that is nearest to `cost`.
 pub(crate) fn nearest_cost(cost: u32) -> u8 {
-    cost.clamp(LEAST_COST.into(), MOST_COST.into()) as u8
+    cost.clamp(MIN_COST.into(), MAX_COST.into()) as u8
 }
 
 /// The inverse of [`parse`].
@@ -63,7 +63,7 @@ fn calculate(password: &str, cost: u8, salt: [u8; 16]) -> [u8; 24] {
 }
 
 pub(crate) const fn is_bcrypt(hash: &PasswordHash) -> bool {
-    hash.iterations == 0 && matches!(hash.hash[RESULT_BYTES], LEAST_COST..=MOST_COST)
+    hash.iterations == 0 && matches!(hash.hash[RESULT_BYTES], MIN_COST..=MAX_COST)
 }
 
 /// Whether `hash` is the bcrypt hash of this password.

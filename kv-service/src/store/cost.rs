@@ -37,7 +37,7 @@ const SESSION_COST: u64 = 8;
 const WIDE_BYTES: usize = 16 << 10;
 
 /// One batch opens fewer sessions, and grants fewer leases, than this.
-const MOST_IN_BATCH: u64 = 2048;
+const MAX_IN_BATCH: u64 = 2048;
 
 /// The number of compacted changes that a compaction removes from memory, on the loop and on another thread.
 pub(super) const RELEASED_ON_LOOP: usize = 1024;
@@ -63,10 +63,10 @@ pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>, saves_access: bool) 
         Command::SetDeadlines { deadlines, .. } => deadlines.len() as u64,
         // The store searches a free id from the index on. Earlier entries of the batch can fill the gaps.
         Command::GrantLease { lease: 0, .. } => {
-            let end = entry.id.index.0 + 2 * LONG_COST + MOST_IN_BATCH;
+            let end = entry.id.index.0 + 2 * LONG_COST + MAX_IN_BATCH;
             keys.leases.iter_from(entry.id.index.0).take_while(|lease| lease.id < end).count() as u64 / 2
         }
-        Command::OpenSession if sessions + MOST_IN_BATCH >= MAX_SESSIONS => sessions / COMPARISONS_PER_COST,
+        Command::OpenSession if sessions + MAX_IN_BATCH >= MAX_SESSIONS => sessions / COMPARISONS_PER_COST,
         Command::OpenSession | Command::GrantLease { .. } => 1,
         Command::CloseSession { .. } => SESSION_COST,
         Command::EndSessions { .. } => (1 + sessions) * SESSION_COST,

@@ -109,10 +109,10 @@ pub const CHECKPOINT_INTERVAL: u64 = 256;
 pub const CHECKPOINTS_KEPT: usize = 64;
 
 /// A new cluster advances the revision and the log index of its data by at least this number.
-pub(crate) const LEAST_SKIPPED: u64 = 1_000_000_000;
+pub(crate) const MIN_SKIPPED: u64 = 1_000_000_000;
 
 /// The highest revision or log index that a restore or a recovery accepts. Clients store these numbers as `i64`.
-pub(crate) const MOST_COUNTED: u64 = 1 << 62;
+pub(crate) const MAX_COUNTED: u64 = 1 << 62;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use raft_core::types::{EntryId, LogIndex, Term};
 
 use super::alarms::Alarms;
 use super::transaction::{LongResults, MAX_WHOLE_BYTES, Rules};
-use super::{Access, LEAST_SKIPPED, Lease, Store};
+use super::{Access, Lease, MIN_SKIPPED, Store};
 
 /// The start of 2026. This program is younger, so a clock before it is wrong.
 pub(crate) const EARLIEST_MS: u64 = 1_767_225_600_000;
@@ -23,7 +23,7 @@ fn system_us() -> u64 {
 fn distance_to_clock(revision: u64, now_us: u64) -> u64 {
     let distance = now_us.saturating_sub(revision);
     let is_wrong = distance == 0 || now_us < EARLIEST_MS * 1000;
-    if is_wrong { distance.max(LEAST_SKIPPED) } else { distance }
+    if is_wrong { distance.max(MIN_SKIPPED) } else { distance }
 }
 
 impl Store {
@@ -49,7 +49,7 @@ impl Store {
     pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
         let revision = self.state.keys.revision();
         let count = bump.unwrap_or_else(|| distance_to_clock(revision, system_us()));
-        let skipped_indexes = if bump.is_some() { count.max(LEAST_SKIPPED) } else { count + LEAST_SKIPPED };
+        let skipped_indexes = if bump.is_some() { count.max(MIN_SKIPPED) } else { count + MIN_SKIPPED };
         self.replace_secret();
         self.state.alarms = Alarms::default();
         self.state.cluster_version = cluster_version;
@@ -69,7 +69,7 @@ impl Store {
         self.state.alarms = Alarms::default();
         self.state.cluster_version = cluster_version;
         // The ids of leases and sessions are log indexes, and must not repeat.
-        self.state.applied.0 += LEAST_SKIPPED;
+        self.state.applied.0 += MIN_SKIPPED;
         if skipped > 0 {
             self.state.skip_to(self.state.keys.revision() + skipped);
         }
@@ -112,7 +112,7 @@ mod tests {
     fn two_restores_soon_after_an_earlier_one_get_different_revisions() {
         let restored = EARLIEST_MS * 1000;
         assert_eq!([5, 6].map(|later| distance_to_clock(restored, restored + later)), [5, 6]);
-        assert_eq!(distance_to_clock(restored + 1, restored), LEAST_SKIPPED);
-        assert_eq!(distance_to_clock(7, 8), LEAST_SKIPPED);
+        assert_eq!(distance_to_clock(restored + 1, restored), MIN_SKIPPED);
+        assert_eq!(distance_to_clock(7, 8), MIN_SKIPPED);
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::plan::{Answer, Plan, Position, Report};
 use super::source::Source;
-use super::wire::{self, MOST_FRAME_BYTES, StateStream};
+use super::wire::{self, MAX_FRAME_BYTES, StateStream};
 use super::{checks, on_own_thread};
 use crate::backup::etcd::folder::Member;
 use crate::config::TakeoverConfig;
@@ -32,7 +32,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONVERSION_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// With more open connections, further callers wait in the backlog.
-const MOST_CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -66,7 +66,7 @@ impl Server {
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
-            if connections.len() >= MOST_CONNECTIONS {
+            if connections.len() >= MAX_CONNECTIONS {
                 connections.join_next().await;
             }
             match listener.accept().await {
@@ -115,7 +115,7 @@ impl Server {
         let Ok(Loaded { store, .. }) = converted else { return Ok(()) };
         let stream = StateStream::new(stream);
         let send = move || {
-            let mut out = BufWriter::with_capacity(MOST_FRAME_BYTES, stream);
+            let mut out = BufWriter::with_capacity(MAX_FRAME_BYTES, stream);
             store.freeze().write_to(&mut out)?;
             out.flush()?;
             out.get_mut().finish()

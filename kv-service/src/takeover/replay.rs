@@ -21,7 +21,7 @@ use crate::server::admitted_transaction;
 use crate::store::Store;
 
 /// etcd refuses a lease with a longer TTL.
-const MOST_LEASE_SECONDS: i64 = 9_000_000_000;
+const MAX_LEASE_SECONDS: i64 = 9_000_000_000;
 
 /// The fields of etcd's `InternalRaftRequest` that a replay understands.
 #[derive(Message)]
@@ -166,7 +166,7 @@ impl Replay<'_> {
     }
 
     fn grant(&mut self, request: &LeaseGrantRequest) -> Result<(), Uncertain> {
-        if self.has_alarm(AlarmType::Nospace) || request.ttl > MOST_LEASE_SECONDS || request.id == 0 {
+        if self.has_alarm(AlarmType::Nospace) || request.ttl > MAX_LEASE_SECONDS || request.id == 0 {
             return Ok(());
         }
         // etcd raises a shorter TTL to at least 2 s with its default timeouts.

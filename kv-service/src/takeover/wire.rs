@@ -20,7 +20,7 @@ use tokio::time::timeout;
 /// It ends with a line break, so that the HTTP server of etcd rejects it at once.
 const PREAMBLE: &[u8; 15] = b"kvd-takeover-1\n";
 
-pub(super) const MOST_FRAME_BYTES: usize = 256 << 10;
+pub(super) const MAX_FRAME_BYTES: usize = 256 << 10;
 
 /// A transfer fails if one frame takes longer.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ async fn write_frame(stream: &mut BoxStream, bytes: &[u8]) -> io::Result<()> {
 async fn read_frame(stream: &mut BoxStream) -> io::Result<Vec<u8>> {
     let length = stream.read_u32_le().await? as usize;
     let checksum = stream.read_u32_le().await?;
-    if length > MOST_FRAME_BYTES {
+    if length > MAX_FRAME_BYTES {
         return Err(io::Error::new(ErrorKind::InvalidData, "a frame is too long"));
     }
     let mut bytes = vec![0; length];
@@ -85,7 +85,7 @@ impl StateStream {
 
 impl Write for StateStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let length = bytes.len().min(MOST_FRAME_BYTES);
+        let length = bytes.len().min(MAX_FRAME_BYTES);
         if length > 0 {
             self.send(&bytes[..length])?;
         }

@@ -19,7 +19,7 @@ use crate::store::Stats;
 
 /// After a compaction, the history still exceeds the 16 MiB of writes that can be in flight, so a prompt watch gets them.
 /// The smallest nodes give it only half of their capacity.
-const LEAST_SHARE_BYTES: u64 = 24 << 20;
+const MIN_SHARE_BYTES: u64 = 24 << 20;
 
 /// The time between two log lines that say that memory decides the retention.
 const REMINDER: Duration = Duration::from_secs(24 * 3600);
@@ -73,7 +73,7 @@ impl HistorySize {
     }
 
     fn share(&self, stats: &Stats) -> u64 {
-        let least = LEAST_SHARE_BYTES.min(self.ceiling / 2);
+        let least = MIN_SHARE_BYTES.min(self.ceiling / 2);
         (self.ceiling.saturating_sub(live_bytes(stats)) / 8 * 3).max(least)
     }
 

@@ -29,16 +29,16 @@ use crate::store::{KEY_BYTES, Stats, Store};
 
 /// The longest and the shortest time between two measurements of the store.
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
-const LEAST_PAUSE: Duration = Duration::from_millis(5);
+const MIN_PAUSE: Duration = Duration::from_millis(5);
 
 /// No store grows faster. So the next measurement comes before the store can exceed its quota by much.
-const MOST_BYTES_PER_MICROSECOND: u64 = 500;
+const MAX_BYTES_PER_MICROSECOND: u64 = 500;
 
 /// From this size on, an idle store frees its compacted revisions without pauses.
 const MUCH_COMPACTED_BYTES: u64 = 16 << 20;
 
 /// The share of the copies of the store in a small quota.
-const LEAST_COPY_BYTES: u64 = 16 << 20;
+const MIN_COPY_BYTES: u64 = 16 << 20;
 
 /// The time between two compactions by number of revisions, as in etcd. With shorter pauses, a small number would abort
 /// the scans and watches of a busy store.
@@ -124,7 +124,7 @@ pub(crate) async fn run(
     let mut size = HistorySize::new(deleted_stay, Instant::now());
     let observed = node.observe();
     let mut poller = Poller::new(&node);
-    memory.activity().copies.set_share(LEAST_COPY_BYTES.max(limits.quota / 4));
+    memory.activity().copies.set_share(MIN_COPY_BYTES.max(limits.quota / 4));
     let (mut checked_at, mut revision) = (Instant::now(), 0);
     loop {
         let (leads, term, lacks_room) = {
@@ -154,7 +154,7 @@ pub(crate) async fn run(
         }
         let is_changing = std::mem::replace(&mut revision, stats.revision) != stats.revision;
         let pause = match leads && !lacks_room {
-            true if follows && !is_final => LEAST_PAUSE,
+            true if follows && !is_final => MIN_PAUSE,
             true => pause(limits.quota.min(size.tolerated(&stats)), &stats, is_changing),
             false => PAUSE,
         };
@@ -210,9 +210,9 @@ async fn compact(
 /// The time until the leader's next measurement.
 fn pause(quota: u64, stats: &Stats, is_changing: bool) -> Duration {
     match is_changing {
-        true => Duration::from_micros(quota.saturating_sub(used_bytes(stats)) / MOST_BYTES_PER_MICROSECOND)
-            .clamp(LEAST_PAUSE, PAUSE),
-        false if stats.compacted_bytes >= MUCH_COMPACTED_BYTES => LEAST_PAUSE,
+        true => Duration::from_micros(quota.saturating_sub(used_bytes(stats)) / MAX_BYTES_PER_MICROSECOND)
+            .clamp(MIN_PAUSE, PAUSE),
+        false if stats.compacted_bytes >= MUCH_COMPACTED_BYTES => MIN_PAUSE,
         false => PAUSE,
     }
 }

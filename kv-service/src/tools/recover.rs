@@ -33,7 +33,7 @@ pub use crate::daemon::recovery::{Alive, RecoverError};
 use crate::layout;
 use crate::node::data_folder::{DataFolder, LOG, mint_cluster_id};
 use crate::node::network::Network;
-use crate::store::MOST_COUNTED;
+use crate::store::MAX_COUNTED;
 use crate::wall_clock::system_ms;
 
 /// A node that can continue as the only member of a new cluster, with its locked data folder.
@@ -117,7 +117,7 @@ impl Survivor {
     /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then
     /// run the command again. [`RecoverError::Bump`] if the revision would overflow.
     pub fn go_on(self) -> Result<Report, RecoverError> {
-        if let Some(bump) = self.bump.filter(|bump| *bump > MOST_COUNTED) {
+        if let Some(bump) = self.bump.filter(|bump| *bump > MAX_COUNTED) {
             return Err(RecoverError::Bump(bump));
         }
         self.examined.apply(&self.folder, self.bump)

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// In this time, the log gets at most [`MOST_LINES`] lines, and each refusal once. So a caller that repeats its
+/// In this time, the log gets at most [`MAX_LINES`] lines, and each refusal once. So a caller that repeats its
 /// attempt does not hide the others.
 const PERIOD: Duration = Duration::from_secs(30);
-const MOST_LINES: usize = 10;
+const MAX_LINES: usize = 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct RefusalLog(Mutex<Period>);
@@ -44,7 +44,7 @@ impl Period {
             self.end = Some(now + PERIOD);
             self.logged.clear();
         }
-        if self.logged.len() < MOST_LINES && self.logged.insert(refusal) {
+        if self.logged.len() < MAX_LINES && self.logged.insert(refusal) {
             return Some(mem::take(&mut self.omitted));
         }
         self.omitted += 1;
@@ -64,7 +64,7 @@ mod tests {
             [0, 0, 0, 1].map(|number| period.admit(refusal(number), now)),
             [Some(0), None, None, Some(2)]
         );
-        assert_eq!((2..100).filter_map(|number| period.admit(refusal(number), now)).count(), MOST_LINES - 2);
-        assert_eq!(period.admit(refusal(0), now + PERIOD), Some(100 - MOST_LINES as u64));
+        assert_eq!((2..100).filter_map(|number| period.admit(refusal(number), now)).count(), MAX_LINES - 2);
+        assert_eq!(period.admit(refusal(0), now + PERIOD), Some(100 - MAX_LINES as u64));
     }
 }

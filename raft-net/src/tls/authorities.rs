@@ -19,7 +19,7 @@ use super::signatures;
 use super::x509::{Certificate, Purpose};
 
 /// The most paths of one chain that the libraries validate.
-const MOST_VALIDATIONS: usize = 8;
+const MAX_VALIDATIONS: usize = 8;
 
 /// The extensions that may be critical, because the checks observe them or because they restrict nothing.
 const UNDERSTOOD: [ObjectIdentifier; 10] = [
@@ -83,7 +83,7 @@ impl Authorities {
                 first_flaw.get_or_insert(flaw);
                 continue;
             }
-            require(validations < MOST_VALIDATIONS, own, Reason::TooManyIssuers)?;
+            require(validations < MAX_VALIDATIONS, own, Reason::TooManyIssuers)?;
             validations += 1;
             let Err(flaw) = path.validate(now) else { return Ok(()) };
             first_flaw.get_or_insert(flaw);

@@ -10,10 +10,10 @@ use super::signatures;
 use super::x509::Certificate;
 
 /// The most intermediate certificates of a path. webpki has the same limit.
-const MOST_INTERMEDIATES: usize = 6;
+const MAX_INTERMEDIATES: usize = 6;
 
 /// The most signatures that one search checks. Go and webpki have the same limit.
-const MOST_CHECKS: usize = 100;
+const MAX_CHECKS: usize = 100;
 
 /// Certificates of which each has signed the previous one.
 pub(super) struct SignedPath<'a> {
@@ -45,7 +45,7 @@ impl<'a> Search<'a> {
 
     /// Whether the search has reached its limit before it has seen all paths.
     pub(super) fn is_cut_short(&self) -> bool {
-        self.checks == MOST_CHECKS && !self.pending.is_empty()
+        self.checks == MAX_CHECKS && !self.pending.is_empty()
     }
 
     /// The issuers that the sent certificates name, from the bottom, without any check. They explain why no path exists.
@@ -53,7 +53,7 @@ impl<'a> Search<'a> {
         let mut unused = self.candidates.clone();
         let mut issuers = Vec::new();
         let mut last = self.own;
-        while issuers.len() < MOST_INTERMEDIATES
+        while issuers.len() < MAX_INTERMEDIATES
             && let Some(at) = unused.iter().position(|issuer| last.names_as_issuer(issuer))
         {
             last = unused.remove(at);
@@ -64,7 +64,7 @@ impl<'a> Search<'a> {
 
     fn extend_below(&mut self, path: &[&'a Certificate]) {
         let issuer = path[path.len() - 1];
-        if path.len() <= MOST_INTERMEDIATES {
+        if path.len() <= MAX_INTERMEDIATES {
             for &below in self.candidates.iter().rev().filter(|below| below.names_as_issuer(issuer)) {
                 if !path.iter().any(|above| above.has_subject_and_key_of(below)) {
                     self.pending.push([path, &[below]].concat());
@@ -81,7 +81,7 @@ impl<'a> Iterator for Search<'a> {
     type Item = SignedPath<'a>;
 
     fn next(&mut self) -> Option<SignedPath<'a>> {
-        while self.checks < MOST_CHECKS {
+        while self.checks < MAX_CHECKS {
             let path = self.pending.pop()?;
             let last = path.len() - 1;
             self.checks += 1;
@@ -103,7 +103,7 @@ fn candidates(chain: &[Certificate]) -> Vec<&Certificate> {
     let mut unused: Vec<_> = chain[1..].iter().collect();
     let mut level = vec![&chain[0]];
     let mut named = Vec::new();
-    for _ in 0..MOST_INTERMEDIATES {
+    for _ in 0..MAX_INTERMEDIATES {
         level =
             unused.extract_if(.., |issuer| level.iter().any(|below| below.names_as_issuer(issuer))).collect();
         named.extend(&level);

@@ -27,7 +27,7 @@ use crate::transport::lineage::{Descent, Lineage};
 const CAUGHT_AFTER: Duration = Duration::from_millis(500);
 
 /// The most addresses of copies for one member. A further one replaces the oldest.
-const MOST_COPIES: usize = 16;
+const MAX_COPIES: usize = 16;
 
 /// What a transport has learned about members that have moved, and about copies of members. An application stores this
 /// value between restarts, see [`ExtraOptions::places`](crate::ExtraOptions::places).
@@ -323,7 +323,7 @@ impl Member {
 }
 
 fn push_bounded<T>(list: &mut Vec<T>, item: T) {
-    if list.len() >= MOST_COPIES {
+    if list.len() >= MAX_COPIES {
         list.remove(0);
     }
     list.push(item);

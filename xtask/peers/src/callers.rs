@@ -9,7 +9,7 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::workload::{LONGEST_LOG, Sample, Tally, command, median};
+use crate::workload::{MAX_LOG, Sample, Tally, command, median};
 
 /// A cluster that needs this much more than the planned time is stuck.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Three nodes with a leader.
 pub(crate) trait Cluster: Send + Sync + 'static {
     /// After this many writes, the measurement continues with a new cluster.
-    const MAX_WRITES: usize = LONGEST_LOG;
+    const MAX_WRITES: usize = MAX_LOG;
 
     /// Returns when the leader has applied the command. Panics if the write fails.
     fn write(&self, command: Vec<u8>) -> impl Future<Output = ()> + Send;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::callers::workers;
-use crate::workload::{COMMAND_BYTES, LONGEST_LOG, Sample, median};
+use crate::workload::{COMMAND_BYTES, MAX_LOG, Sample, median};
 
 const LOCK_FILE: &str = include_str!("../Cargo.lock");
 
@@ -198,7 +198,7 @@ pub(crate) fn print_table(rows: &[Row]) {
 
 pub(crate) fn print_method(turns: u32, turn: Duration) {
     let workers = workers();
-    let longest_log = grouped(LONGEST_LOG as f64);
+    let longest_log = grouped(MAX_LOG as f64);
     println!(
         "
 A ratio above 1 means that this library is faster. Each figure is the median of {turns} alternating turns of {turn:?}.

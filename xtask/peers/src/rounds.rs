@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::workload::{LONGEST_LOG, Sample, Tally, command};
+use crate::workload::{MAX_LOG, Sample, Tally, command};
 
 /// Reading the clock after each command would take a noticeable part of the time.
 const COMMANDS_PER_CLOCK_READING: usize = 1024;
@@ -27,7 +27,7 @@ pub(crate) fn measure<C: Cluster>(batch: usize, duration: Duration) -> Sample {
         let mut cluster = C::new();
         let mut proposed = Tally::default();
         let began = Instant::now();
-        while proposed.commands < LONGEST_LOG {
+        while proposed.commands < MAX_LOG {
             let numbers = proposed.commands..proposed.commands + batch;
             numbers.clone().for_each(|number| proposed.count(number));
             let applied = cluster.round(numbers.map(command));

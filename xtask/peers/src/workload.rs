@@ -8,10 +8,10 @@ pub(crate) const COMMAND_BYTES: usize = 256;
 
 /// No library takes snapshots or compacts its log in memory. To limit memory use, a measurement continues with a
 /// new cluster after this many commands.
-pub(crate) const LONGEST_LOG: usize = 100_000;
+pub(crate) const MAX_LOG: usize = 100_000;
 
 /// The logs in memory reserve this many entries, so that no measurement includes their reallocation.
-pub(crate) const LOG_CAPACITY: usize = LONGEST_LOG + 1024;
+pub(crate) const LOG_CAPACITY: usize = MAX_LOG + 1024;
 
 /// Short, because the check of each cluster waits for a heartbeat.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);

@@ -17,19 +17,19 @@ use crate::{build, command};
 
 const DEFAULT_NODES: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 7101;
-const MOST_NODES: u16 = 9;
+const MAX_NODES: u16 = 9;
 /// The default profile, which is made for a short build.
 const QUICK: &str = "quick";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Number of nodes [default: 3, or the nodes of the existing cluster]
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(MOST_NODES)))]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
     nodes: Option<u16>,
     /// Client port of n1; n2 uses the next one, and so on. Peer ports are 100 higher [default:
     /// 7101]
     #[arg(long, value_name = "PORT",
-          value_parser = clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PEER_PORT_OFFSET - MOST_NODES)))]
+          value_parser = clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PEER_PORT_OFFSET - MAX_NODES)))]
     base_port: Option<u16>,
     #[command(flatten)]
     location: Location,

@@ -19,8 +19,8 @@ use super::upgrade::last_release;
 use crate::scratch::{KillOnDrop, TemporaryFolder, free_addresses};
 use crate::{command, workspace};
 
-const MOST_LINES: usize = 50;
-const MOST_CRATES: usize = 60;
+const MAX_LINES: usize = 50;
+const MAX_CRATES: usize = 60;
 /// The number of payments. The leader is killed after a tenth of them.
 const PAYMENTS: u64 = 900;
 /// The time limit for each answer of the program.
@@ -34,14 +34,14 @@ pub(crate) fn run() -> Result<ExitCode> {
     let code = blocks(&guide, "rust src/main.rs");
     let program = code.first().context("docs/library.md has no program")?;
     let lines = program.lines().count();
-    ensure!(lines <= MOST_LINES, "the program has {lines} lines (expected at most {MOST_LINES})");
+    ensure!(lines <= MAX_LINES, "the program has {lines} lines (expected at most {MAX_LINES})");
 
     let bank =
         Crate::new("bank", &dependencies.replace("REPOSITORY", &format!("file://{}", root.display())))?;
     fs::write(bank.dir.join("src/main.rs"), program)?;
     command::run(&mut bank.cargo(["build"]))?;
     let crates = bank.count_dependencies()?;
-    ensure!(crates <= MOST_CRATES, "the program builds {crates} crates (expected at most {MOST_CRATES})");
+    ensure!(crates <= MAX_CRATES, "the program builds {crates} crates (expected at most {MAX_CRATES})");
     survive_a_killed_leader(&bank)?;
     share_a_port(&dependencies)?;
 

@@ -2,8 +2,8 @@
 
 use super::{Finding, Tree};
 
-const MOST_FILE_LINES: usize = 600;
-const MOST_FUNCTION_LINES: usize = 70;
+const MAX_FILE_LINES: usize = 600;
+const MAX_FUNCTION_LINES: usize = 70;
 
 /// Every Rust file can be split into tokens. The other rules ignore files for which this is not
 /// possible.
@@ -12,26 +12,25 @@ pub(crate) fn lexes(tree: &Tree) -> Vec<Finding> {
     broken.map(|file| Finding::new(&file.path, 1, "is not valid Rust; see the error of rustc")).collect()
 }
 
-/// Every file has at most [`MOST_FILE_LINES`] lines.
+/// Every file has at most [`MAX_FILE_LINES`] lines.
 pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
     let lengths = tree.rust().map(|(file, _)| (file, file.text.lines().count()));
-    let long = lengths.filter(|(_, lines)| *lines > MOST_FILE_LINES);
-    let what = |lines| {
-        format!("{lines} lines (at most {MOST_FILE_LINES}); move one of its concepts to its own file")
-    };
-    long.map(|(file, lines)| Finding::new(&file.path, MOST_FILE_LINES + 1, what(lines))).collect()
+    let long = lengths.filter(|(_, lines)| *lines > MAX_FILE_LINES);
+    let what =
+        |lines| format!("{lines} lines (at most {MAX_FILE_LINES}); move one of its concepts to its own file");
+    long.map(|(file, lines)| Finding::new(&file.path, MAX_FILE_LINES + 1, what(lines))).collect()
 }
 
-/// Every function has at most [`MOST_FUNCTION_LINES`] lines, from `fn` through the
+/// Every function has at most [`MAX_FUNCTION_LINES`] lines, from `fn` through the
 /// closing brace.
 pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust() {
         for function in &rust.functions {
             let lines = function.through - function.from + 1;
-            if lines > MOST_FUNCTION_LINES {
+            if lines > MAX_FUNCTION_LINES {
                 let what = format!(
-                    "{} has {lines} lines (at most {MOST_FUNCTION_LINES}); move its steps to functions",
+                    "{} has {lines} lines (at most {MAX_FUNCTION_LINES}); move its steps to functions",
                     function.name
                 );
                 findings.push(Finding::new(&file.path, function.from, what));

@@ -26,7 +26,7 @@ const HASH_BYTES: usize = 16;
 const DATES_BYTES: usize = 32;
 
 /// The number of objects that [`continues`] reads to find a command.
-const MOST_COMPARED: usize = 8;
+const MAX_COMPARED: usize = 8;
 
 /// States that the cluster had no later entry at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,7 +209,7 @@ pub(super) fn continues<'a>(
     mut other: impl FnMut(RangeInclusive<u64>) -> io::Result<Fingerprints>,
 ) -> io::Result<bool> {
     let mut has_compared = false;
-    for object in objects.take(MOST_COMPARED) {
+    for object in objects.take(MAX_COMPARED) {
         let theirs = other(object.first().unwrap_or(0)..=object.end.index)?;
         if !theirs.contains_key(&object.end.index) {
             break;

@@ -16,7 +16,7 @@ use crate::store::journal::Journal;
 pub(super) const MAX_LAG_TIME: Duration = Duration::from_secs(30);
 
 /// With more samples, the node drops every second one.
-const MOST_SAMPLES: usize = 1024;
+const MAX_SAMPLES: usize = 1024;
 
 /// The kinds of work, which fail separately.
 #[derive(Clone, Copy, Debug)]
@@ -96,7 +96,7 @@ impl Health {
         if index > state.unstored.back().map_or(state.stored, |(last, _)| *last) {
             state.unstored.push_back((index, Instant::now()));
         }
-        if state.unstored.len() > MOST_SAMPLES {
+        if state.unstored.len() > MAX_SAMPLES {
             // A merged sample has the later index and the earlier time, so the lag is never too low.
             let samples = state.unstored.make_contiguous().chunks(2);
             state.unstored = samples.map(|pair| (pair[pair.len() - 1].0, pair[0].1)).collect();

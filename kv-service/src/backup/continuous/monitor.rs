@@ -18,7 +18,7 @@ use super::shipping::Writer;
 use super::tail;
 use super::target::Target;
 use crate::store::journal::Moment;
-use crate::store::{LEAST_SKIPPED, Stats, Store};
+use crate::store::{MIN_SKIPPED, Stats, Store};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
@@ -157,7 +157,7 @@ pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
 /// Describes an older cluster with more data, if this one has started empty. That happens if all data folders were lost.
 fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<Option<String>> {
     // A restore and a recovery advance the index.
-    if stats.applied_index.0 >= LEAST_SKIPPED {
+    if stats.applied_index.0 >= MIN_SKIPPED {
         return Ok(None);
     }
     let since_ms =

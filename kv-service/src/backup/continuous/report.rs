@@ -17,7 +17,7 @@ use crate::store::journal::Moment;
 use crate::time::{Time, shown};
 
 /// Without `--max-age`, a chain may lack its first full backup for this long.
-const LONGEST_FIRST_FULL: Duration = Duration::from_secs(3600);
+const MAX_FIRST_FULL: Duration = Duration::from_secs(3600);
 
 /// How much of a target a report reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,8 +169,7 @@ pub(super) fn report(
             // While a young chain grows, its leader is working on the full backup.
             let began_ms = chain.objects.first().map_or(now_ms, |first| first.end.time_ms);
             has_proof |= chain.end().time_ms.abs_diff(now_ms) > SILENCE_MS
-                || Duration::from_millis(now_ms.saturating_sub(began_ms))
-                    > max_age.unwrap_or(LONGEST_FIRST_FULL);
+                || Duration::from_millis(now_ms.saturating_sub(began_ms)) > max_age.unwrap_or(MAX_FIRST_FULL);
         }
         clusters.entry(&chain.folder.cluster).or_default().push((chain, survey));
     }

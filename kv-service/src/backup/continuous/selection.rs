@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use super::catalog::Chain;
 use super::names::{Folder, INTERVAL, Object};
-use crate::store::LEAST_SKIPPED;
+use crate::store::MIN_SKIPPED;
 use crate::wall_clock::TOLERANCE_MS;
 
 /// A running leader stores an object within this time.
@@ -93,7 +93,7 @@ pub(super) fn competes(other: &Chain, chosen: &Chain, all: &[Chain], wanted: Wan
         Wanted::Revision(revision) => {
             let first = of_cluster(all, other).map(Chain::start).min().unwrap_or_default();
             let has_lost_start = first.time_ms > other.folder.cluster_since_ms() + FIRST_FULL_MS;
-            let is_expired = has_lost_start && first.revision.saturating_sub(revision) < LEAST_SKIPPED;
+            let is_expired = has_lost_start && first.revision.saturating_sub(revision) < MIN_SKIPPED;
             revision <= other.end().revision && (revision >= first.revision || is_expired)
         }
         Wanted::Time(time_ms) => {
@@ -105,7 +105,7 @@ pub(super) fn competes(other: &Chain, chosen: &Chain, all: &[Chain], wanted: Wan
 
 /// Whether the cluster of `child` has replaced that of `parent`, through a restore or a recovery.
 ///
-/// No object names the parent cluster, but the numbers record the descent: a child skips at least [`LEAST_SKIPPED`] log
+/// No object names the parent cluster, but the numbers record the descent: a child skips at least [`MIN_SKIPPED`] log
 /// indexes, and starts after all revisions of its parent. A cluster that has started empty does neither. The times only
 /// show whether the parent has lived on, so a clock that is known to be wrong rules the replacement out.
 fn supersedes(child: &Chain, parent: &Chain, all: &[Chain], now_ms: u64) -> bool {
@@ -117,7 +117,7 @@ fn supersedes(child: &Chain, parent: &Chain, all: &[Chain], now_ms: u64) -> bool
     let mut recorded = of_cluster(all, parent).flat_map(|chain| &chain.objects);
     has_true_times
         && child.fulls().next().is_some()
-        && start.index >= first(parent).index + LEAST_SKIPPED
+        && start.index >= first(parent).index + MIN_SKIPPED
         && recorded.all(|object| object.end.revision < start.revision && object.end.time_ms <= began_ms)
 }
 

@@ -26,7 +26,7 @@ use crate::wall_clock::{SystemClock, system_ms};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a report starts again because the target has changed under it.
-const MOST_REPEATS: usize = 3;
+const MAX_REPEATS: usize = 3;
 
 /// The objects in the target of a continuous backup, or in the folder of one of its clusters.
 pub struct ContinuousBackup {
@@ -222,7 +222,7 @@ impl ContinuousBackup {
         };
         let mut findings = survey(self)?;
         let mut relisted = None;
-        for _ in 0..MOST_REPEATS {
+        for _ in 0..MAX_REPEATS {
             if findings.is_intact {
                 break;
             }

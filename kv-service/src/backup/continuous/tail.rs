@@ -9,7 +9,7 @@ use super::names::{Folder, Object};
 use super::target::Target;
 
 /// The leader's directory is the last one, unless its predecessor or a copy of the disks has created one later.
-const MOST_FOLDERS: usize = 8;
+const MAX_FOLDERS: usize = 8;
 
 /// Each further list of a directory starts this many times as far back.
 const WIDENING: u64 = 16;
@@ -37,7 +37,7 @@ pub(super) fn search(
     expected: u64,
 ) -> io::Result<Option<Object>> {
     let mut found = Vec::new();
-    for folder in folders.iter().rev().take(MOST_FOLDERS) {
+    for folder in folders.iter().rev().take(MAX_FOLDERS) {
         // A leader of release 0.1.3 stores old entries again, so its newest object can have an early name.
         let enough = if folder.has_format_1() { expected } else { 0 };
         let path = folder.to_string();

@@ -44,7 +44,7 @@ const PAGE_BYTES: usize = 4096;
 const ROOT: u64 = 2;
 
 /// With the keys of revisions, a branch with this many children fits into one page.
-const MOST_CHILDREN: usize = 112;
+const MAX_CHILDREN: usize = 112;
 
 /// A leaf grows by further pages while more than one in this many of its bytes is unused.
 const UNUSED_PART: usize = 8;
@@ -135,7 +135,7 @@ impl Writer<'_> {
                 return Ok(());
             }
             // The branches get equal shares, because bbolt panics when it rebalances a branch with one child.
-            let branches = children.len().div_ceil(MOST_CHILDREN);
+            let branches = children.len().div_ceil(MAX_CHILDREN);
             let start = |branch| children.len() * branch / branches;
             for branch in 0..branches {
                 for (key, page) in &children[start(branch)..start(branch + 1)] {
@@ -254,7 +254,7 @@ mod tests {
     fn each_branch_has_at_least_two_children() {
         assert_eq!(nodes(0, 0), [(LEAF, 0)]);
         assert_eq!(nodes(2, 4000), [(LEAF, 1), (LEAF, 1), (BRANCH, 2)]);
-        let leaves = MOST_CHILDREN + 1;
+        let leaves = MAX_CHILDREN + 1;
         assert_eq!(nodes(leaves, 4000)[leaves..], [(BRANCH, 56), (BRANCH, 57), (BRANCH, 2)]);
     }
 

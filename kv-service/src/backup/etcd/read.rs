@@ -26,7 +26,7 @@ use super::{Lease, SUPPLEMENT};
 use crate::backup::format::{BLOCK_BYTES, HASH_BYTES, ReadError};
 use crate::memory::Allowance;
 use crate::store::export::{Import, Record};
-use crate::store::{Builder, Keep, Loaded, MOST_COUNTED};
+use crate::store::{Builder, Keep, Loaded, MAX_COUNTED};
 use bbolt::Database;
 pub(in crate::backup) use bbolt::{is_database, last_commit};
 
@@ -236,7 +236,7 @@ fn decode(position: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), ReadE
 /// Decodes the revision or index at the start of `bytes`.
 fn counter(bytes: &[u8]) -> Result<u64, ReadError> {
     let number = bytes.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-    number.filter(|number| *number <= MOST_COUNTED).ok_or_else(|| damaged("a revision or index is invalid"))
+    number.filter(|number| *number <= MAX_COUNTED).ok_or_else(|| damaged("a revision or index is invalid"))
 }
 
 fn damaged(problem: impl Display) -> ReadError {

@@ -19,7 +19,7 @@ const DEFAULT_CLIENT: &str = "http://localhost:2379";
 const DEFAULT_QUOTA: i128 = 2 << 30;
 const DEFAULT_TOKEN_TTL: Duration = Duration::from_mins(5);
 const DEFAULT_PROGRESS: Duration = Duration::from_mins(10);
-const LONGEST_ELECTION_MILLIS: i128 = 50_000;
+const MAX_ELECTION_MILLIS: i128 = 50_000;
 
 /// None of these restricts access. An unknown gate could, so it is refused.
 const FEATURE_GATES: [&str; 11] = [
@@ -284,9 +284,9 @@ impl Translation {
         if heartbeat == 0 {
             return Err(given.invalid("heartbeat-interval", "at least 1 millisecond"));
         }
-        if !(5 * heartbeat..=LONGEST_ELECTION_MILLIS).contains(&election) {
+        if !(5 * heartbeat..=MAX_ELECTION_MILLIS).contains(&election) {
             let expected =
-                format!("at least 5 heartbeats of {heartbeat} ms, and at most {LONGEST_ELECTION_MILLIS} ms");
+                format!("at least 5 heartbeats of {heartbeat} ms, and at most {MAX_ELECTION_MILLIS} ms");
             return Err(given.invalid("election-timeout", expected));
         }
         self.set("heartbeat", format!("{heartbeat}ms"), given.origin("heartbeat-interval"));
@@ -374,7 +374,7 @@ impl Translation {
             _ => bcrypt::USUAL_COST,
         };
         if wanted != i128::from(cost) {
-            let (origin, least, most) = (given.origin(COST), bcrypt::LEAST_COST, bcrypt::MOST_COST);
+            let (origin, least, most) = (given.origin(COST), bcrypt::MIN_COST, bcrypt::MAX_COST);
             self.notes.push(format!("{origin} is {wanted} (expected {least} to {most}): using {cost}"));
         }
         self.set(COST, cost, given.origin(COST));

@@ -18,7 +18,7 @@ use crate::backup::salvage;
 use crate::config::NodeConfig;
 use crate::node::StartError;
 use crate::node::data_folder::{DataFolder, Mark};
-use crate::store::LEAST_SKIPPED;
+use crate::store::MIN_SKIPPED;
 
 const LASTING_REFUSAL: &str = "The refusal lasts until this node starts without the flag. To start as a member, remove \
     --force-new-cluster";
@@ -89,7 +89,7 @@ async fn force<F: Fs>(
             return Err(StartError::NotForced { reason: format!("{error}. {LASTING_REFUSAL}") });
         }
     }
-    let Report { dropped, last, .. } = examined.apply(folder, Some(LEAST_SKIPPED)).map_err(failed)?;
+    let Report { dropped, last, .. } = examined.apply(folder, Some(MIN_SKIPPED)).map_err(failed)?;
     let dropped: Vec<_> = dropped.iter().map(|member| member.name.as_str()).collect();
     tracing::warn!(
         %new_cluster, %last, ?dropped,

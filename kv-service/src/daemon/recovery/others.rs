@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use crate::node::Address;
 use crate::node::network::{anonymous, has_answered, is_idle_proxy, is_unanswered};
-use crate::service::{Told, ask_status};
+use crate::service::{StatusMessage, ask_status};
 
 /// The timeout for each member's response. A distant member needs up to four round trips, and must not count as lost.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -134,7 +134,7 @@ pub(super) async fn ask_others(
 }
 
 /// Whether the voters that answer could elect a leader, together with this node.
-fn majority(members: &Configuration, report: &Report, answering: &[Told]) -> Option<Alive> {
+fn majority(members: &Configuration, report: &Report, answering: &[StatusMessage]) -> Option<Alive> {
     let votes = |id: NodeId| {
         id == report.survivor.id
             || answering.iter().any(|told| told.report.status.node_id == id.to_string() && told.can_vote())
@@ -148,7 +148,7 @@ fn majority(members: &Configuration, report: &Report, answering: &[Told]) -> Opt
 }
 
 /// Whether another voter has a usable log that is more up to date. `[Raft §5.4.1]`
-fn newer_log(told: &Told, report: &Report) -> Option<Alive> {
+fn newer_log(told: &StatusMessage, report: &Report) -> Option<Alive> {
     let NodeStatus { log, members, node_id, .. } = &told.report.status;
     let is_voter = members.iter().any(|member| member.node_id == *node_id && member.voter);
     let is_newer = match &told.fitness {
@@ -173,7 +173,7 @@ async fn ask_node(
     connector: Arc<dyn Connector>,
     peer: String,
     client: String,
-) -> Result<Option<Told>, Alive> {
+) -> Result<Option<StatusMessage>, Alive> {
     let local = anonymous("kvd recover");
     let problem = match Dialer::new(&*connector, &local, TIMEOUT).open_stream(&peer).await {
         Ok(Some(stream)) => match ask_status(stream).await {
@@ -189,7 +189,7 @@ async fn ask_node(
         return unclear;
     }
     match ask(Arc::clone(&connector), client).await {
-        Ok(status) => Ok(Some(Told { report: status.into(), fitness: None })),
+        Ok(status) => Ok(Some(StatusMessage { report: status.into(), fitness: None })),
         Err(NodeError { address, problem })
             if is_silence(&problem) || is_idle_proxy(&*connector, &address).await =>
         {
@@ -279,12 +279,12 @@ mod tests {
         judge(&status, &report())
     }
 
-    fn voter(id: u64, (last_term, last_index): (u64, u64), is_usable: bool) -> Told {
+    fn voter(id: u64, (last_term, last_index): (u64, u64), is_usable: bool) -> StatusMessage {
         let node_id = NodeId::new(id).unwrap().to_string();
         let members = vec![MemberStatus { node_id: node_id.clone(), voter: true, ..MemberStatus::default() }];
         let mut status = NodeStatus { node_id, members, ..NodeStatus::default() };
         status.log.last_index = last_index;
-        Told {
+        StatusMessage {
             report: status.into(),
             fitness: Some(Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false }),
         }
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn only_voters_that_can_vote_make_a_majority() {
-        let has_majority = |count: u64, answering: &[Told]| {
+        let has_majority = |count: u64, answering: &[StatusMessage]| {
             let member =
                 |id| Member { id: NodeId::new(id).unwrap(), name: format!("n{id}"), ..report().survivor };
             let members = Configuration::new(1, (1..=count).map(member).collect()).unwrap();

@@ -19,7 +19,7 @@ use super::rules::Rules;
 use super::survivors::{outlived_clusters, remember};
 use crate::node::StartError;
 use crate::node::data_folder::DataFolder;
-use crate::node::remedies::Words;
+use crate::node::remedies::RemedyTexts;
 
 /// The time limit of [`look_ahead`]. [`resume`] repeats its checks.
 const LOOK_AHEAD: Duration = Duration::from_millis(500);
@@ -30,7 +30,7 @@ pub(crate) async fn look_ahead<F: Fs>(
     folder: &DataFolder<F>,
     mut local: Local,
     rules: Rules,
-    words: &Words,
+    words: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<(), StartError> {
     let judged = timeout(LOOK_AHEAD, judge(folder, None, &mut local, rules, words, connector)).await;
@@ -43,7 +43,7 @@ pub(crate) async fn resume<F: Fs>(
     members: Option<&Configuration>,
     local: &mut Local,
     rules: Rules,
-    words: &Words,
+    words: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<Vec<ClusterId>, StartError> {
     let (ancestors, answers) = judge(folder, members, local, rules, words, connector).await?;
@@ -63,7 +63,7 @@ async fn judge<F: Fs>(
     members: Option<&Configuration>,
     local: &mut Local,
     rules: Rules,
-    words: &Words,
+    words: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<(Vec<ClusterId>, Answers), StartError> {
     let Some(cluster_id) = local.cluster_id else { return Ok(Default::default()) };

@@ -9,7 +9,7 @@ use raft_net::handshake::NodeLabel;
 use super::introduction::Statement;
 use crate::node::StartError;
 use crate::node::data_folder::superseded_file;
-use crate::node::remedies::{PUT_BACK, Words};
+use crate::node::remedies::{PUT_BACK, RemedyTexts};
 
 /// Where a waiting node got its member list, which determines how to correct that list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +101,7 @@ impl Reason {
         matches!(self, Self::Expected { .. } | Self::Asking { .. } | Self::Listening | Self::Founder { .. })
     }
 
-    pub(super) fn explain(&self, words: &Words, origin: Origin) -> String {
+    pub(super) fn explain(&self, words: &RemedyTexts, origin: Origin) -> String {
         let correct = match origin {
             Origin::Restore => {
                 "empty the folders, and restore all members again with a corrected --initial-cluster"
@@ -156,7 +156,7 @@ impl Reason {
         }
     }
 
-    fn explain_existing_cluster(&self, words: &Words) -> String {
+    fn explain_existing_cluster(&self, words: &RemedyTexts) -> String {
         match self {
             Self::Called { caller, cluster_id, expected } => format!(
                 "{caller} of cluster {cluster_id} expects its member {expected} at the address of this node, so this \
@@ -249,7 +249,7 @@ pub(crate) enum Objection {
 }
 
 impl Objection {
-    pub(crate) fn into_error(self, dir: &Path, words: &Words) -> StartError {
+    pub(crate) fn into_error(self, dir: &Path, words: &RemedyTexts) -> StartError {
         let dir = dir.to_owned();
         let reason = match self {
             Self::TooOld { found, needed } => return StartError::TooOld { dir, found, needed },
@@ -285,7 +285,7 @@ impl Objection {
 }
 
 /// Tells the operator of a node that its cluster `own` has ended.
-pub(super) fn superseded(dir: &Path, words: &Words, own: ClusterId, by: Option<&Survivor>) -> String {
+pub(super) fn superseded(dir: &Path, words: &RemedyTexts, own: ClusterId, by: Option<&Survivor>) -> String {
     let recovered = by.map_or_else(
         || "another member was recovered as a new cluster".to_owned(),
         |Survivor { peer, address, cluster_id, .. }| {
@@ -303,7 +303,7 @@ pub(super) fn superseded(dir: &Path, words: &Words, own: ClusterId, by: Option<&
 }
 
 /// Tells the operator of a working cluster that one of its learners was recovered.
-pub(super) fn outlived(words: &Words, Survivor { peer, address, cluster_id, .. }: &Survivor) -> String {
+pub(super) fn outlived(words: &RemedyTexts, Survivor { peer, address, cluster_id, .. }: &Survivor) -> String {
     format!(
         "the learner {peer} at {address} was recovered as cluster {cluster_id}. This cluster has a quorum and continues, \
          so two clusters serve. If that node has replaced this cluster, it has the newer writes: stop the members of this \
@@ -322,8 +322,8 @@ mod tests {
         let address = || "a:2380".to_owned();
         let silent = Reason::Silent { address: address(), why: "refused".to_owned() };
         for reason in [silent, Reason::NotRestored { address: address() }] {
-            assert!(reason.explain(Words::ETCD, Origin::Restore).contains("empty"));
-            let text = reason.explain(Words::ETCD, Origin::Takeover);
+            assert!(reason.explain(RemedyTexts::ETCD, Origin::Restore).contains("empty"));
+            let text = reason.explain(RemedyTexts::ETCD, Origin::Takeover);
             assert!(text.ends_with(ROLL_BACK) && !text.contains("empty"), "{text}");
         }
     }

@@ -18,7 +18,7 @@ use super::decision::survivor;
 use super::introduction::Introduction;
 use super::reason::{Survivor, outlived, superseded};
 use crate::node::data_folder::{DataFolder, SideFiles, SmallFile};
-use crate::node::remedies::Words;
+use crate::node::remedies::RemedyTexts;
 
 /// The interval at which a node greets the members to which it has no connection.
 const SURVIVOR_CHECK: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub(crate) struct Ended {
 
 impl Ended {
     /// Keeps the node from starting again with this cluster. Returns the text for the operator.
-    pub(crate) fn record(&self, folder: &DataFolder<impl Fs>, words: &Words) -> String {
+    pub(crate) fn record(&self, folder: &DataFolder<impl Fs>, words: &RemedyTexts) -> String {
         remember(folder, self.own);
         superseded(folder.path(), words, self.own, Some(&self.by))
     }
@@ -80,7 +80,7 @@ pub(crate) struct SurvivorSearch {
     pub(crate) observed: watch::Receiver<Observation>,
     pub(crate) election_timeout: Duration,
     pub(crate) files: SideFiles,
-    pub(crate) words: &'static Words,
+    pub(crate) words: &'static RemedyTexts,
     pub(crate) learner: RecoveredLearner,
 }
 

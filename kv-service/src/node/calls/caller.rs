@@ -24,13 +24,13 @@ use super::{Answer, AnswerStart, GOODBYE, MAIN_STREAM_BYTES, Message, PING, PROG
 const CHECK: Duration = Duration::from_millis(500);
 
 /// A stream fails after this many checks without a byte, while a call or a ping is unanswered.
-const MOST_SILENT: u32 = 6;
+const MAX_SILENT: u32 = 6;
 
 /// A stream without calls sends a ping once in this many checks.
 const CHECKS_PER_IDLE_PING: u32 = 4;
 
 /// A stream without calls ends after this many checks.
-const MOST_IDLE: u32 = 1200;
+const MAX_IDLE: u32 = 1200;
 
 /// The time until the next attempt to open a stream to a node whose program was too old.
 const OLD_FOR: Duration = Duration::from_secs(1);
@@ -235,7 +235,7 @@ impl Link {
         let mut idle = 0;
         // The checks at which the peer has owed an answer since its last bytes arrived.
         let mut silent = 0;
-        while idle < MOST_IDLE {
+        while idle < MAX_IDLE {
             let has_backlog = self.unanswered_bytes > MAIN_STREAM_BYTES || self.wire.is_full();
             self.needs_bypass.store(has_backlog && self.accepts_bypass, Ordering::Relaxed);
             // A request that waits for an overdue ping stays unsent if the stream is dead, so it can be retried.
@@ -265,7 +265,7 @@ impl Link {
                         silent += 1;
                         self.wire.push(&(PING, None::<ClusterId>), &Message::default())?;
                     }
-                    if silent > MOST_SILENT {
+                    if silent > MAX_SILENT {
                         return Err(io::ErrorKind::TimedOut.into());
                     }
                     for (_, (_, bytes)) in self.waiting.extract_if(.., |_, (done, _)| done.is_closed()) {

@@ -18,7 +18,7 @@ use super::{Answer, CallError, Calls, MAIN_STREAM_BYTES, Message, Verdict};
 
 /// The first and the longest pause before a request is repeated at the same leader.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// The time for a call that must first open its stream: four round trips with TLS, at up to 500 ms each.
 const DISTANT_CALL_TIME: Duration = Duration::from_secs(2);
@@ -112,7 +112,7 @@ impl Forwarder {
             }
             let changed = async { drop(observed.wait_for(is_replaced).await) };
             _ = timeout(pause.min(deadline.saturating_duration_since(Instant::now())), changed).await;
-            pause = LONGEST_PAUSE.min(2 * pause);
+            pause = MAX_PAUSE.min(2 * pause);
         }
         Forwarded::NotApplied
     }

@@ -18,10 +18,10 @@ use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire, log_failure}
 use super::{AnswerStart, GOODBYE, Message, PING, PROGRESS, RequestStart, Verdict};
 
 /// The maximum number of streams. At the limit, a new stream replaces the oldest one.
-const MOST_STREAMS: usize = 64;
+const MAX_STREAMS: usize = 64;
 
 /// The same limit for one caller: its main and bypass streams, and a predecessor of each whose close has not arrived.
-const MOST_STREAMS_PER_CALLER: usize = 4;
+const MAX_STREAMS_PER_CALLER: usize = 4;
 
 /// The node sends [`PROGRESS`] when bytes have been arriving for this long without any frame in return.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -117,11 +117,11 @@ async fn serve(
         callers.retain(|(_, task)| !task.is_finished());
         let caller = stream.peer.opening.node.id;
         let key = (caller, stream.peer.body.receiver);
-        let replaced = if callers.iter().filter(|(other, _)| *other == key).count() >= MOST_STREAMS_PER_CALLER
+        let replaced = if callers.iter().filter(|(other, _)| *other == key).count() >= MAX_STREAMS_PER_CALLER
         {
             callers.iter().position(|(other, _)| *other == key)
         } else {
-            (callers.len() >= MOST_STREAMS).then_some(0)
+            (callers.len() >= MAX_STREAMS).then_some(0)
         };
         if let Some((_, task)) = replaced.and_then(|at| callers.remove(at)) {
             task.abort();

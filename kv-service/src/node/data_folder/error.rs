@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use raft_core::types::EntryId;
 use raft_snapshot::FileError;
 
-use crate::node::remedies::{PUT_BACK, Words};
+use crate::node::remedies::{PUT_BACK, RemedyTexts};
 
 /// The reason why a data folder cannot be used. The program may have created the folder and its
 /// lock file, but has changed nothing else.
@@ -51,7 +51,7 @@ pub enum FolderError {
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::OpenError),
     /// The log cannot be opened.
-    #[error("{}", unusable_log(.source, .damaged, Words::KVD))]
+    #[error("{}", unusable_log(.source, .damaged, RemedyTexts::KVD))]
     Log {
         /// The reason why the log cannot be opened.
         source: Box<raft_log::OpenError>,
@@ -79,7 +79,7 @@ pub enum FolderError {
         damaged: Vec<FileError>,
     },
     /// There are snapshots, but no log.
-    #[error("{}", missing_log(.path, .whole.as_ref(), .damaged, Words::KVD))]
+    #[error("{}", missing_log(.path, .whole.as_ref(), .damaged, RemedyTexts::KVD))]
     LogMissing {
         /// The path of the data folder.
         path: PathBuf,
@@ -113,7 +113,7 @@ impl FolderError {
 
     /// The message with the remedy in these words. `Display` uses those of `kvd run`.
     #[cfg(feature = "server")]
-    pub(crate) fn explain(&self, words: &Words) -> String {
+    pub(crate) fn explain(&self, words: &RemedyTexts) -> String {
         match self {
             Self::Log { source, damaged } => unusable_log(source, damaged, words),
             Self::LogMissing { path, whole, damaged } => missing_log(path, whole.as_ref(), damaged, words),
@@ -122,7 +122,7 @@ impl FolderError {
     }
 }
 
-fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError], words: &Words) -> String {
+fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError], words: &RemedyTexts) -> String {
     let problem = format!("log: {source}{}", Besides(damaged));
     if !is_loss(source) {
         return problem;
@@ -130,7 +130,7 @@ fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError], words: &Wor
     format!("{problem}. Nothing was changed. To replace the node: {}", words.replace)
 }
 
-fn missing_log(path: &Path, whole: Option<&EntryId>, damaged: &[FileError], words: &Words) -> String {
+fn missing_log(path: &Path, whole: Option<&EntryId>, damaged: &[FileError], words: &RemedyTexts) -> String {
     let snapshot =
         whole.map_or_else(|| "a snapshot".to_owned(), |last| format!("a snapshot of entry {last}"));
     format!(

@@ -21,7 +21,7 @@ const SAMPLES: [(&str, &[u8]); 4] =
 
 /// These limits end the samples of a recursive enum, and of a large array.
 const DEEPEST_SAMPLE: u32 = 24;
-const MOST_SAMPLES: u32 = 500;
+const MAX_SAMPLES: u32 = 500;
 
 /// The name of a visitor's type. It identifies the types that can contain themselves.
 pub(super) type Identity = &'static str;
@@ -125,7 +125,7 @@ impl<'a> Probe<'a> {
         let of = type_name::<S::Value>();
         let count = self.attempt.samples.replace(self.attempt.samples.get() + 1);
         // With this strategy, a panic would end the program.
-        if count >= MOST_SAMPLES || cfg!(panic = "abort") && !is_standard(of) {
+        if count >= MAX_SAMPLES || cfg!(panic = "abort") && !is_standard(of) {
             return Err(stop());
         }
         let depth = if let Goal::Sample { depth, .. } = self.goal { depth + 1 } else { 0 };

@@ -6,11 +6,11 @@ use super::probe::{Found, Identity};
 use super::{ALIAS, BYTE, Field, Kind, Shape, Variant, joined};
 
 /// An array with more values is unknown, so that shapes stay small.
-const LONGEST_ARRAY: usize = 256;
+const MAX_ARRAY: usize = 256;
 
 /// These limits end the trace of a type that never repeats itself.
-const LONGEST_PATH: usize = 64;
-const MOST_PROBES: usize = 50_000;
+const MAX_PATH: usize = 64;
+const MAX_PROBES: usize = 50_000;
 
 type Look = fn(&[usize], Option<&str>) -> Found;
 
@@ -35,7 +35,7 @@ fn step(path: &[usize], position: usize) -> Vec<usize> {
 impl Tracer {
     fn look(&mut self, path: &[usize], name: Option<&str>) -> Found {
         self.probes += 1;
-        if path.len() > LONGEST_PATH || self.probes > MOST_PROBES {
+        if path.len() > MAX_PATH || self.probes > MAX_PROBES {
             return Found::Leaf(Kind::Unknown);
         }
         (self.probe)(path, name)
@@ -71,7 +71,7 @@ impl Tracer {
                     self.fill(record, &step(path, 0));
                 }
                 let element = self.records[record].split_off(start);
-                if length.saturating_mul(element.len()) <= LONGEST_ARRAY {
+                if length.saturating_mul(element.len()) <= MAX_ARRAY {
                     for position in 0..length {
                         let name = joined(name, &position.to_string());
                         let copy = |field: &Field| Field {

@@ -29,9 +29,9 @@ use crate::limits::{GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES};
 /// The refusals of an account since the last search for hoarders. Each one states how many bytes the hoarders must hold
 /// together to be its cause: as many as the account lacks, and as many as it holds itself. The smallest number counts.
 #[derive(Debug)]
-pub(super) struct Lack(AtomicUsize);
+pub(super) struct Shortfall(AtomicUsize);
 
-impl Lack {
+impl Shortfall {
     const NONE: usize = usize::MAX;
 
     /// Records a refusal. Returns whether it is the first one.
@@ -44,7 +44,7 @@ impl Lack {
     }
 }
 
-impl Default for Lack {
+impl Default for Shortfall {
     fn default() -> Self {
         Self(AtomicUsize::new(Self::NONE))
     }
@@ -181,7 +181,7 @@ impl Account {
 struct Usage {
     account: Arc<Account>,
     hoarded: usize,
-    /// See [`Lack`].
+    /// See [`Shortfall`].
     lack: Option<usize>,
 }
 
@@ -215,7 +215,7 @@ impl Budget {
                 calls.push(Usage { account: Arc::clone(&account), hoarded, lack });
                 open.push(Usage { hoarded: account.held(&[Use::Open]), account, lack: for_open });
             }
-            let [left_for_calls, left_for_open] = self.left_lacking.each_ref().map(Lack::take);
+            let [left_for_calls, left_for_open] = self.left_lacking.each_ref().map(Shortfall::take);
             let left = left_for_calls.into_iter().chain(left_for_open).min();
             self.evict(calls, GUARANTEED_CONNECTION_BYTES, left, Account::release);
             // This comes second. A connection that has just ended its streams could not release `hoarded` again.

@@ -8,7 +8,7 @@ use super::network::{HOSTS, NODES};
 use super::world::World;
 
 /// The maximum number of faults at the same time.
-const MOST_ACTIVE: usize = 2;
+const MAX_ACTIVE: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -55,7 +55,7 @@ impl World {
         let node = leader.unwrap_or_else(|| self.dice.place(count));
         let nodes: Vec<_> = if fault == Fault::LoseAllPower { (0..count).collect() } else { vec![node] };
         let conflicts = |active: &Active| active.nodes.iter().any(|node| nodes.contains(node));
-        if self.active.len() >= MOST_ACTIVE || self.active.iter().any(conflicts) {
+        if self.active.len() >= MAX_ACTIVE || self.active.iter().any(conflicts) {
             return;
         }
         let both_ways = |hosts| {

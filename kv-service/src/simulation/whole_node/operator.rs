@@ -36,7 +36,7 @@ const FAULTS_FOR: Duration = Duration::from_secs(4);
 /// The time limit of each goal of the operator. Lookups can take seconds.
 const TIMEOUT: Duration = Duration::from_mins(1);
 /// A node must not be ready for this long without completing a put. Each fault of a disk ends sooner.
-const LONGEST_FALSE_READINESS: Duration = Duration::from_secs(8);
+const MAX_FALSE_READINESS: Duration = Duration::from_secs(8);
 
 type Done<T = ()> = Result<T, Violation>;
 
@@ -288,7 +288,7 @@ impl Operator<'_> {
             let mut ready_since = None;
             self.until(&format!("node {machine} completes a put"), |all| {
                 ready_since = all.is_ready(machine)?.then(|| ready_since.unwrap_or(all.world.now));
-                let is_true = ready_since.is_none_or(|since| all.world.now - since < LONGEST_FALSE_READINESS);
+                let is_true = ready_since.is_none_or(|since| all.world.now - since < MAX_FALSE_READINESS);
                 require!(
                     all.world.ledger.borrow(),
                     is_true,

@@ -25,13 +25,13 @@ const LINKED_AT_ONCE: u64 = AT_ONCE as u64;
 /// A change gets no `earlier` link if the previous change of its key is more than this many revisions old.
 /// Reading such an old change misses the processor's cache. A key has at most one such gap in this many
 /// revisions, so a search can cross the gaps one by one.
-const LONGEST_LINKED_GAP: u64 = 1 << 16;
+const MAX_LINKED_GAP: u64 = 1 << 16;
 
 /// The changes of all revisions after the oldest readable revision, sorted by revision and key.
 ///
 /// Each change refers to the previous change of the same key, and most changes of a busy key also link to a
 /// still earlier one. So a search finds the version of a key at any revision in O(log n) steps, if the key
-/// has n changes. Each gap of more than [`LONGEST_LINKED_GAP`] revisions between them adds O(log n) steps.
+/// has n changes. Each gap of more than [`MAX_LINKED_GAP`] revisions between them adds O(log n) steps.
 ///
 /// Invariant (ends): `ends` has an item for every readable revision.
 #[derive(Clone, Debug)]
@@ -237,7 +237,7 @@ impl History {
     }
 
     /// Returns the position of the previous change of the key that changed at `position`, or [`NOWHERE`] if
-    /// no such change is readable. Returns `None` if the gap is above [`LONGEST_LINKED_GAP`].
+    /// no such change is readable. Returns `None` if the gap is above [`MAX_LINKED_GAP`].
     fn previous_position(&self, position: u64) -> Option<u64> {
         let change = self.get(position)?;
         Some(self.position(change.recent_previous()?, change.new.key()))
@@ -400,9 +400,9 @@ impl Change {
         self.old.as_ref().filter(|_| self.previous <= revision)
     }
 
-    /// The revision of the key's previous change, unless the gap is above [`LONGEST_LINKED_GAP`].
+    /// The revision of the key's previous change, unless the gap is above [`MAX_LINKED_GAP`].
     fn recent_previous(&self) -> Option<u64> {
-        (self.new.revision() - self.previous <= LONGEST_LINKED_GAP).then_some(self.previous)
+        (self.new.revision() - self.previous <= MAX_LINKED_GAP).then_some(self.previous)
     }
 
     fn bytes(&self) -> u64 {
@@ -442,7 +442,7 @@ impl Draft {
 
 #[cfg(test)]
 mod tests {
-    use super::{LONGEST_LINKED_GAP, NOWHERE};
+    use super::{MAX_LINKED_GAP, NOWHERE};
     use crate::store::keys::Keys;
 
     fn put(keys: &mut Keys, key: u8) {
@@ -467,7 +467,7 @@ mod tests {
     fn a_search_crosses_gaps_that_have_no_links() {
         let (mut keys, mut revisions) = (Keys::default(), Vec::new());
         for _ in 0..3 {
-            (0..LONGEST_LINKED_GAP).for_each(|_| put(&mut keys, 1));
+            (0..MAX_LINKED_GAP).for_each(|_| put(&mut keys, 1));
             for _ in 0..1000 {
                 put(&mut keys, 0);
                 revisions.push(keys.revision());

@@ -12,7 +12,7 @@ use raft_core::types::LogIndex;
 use crate::store::{Store, other_command};
 
 /// With this number of changed leases, all renewals wait. The limit bounds the time of an update.
-const MOST_LEASES: usize = 4096;
+const MAX_LEASES: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Unapplied {
@@ -37,7 +37,7 @@ impl Unapplied {
         self.examined = blocks.last().map_or(applied, Block::last_index).max(examined);
         let new = &blocks[blocks.partition_point(|block| block.last_index() <= examined)..];
         for entry in new.iter().flat_map(Block::entries).filter(|entry| entry.kind == EntryKind::Normal) {
-            if self.changes.len() >= MOST_LEASES {
+            if self.changes.len() >= MAX_LEASES {
                 self.barrier = self.examined;
                 break;
             }

@@ -9,9 +9,9 @@ use crate::store::{AlarmKind, ExtraCommand};
 
 /// Describes commands as text. The field is a function that formats a key or a value as one line.
 #[derive(Clone, Copy)]
-pub(super) struct Words(pub(super) fn(&[u8]) -> String);
+pub(super) struct CommandFormatter(pub(super) fn(&[u8]) -> String);
 
-impl Words {
+impl CommandFormatter {
     pub(super) fn command(self, command: &Command<'_>) -> String {
         match command {
             Command::Transaction(transaction) => self.transaction(transaction),
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn commands_are_described_in_the_words_of_kvctl() {
-        let words = Words(format::text);
+        let words = CommandFormatter(format::text);
         let range = |start, end| Keys::Range(KeyRange { start, end });
         let delete = |keys| Operation::Delete(Delete { keys, previous: false });
         let lock = Transaction::of(Operation::put(b"lock", b"me"))

@@ -15,7 +15,7 @@ use raft_core::types::EntryId;
 use raft_log::{DamagedEntries, Inspection, SegmentContents, TornTail};
 use serde_json::{Value, json};
 
-use super::commands::{Words, extra};
+use super::commands::{CommandFormatter, extra};
 use super::{InspectError, members, readable};
 use crate::node::data_folder::LOG;
 use crate::store::{Entry, ExtraCommand, format_0};
@@ -155,7 +155,7 @@ enum Contents {
 }
 
 impl Contents {
-    fn of(entry: &EntryRef<'_>, words: Words) -> Self {
+    fn of(entry: &EntryRef<'_>, words: CommandFormatter) -> Self {
         match entry.kind {
             EntryKind::NoOp => Self::NoOp,
             EntryKind::SnapshotRequest => Self::SnapshotRequest,
@@ -181,7 +181,7 @@ impl Contents {
     }
 }
 
-fn command(payload: &[u8], words: Words) -> Result<(Envelope, String), CommandError> {
+fn command(payload: &[u8], words: CommandFormatter) -> Result<(Envelope, String), CommandError> {
     if let Some(format_0::Entry { envelope, command, limit }) = format_0::Entry::parse(payload) {
         let limit = limit.map_or_else(String::new, |limit| format!(", at most {limit} keys"));
         return Ok((envelope, words.command(&command) + &limit));
@@ -196,7 +196,7 @@ fn command(payload: &[u8], words: Words) -> Result<(Envelope, String), CommandEr
 fn print_entry(entry: &EntryRef<'_>, output: Format, out: &mut impl Write) -> Result<(), InspectError> {
     let (index, term) = (entry.id.index.0, entry.id.term.0);
     if output == Format::Json {
-        let contents = Contents::of(entry, Words(format::text));
+        let contents = Contents::of(entry, CommandFormatter(format::text));
         let mut document = json!({ "index": index, "term": term, "kind": contents.kind() });
         match contents {
             Contents::NoOp | Contents::SnapshotRequest => {}
@@ -211,7 +211,7 @@ fn print_entry(entry: &EntryRef<'_>, output: Format, out: &mut impl Write) -> Re
         }
         return Ok(format::json(out, &document)?);
     }
-    let contents = Contents::of(entry, Words(format::cell));
+    let contents = Contents::of(entry, CommandFormatter(format::cell));
     let text = match &contents {
         Contents::NoOp | Contents::SnapshotRequest => String::new(),
         Contents::Command(_, text) | Contents::Unknown(text) => text.clone(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::raft::leader::Leader;
 use crate::raft::leader::progress::Progress;
 use crate::raft::server::Server;
-use crate::raft::server::transfers::{LONGEST_PATIENCE, TransferCause};
+use crate::raft::server::transfers::{MAX_PATIENCE, TransferCause};
 use crate::time::Time;
 use crate::types::LogIndex;
 
@@ -26,10 +26,10 @@ const NEEDED_WINS: u8 = 4;
 const PENALTY: u32 = 3;
 
 /// A comparison says nothing about an idle time that is longer than this.
-const LONGEST_GAP: Duration = Duration::from_secs(1);
+const MAX_GAP: Duration = Duration::from_secs(1);
 
 /// After its disk has hung for this many election timeouts, a leader also accepts a slow successor.
-const LONGEST_HANG: u32 = 8;
+const MAX_HANG: u32 = 8;
 
 /// After frequent transfers, a leader tolerates a hang of this many election timeouts.
 const TOLERATED_HANG: u32 = 4;
@@ -87,10 +87,10 @@ impl Advantage {
 
     /// Records a comparison in which the leader has had the latency `own`.
     fn record(&mut self, now: Time, own: Duration, has_won: bool) {
-        let longest = if self.wins == 0 { own } else { own + LONGEST_GAP };
+        let longest = if self.wins == 0 { own } else { own + MAX_GAP };
         let span = now.saturating_since(std::mem::replace(&mut self.compared_at, now)).min(longest);
         if has_won {
-            self.time = LONGEST_PATIENCE.min(self.time + span);
+            self.time = MAX_PATIENCE.min(self.time + span);
             (self.wins, self.won_at) = (self.wins.saturating_add(1), now);
         } else {
             self.time = self.time.saturating_sub(span * PENALTY);
@@ -100,7 +100,7 @@ impl Advantage {
 
     /// Whether the peer has been faster for long enough to replace the leader, and still is.
     fn has_lasted(&self, now: Time, patience: Duration) -> bool {
-        self.wins >= NEEDED_WINS && self.time >= patience && now < self.won_at + LONGEST_GAP
+        self.wins >= NEEDED_WINS && self.time >= patience && now < self.won_at + MAX_GAP
     }
 }
 
@@ -146,7 +146,7 @@ impl Progress {
         let timeout = server.options.election_timeout;
         let tolerated =
             if server.transfers.are_frequent(server.now) { timeout * TOLERATED_HANG } else { timeout };
-        let least = (self.latency.last * FACTOR).clamp(tolerated, timeout * LONGEST_HANG);
+        let least = (self.latency.last * FACTOR).clamp(tolerated, timeout * MAX_HANG);
         hangs_for.is_some_and(|own| own >= least)
     }
 

@@ -23,7 +23,7 @@ use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
 /// The maximum exponent of the backoff after failed snapshot transfers: 2⁴ = 16 election timeouts.
-const LONGEST_PAUSE: u32 = 4;
+const MAX_PAUSE: u32 = 4;
 
 /// The next action for one peer.
 enum Next {
@@ -275,7 +275,7 @@ impl Leader {
             progress.received = *last;
         }
         // Backs off exponentially after failures, because their cause (such as a full disk) can persist.
-        let pause = if is_complete { 2 } else { 1 << progress.failed_snapshots.min(LONGEST_PAUSE) };
+        let pause = if is_complete { 2 } else { 1 << progress.failed_snapshots.min(MAX_PAUSE) };
         progress.failed_snapshots = if is_complete { 0 } else { progress.failed_snapshots + 1 };
         *retry_at = server.now + server.options.election_timeout * pause;
     }

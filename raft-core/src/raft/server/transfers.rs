@@ -14,8 +14,8 @@ use crate::types::NodeId;
 const RECENT: Duration = Duration::from_mins(5);
 
 /// For how long a leader tolerates its slow disk after no, one, and more recent transfers.
-const PATIENCE: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(6), LONGEST_PATIENCE];
-pub(in crate::raft) const LONGEST_PATIENCE: Duration = Duration::from_mins(1);
+const PATIENCE: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(6), MAX_PATIENCE];
+pub(in crate::raft) const MAX_PATIENCE: Duration = Duration::from_mins(1);
 
 /// A transfer of leadership that a leader has started without a request. The transfer may have failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use crate::time::Time;
 use crate::transport::TransportEvent;
 use crate::types::LogIndex;
 
-const LEAST_PADDING: usize = 6;
+const MIN_PADDING: usize = 6;
 
 impl Cluster {
     /// Performs an action on the node with index `node`, and checks all rules. `at` is the global simulation
@@ -214,7 +214,7 @@ impl Cluster {
         for _ in 0..=command.more {
             let ticket = self.next_ticket();
             self.checker.apply_history().proposal(ticket).command = command;
-            let padding = || vec![0x55; LEAST_PADDING + usize::from(command.padding)];
+            let padding = || vec![0x55; MIN_PADDING + usize::from(command.padding)];
             let bytes = self.encode(node, command).unwrap_or_else(padding);
             self.enter(node, Waiting::Request(ticket, Call::Propose(bytes)));
         }

@@ -8,7 +8,7 @@ use super::show;
 use crate::support::{ELECTION_TIMEOUT, HEARTBEAT, Network, options};
 
 /// `Command::Settle` sends at most this many heartbeats while it waits for the nodes to stop changing.
-const MOST_HEARTBEATS: usize = 50;
+const MAX_HEARTBEATS: usize = 50;
 
 pub(super) struct Stage {
     net: Network,
@@ -230,7 +230,7 @@ impl Stage {
     fn settle(&mut self, leader: u64) -> Result<(), String> {
         self.up(leader)?;
         self.deliver_everything();
-        for _ in 0..MOST_HEARTBEATS {
+        for _ in 0..MAX_HEARTBEATS {
             let before = self.picture();
             self.net.time_passes(HEARTBEAT);
             if self.net.node(leader).role() != RoleName::Leader {

@@ -16,7 +16,7 @@ use super::{Disk, ELECTION_TIMEOUT, Peer, id, options, voters};
 
 /// The maximum number of deliveries in one call. A test that exceeds it fails, because its nodes never stop
 /// sending.
-const MOST_DELIVERIES: usize = 10_000;
+const MAX_DELIVERIES: usize = 10_000;
 
 /// Several nodes and the links between them. A message stays in the outbox of its sender until a test
 /// delivers or drops it.
@@ -60,7 +60,7 @@ impl<N: Node> Network<N> {
         let mut deliveries = 0;
         while N::deliver_next(self) {
             deliveries += 1;
-            assert!(deliveries < MOST_DELIVERIES, "the nodes never stop sending");
+            assert!(deliveries < MAX_DELIVERIES, "the nodes never stop sending");
         }
     }
 
@@ -230,7 +230,7 @@ impl Network<Peer> {
                 return said;
             }
             said.extend(messages);
-            assert!(said.len() < MOST_DELIVERIES, "the nodes never stop sending");
+            assert!(said.len() < MAX_DELIVERIES, "the nodes never stop sending");
             for answer in answers {
                 self.node(one).receives(other, answer);
             }

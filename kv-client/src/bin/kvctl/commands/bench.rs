@@ -28,7 +28,7 @@ use background::BackgroundArgs;
 const WARM_UP: Duration = Duration::from_millis(500);
 
 /// The longest latency that the histogram can represent, in microseconds.
-const MOST_MICROS: u64 = 600_000_000;
+const MAX_MICROS: u64 = 600_000_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct BenchArgs {
@@ -118,7 +118,7 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
     let background = args.background.start(global, key).await?;
     let from = Instant::now() + WARM_UP;
     let seconds = Duration::try_from_secs_f64(args.seconds).context("--seconds")?;
-    let micros = Histogram::new_with_max(MOST_MICROS, 3).context("histogram")?;
+    let micros = Histogram::new_with_max(MAX_MICROS, 3).context("histogram")?;
     let load = Arc::new(Load {
         op: args.op,
         keys: args.keys,

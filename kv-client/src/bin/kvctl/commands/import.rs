@@ -29,7 +29,7 @@ use etcdctl::Pair;
 use window::ByteWindow;
 
 /// The maximum length of a line, in bytes. JSON needs up to six bytes for each byte of the longest value.
-const MOST_LINE_BYTES: usize = 64 << 20;
+const MAX_LINE_BYTES: usize = 64 << 20;
 
 /// The size of the buffer for reads, in bytes.
 const READ_BYTES: usize = 256 * 1024;
@@ -285,10 +285,10 @@ impl<R: AsyncBufRead + Unpin> Pairs<R> {
 
     /// Parses the next line. Returns false at the end of the input.
     async fn read(&mut self) -> Result<bool> {
-        let line = self.lines.next(MOST_LINE_BYTES).await?;
+        let line = self.lines.next(MAX_LINE_BYTES).await?;
         ensure!(
-            line.len() <= MOST_LINE_BYTES,
-            "the line is longer than {MOST_LINE_BYTES} bytes, which is more than any pair needs"
+            line.len() <= MAX_LINE_BYTES,
+            "the line is longer than {MAX_LINE_BYTES} bytes, which is more than any pair needs"
         );
         let mut rest = line;
         while let Some(pair) = jsonl::parse_next(&mut rest) {

@@ -30,7 +30,7 @@ use crate::output;
 use crate::words;
 
 /// The maximum length of a transaction on standard input, in bytes.
-const MOST_INPUT_BYTES: u64 = 64 << 20;
+const MAX_INPUT_BYTES: u64 = 64 << 20;
 
 const EXAMPLES: &str = "\
 Conditions (PROPERTY is value, version, created, modified or lease; RELATION is =, !=, < or >):
@@ -103,7 +103,7 @@ async fn read_input(global: &Global) -> Result<String> {
              each list."
         );
     }
-    let mut lines = Lines::new(BufReader::new(tokio::io::stdin().take(MOST_INPUT_BYTES + 1)));
+    let mut lines = Lines::new(BufReader::new(tokio::io::stdin().take(MAX_INPUT_BYTES + 1)));
     let mut text = String::new();
     let mut empty_lines = 0;
     for number in 1.. {
@@ -120,8 +120,8 @@ async fn read_input(global: &Global) -> Result<String> {
         }
     }
     anyhow::ensure!(
-        lines.bytes <= MOST_INPUT_BYTES,
-        "standard input is too long (at most {MOST_INPUT_BYTES} bytes)"
+        lines.bytes <= MAX_INPUT_BYTES,
+        "standard input is too long (at most {MAX_INPUT_BYTES} bytes)"
     );
     Ok(text)
 }

@@ -13,7 +13,7 @@ use super::helper::LineHelper;
 use super::{Shell, history};
 
 /// The maximum number of entries in the history.
-const MOST_ENTRIES: usize = 1000;
+const MAX_ENTRIES: usize = 1000;
 
 /// A line editor with completion and a history of commands.
 pub(super) struct Editor {
@@ -27,7 +27,7 @@ impl Editor {
     pub(super) fn new(shell: &Shell, runtime: &Handle) -> Result<Self> {
         // The editor uses the terminal even if standard output is a file.
         let config = Config::builder().behavior(Behavior::PreferTerm).completion_type(CompletionType::List);
-        let config = config.max_history_size(MOST_ENTRIES)?.history_ignore_space(true).build();
+        let config = config.max_history_size(MAX_ENTRIES)?.history_ignore_space(true).build();
         let mut editor = rustyline::Editor::with_config(config)?;
         // Completion blocks the prompt, so it gives up early and offers no keys.
         let client = shell.client.clone().with_deadline(shell.global.grace() / 2);

@@ -17,7 +17,7 @@ use super::line::Line;
 use crate::words::{self, Typed};
 
 /// The maximum number of keys that tab completion offers.
-const MOST_KEYS: u32 = 100;
+const MAX_KEYS: u32 = 100;
 
 /// Completes and checks the input of the line editor.
 pub(super) struct LineHelper {
@@ -40,7 +40,7 @@ impl LineHelper {
     /// keys.
     fn keys(&self, prefix: &str) -> (Vec<String>, bool) {
         let (start, end) = (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes()));
-        let query = RangeQuery { start, end, limit: MOST_KEYS, keys_only: true, ..RangeQuery::default() };
+        let query = RangeQuery { start, end, limit: MAX_KEYS, keys_only: true, ..RangeQuery::default() };
         let Ok(found) = self.runtime.block_on(self.client.range(query)) else { return (Vec::new(), false) };
         let keys = found.value.records.iter().filter_map(|record| std::str::from_utf8(&record.key).ok());
         // Keys with control characters are left out, because they would act on the terminal.

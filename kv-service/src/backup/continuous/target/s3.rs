@@ -38,7 +38,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const PARALLEL_REMOVALS: usize = 16;
 
 /// A download ends after this many breaks without progress.
-const MOST_BREAKS: u32 = 3;
+const MAX_BREAKS: u32 = 3;
 
 /// Parts of the codes with which servers refuse an object for lack of space.
 const CODES_OF_FULL: [&str; 3] = ["QuotaExceeded", "StorageFull", "Insufficient Storage"];
@@ -253,7 +253,7 @@ impl Read for Download<'_> {
                 Err(error) => {
                     self.chunks = stream::empty().boxed();
                     breaks += 1;
-                    if breaks > MOST_BREAKS {
+                    if breaks > MAX_BREAKS {
                         return Err(error);
                     }
                     let range = Some(GetRange::Bounded(self.received..self.length));

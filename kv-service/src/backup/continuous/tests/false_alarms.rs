@@ -2,7 +2,7 @@
 
 use super::selection::Wanted;
 use super::*;
-use crate::store::LEAST_SKIPPED;
+use crate::store::MIN_SKIPPED;
 use crate::time::Time;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -67,11 +67,11 @@ fn a_restored_cluster_supersedes_only_a_parent_that_had_ended() {
             .remove(0)
     };
     for (case, skipped, parent_end, has_marks, asks) in [
-        ("a disaster", LEAST_SKIPPED, 99, true, [false, false]),
-        ("a drill", LEAST_SKIPPED, 101, true, [true, true]),
+        ("a disaster", MIN_SKIPPED, 99, true, [false, false]),
+        ("a drill", MIN_SKIPPED, 101, true, [true, true]),
         ("an empty start", 5, 99, true, [true, false]),
-        ("a disaster in format 1", LEAST_SKIPPED, 99, false, [true, false]),
-        ("a drill in format 1", LEAST_SKIPPED, 101, false, [true, true]),
+        ("a disaster in format 1", MIN_SKIPPED, 99, false, [true, false]),
+        ("a drill in format 1", MIN_SKIPPED, 101, false, [true, true]),
     ] {
         let all = [chain("a", 0, [10, parent_end], has_marks), chain("b", skipped, [100, 300], true)];
         let competes = |wanted| selection::competes(&all[0], &all[1], &all, wanted, 400_000);

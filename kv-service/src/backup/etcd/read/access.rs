@@ -36,7 +36,7 @@ pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Resul
         if has_password && password.is_none() {
             warnings.push(format!(
                 "the user {name} loses its password (expected a bcrypt hash with a cost up to {}): set a new one",
-                bcrypt::MOST_COST
+                bcrypt::MAX_COST
             ));
         }
         access.load_user(name, password, roles);

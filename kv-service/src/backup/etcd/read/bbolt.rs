@@ -15,7 +15,7 @@ const BUCKET_BYTES: usize = 16;
 const META_BYTES: usize = 80;
 
 /// A branch has at least two children, so no real tree is deeper.
-const MOST_LEVELS: usize = 64;
+const MAX_LEVELS: usize = 64;
 
 /// Receives a key and its value.
 type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), ReadError>;
@@ -174,7 +174,7 @@ impl Walk<'_> {
         if number::<8>(buffer, 0) != id || count > pages - id {
             return Err(self.damaged(id, "its header has a wrong id or length"));
         }
-        if count > self.pages_left || level > MOST_LEVELS {
+        if count > self.pages_left || level > MAX_LEVELS {
             return Err(self.damaged(id, "the tree contains a page more than once"));
         }
         self.pages_left -= count;

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use libyaml_safer::{EventData, Parser};
 
 /// A real file has about four levels.
-const MOST_LEVELS: usize = 32;
+const MAX_LEVELS: usize = 32;
 
 /// The memory of the values that all aliases together copy.
-const MOST_COPIED_BYTES: usize = 1 << 20;
+const MAX_COPIED_BYTES: usize = 1 << 20;
 
 /// A character for private use, which stands for `!` while the parser runs.
 const HIDDEN_MARK: &str = "\u{10fffd}";
@@ -129,9 +129,9 @@ impl Builder<'_> {
         let (bytes, levels) = value.size();
         self.check_levels(depth + levels)?;
         self.copied_bytes += bytes;
-        if self.copied_bytes > MOST_COPIED_BYTES {
+        if self.copied_bytes > MAX_COPIED_BYTES {
             return Err(format!(
-                "the aliases through line {line} copy {} bytes (expected at most {MOST_COPIED_BYTES}): use fewer aliases",
+                "the aliases through line {line} copy {} bytes (expected at most {MAX_COPIED_BYTES}): use fewer aliases",
                 self.copied_bytes
             ));
         }
@@ -139,10 +139,10 @@ impl Builder<'_> {
     }
 
     fn check_levels(&self, levels: usize) -> Result<(), String> {
-        if levels > MOST_LEVELS {
+        if levels > MAX_LEVELS {
             let line = self.line;
             return Err(format!(
-                "line {line} has {levels} levels (expected at most {MOST_LEVELS}): nest fewer values"
+                "line {line} has {levels} levels (expected at most {MAX_LEVELS}): nest fewer values"
             ));
         }
         Ok(())

@@ -11,7 +11,7 @@ use crate::simulation::testkit::etcd_client::watch::{Notice, Watch, WatchStream}
 use crate::simulation::testkit::etcd_client::{Failure, requests::end_of};
 use crate::simulation::whole_node::ledger::{Ledger, Phase, require};
 
-const MOST_WATCHES: usize = 5;
+const MAX_WATCHES: usize = 5;
 
 /// The prefixes of the watches. No key ever has the last one.
 const PREFIXES: [&str; 5] = ["k/", "k/", "k/a1", "k/b", "k/idle"];
@@ -63,7 +63,7 @@ impl Client {
                     stream.cancel(id);
                 }
             }
-            6..24 if stream.open.len() + stream.creating.len() < MOST_WATCHES => {
+            6..24 if stream.open.len() + stream.creating.len() < MAX_WATCHES => {
                 let (newest, compacted, prefix) =
                     (self.revision(), self.ledger.borrow().compacted(), self.dice.pick(&PREFIXES));
                 let request = WatchCreateRequest {
