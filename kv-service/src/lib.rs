@@ -30,11 +30,7 @@ pub mod daemon;
 #[cfg(feature = "server")]
 pub mod fuzz;
 #[cfg(feature = "server")]
-mod layout;
-#[cfg(feature = "server")]
 mod limits;
-#[cfg(feature = "server")]
-mod log_queue;
 #[cfg(feature = "server")]
 mod membership;
 #[cfg(feature = "server")]
@@ -57,11 +53,7 @@ mod takeover;
 #[cfg(feature = "server")]
 mod tasks;
 #[cfg(feature = "server")]
-mod time;
-#[cfg(feature = "server")]
 mod tools;
-#[cfg(feature = "server")]
-mod wall_clock;
 
 #[cfg(feature = "server")]
 #[doc(hidden)]

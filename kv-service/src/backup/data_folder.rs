@@ -20,9 +20,9 @@ use raft_log::{Inspection, OpenError};
 use raft_snapshot::FileError;
 
 use super::{Backup, BackupError};
-use crate::layout::Contents;
 use crate::memory::Allowance;
 use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
+use crate::node::layout::Contents;
 use crate::store::Store;
 
 /// The last entry of a log, and the members after it.

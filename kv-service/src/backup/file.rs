@@ -12,12 +12,12 @@ use super::etcd::read as etcd;
 use super::unused::Unused;
 use super::{BackupError, RestoreOptions, data_folder};
 use crate::backup::format::{self, ReadError};
-use crate::layout::{self, Contents};
+use crate::config::time;
 use crate::memory::{self, Allowance, Shortage};
+use crate::node::layout::{self, Contents};
 use crate::store::journal::Moment;
 use crate::store::{Keep, Loaded, SNAPSHOT_FORMAT, Store, Summary};
 use crate::tasks::retention;
-use crate::time;
 
 /// A complete backup that was read into memory.
 #[derive(Debug)]

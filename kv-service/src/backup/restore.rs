@@ -12,14 +12,14 @@ use raft_log::LogOptions;
 use super::unused::{Unused, warning_of_clock};
 use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
-use crate::layout::{self, Contents};
 use crate::membership::restored::{Seed, write_state};
 use crate::memory::Allowance;
 use crate::node::data_folder::DataFolder;
 use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
+use crate::node::layout::{self, Contents};
+use crate::store::wall_clock::system_ms;
 use crate::store::{MIN_SKIPPED, Stats, Store, VERSION_5};
 use crate::tasks::retention::used_bytes;
-use crate::wall_clock::system_ms;
 
 pub(super) const OLD_CLUSTER: &str =
     "Make sure that no node of the old cluster runs. Its clients would still find it.";

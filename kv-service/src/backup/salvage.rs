@@ -23,11 +23,11 @@ use super::data_folder::{CHECK_ACCESS, damaged, lock, newest_snapshot, stored_by
 use super::restore::{LONG_REVISION, LONG_REVISION_ADVICE, OLD_CLUSTER, create, reserve_memory, write};
 use super::{BackupError, NewNode, RestoreOptions, warning_of_clock};
 use crate::INITIAL_CLUSTER_VERSION;
-use crate::layout::{self, Contents};
 use crate::memory::Allowance;
 use crate::node::data_folder::{LOG, SNAPSHOTS, SideFiles, SmallFile, stated_formats};
+use crate::node::layout::{self, Contents};
+use crate::store::wall_clock::system_ms;
 use crate::store::{Access, Entry, MIN_SKIPPED, Store, VERSION_5};
-use crate::wall_clock::system_ms;
 
 /// A failing disk can corrupt thousands of batches.
 const MAX_LISTED_PROBLEMS: usize = 10;

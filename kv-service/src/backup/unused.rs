@@ -1,9 +1,9 @@
 //! The revisions with which a restored or recovered cluster can start.
 
+use crate::config::time::Time;
 use crate::store::journal::Moment;
+use crate::store::wall_clock::TOLERANCE_MS;
 use crate::store::{EARLIEST_MS, MIN_SKIPPED};
-use crate::time::Time;
-use crate::wall_clock::TOLERANCE_MS;
 
 /// Only the clock keeps the revisions of two restores apart. Warns if it shows a time before `needed_ms`.
 pub(crate) fn warning_of_clock(now_ms: u64, needed_ms: u64) -> Option<String> {

@@ -19,7 +19,7 @@ use super::{
     Address, Cli, Command, ConvertArgs, ExtraRecoverArgs, ExtraSettings, InspectCommand, MomentArgs,
     RecoverArgs, RestoreArgs, RunArgs, SnapshotCommand, VerifyArgs, memory,
 };
-use crate::time::{self, Time};
+use crate::config::time::{self, Time};
 
 /// A subcommand with all of its arguments.
 #[derive(Debug)]

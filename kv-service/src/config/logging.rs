@@ -1,5 +1,7 @@
 //! Writes the log messages of `kvd` to standard error, one line for each event.
 
+pub(crate) mod log_queue;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
@@ -16,8 +18,6 @@ use tracing_subscriber::filter::{LevelFilter, ParseError};
 use tracing_subscriber::fmt::format::{DefaultFields, Format, Json, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
-
-use crate::log_queue;
 
 /// The name of the event with which a node ends. In etcd's log, it has the level `fatal`, for which scripts wait.
 pub const FATAL: &str = "fatal";

@@ -35,6 +35,7 @@ mod size;
 mod sources;
 #[cfg(test)]
 mod tests;
+pub(crate) mod time;
 pub(crate) mod undo;
 pub(crate) mod url;
 mod values;

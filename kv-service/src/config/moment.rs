@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use clap::Args;
 
-use crate::time;
+use crate::config::time;
 
 /// Selects a moment of a continuous backup. Without an option, the moment is the newest one.
 #[derive(Clone, Debug, Default, Args)]

@@ -14,13 +14,13 @@ use raft_log::LogOptions;
 
 use super::extra::DEFAULT_BACKUP_RETENTION;
 use super::{Address, Config, Encryption, ExtraSettings, ListenSettings, RequestLimits, Url};
-use crate::layout;
 use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
 use crate::limits::{
     DEFAULT_CALLS_PER_CONNECTION, DEFAULT_HISTORY_BYTES, DEFAULT_PROGRESS_INTERVAL, MIN_PROGRESS_INTERVAL,
     affordable_workers,
 };
 use crate::memory::{Limit, needed_limit};
+use crate::node::layout;
 use crate::store::{Footprint, bcrypt};
 use crate::tasks::deletions::{UNDO_STAY, WATCH_STAY};
 use crate::tasks::retention::Limits;

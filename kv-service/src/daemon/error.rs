@@ -9,8 +9,8 @@ use tokio::task::JoinError;
 use super::recovery::RecoverError;
 use crate::backup::{BackupError, salvage};
 use crate::config::ListenError;
-use crate::layout::Contents;
 use crate::node::StartError;
+use crate::node::layout::Contents;
 use crate::node::remedies::RemedyTexts;
 
 /// The reason why a node failed to start or stopped unexpectedly.

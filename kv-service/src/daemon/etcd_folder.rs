@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::{CertificateFindings, Ports, StartError, certificates};
 use crate::config::NodeConfig;
 use crate::config::listen::Plan;
-use crate::layout::{self, Contents};
+use crate::node::layout::{self, Contents};
 use crate::server::waiting;
 use crate::takeover;
 use crate::takeover::preflight::{Objection, Preflight};

@@ -8,7 +8,7 @@ use std::thread;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::log_queue;
+use crate::config::logging::log_queue;
 
 /// The exit code after a second signal. The immediate exit loses no acknowledged write.
 const EXIT_AT_ONCE: i32 = 1;

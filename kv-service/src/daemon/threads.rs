@@ -6,7 +6,7 @@ use tokio::runtime::Builder;
 
 use super::{RunError, StartError};
 use crate::config::ThreadsConfig;
-use crate::log_queue::RunningNode;
+use crate::config::logging::log_queue::RunningNode;
 use crate::memory::trim_idle_workers;
 use crate::tasks::workers::Workers;
 

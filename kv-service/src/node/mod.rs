@@ -14,6 +14,8 @@ pub(crate) mod disk_space;
 mod error;
 pub(crate) mod health;
 mod host;
+#[cfg(feature = "server")]
+pub(crate) mod layout;
 pub(crate) mod network;
 pub(crate) mod places;
 pub(crate) mod poller;

@@ -15,10 +15,10 @@ use super::swap::RECEIPT;
 use crate::backup::etcd::folder::EtcdFolder;
 use crate::backup::{Backup, data_folder};
 use crate::config::{RollbackConfig, Url};
-use crate::layout::{self, Contents, ETCD_DATABASE, ETCD_LOG};
 use crate::membership::restored::{self, Seed};
 use crate::membership::roster::Details;
 use crate::node::data_folder::{DataFolder, SmallFile, superseded_file};
+use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_LOG};
 use crate::takeover::fence::Fence;
 
 /// Also returns kvd's data, if the member has swapped.

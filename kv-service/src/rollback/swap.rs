@@ -23,8 +23,8 @@ use rustix::io::Errno;
 use super::directories::Directories;
 use super::position::Receipt;
 use super::{Outcome, etcdutl};
-use crate::layout::{self, ASIDE, ETCD_LOG, MEMBER, UNFINISHED};
 use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS, SmallFile};
+use crate::node::layout::{self, ASIDE, ETCD_LOG, MEMBER, UNFINISHED};
 use crate::takeover::fence::Fence;
 
 const PART: &str = "rollback.part";

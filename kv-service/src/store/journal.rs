@@ -24,7 +24,7 @@ use raft_core::types::LogIndex;
 
 use super::hash::HashSum;
 use super::{Access, State, Store, VERSION_5, other_command, record};
-use crate::wall_clock::WallClock;
+use crate::store::wall_clock::WallClock;
 
 /// The usual memory of a journal. It determines for how long a target can be away without a gap in the backup.
 pub(crate) const MAX_JOURNAL_BYTES: usize = 64 << 20;

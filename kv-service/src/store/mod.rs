@@ -56,6 +56,7 @@ pub(crate) mod tests;
 pub(crate) mod token;
 mod transaction;
 mod upkeep;
+pub(crate) mod wall_clock;
 mod watch;
 
 use std::collections::VecDeque;

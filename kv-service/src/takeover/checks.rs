@@ -11,8 +11,8 @@ use super::fence::Fence;
 use crate::backup::etcd::folder::{EtcdFolder, Member};
 use crate::config::TakeoverConfig;
 use crate::config::url::Url;
-use crate::layout::{ASIDE, ETCD_LOG, MEMBER};
 use crate::memory;
+use crate::node::layout::{ASIDE, ETCD_LOG, MEMBER};
 use crate::store::Footprint;
 
 const MIB: u64 = 1 << 20;

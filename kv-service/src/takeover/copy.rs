@@ -11,7 +11,7 @@ use super::switch::PLAN;
 use crate::backup::etcd::folder::Member;
 use crate::backup::{Backup, NewNode, RestoreOptions, restore_with};
 use crate::config::TakeoverConfig;
-use crate::layout::{self, UNFINISHED};
+use crate::node::layout::{self, UNFINISHED};
 use crate::store::{Loaded, Store};
 
 /// The cluster that the copy belongs to.

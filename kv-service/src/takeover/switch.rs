@@ -17,7 +17,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::fence::Fence;
-use crate::layout::{self, ETCD_LOG, MEMBER, UNFINISHED, aside, displaced_member};
+use crate::node::layout::{self, ETCD_LOG, MEMBER, UNFINISHED, aside, displaced_member};
 
 /// The file in [`UNFINISHED`] that states the plan for which its data is complete.
 pub(super) const PLAN: &str = "plan.json";
@@ -69,7 +69,7 @@ pub(crate) fn complete(dir: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::{Contents, ETCD_DATABASE};
+    use crate::node::layout::{Contents, ETCD_DATABASE};
 
     /// Prepares a directory with the data of etcd, and its copy.
     fn prepared(nests: bool) -> tempfile::TempDir {

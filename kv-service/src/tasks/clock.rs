@@ -24,8 +24,8 @@ use raft_core::time::Time;
 use raft_core::types::Term;
 use tokio::time::{sleep, timeout};
 
+use crate::store::wall_clock::WallClock;
 use crate::store::{self, Store, VERSION_5, encode_head};
-use crate::wall_clock::WallClock;
 
 /// The pause before the next attempt to read the cluster time.
 const PAUSE: Duration = Duration::from_millis(10);

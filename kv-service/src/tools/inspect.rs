@@ -17,8 +17,8 @@ use kv_client::protocol::MemberStatus;
 use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 
-use crate::layout;
 use crate::node::data_folder::{DataFolder, FolderError, is_loss, stated_formats};
+use crate::node::layout;
 use crate::service::member_status;
 
 pub use log::{entries, segments};

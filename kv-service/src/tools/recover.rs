@@ -30,11 +30,11 @@ use crate::config::{Address, Config, Encryption, ExtraSettings, NetworkConfig, N
 use crate::daemon::Ports;
 use crate::daemon::recovery::Examined;
 pub use crate::daemon::recovery::{Alive, RecoverError};
-use crate::layout;
 use crate::node::data_folder::{DataFolder, LOG, mint_cluster_id};
+use crate::node::layout;
 use crate::node::network::Network;
 use crate::store::MAX_COUNTED;
-use crate::wall_clock::system_ms;
+use crate::store::wall_clock::system_ms;
 
 /// A node that can continue as the only member of a new cluster, with its locked data folder.
 pub struct Survivor {

@@ -10,7 +10,7 @@ use super::entries::{self, Fingerprints};
 use super::names::{DIVERGED, Folder, Object, Parent};
 use super::target::Target;
 use crate::store::journal::Moment;
-use crate::wall_clock::TOLERANCE_MS;
+use crate::store::wall_clock::TOLERANCE_MS;
 
 /// The objects of a target, or of one cluster in it.
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use super::catalog::{Catalog, Chain};
 use super::names::DIVERGED;
 use super::shipping::{Writer, journal_continues};
 use super::target::Target;
-use crate::time::shown;
+use crate::config::time::shown;
 
 /// `catalog` has the objects of one cluster. For a leader that is out of date, the chain of its successor counts too.
 pub(super) fn find(target: &dyn Target, catalog: &Catalog, own: &Chain) -> io::Result<Vec<Chain>> {

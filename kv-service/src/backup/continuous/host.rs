@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::target::{Location, Target};
 use crate::config::BackupConfig;
 use crate::node::{Host, Os};
-use crate::wall_clock::{SystemClock, system_ms};
+use crate::store::wall_clock::{SystemClock, system_ms};
 
 /// Opens the target. The call can block, and the node repeats it after an error.
 pub(crate) type OpenTarget = Box<dyn Fn() -> io::Result<Arc<dyn Target>> + Send + Sync>;

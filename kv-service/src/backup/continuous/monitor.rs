@@ -173,7 +173,7 @@ fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<
         "also has the earlier cluster {} with {}, but this cluster has started empty. If it has lost its data, restore that \
          backup with kvd snapshot restore. Otherwise move that folder away, or give this cluster its own target",
         other.folder.cluster,
-        crate::time::shown(other.end())
+        crate::config::time::shown(other.end())
     )))
 }
 

@@ -15,8 +15,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::config::time::Time;
 use crate::store::journal::Moment;
-use crate::time::Time;
 
 /// The time between two objects of a leader, unless a segment of its journal is full sooner.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);

@@ -13,8 +13,8 @@ use super::entries::Entries;
 use super::names::Object;
 use super::replay::{Goal, Observer, Reader, Replayed};
 use super::selection::{self, SILENCE_MS, Wanted};
+use crate::config::time::{Time, shown};
 use crate::store::journal::Moment;
-use crate::time::{Time, shown};
 
 /// Without `--max-age`, a chain may lack its first full backup for this long.
 const MAX_FIRST_FULL: Duration = Duration::from_secs(3600);

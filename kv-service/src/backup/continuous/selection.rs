@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use super::catalog::Chain;
 use super::names::{Folder, INTERVAL, Object};
 use crate::store::MIN_SKIPPED;
-use crate::wall_clock::TOLERANCE_MS;
+use crate::store::wall_clock::TOLERANCE_MS;
 
 /// A running leader stores an object within this time.
 pub(super) const SILENCE_MS: u64 = INTERVAL.as_millis() as u64 + TOLERANCE_MS;

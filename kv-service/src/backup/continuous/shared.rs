@@ -25,8 +25,8 @@ use super::target::Target;
 use crate::config::BackupConfig;
 use crate::store::Store;
 use crate::store::journal::Journal;
+use crate::store::wall_clock::{TOLERANCE_MS, WallClock};
 use crate::tasks::clock::ClusterClock;
-use crate::wall_clock::{TOLERANCE_MS, WallClock};
 
 /// The time between two looks at the role of the node and at the journal.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -8,7 +8,7 @@ use super::names::{Folder, Kind, Object, Parent};
 use super::target::Target;
 use crate::store::VERSION_5;
 use crate::store::journal::{self, Dropped, Journal, Segment};
-use crate::wall_clock::{TOLERANCE_MS, WallClock};
+use crate::store::wall_clock::{TOLERANCE_MS, WallClock};
 
 /// What a node needs to store entries.
 #[derive(Clone, Copy)]

@@ -18,10 +18,10 @@ use crate::backup::file::Origin;
 use crate::backup::unused::Unused;
 use crate::backup::{Backup, BackupError, RestoreOptions};
 use crate::config::MomentArgs;
+use crate::config::time::{Time, shown};
 use crate::memory::{Allowance, Shortage};
 use crate::store::journal::Moment;
-use crate::time::{Time, shown};
-use crate::wall_clock::{SystemClock, system_ms};
+use crate::store::wall_clock::{SystemClock, system_ms};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 

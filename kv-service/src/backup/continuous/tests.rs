@@ -29,8 +29,8 @@ use super::*;
 use crate::backup::{Backup, BackupError};
 use crate::config::{Location, MomentArgs};
 use crate::store::journal::{Journal, Moment, decode};
+use crate::store::wall_clock::{WallClock, system_ms};
 use crate::store::{Activity, Store, VERSION_5, encode_head};
-use crate::wall_clock::{WallClock, system_ms};
 
 const CLUSTER: &str = "c1";
 

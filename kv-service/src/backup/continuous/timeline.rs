@@ -17,7 +17,7 @@ use super::names::{Folder, Kind, Object};
 use super::target::Target;
 use crate::store::journal::Moment;
 use crate::store::stamps_of;
-use crate::wall_clock::TOLERANCE_MS;
+use crate::store::wall_clock::TOLERANCE_MS;
 
 /// The numbers of objects on each side of a crossing that the search reads, until it has a time on both sides.
 const WINDOWS: [usize; 2] = [2, 40];

@@ -16,10 +16,10 @@ use super::source::{ContinuousBackup, Found};
 use super::undo_namespace::NamespacePlanner;
 use crate::backup::BackupError;
 use crate::config::MomentArgs;
+use crate::config::time::{Time, shown};
 use crate::config::undo::UndoArgs;
 use crate::store::Store;
 use crate::store::export::Record;
-use crate::time::{Time, shown};
 
 /// The time between two lists of a target that lacks the newest revision.
 const PAUSE: Duration = Duration::from_secs(1);

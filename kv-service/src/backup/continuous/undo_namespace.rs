@@ -8,9 +8,9 @@ use super::replay::{Goal, Observer, Reader, Replayed};
 use super::selection::Wanted;
 use super::source::{ContinuousBackup, Found};
 use crate::backup::BackupError;
+use crate::config::time::Time;
 use crate::store::Store;
 use crate::store::export::Record;
-use crate::time::Time;
 
 impl Observer for Timeline {
     fn wants_revisions(&self) -> bool {

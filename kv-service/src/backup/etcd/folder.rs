@@ -22,7 +22,7 @@ use crate::backup::file::read_error;
 use crate::backup::format::ReadError;
 use crate::backup::{Backup, BackupError};
 use crate::config::url::Url;
-use crate::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER, unused_old_path};
+use crate::node::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER, unused_old_path};
 use crate::store::{Keep, Loaded};
 
 /// The head of a database is so short that a running etcd rarely commits while it is read.

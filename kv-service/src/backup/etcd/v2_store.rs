@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use prost::Message;
 use serde_json::Value;
 
-use crate::time;
+use crate::config::time;
 
 const CLIENT_KEYS: &str = "/1";
 

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use raft_core::fs::StdFs;
 
-use crate::layout::{self, Contents};
 use crate::node::data_folder::{DataFolder, LOG, SNAPSHOTS};
+use crate::node::layout::{self, Contents};
 
 /// Fails for a folder in which a node would start with an empty store beside other data. A node that already keeps its
 /// files beside those of etcd continues to start.

@@ -19,7 +19,7 @@ use crate::backup::warning_of_clock;
 use crate::node::StartError;
 use crate::node::data_folder::{DataFolder, LOG, Opened, SNAPSHOTS, Transition, error_sinks};
 use crate::store::Store;
-use crate::wall_clock::system_ms;
+use crate::store::wall_clock::system_ms;
 
 /// Advances the store if the node was recovered since its last start.
 pub(in crate::daemon) fn complete<F: Fs>(

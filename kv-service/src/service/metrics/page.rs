@@ -17,7 +17,7 @@ use super::process::Usage;
 use super::writer::{Writer, to_prometheus_text};
 use super::{GrpcCalls, Kind, Node, REASONS, Requests};
 use crate::backup::continuous::Report;
-use crate::log_queue;
+use crate::config::logging::log_queue;
 use crate::memory::Memory;
 use crate::service::Budget;
 use crate::store::Activity;

@@ -34,7 +34,7 @@ use crate::daemon::{Daemon, Ports, RunError, StartError};
 use crate::node::Host;
 use crate::node::data_folder::{DataFolder, FolderError, LOG};
 use crate::store::Store;
-use crate::wall_clock::SystemClock;
+use crate::store::wall_clock::SystemClock;
 
 pub(super) struct Node {
     number: usize,

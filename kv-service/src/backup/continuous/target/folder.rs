@@ -11,8 +11,8 @@ use std::sync::LazyLock;
 use raft_core::fs::{Fs, StdFs, folder_above, is_full};
 
 use super::{Contents, Target};
+use crate::config::time::Time;
 use crate::node::data_folder::SNAPSHOTS;
-use crate::time::Time;
 
 /// The file in the data folder that has the path of the target that the node has found or created last.
 const USED: &str = "backup-folder";

@@ -21,7 +21,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 use super::{Contents, Target, child_folder};
-use crate::time::Time;
+use crate::config::time::Time;
 use http::Http;
 use variables::Variables;
 

@@ -2,8 +2,8 @@
 
 use super::selection::Wanted;
 use super::*;
+use crate::config::time::Time;
 use crate::store::MIN_SKIPPED;
-use crate::time::Time;
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -103,7 +103,7 @@ fn clusters_with_the_same_revision_are_choices() {
 fn a_cluster_competes_for_a_time_only_if_it_may_be_the_original() {
     const DAY: u64 = 86_400;
     let chain = |cluster: &str, [first, last]: [u64; 2], has_marks: bool| {
-        let since = crate::time::Time(first * 1000).in_name();
+        let since = crate::config::time::Time(first * 1000).in_name();
         let folder = format!(
             "{cluster}/{since}_1{}",
             if has_marks { format!("_since-{since}") } else { String::new() }

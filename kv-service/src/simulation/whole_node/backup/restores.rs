@@ -18,10 +18,10 @@ use raft_core::testing::dice::Dice;
 
 use super::{RETENTION, Surroundings};
 use crate::backup::continuous::{ContinuousBackup, Listing};
+use crate::config::time::Time;
 use crate::config::{Location, MomentArgs};
 use crate::simulation::whole_node::ledger::{Ledger, require};
 use crate::simulation::whole_node::target::{SimTarget, true_ms};
-use crate::time::Time;
 
 /// The error of a clock that counts as no step.
 const DRIFT_MS: u64 = 500;
@@ -284,8 +284,9 @@ fn was_contradicted(target: &SimTarget, asked: Asked) -> bool {
             let has_begun =
                 of(false).any(|(key, _)| !matches!(asked, Asked::Time(time_ms) if time_ms < time_of(key)));
             has_begun
-                && of(false)
-                    .any(|(key, _)| time_of(key) > began_ms + 2 * DRIFT_MS + crate::wall_clock::TOLERANCE_MS)
+                && of(false).any(|(key, _)| {
+                    time_of(key) > began_ms + 2 * DRIFT_MS + crate::store::wall_clock::TOLERANCE_MS
+                })
         }
     }
 }
