@@ -177,7 +177,7 @@ impl Cluster {
         self.programs.join("kvd")
     }
 
-    pub(crate) fn folder(&self, node: usize) -> PathBuf {
+    pub(crate) fn directory(&self, node: usize) -> PathBuf {
         self.processes.scratch().join(name(node))
     }
 
@@ -203,7 +203,7 @@ impl Cluster {
     }
 
     pub(crate) fn start(&mut self, node: usize) -> Result<()> {
-        fs::create_dir_all(self.folder(node)).context("cannot create the folder of a node")?;
+        fs::create_dir_all(self.directory(node)).context("cannot create the folder of a node")?;
         self.shared.starts[node].fetch_add(1, SeqCst);
         let mut command = self.command(node);
         let process = &mut self.processes.nodes[node];
@@ -523,9 +523,13 @@ fn plan(kvd: &Path, dir: &Path, network: &str) -> Processes {
 pub(crate) fn programs() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let kvd = std::env::var_os("KVD").map(PathBuf::from);
-    let folder =
+    let directory =
         kvd.as_deref().map_or(own.ancestors().nth(2), Path::parent).context("kvd is in no folder")?;
-    let is_built = folder.join("kvd").exists() && folder.join("kvctl").exists();
-    ensure!(is_built, "no kvd or kvctl in {}: start this program with cargo xtask chaos", folder.display());
-    Ok(folder.to_owned())
+    let is_built = directory.join("kvd").exists() && directory.join("kvctl").exists();
+    ensure!(
+        is_built,
+        "no kvd or kvctl in {}: start this program with cargo xtask chaos",
+        directory.display()
+    );
+    Ok(directory.to_owned())
 }

@@ -51,10 +51,17 @@ impl Plan {
         for number in 0..self.rounds {
             let budget = format!("{}MiB", scale.budget_mib());
             let flags = ["--request-memory", &budget];
-            let folder = dir.join(format!("noise-{}", number + 1));
-            let cluster =
-                Cluster::prepare(folder, network, &flags, None, Commands::Run, self.seed, runtime.clone())?
-                    .started()?;
+            let directory = dir.join(format!("noise-{}", number + 1));
+            let cluster = Cluster::prepare(
+                directory,
+                network,
+                &flags,
+                None,
+                Commands::Run,
+                self.seed,
+                runtime.clone(),
+            )?
+            .started()?;
             // Four rounds send the noise to a leader and to a follower, each with and without client threads.
             let target = (self.seed % 2 + number / 2) as usize % 2;
             let leader = if number.is_multiple_of(2) { target } else { 2 };

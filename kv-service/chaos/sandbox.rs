@@ -103,22 +103,22 @@ pub(crate) fn restore_bandwidth(node: usize) -> Result<()> {
 }
 
 /// Creates an ext4 file system of `size` MiB in a file, and mounts it.
-pub(crate) fn create_disk(folder: &Path, size: u64) -> Result<()> {
-    fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
-    let image = image(folder);
+pub(crate) fn create_disk(directory: &Path, size: u64) -> Result<()> {
+    fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+    let image = image(directory);
     let file = File::create(&image).with_context(|| image.display().to_string())?;
     file.set_len(size << 20).context("cannot create the disk of a node")?;
     run("mkfs.ext4", ["-q".as_ref(), "-m".as_ref(), "0".as_ref(), image.as_os_str()])?;
-    mount(folder)
+    mount(directory)
 }
 
-pub(crate) fn mount(folder: &Path) -> Result<()> {
-    run("mount", ["-o".as_ref(), "loop".as_ref(), image(folder).as_os_str(), folder.as_os_str()])
+pub(crate) fn mount(directory: &Path) -> Result<()> {
+    run("mount", ["-o".as_ref(), "loop".as_ref(), image(directory).as_os_str(), directory.as_os_str()])
 }
 
 /// Returns the path of the file that contains the disk of a node.
-pub(crate) fn image(folder: &Path) -> PathBuf {
-    folder.with_extension("img")
+pub(crate) fn image(directory: &Path) -> PathBuf {
+    directory.with_extension("img")
 }
 
 fn ip(arguments: &str) -> Result<()> {

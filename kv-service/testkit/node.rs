@@ -27,14 +27,14 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Prepares a sole member, with its data folder and its log in `folder`.
-    pub(crate) fn new(program: &Command, folder: &Path, name: String, client: &str, peer: &str) -> Self {
+    /// Prepares a sole member, with its data folder and its log in `directory`.
+    pub(crate) fn new(program: &Command, directory: &Path, name: String, client: &str, peer: &str) -> Self {
         Self {
             program: copy(program),
             client: client.to_owned(),
             peer: peer.to_owned(),
-            dir: folder.join(&name),
-            log_file: folder.join(format!("{name}.log")),
+            dir: directory.join(&name),
+            log_file: directory.join(format!("{name}.log")),
             join: peer.to_owned(),
             flags: Vec::new(),
             child: None,
@@ -160,8 +160,8 @@ fn copy(command: &Command) -> Command {
 
 fn extend(mut command: Command, other: &Command) -> Command {
     command.args(other.get_args());
-    if let Some(folder) = other.get_current_dir() {
-        command.current_dir(folder);
+    if let Some(directory) = other.get_current_dir() {
+        command.current_dir(directory);
     }
     for (name, value) in other.get_envs() {
         match value {

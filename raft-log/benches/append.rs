@@ -64,8 +64,8 @@ struct Bench {
     dir: tempfile::TempDir,
 }
 
-fn new_log(folder: &Path) -> Bench {
-    let dir = tempfile::tempdir_in(folder).expect("a folder to write to");
+fn new_log(directory: &Path) -> Bench {
+    let dir = tempfile::tempdir_in(directory).expect("a folder to write to");
     let (path, options) =
         (dir.path().join("log"), LogOptions { segment_bytes: SEGMENT, ..LogOptions::default() });
     let (sender, events) = channel();
@@ -97,8 +97,8 @@ impl Arm {
 }
 
 /// Measures the maximum write rate of the disk, without the log.
-fn floor(folder: &Path, bytes: usize) -> Arm {
-    let dir = tempfile::tempdir_in(folder).expect("a folder to write to");
+fn floor(directory: &Path, bytes: usize) -> Arm {
+    let dir = tempfile::tempdir_in(directory).expect("a folder to write to");
     let file = File::create_new(dir.path().join("floor")).expect("a fresh file");
     for at in (0..SEGMENT).step_by(1 << 20) {
         file.write_all_at(&vec![0; 1 << 20], at).expect("room on the disk");
@@ -120,8 +120,8 @@ fn floor(folder: &Path, bytes: usize) -> Arm {
 }
 
 /// Measures the log without threads, with one write at a time. This shows the cost of the log itself.
-fn stepped(folder: &Path, entries: u64) -> Arm {
-    let Bench { mut log, events, dir } = new_log(folder);
+fn stepped(directory: &Path, entries: u64) -> Arm {
+    let Bench { mut log, events, dir } = new_log(directory);
     let mut blocks = Blocks { entries, next: LogIndex(1) };
     let mut id = WriteId(0);
     Arm::new(format!("log: batches of {entries}, one at a time"), move || {
@@ -139,8 +139,8 @@ fn stepped(folder: &Path, entries: u64) -> Arm {
 
 /// Measures the log on its threads, with many writes in flight. Several writes share each sync (group
 /// commit).
-fn pipelined(folder: &Path, entries: u64) -> Arm {
-    let Bench { log, events, dir } = new_log(folder);
+fn pipelined(directory: &Path, entries: u64) -> Arm {
+    let Bench { log, events, dir } = new_log(directory);
     let mut log = LogThread::spawn(log).expect("a thread");
     let mut blocks = Blocks { entries, next: LogIndex(1) };
     let (mut id, mut done) = (WriteId(0), WriteId(0));
@@ -175,17 +175,18 @@ fn report(arm: &Arm) {
 }
 
 fn main() {
-    let folder = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
-    let folder = folder.map_or_else(std::env::temp_dir, PathBuf::from);
+    let directory = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
+    let directory = directory.map_or_else(std::env::temp_dir, PathBuf::from);
     println!(
         "entries of {ENTRY_BYTES} bytes in {}; medians and quartiles of {ROUNDS} rounds",
-        folder.display()
+        directory.display()
     );
     for entries in [1, 16, 256] {
         let batch = 72 + 36 + entries * (12 + ENTRY_BYTES);
         let bytes = batch.next_multiple_of(4096);
         let entries = entries as u64;
-        let mut arms = [floor(&folder, bytes), stepped(&folder, entries), pipelined(&folder, entries)];
+        let mut arms =
+            [floor(&directory, bytes), stepped(&directory, entries), pipelined(&directory, entries)];
         for round in 0..ROUNDS {
             // Rotate the order of the measurements, so that a temporarily busy disk affects all of them.
             for at in 0..arms.len() {

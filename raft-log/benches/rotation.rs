@@ -21,8 +21,8 @@ const ENTRY_BYTES: [(usize, u64); 2] = [(30 << 10, 16 << 10), (250 << 10, 2 << 1
 const ROUNDS: usize = 3;
 
 /// Appends `count` entries one at a time, and returns the duration of each append.
-fn appends(folder: &PathBuf, entry_bytes: usize, count: u64) -> Vec<Duration> {
-    let dir = tempfile::tempdir_in(folder).expect("a folder to write to");
+fn appends(directory: &PathBuf, entry_bytes: usize, count: u64) -> Vec<Duration> {
+    let dir = tempfile::tempdir_in(directory).expect("a folder to write to");
     let (path, options) = (dir.path().join("log"), LogOptions::default());
     let (sender, events) = channel();
     // Ignore send errors: they only mean that the benchmark has dropped the receiver.
@@ -46,16 +46,16 @@ fn appends(folder: &PathBuf, entry_bytes: usize, count: u64) -> Vec<Duration> {
 }
 
 fn main() {
-    let folder = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
-    let folder = folder.map_or_else(std::env::temp_dir, PathBuf::from);
+    let directory = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
+    let directory = directory.map_or_else(std::env::temp_dir, PathBuf::from);
     for (entry_bytes, count) in ENTRY_BYTES {
         println!(
             "{count} appends of {entry_bytes} bytes, one at a time, 8 segments; in {}",
-            folder.display()
+            directory.display()
         );
         for _ in 0..ROUNDS {
             let started = Instant::now();
-            let mut took = appends(&folder, entry_bytes, count);
+            let mut took = appends(&directory, entry_bytes, count);
             let rate = count as f64 / started.elapsed().as_secs_f64();
             took.sort();
             let at = |share: f64| took[((count as f64 * share) as usize).min(took.len() - 1)];

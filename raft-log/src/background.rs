@@ -28,8 +28,8 @@ use raft_core::NodeId;
 use raft_core::fs::{Fs, is_full};
 use raft_core::storage::{LogEvent, Sink};
 
+use crate::directory::{Created, Directory};
 use crate::error::{Action, IoFailure};
-use crate::folder::{Created, Folder};
 use crate::page::page_multiple;
 use crate::reserve::Reserve;
 use crate::segment::Segment;
@@ -56,7 +56,7 @@ const SHORT_PER_RESERVE: u64 = 64;
 pub(crate) struct Background<F: Fs>(Arc<Shared<F>>);
 
 struct Shared<F: Fs> {
-    folder: Folder<F>,
+    directory: Directory<F>,
     node_id: NodeId,
     /// The normal length of a segment in bytes. A batch that exceeds this length gets a longer segment.
     usual: u64,
@@ -142,7 +142,7 @@ impl<F: Fs> Clone for Background<F> {
 
 impl<F: Fs> Background<F> {
     pub(crate) fn new(
-        folder: Folder<F>,
+        directory: Directory<F>,
         node_id: NodeId,
         usual: u64,
         stats: Arc<LogStats>,
@@ -157,7 +157,7 @@ impl<F: Fs> Background<F> {
             is_closed: false,
         };
         Self(Arc::new_cyclic(|shared| Shared {
-            folder,
+            directory,
             node_id,
             usual,
             reserve: Self::new_reserve(shared.clone(), stats.clone()),
@@ -245,28 +245,28 @@ impl<F: Fs> Background<F> {
         file: Option<F::File>,
         length: u64,
     ) -> Result<(), IoFailure> {
-        let folder = &self.0.folder;
+        let directory = &self.0.directory;
         let recycled = match file {
             None => {
-                folder.remove(&path)?;
+                directory.remove(&path)?;
                 None
             }
             // The recycled file gets a temporary name. If the file still has this name after a restart,
             // `open` removes it.
             Some(file) => {
-                let name = Folder::<F>::unfinished_path(&path);
-                match Spare::recycle(folder, Created { path: path.clone(), file }, name, length) {
+                let name = Directory::<F>::unfinished_path(&path);
+                match Spare::recycle(directory, Created { path: path.clone(), file }, name, length) {
                     // Even a rename can need disk space, for the new directory entry. On a full disk, remove
                     // the file instead.
                     Err(error) if is_full(&error.source) => {
-                        folder.remove(&path)?;
+                        directory.remove(&path)?;
                         None
                     }
                     recycled => Some(recycled?),
                 }
             }
         };
-        folder.sync()?;
+        directory.sync()?;
         if recycled.is_some() {
             self.0.stats.segments_recycled.add(1);
             files.recycled.extend(recycled);
@@ -276,14 +276,14 @@ impl<F: Fs> Background<F> {
 
     /// Whether the `required` bytes are free. `required` gets the part of `reserve` that no reusable file covers.
     fn has_free_space(&self, reserve: u64, required: impl Fn(u64) -> u64) -> Result<bool, IoFailure> {
-        let free_before = self.0.folder.available()?;
+        let free_before = self.0.directory.available()?;
         if free_before >= required(reserve) {
             return Ok(true);
         }
         // A file can grow or disappear during the measurement. With the smaller of the two readings, its bytes
         // never count as both free and reusable.
         let reusable = self.0.reserve.measure_reusable();
-        let free = free_before.min(self.0.folder.available()?);
+        let free = free_before.min(self.0.directory.available()?);
         Ok(free >= required(reserve.saturating_sub(reusable)))
     }
 
@@ -295,7 +295,7 @@ impl<F: Fs> Background<F> {
             if self.has_free_space(reserve, |reserve| reserve.saturating_mul(AMPLE).max(others_bytes))? {
                 break;
             }
-            files.recycled.remove(others).remove(&self.0.folder)?;
+            files.recycled.remove(others).remove(&self.0.directory)?;
         }
         Ok(())
     }
@@ -332,12 +332,12 @@ impl<F: Fs> Background<F> {
     }
 
     fn write_piece(&self, files: &mut Files<F>, length: u64, reserve: u64) -> Result<(), IoFailure> {
-        let folder = &self.0.folder;
+        let directory = &self.0.directory;
         let recycled = if files.has_spare_of(length) { None } else { files.recycled.pop() };
         let spare = match (recycled, files.spare.take()) {
-            (Some(recycled), _) => recycled.promote(folder)?,
+            (Some(recycled), _) => recycled.promote(directory)?,
             (None, Some(spare)) => spare,
-            (None, None) => Spare::open(folder, files.wanted)?,
+            (None, None) => Spare::open(directory, files.wanted)?,
         };
         let spare = files.spare.insert(spare);
         if spare.length() >= length {
@@ -347,7 +347,7 @@ impl<F: Fs> Background<F> {
         // the next snapshot needs.
         let missing = length - spare.length();
         if !self.has_free_space(reserve, |reserve| reserve.saturating_add(missing))? {
-            return Err(IoFailure::on(Action::Write, &folder.spare_path())(ErrorKind::StorageFull.into()));
+            return Err(IoFailure::on(Action::Write, &directory.spare_path())(ErrorKind::StorageFull.into()));
         }
         spare.extend(length)
     }
@@ -379,7 +379,7 @@ impl<F: Fs> Background<F> {
         let was_full = lacks.is_any();
         change(lacks);
         if lacks.is_any() != was_full {
-            let dir = self.0.folder.path.display();
+            let dir = self.0.directory.path.display();
             if was_full {
                 tracing::info!(%dir, "the disk has room again");
             } else {
@@ -433,10 +433,10 @@ impl<F: Fs> Background<F> {
         let spare = files.spare.take().expect("the spare file is complete");
         // Writing the header or renaming the file can fail on a full disk. The file then stays on disk, and
         // the next attempt reopens it.
-        let segment = none_if_full(spare.into_segment(&self.0.folder, self.0.node_id, sequence))?;
+        let segment = none_if_full(spare.into_segment(&self.0.directory, self.0.node_id, sequence))?;
         self.report(|lacks| lacks.segment = segment.is_none());
         let Some(segment) = segment else { return Ok(None) };
-        self.0.folder.sync()?;
+        self.0.directory.sync()?;
         self.0.stats.unprepared_segments.add(u64::from(!was_prepared));
         files.wanted = self.0.usual;
         self.order_spare();

@@ -22,9 +22,9 @@ use raft_core::fs::Fs;
 use raft_core::storage::{ReadFailure, ReadRequest, StoreError};
 use raft_core::{EntryId, HardState, LogIndex, NodeId};
 
+use crate::directory::Directory;
 use crate::durable::Durable;
 use crate::error::{IoFailure, OpenError};
-use crate::folder::Folder;
 use crate::metadata::{Metadata, judge};
 use crate::options::Verify;
 use crate::page::{PAGE, PageFault};
@@ -110,9 +110,9 @@ pub struct MetadataContents {
 /// # Errors
 /// The file cannot be read, has a wrong length, or was written by a newer program.
 pub fn inspect_metadata<F: Fs>(dir: &Path, fs: F) -> Result<MetadataContents, OpenError> {
-    let folder = Folder::new(ReadOnly(fs), dir);
-    let (_file, slots) = Metadata::read(&folder)?;
-    let newest = judge(&slots, &folder.metadata_path()).map(|(slot, _repairs)| slot.state());
+    let directory = Directory::new(ReadOnly(fs), dir);
+    let (_file, slots) = Metadata::read(&directory)?;
+    let newest = judge(&slots, &directory.metadata_path()).map(|(slot, _repairs)| slot.state());
     Ok(MetadataContents {
         newest,
         slots: slots.into_iter().map(|slot| slot.map(|slot| slot.state())).collect(),
@@ -128,15 +128,15 @@ pub fn inspect_metadata<F: Fs>(dir: &Path, fs: F) -> Result<MetadataContents, Op
 /// # Errors
 /// There is no log, or no segment of it has an intact header.
 pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
-    let folder = Folder::new(ReadOnly(fs), dir);
-    let listing = folder.list()?.unwrap_or_default();
+    let directory = Directory::new(ReadOnly(fs), dir);
+    let listing = directory.list()?.unwrap_or_default();
     let sequences = listing.segments;
     let (mut node_id, mut segments, mut refusals) = (None, Vec::new(), Vec::new());
     for (at, &sequence) in sequences.iter().enumerate() {
         if at > 0 && sequences[at - 1] + 1 != sequence {
-            refusals.push(OpenError::MissingSegment { path: folder.segment_path(sequences[at - 1] + 1) });
+            refusals.push(OpenError::MissingSegment { path: directory.segment_path(sequences[at - 1] + 1) });
         }
-        match Segment::open(&folder, node_id, sequence, false) {
+        match Segment::open(&directory, node_id, sequence, false) {
             Ok(segment) => {
                 // `publish` makes the bytes before the given offset readable, and forbids writes to them. An
                 // inspection never writes, so it can make the whole file readable.
@@ -155,12 +155,12 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
             if listing.metadata { OpenError::NoSegment { dir } } else { OpenError::NotInitialised { dir } };
         return Err(refusals.into_iter().next().unwrap_or(none));
     };
-    read_segments(&folder, node_id, &segments, sequences.last().copied(), refusals)
+    read_segments(&directory, node_id, &segments, sequences.last().copied(), refusals)
 }
 
 /// `newest` is the sequence number of the last file in the directory, which `segments` may lack.
 fn read_segments<F: Fs>(
-    folder: &Folder<ReadOnly<F>>,
+    directory: &Directory<ReadOnly<F>>,
     node_id: NodeId,
     segments: &[Arc<Segment<ReadOnly<F>>>],
     newest: Option<u64>,
@@ -183,7 +183,7 @@ fn read_segments<F: Fs>(
     };
     for contiguous in segments.chunk_by(|before, segment| before.sequence + 1 == segment.sequence) {
         let is_end = contiguous.last().map(|segment| segment.sequence) == newest;
-        inspection.read(folder, contiguous.iter().cloned().collect(), is_end)?;
+        inspection.read(directory, contiguous.iter().cloned().collect(), is_end)?;
     }
     Ok(inspection)
 }
@@ -192,20 +192,20 @@ impl<F: Fs> Inspection<F> {
     /// Reads contiguous segments. `is_end` is true if they are the last segments of the log.
     fn read(
         &mut self,
-        folder: &Folder<ReadOnly<F>>,
+        directory: &Directory<ReadOnly<F>>,
         mut segments: VecDeque<Arc<Segment<ReadOnly<F>>>>,
         is_end: bool,
     ) -> Result<(), IoFailure> {
         let mut offset = FIRST_BATCH;
         while !segments.is_empty() {
             let mut recovery = Recovery::new(Verify::All, segments.clone(), offset);
-            let refusal = recovery.walk(folder).err();
+            let refusal = recovery.walk(directory).err();
             self.add(recovery, is_end && refusal.is_none());
             offset = skip_damage(&mut segments, refusal.as_ref())?;
             let is_new = |refusal: &OpenError| match refusal {
                 // `inspect` has already reported the segments that are missing between two others. If the
                 // last segment seems to be missing, check again: another process may have just created it.
-                OpenError::MissingSegment { path } => is_end && folder.open(path).is_err(),
+                OpenError::MissingSegment { path } => is_end && directory.open(path).is_err(),
                 _ => true,
             };
             self.refusals.extend(refusal.filter(is_new));

@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 use raft_core::fs::{File, Fs};
 use raft_core::{ClusterId, HardState, NodeId, Term};
 
+use crate::directory::Directory;
 use crate::error::{Action, IoFailure, OpenError};
-use crate::folder::Folder;
 use crate::page::{Magic, PAGE, Page, PageFault};
 
 const MAGIC: Magic = Magic(*b"RAFTMETA");
@@ -95,34 +95,34 @@ pub(crate) struct Metadata<F: Fs> {
 
 impl<F: Fs> Metadata<F> {
     /// Creates the file of a new node. The folder counts as initialised once this file has its final name.
-    pub(crate) fn create(folder: &Folder<F>, node_id: NodeId) -> Result<(), IoFailure> {
+    pub(crate) fn create(directory: &Directory<F>, node_id: NodeId) -> Result<(), IoFailure> {
         let slot = |number: usize| {
             let generation = number as u64 % 2;
             Slot { generation, node_id, hard_state: HardState::default() }.encode(number)
         };
         let bytes: Vec<u8> = (0..SLOTS).flat_map(slot).collect();
-        let path = folder.metadata_path();
-        let file = folder.create(Folder::<F>::unfinished_path(&path))?;
+        let path = directory.metadata_path();
+        let file = directory.create(Directory::<F>::unfinished_path(&path))?;
         file.write(&bytes, 0)?;
         file.sync()?;
-        folder.rename(file, &path)?;
-        folder.sync()
+        directory.rename(file, &path)?;
+        directory.sync()
     }
 
     /// Reads the file without changing it. The caller must pass the returned repairs to
     /// [`repair`](Self::repair).
-    pub(crate) fn load(folder: &Folder<F>) -> Result<(Self, Repairs), OpenError> {
-        let (file, slots) = Self::read(folder)?;
-        let path = folder.metadata_path();
+    pub(crate) fn load(directory: &Directory<F>) -> Result<(Self, Repairs), OpenError> {
+        let (file, slots) = Self::read(directory)?;
+        let path = directory.metadata_path();
         let (newest, repairs) = judge(&slots, &path)?;
         Ok((Self { file, path, newest }, repairs))
     }
 
     /// Reads all slots from the disk. First drops the file from the page cache, because after a failed sync
     /// the cache may hold bytes that are not on the disk.
-    pub(crate) fn read(folder: &Folder<F>) -> Result<(F::File, Slots), OpenError> {
-        let path = folder.metadata_path();
-        let file = folder.open(&path)?;
+    pub(crate) fn read(directory: &Directory<F>) -> Result<(F::File, Slots), OpenError> {
+        let path = directory.metadata_path();
+        let file = directory.open(&path)?;
         file.sync_data().map_err(IoFailure::on(Action::Sync, &path))?;
         file.drop_cache().map_err(IoFailure::on(Action::DropCache, &path))?;
         let found = file.len().map_err(IoFailure::on(Action::Read, &path))?;

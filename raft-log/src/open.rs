@@ -16,9 +16,9 @@ use raft_core::{EntryId, HardState, NodeId};
 
 use crate::aligned::AlignedBuffer;
 use crate::background::Background;
+use crate::directory::{Directory, Listing};
 use crate::durable::Durable;
 use crate::error::{Action, IoFailure, OpenError};
-use crate::folder::{Folder, Listing};
 use crate::log::SegmentedLog;
 use crate::metadata::{Metadata, Repairs};
 use crate::options::LogOptions;
@@ -43,38 +43,40 @@ use crate::writer::{Group, Writer};
 /// * [`OpenError::NoRoom`]: the disk is full.
 /// * [`OpenError::Io`]: the operating system reported another error.
 pub fn create<F: Fs>(dir: &Path, fs: F, options: &LogOptions, node_id: NodeId) -> Result<(), OpenError> {
-    let folder = Folder::new(fs, dir);
-    folder.fs.create_dir_all(dir).map_err(IoFailure::on(Action::CreateFolder, dir))?;
-    folder.sync_parent()?;
-    let _lock = folder.lock()?;
-    let listing = folder.list()?.unwrap_or_default();
+    let directory = Directory::new(fs, dir);
+    directory.fs.create_dir_all(dir).map_err(IoFailure::on(Action::CreateFolder, dir))?;
+    directory.sync_parent()?;
+    let _lock = directory.lock()?;
+    let listing = directory.list()?.unwrap_or_default();
     if listing.metadata {
         return Err(OpenError::AlreadyInitialised { dir: dir.to_owned() });
     }
-    refuse_orphans(&folder, &listing)?;
+    refuse_orphans(&directory, &listing)?;
     for path in &listing.unfinished {
-        folder.remove(path)?;
+        directory.remove(path)?;
     }
     let needed = options.usual_capacity();
-    create_files(&folder, node_id, needed).map_err(|error| {
+    create_files(&directory, node_id, needed).map_err(|error| {
         if !is_full(&error.source) {
             return error.into();
         }
         // Remove the new files, to free their disk space. If the removal fails as well, the next call of
         // `create` uses or replaces the files.
-        [folder.spare_path(), folder.segment_path(1)].iter().for_each(|path| _ = folder.remove(path));
+        [directory.spare_path(), directory.segment_path(1)]
+            .iter()
+            .for_each(|path| _ = directory.remove(path));
         OpenError::NoRoom { dir: dir.to_owned(), needed }
     })
 }
 
-fn create_files<F: Fs>(folder: &Folder<F>, node_id: NodeId, length: u64) -> Result<(), IoFailure> {
-    let mut spare = Spare::open(folder, length)?;
+fn create_files<F: Fs>(directory: &Directory<F>, node_id: NodeId, length: u64) -> Result<(), IoFailure> {
+    let mut spare = Spare::open(directory, length)?;
     while spare.length() < length {
         spare.extend(length)?;
     }
-    spare.into_segment(folder, node_id, 1)?;
-    folder.sync()?;
-    Metadata::create(folder, node_id)
+    spare.into_segment(directory, node_id, 1)?;
+    directory.sync()?;
+    Metadata::create(directory, node_id)
 }
 
 /// Reads the node id and the hard state of the log in `dir`. Does not open or change the log. Returns `None`
@@ -83,11 +85,11 @@ fn create_files<F: Fs>(folder: &Folder<F>, node_id: NodeId, length: u64) -> Resu
 /// # Errors
 /// The errors of [`open`] that concern the metadata.
 pub fn identify<F: Fs>(dir: &Path, fs: F) -> Result<Option<(NodeId, HardState)>, OpenError> {
-    let folder = Folder::new(fs, dir);
-    if !folder.list()?.is_some_and(|listing| listing.metadata) {
+    let directory = Directory::new(fs, dir);
+    if !directory.list()?.is_some_and(|listing| listing.metadata) {
         return Ok(None);
     }
-    let (metadata, _repairs) = Metadata::load(&folder)?;
+    let (metadata, _repairs) = Metadata::load(&directory)?;
     Ok(Some((metadata.node_id(), metadata.hard_state())))
 }
 
@@ -107,23 +109,23 @@ pub fn open<F: Fs>(
     floor: EntryId,
     sink: Sink<LogEvent>,
 ) -> Result<(SegmentedLog<F>, Opened), OpenError> {
-    let folder = Folder::new(fs, dir);
+    let directory = Directory::new(fs, dir);
     // Check that the folder has a log before the lock file is created, so that a folder without a log stays
     // unchanged.
     let not_initialised = || OpenError::NotInitialised { dir: dir.to_owned() };
-    let listing = folder.list()?.ok_or_else(not_initialised)?;
+    let listing = directory.list()?.ok_or_else(not_initialised)?;
     if !listing.metadata {
-        refuse_orphans(&folder, &listing)?;
+        refuse_orphans(&directory, &listing)?;
         return Err(not_initialised());
     }
-    let lock = Arc::new(folder.lock()?);
-    folder.sync()?;
-    let listing = folder.list()?.ok_or_else(not_initialised)?;
-    let (metadata, repairs) = Metadata::load(&folder)?;
+    let lock = Arc::new(directory.lock()?);
+    directory.sync()?;
+    let listing = directory.list()?.ok_or_else(not_initialised)?;
+    let (metadata, repairs) = Metadata::load(&directory)?;
     let node_id = metadata.node_id();
-    let segments = open_segments(&folder, node_id, &listing.segments)?;
-    let recovery = Recovery::run(&folder, options.verify, segments, floor)?;
-    let reset_to = judge(&folder, &recovery, &metadata, floor)?;
+    let segments = open_segments(&directory, node_id, &listing.segments)?;
+    let recovery = Recovery::run(&directory, options.verify, segments, floor)?;
+    let reset_to = judge(&directory, &recovery, &metadata, floor)?;
     let (configurations, damaged) = match reset_to {
         Some(_) => (Vec::new(), Vec::new()),
         None => (recovery.configurations()?, recovery.damaged.iter().copied().collect()),
@@ -131,7 +133,7 @@ pub fn open<F: Fs>(
 
     // All checks have passed. From here on, this function may modify the files.
     let unfinished = listing.unfinished;
-    let changes = Changes { folder, lock, options, repairs, unfinished, reset_to, sink: sink.clone() };
+    let changes = Changes { directory, lock, options, repairs, unfinished, reset_to, sink: sink.clone() };
     let (writer, report) = changes.make(metadata, recovery)?;
     let recovered = Recovered {
         hard_state: writer.metadata.hard_state(),
@@ -150,22 +152,22 @@ pub fn open<F: Fs>(
 
 /// Fails if there are segments without metadata, which means that this node has lost its term and vote. A
 /// single segment without a batch is allowed, because a crash during [`create`] can leave one.
-fn refuse_orphans<F: Fs>(folder: &Folder<F>, listing: &Listing) -> Result<(), OpenError> {
+fn refuse_orphans<F: Fs>(directory: &Directory<F>, listing: &Listing) -> Result<(), OpenError> {
     let blank = match listing.segments[..] {
         [] => true,
-        [only] => only == 1 && is_blank(folder, &folder.segment_path(only))?,
+        [only] => only == 1 && is_blank(directory, &directory.segment_path(only))?,
         _ => false,
     };
     if blank {
         return Ok(());
     }
-    Err(OpenError::MetadataMissing { dir: folder.path.clone(), segments: listing.segments.len() })
+    Err(OpenError::MetadataMissing { dir: directory.path.clone(), segments: listing.segments.len() })
 }
 
 /// Checks that log, metadata and snapshot are consistent. Returns the last entry of the snapshot if the log
 /// does not contain that entry. The caller must then reset the log, so that it starts after the snapshot.
 fn judge<F: Fs>(
-    folder: &Folder<F>,
+    directory: &Directory<F>,
     recovery: &Recovery<F>,
     metadata: &Metadata<F>,
     floor: EntryId,
@@ -173,11 +175,11 @@ fn judge<F: Fs>(
     let span = &recovery.span;
     let current_term = metadata.hard_state().current_term;
     if let Some(last) = [span.last(), floor].into_iter().find(|entry| entry.term > current_term) {
-        let path = folder.metadata_path();
+        let path = directory.metadata_path();
         return Err(OpenError::LostMetadata { path, last, current_term });
     }
     if floor.index < span.base().index {
-        let dir = folder.path.clone();
+        let dir = directory.path.clone();
         return Err(OpenError::EntriesLost { dir, floor, base: span.base() });
     }
     Ok((span.entry(floor.index) != Some(floor)).then_some(floor))
@@ -185,7 +187,7 @@ fn judge<F: Fs>(
 
 /// The changes that `open` makes to the files after all checks have passed.
 struct Changes<'a, F: Fs> {
-    folder: Folder<F>,
+    directory: Directory<F>,
     lock: Arc<F::Lock>,
     options: &'a LogOptions,
     repairs: Repairs,
@@ -210,7 +212,7 @@ impl<F: Fs> Changes<'_, F> {
             tracing::warn!(%path, offset, %last, %fault, "removed an incomplete write at the end of the log");
         }
         if report.damaged > 0 {
-            let (dir, damaged) = (self.folder.path.display(), report.damaged);
+            let (dir, damaged) = (self.directory.path.display(), report.damaged);
             tracing::warn!(%dir, damaged, "found damaged entries; the node will get them again; check the disk");
         }
         let dirty_pages = std::mem::take(&mut recovery.dirty_pages);
@@ -224,7 +226,7 @@ impl<F: Fs> Changes<'_, F> {
         writer.commit()?;
         if writer.is_waiting() {
             let needed = self.options.usual_capacity();
-            return Err(OpenError::NoRoom { dir: self.folder.path, needed });
+            return Err(OpenError::NoRoom { dir: self.directory.path, needed });
         }
         wipe(&segment, &dirty_pages)?;
         Ok((writer, report))
@@ -235,12 +237,12 @@ impl<F: Fs> Changes<'_, F> {
     /// of the folder failed, the segment's name may not be durable.
     fn remove_leftovers(&self, recovery: &Recovery<F>) -> Result<(), IoFailure> {
         if let Some(unused) = &recovery.unused {
-            let unused = self.folder.open_or_create(unused.path.clone())?;
-            self.folder.rename(unused, &self.folder.spare_path())?;
+            let unused = self.directory.open_or_create(unused.path.clone())?;
+            self.directory.rename(unused, &self.directory.spare_path())?;
             // The log later overwrites the header of this file. A torn header must not have the name of a segment.
-            self.folder.sync()?;
+            self.directory.sync()?;
         }
-        self.unfinished.iter().try_for_each(|path| self.folder.remove(path))
+        self.unfinished.iter().try_for_each(|path| self.directory.remove(path))
     }
 
     fn writer(&self, metadata: Metadata<F>, recovery: Recovery<F>) -> Writer<F> {
@@ -254,7 +256,7 @@ impl<F: Fs> Changes<'_, F> {
         let stats = Arc::new(LogStats::default());
         let node_id = metadata.node_id();
         let background = Background::new(
-            self.folder.clone(),
+            self.directory.clone(),
             node_id,
             self.options.usual_capacity(),
             stats.clone(),

@@ -43,8 +43,8 @@ use raft_core::fs::Fs;
 use raft_core::{EntryId, EntryKind, LogIndex, NodeId};
 
 use crate::batch::{BatchFault, BatchHeader, BatchKind, Link};
+use crate::directory::Directory;
 use crate::error::{Damage, IoFailure, OpenError};
-use crate::folder::Folder;
 use crate::index::{Change, Index, Position};
 use crate::options::Verify;
 use crate::page::PAGE;
@@ -116,19 +116,19 @@ struct Stop {
 /// segments can contain bytes that were never synced. So recovery first syncs these two, and then reads them
 /// from the disk instead of the page cache.
 pub(crate) fn open_segments<F: Fs>(
-    folder: &Folder<F>,
+    directory: &Directory<F>,
     node_id: NodeId,
     sequences: &[u64],
 ) -> Result<VecDeque<Arc<Segment<F>>>, OpenError> {
     if sequences.is_empty() {
-        return Err(OpenError::NoSegment { dir: folder.path.clone() });
+        return Err(OpenError::NoSegment { dir: directory.path.clone() });
     }
     if let Some(pair) = sequences.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
-        return Err(OpenError::MissingSegment { path: folder.segment_path(pair[0] + 1) });
+        return Err(OpenError::MissingSegment { path: directory.segment_path(pair[0] + 1) });
     }
     let settled_from = sequences.len().saturating_sub(2);
     let open = |(at, &sequence)| {
-        let opened = Segment::open(folder, Some(node_id), sequence, at >= settled_from);
+        let opened = Segment::open(directory, Some(node_id), sequence, at >= settled_from);
         opened.map(Arc::new)
     };
     sequences.iter().enumerate().map(open).collect()
@@ -137,13 +137,13 @@ pub(crate) fn open_segments<F: Fs>(
 impl<F: Fs> Recovery<F> {
     /// Reads all segments.
     pub(crate) fn run(
-        folder: &Folder<F>,
+        directory: &Directory<F>,
         verify: Verify,
         segments: VecDeque<Arc<Segment<F>>>,
         covered: EntryId,
     ) -> Result<Self, OpenError> {
         let mut recovery = Self { covered, ..Self::new(verify, segments, FIRST_BATCH) };
-        recovery.walk(folder)?;
+        recovery.walk(directory)?;
         recovery.check_start()?;
         recovery.report.segments = recovery.segments.len();
         recovery.report.damaged = recovery.damaged.len();
@@ -195,7 +195,7 @@ impl<F: Fs> Recovery<F> {
 
     /// Reads the segments up to the end of the log. After an error, `self` contains the entries before the
     /// damage.
-    pub(crate) fn walk(&mut self, folder: &Folder<F>) -> Result<(), OpenError> {
+    pub(crate) fn walk(&mut self, directory: &Directory<F>) -> Result<(), OpenError> {
         self.set_aside_unused()?;
         let last = self.segments.len() - 1;
         for at in 0..last {
@@ -212,7 +212,7 @@ impl<F: Fs> Recovery<F> {
             return Err(OpenError::Damaged(lost));
         }
         let Some(stop) = stop else {
-            return Err(OpenError::MissingSegment { path: folder.segment_path(segment.sequence + 1) });
+            return Err(OpenError::MissingSegment { path: directory.segment_path(segment.sequence + 1) });
         };
         segment.check_read_from(stop.offset)?;
         segment.publish(stop.offset);

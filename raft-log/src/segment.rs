@@ -27,8 +27,8 @@ use raft_core::NodeId;
 use raft_core::fs::{File, Fs};
 
 use crate::batch::Place;
+use crate::directory::Directory;
 use crate::error::{Action, IoFailure, OpenError};
-use crate::folder::Folder;
 use crate::map::Map;
 use crate::page::{Magic, PAGE, Page, PageFault};
 
@@ -123,13 +123,13 @@ impl<F: Fs> Segment<F> {
     /// page cache. The page cache may contain bytes that an earlier process wrote but never synced. After a
     /// failed sync, the cache may also contain bytes that the kernel will never write to the disk.
     pub(crate) fn open(
-        folder: &Folder<F>,
+        directory: &Directory<F>,
         node_id: Option<NodeId>,
         sequence: u64,
         settle: bool,
     ) -> Result<Self, OpenError> {
-        let path = folder.segment_path(sequence);
-        let file = folder.open(&path)?;
+        let path = directory.segment_path(sequence);
+        let file = directory.open(&path)?;
         if settle {
             file.sync_data().map_err(IoFailure::on(Action::Sync, &path))?;
             file.drop_cache().map_err(IoFailure::on(Action::DropCache, &path))?;
@@ -283,8 +283,8 @@ impl<F: Fs> Segment<F> {
 }
 
 /// Whether the file at `path` is a segment without batches. The segment may belong to any node.
-pub(crate) fn is_blank<F: Fs>(folder: &Folder<F>, path: &Path) -> Result<bool, IoFailure> {
-    let file = folder.open(path)?;
+pub(crate) fn is_blank<F: Fs>(directory: &Directory<F>, path: &Path) -> Result<bool, IoFailure> {
+    let file = directory.open(path)?;
     let mut bytes = vec![0; WINDOW_BYTES];
     let end = file.len().map_err(IoFailure::on(Action::Read, path))?;
     let mut at = FIRST_BATCH;

@@ -17,8 +17,8 @@ use raft_core::NodeId;
 use raft_core::fs::Fs;
 
 use crate::aligned::AlignedBuffer;
+use crate::directory::{Created, Directory};
 use crate::error::IoFailure;
-use crate::folder::{Created, Folder};
 use crate::page::PAGE;
 use crate::segment::{Header, Segment};
 
@@ -37,8 +37,8 @@ pub(crate) struct Spare<F: Fs> {
 impl<F: Fs> Spare<F> {
     /// Opens the spare file if it exists, or creates an empty one. Shortens the file to `max_length`, because an
     /// earlier process may have used larger segments, and on tmpfs the excess takes memory.
-    pub(crate) fn open(folder: &Folder<F>, max_length: u64) -> Result<Self, IoFailure> {
-        let file = folder.open_or_create(folder.spare_path())?;
+    pub(crate) fn open(directory: &Directory<F>, max_length: u64) -> Result<Self, IoFailure> {
+        let file = directory.open_or_create(directory.spare_path())?;
         let found = file.len()?;
         let mut spare = Self { file, length: found.min(max_length) / PAGE as u64 * PAGE as u64 };
         if spare.length != found {
@@ -49,22 +49,22 @@ impl<F: Fs> Spare<F> {
 
     /// Renames a removed segment to `path`, so that it can become the spare file.
     pub(crate) fn recycle(
-        folder: &Folder<F>,
+        directory: &Directory<F>,
         removed: Created<F>,
         path: PathBuf,
         length: u64,
     ) -> Result<Self, IoFailure> {
-        let file = folder.rename(removed, &path)?;
+        let file = directory.rename(removed, &path)?;
         Ok(Self { file: Created { path, file }, length })
     }
 
     /// Renames this recycled segment file to `spare`. Replaces any existing file with that name.
-    pub(crate) fn promote(self, folder: &Folder<F>) -> Result<Self, IoFailure> {
-        Self::recycle(folder, self.file, folder.spare_path(), self.length)
+    pub(crate) fn promote(self, directory: &Directory<F>) -> Result<Self, IoFailure> {
+        Self::recycle(directory, self.file, directory.spare_path(), self.length)
     }
 
-    pub(crate) fn remove(self, folder: &Folder<F>) -> Result<(), IoFailure> {
-        folder.remove(&self.file.path)
+    pub(crate) fn remove(self, directory: &Directory<F>) -> Result<(), IoFailure> {
+        directory.remove(&self.file.path)
     }
 
     pub(crate) const fn length(&self) -> u64 {
@@ -91,15 +91,15 @@ impl<F: Fs> Spare<F> {
     /// Turns the file into a segment. Its new name is not durable yet.
     pub(crate) fn into_segment(
         self,
-        folder: &Folder<F>,
+        directory: &Directory<F>,
         node_id: NodeId,
         sequence: u64,
     ) -> Result<Segment<F>, IoFailure> {
-        let header = Header { sequence, owner: node_id, capacity: self.length, salt: folder.fs.salt() };
+        let header = Header { sequence, owner: node_id, capacity: self.length, salt: directory.fs.salt() };
         self.file.write(&header.encode(), 0)?;
         self.sync()?;
-        let path = folder.segment_path(sequence);
-        let file = folder.rename(self.file, &path)?;
+        let path = directory.segment_path(sequence);
+        let file = directory.rename(self.file, &path)?;
         Ok(Segment::new(header, path, file))
     }
 

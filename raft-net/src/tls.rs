@@ -121,7 +121,7 @@ impl Tls {
 /// The host of an address. That of a Unix socket is `localhost`, unless its file has the name `HOST:PORT`.
 fn host(address: &str) -> &str {
     let (name, default) = match address.strip_prefix(UNIX_PREFIX) {
-        Some(path) => (path.rsplit_once('/').map_or(path, |(_folder, file)| file), "localhost"),
+        Some(path) => (path.rsplit_once('/').map_or(path, |(_directory, file)| file), "localhost"),
         None => (address, address),
     };
     name.rsplit_once(':').map_or(default, |(host, _port)| host).trim_matches(['[', ']'])

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use raft_core::fs::{File, Fs};
 use raft_core::snapshot::SnapshotInfo;
 
+use crate::directory::failed;
 use crate::error::FsError;
 use crate::flaw::FileError;
-use crate::folder::failed;
 use crate::name::Name;
 use crate::options::Options;
 use crate::reader::BodyReader;

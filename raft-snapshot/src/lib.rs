@@ -12,9 +12,9 @@
 #![doc = include_str!("../README.md")]
 
 mod compat;
+mod directory;
 mod error;
 mod flaw;
-mod folder;
 mod format;
 mod inbox;
 mod inspect;

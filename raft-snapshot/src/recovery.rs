@@ -16,9 +16,9 @@ use raft_core::snapshot::SnapshotInfo;
 use raft_core::storage::{Sink, SnapshotEvent};
 use raft_core::types::EntryId;
 
+use crate::directory::{Directory, drop_cache, sync_file};
 use crate::error::{FsError, OpenError};
 use crate::flaw::FileError;
-use crate::folder::{Folder, drop_cache, sync_file};
 use crate::name::Name;
 use crate::options::Options;
 use crate::scan::Verified;
@@ -109,7 +109,7 @@ impl fmt::Display for Damaged {
 /// The result of [`SnapshotFiles::look`](crate::SnapshotFiles::look). The folder stays locked and unchanged
 /// until [`repair`](Self::repair) is called. Dropping the findings unlocks the folder.
 pub struct Findings<F: Fs> {
-    folder: Folder<F>,
+    directory: Directory<F>,
     options: Options,
     names: Vec<Name>,
     latest: Option<Verified<F::File>>,
@@ -123,13 +123,13 @@ impl<F: Fs> Findings<F> {
     /// Examines `dir`. Creates the folder if it does not exist.
     pub(crate) fn of(dir: &Path, fs: F, options: Options) -> Result<Self, OpenError> {
         options.check()?;
-        let folder = Folder::open(fs, dir)?;
-        let names = folder.names()?;
+        let directory = Directory::open(fs, dir)?;
+        let names = directory.names()?;
         let mut published: Vec<_> = names.iter().filter_map(snapshot).collect();
         published.sort_unstable_by_key(|last| last.index);
         let (mut latest, mut damaged) = (None, Vec::new());
         while let Some(&last) = published.last() {
-            match examine(&folder, last, &options)? {
+            match examine(&directory, last, &options)? {
                 Ok(snapshot) => {
                     latest = Some(snapshot);
                     break;
@@ -140,7 +140,7 @@ impl<F: Fs> Findings<F> {
                 }
             }
         }
-        Ok(Self { folder, options, names, latest, published, damaged })
+        Ok(Self { directory, options, names, latest, published, damaged })
     }
 
     /// The newest intact snapshot.
@@ -166,12 +166,12 @@ impl<F: Fs> Findings<F> {
     /// store. The store reports the result of each job to `events`. The returned [`OpenReport`] lists the
     /// files that could not be renamed or removed.
     pub fn repair(self, events: Sink<SnapshotEvent>) -> (SnapshotFiles<F>, OpenReport) {
-        let Self { folder, options, names, latest, published, damaged } = self;
+        let Self { directory, options, names, latest, published, damaged } = self;
         let found = latest.as_ref().map(|snapshot| snapshot.info.clone());
         let mut report = OpenReport { latest: found, ..OpenReport::default() };
-        report.set_aside(&folder, damaged);
-        report.remove_leftovers(&folder, &names, published.last().copied().unwrap_or_default());
-        (SnapshotFiles::new(folder, options, latest, published, events), report)
+        report.set_aside(&directory, damaged);
+        report.remove_leftovers(&directory, &names, published.last().copied().unwrap_or_default());
+        (SnapshotFiles::new(directory, options, latest, published, events), report)
     }
 }
 
@@ -194,12 +194,12 @@ const fn snapshot(name: &Name) -> Option<EntryId> {
 
 /// Reads and verifies one published snapshot. The inner error means that the file is damaged.
 fn examine<F: Fs>(
-    folder: &Folder<F>,
+    directory: &Directory<F>,
     last: EntryId,
     options: &Options,
 ) -> Result<Result<Verified<F::File>, FileError>, OpenError> {
-    let path = folder.path_of(Name::Snapshot(last));
-    let file = folder.open_file(&path)?;
+    let path = directory.path_of(Name::Snapshot(last));
+    let file = directory.open_file(&path)?;
     sync_file(&file, &path)?;
     drop_cache(&file, &path)?;
     let read = Verified::read(file, options);
@@ -213,10 +213,10 @@ fn examine<F: Fs>(
 impl OpenReport {
     /// Renames damaged snapshots. This method does not sync the folder, so a crash may undo the renames. That
     /// is harmless: the store detects the damage again when it is next opened.
-    fn set_aside<F: Fs>(&mut self, folder: &Folder<F>, damaged: Vec<Damaged>) {
+    fn set_aside<F: Fs>(&mut self, directory: &Directory<F>, damaged: Vec<Damaged>) {
         for mut found in damaged {
-            let aside = folder.path_of(Name::Damaged(found.last));
-            match folder.rename(&found.reason.path, &aside) {
+            let aside = directory.path_of(Name::Damaged(found.last));
+            match directory.rename(&found.reason.path, &aside) {
                 Ok(()) => found.set_aside = Some(aside),
                 Err(error) => self.refused.push(error),
             }
@@ -226,13 +226,13 @@ impl OpenReport {
 
     /// Removes partial files that no transfer can continue. These files belong to snapshots that this node
     /// was creating, or to received snapshots that are not newer than `latest`.
-    fn remove_leftovers<F: Fs>(&mut self, folder: &Folder<F>, names: &[Name], latest: EntryId) {
+    fn remove_leftovers<F: Fs>(&mut self, directory: &Directory<F>, names: &[Name], latest: EntryId) {
         for name in names {
-            let path = folder.path_of(*name);
+            let path = directory.path_of(*name);
             match name {
                 Name::Snapshot(_) | Name::Damaged(_) => {}
                 Name::Receiving(last, _) if last.index > latest.index => self.resumable.push(path),
-                Name::Creating(_) | Name::Receiving(..) => match folder.remove(&path) {
+                Name::Creating(_) | Name::Receiving(..) => match directory.remove(&path) {
                     Ok(()) => self.removed.push(path),
                     Err(error) => self.refused.push(error),
                 },

@@ -9,9 +9,9 @@ use raft_core::fs::{File, Fs};
 use raft_core::snapshot::{ChunkSource, SnapshotInfo, SnapshotMeta};
 use raft_core::types::EntryId;
 
+use crate::directory::{Directory, drop_cache};
 use crate::error::{Closing, FsError};
 use crate::flaw::FileError;
-use crate::folder::{Folder, drop_cache};
 use crate::inbox::Inbox;
 use crate::lock::lock;
 use crate::name::Name;
@@ -26,7 +26,7 @@ const CACHED_BYTES: usize = 32 << 20;
 
 /// The state of one store. Only the worker publishes snapshots.
 pub(crate) struct Shared<F: Fs> {
-    pub(crate) folder: Folder<F>,
+    pub(crate) directory: Directory<F>,
     pub(crate) options: Options,
     latest: Mutex<Option<Arc<Verified<F::File>>>>,
     inbox: Mutex<Inbox<F::File>>,
@@ -35,9 +35,9 @@ pub(crate) struct Shared<F: Fs> {
 }
 
 impl<F: Fs> Shared<F> {
-    pub(crate) fn new(folder: Folder<F>, options: Options, latest: Option<Verified<F::File>>) -> Self {
+    pub(crate) fn new(directory: Directory<F>, options: Options, latest: Option<Verified<F::File>>) -> Self {
         let (latest, inbox) = (Mutex::new(latest.map(Arc::new)), Mutex::new(Inbox::default()));
-        Self { folder, options, latest, inbox, sources: Sources::new(), sinks: AtomicU64::new(0) }
+        Self { directory, options, latest, inbox, sources: Sources::new(), sinks: AtomicU64::new(0) }
     }
 
     /// The newest published snapshot. Never waits for the disk.
@@ -67,7 +67,7 @@ impl<F: Fs> Shared<F> {
     where
         E: From<FsError> + From<FileError>,
     {
-        let file = self.folder.open_file(path)?;
+        let file = self.directory.open_file(path)?;
         drop_cache(&file, path)?;
         let mut cached = 0;
         let read = Verified::read_with(file, &self.options, |file, length| {
@@ -106,7 +106,7 @@ impl<F: Fs> Shared<F> {
     pub(crate) fn make_room(&self) -> Result<bool, FsError> {
         let has_freed = self.sources.close_older(self.last()) | self.remove_spare_snapshots()?;
         // Journaling file systems reuse the space of a removed file only after the removal is durable.
-        self.folder.sync()?;
+        self.directory.sync()?;
         Ok(has_freed)
     }
 
@@ -114,13 +114,13 @@ impl<F: Fs> Shared<F> {
     /// such a file.
     pub(crate) fn remove_spare_snapshots(&self) -> Result<bool, FsError> {
         let newest = self.last();
-        let mut names = self.folder.names()?;
+        let mut names = self.directory.names()?;
         names.retain(|name| match name {
             Name::Snapshot(last) => *last < newest,
             Name::Damaged(_) => true,
             Name::Creating(_) | Name::Receiving(..) => false,
         });
-        names.iter().try_for_each(|name| self.folder.remove(&self.folder.path_of(*name)))?;
+        names.iter().try_for_each(|name| self.directory.remove(&self.directory.path_of(*name)))?;
         Ok(!names.is_empty())
     }
 
@@ -137,6 +137,6 @@ impl<F: Fs> Shared<F> {
     }
 
     fn path_of(&self, snapshot: &Verified<F::File>) -> PathBuf {
-        self.folder.path_of(Name::Snapshot(snapshot.info.meta.last))
+        self.directory.path_of(Name::Snapshot(snapshot.info.meta.last))
     }
 }

@@ -17,9 +17,9 @@ use raft_core::fs::{File, Fs, is_full};
 use raft_core::snapshot::{ChunkSet, ChunkSink, SnapshotInfo};
 use raft_core::types::EntryId;
 
+use crate::directory::{drop_cache, failed, sync_file};
 use crate::error::{FsError, TransferError};
 use crate::flaw::Flaw;
-use crate::folder::{drop_cache, failed, sync_file};
 use crate::format::{TRAILER_BYTES, check};
 use crate::inbox::{Inbox, Received};
 use crate::layout::{Layout, read_range};
@@ -67,20 +67,20 @@ impl<F: Fs> FileSink<F> {
     }
 
     fn part(&self) -> PathBuf {
-        self.shared.folder.path_of(Name::Receiving(self.last(), self.info.digest))
+        self.shared.directory.path_of(Name::Receiving(self.last(), self.info.digest))
     }
 
     /// Removes the file after an error. If the disk is full, also frees disk space for the next attempt.
     fn abandon(&mut self, inbox: &mut Inbox<F::File>, error: &io::Error) {
         self.stage = Stage::Failed;
-        self.shared.folder.discard(&self.part());
+        self.shared.directory.discard(&self.part());
         if !is_full(error) {
             return;
         }
         // Remove any file that an earlier transfer completed. The node has since accepted the current
         // transfer, so it will never publish that file.
         if let Some(Received { part, .. }) = inbox.finished.take() {
-            self.shared.folder.discard(&part);
+            self.shared.directory.discard(&part);
         }
         if let Err(error) = self.shared.make_room() {
             tracing::warn!(%error, "cannot remove an old snapshot to make room for a received one");
@@ -90,10 +90,10 @@ impl<F: Fs> FileSink<F> {
     /// Removes the partial files of other transfers, except for a finished file that is waiting to be
     /// published.
     fn remove_other_parts(&self, finished: Option<&Path>) -> Result<(), FsError> {
-        for name in self.shared.folder.names()? {
-            let path = self.shared.folder.path_of(name);
+        for name in self.shared.directory.names()? {
+            let path = self.shared.directory.path_of(name);
             if matches!(name, Name::Receiving(..)) && path != self.part() && Some(&*path) != finished {
-                self.shared.folder.remove(&path)?;
+                self.shared.directory.remove(&path)?;
             }
         }
         Ok(())
@@ -101,10 +101,10 @@ impl<F: Fs> FileSink<F> {
 
     /// Opens the partial file, sets its length, and finds the chunks that it already has.
     fn open_part(&self, part: &Path) -> io::Result<(F::File, ChunkSet)> {
-        let file = self.shared.folder.open_or_create(part)?;
+        let file = self.shared.directory.open_or_create(part)?;
         // `set_len` allocates no space. Without this check, each attempt would fill the disk before it fails.
         let found = file.allocated().map_err(failed("read the size of the file", part))?;
-        let (needed, free) = (self.info.length.saturating_sub(found), self.shared.folder.available()?);
+        let (needed, free) = (self.info.length.saturating_sub(found), self.shared.directory.available()?);
         if free < needed {
             return Err(TransferError::NoRoom { last: self.last(), free, needed }.into());
         }
@@ -119,7 +119,7 @@ impl<F: Fs> FileSink<F> {
         sync_file(file, part)?;
         let snapshot: Verified<_> = self.shared.read_back::<io::Error>(part, &AtomicBool::new(false))?;
         check_offered(&self.info, &snapshot.info).map_err(|flaw| flaw.of(part))?;
-        self.shared.folder.sync()?;
+        self.shared.directory.sync()?;
         Ok(Verified { info: self.info.clone(), ..snapshot })
     }
 }

@@ -12,8 +12,8 @@ use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, Sn
 use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 use raft_core::types::EntryId;
 
+use crate::directory::Directory;
 use crate::error::JobError;
-use crate::folder::Folder;
 use crate::options::Options;
 use crate::scan::Verified;
 use crate::shared::Shared;
@@ -33,13 +33,13 @@ pub struct SnapshotFiles<F: Fs> {
 
 impl<F: Fs> SnapshotFiles<F> {
     pub(crate) fn new(
-        folder: Folder<F>,
+        directory: Directory<F>,
         options: Options,
         latest: Option<Verified<F::File>>,
         published: Vec<EntryId>,
         events: Sink<SnapshotEvent>,
     ) -> Self {
-        let shared = Arc::new(Shared::new(folder, options, latest));
+        let shared = Arc::new(Shared::new(directory, options, latest));
         let closing = Arc::new(AtomicBool::new(false));
         let worker = Worker { shared: Arc::clone(&shared), events, closing, is_throttled: true, published };
         Self { shared, worker, jobs: VecDeque::new() }
@@ -108,6 +108,6 @@ impl<F: Fs> SnapshotStore for SnapshotFiles<F> {
     }
 
     fn fatal_error(&self) -> Option<StoreError> {
-        self.shared.folder.sync_error()
+        self.shared.directory.sync_error()
     }
 }

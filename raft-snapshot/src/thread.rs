@@ -103,7 +103,7 @@ impl<F: Fs> SnapshotStore for SnapshotThread<F> {
     }
 
     fn fatal_error(&self) -> Option<StoreError> {
-        self.shared.folder.sync_error()
+        self.shared.directory.sync_error()
     }
 }
 

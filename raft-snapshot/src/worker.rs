@@ -23,9 +23,9 @@ use raft_core::snapshot::{SnapshotCheck, SnapshotInfo, SnapshotMeta, SnapshotVie
 use raft_core::storage::{Sink, SnapshotEvent};
 use raft_core::types::EntryId;
 
+use crate::directory::{drop_cache, sync_file};
 use crate::error::{Closing, FsError, JobError};
 use crate::flaw::Flaw;
-use crate::folder::{drop_cache, sync_file};
 use crate::format::encode_header;
 use crate::inbox::Received;
 use crate::name::Name;
@@ -82,8 +82,8 @@ impl<F: Fs> Worker<F> {
             .unwrap_or_else(|panic| Err(JobError::Panicked { last, message: message_of(&*panic) }))
             .unwrap_or_else(failure);
         if matches!(event, SnapshotEvent::Failed { received: false, .. }) {
-            let folder = &self.shared.folder;
-            folder.discard(&folder.path_of(Name::Creating(last)));
+            let directory = &self.shared.directory;
+            directory.discard(&directory.path_of(Name::Creating(last)));
         }
         (self.events)(event);
         self.retire();
@@ -111,13 +111,13 @@ impl<F: Fs> Worker<F> {
         if self.published.last() != Some(&meta.last) {
             self.check_newer(meta.last)?;
         }
-        let part = self.shared.folder.path_of(Name::Creating(meta.last));
-        self.shared.folder.remove(&part)?;
+        let part = self.shared.directory.path_of(Name::Creating(meta.last));
+        self.shared.directory.remove(&part)?;
         self.retire();
         let had_parts = self.remove_parts_through(meta.last);
         let mut written = self.write(&part, meta, &*view);
         if written.as_ref().is_err_and(JobError::is_full) {
-            self.shared.folder.remove(&part)?;
+            self.shared.directory.remove(&part)?;
             let had_abandoned = self.remove_abandoned_parts();
             if self.shared.make_room()? || had_parts || had_abandoned {
                 written = self.write(&part, meta, &*view);
@@ -150,7 +150,7 @@ impl<F: Fs> Worker<F> {
         view: &dyn SnapshotView,
     ) -> Result<([u8; 32], Option<SnapshotCheck>), JobError> {
         let Options { page_bytes, state_version, .. } = self.shared.options;
-        let file = self.shared.folder.create_new(part)?;
+        let file = self.shared.directory.create_new(part)?;
         let header = encode_header(meta, page_bytes, state_version);
         let mut writer =
             FileWriter::new(&file, meta.last, page_bytes, header.len(), &self.closing, self.is_throttled);
@@ -179,9 +179,9 @@ impl<F: Fs> Worker<F> {
     fn enter(&mut self, part: &Path, snapshot: Arc<Verified<F::File>>) -> Result<SnapshotInfo, JobError> {
         let info = snapshot.info.clone();
         let last = info.meta.last;
-        let folder = &self.shared.folder;
-        folder.rename(part, &folder.path_of(Name::Snapshot(last)))?;
-        folder.sync()?;
+        let directory = &self.shared.directory;
+        directory.rename(part, &directory.path_of(Name::Snapshot(last)))?;
+        directory.sync()?;
         self.published.push(last);
         self.published.dedup();
         self.shared.set_latest(snapshot);
@@ -198,7 +198,7 @@ impl<F: Fs> Worker<F> {
         // lack of space. Keeping it even then would prevent every later snapshot.
         let intact = self.shared.latest().filter(|newest| !newest.is_unreadable.load(Ordering::Relaxed));
         let needed = intact.map_or(0, |newest| newest.info.length * 2);
-        let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);
+        let lacks_room = self.shared.directory.available().is_ok_and(|available| available < needed);
         let removed =
             if lacks_room { self.shared.remove_spare_snapshots().map(drop) } else { self.keep(KEPT) };
         if let Err(error) = removed {
@@ -225,18 +225,18 @@ impl<F: Fs> Worker<F> {
     }
 
     fn remove_parts(&self, is_useless: impl Fn(EntryId) -> bool) -> bool {
-        let folder = &self.shared.folder;
-        let mut names = folder.names().unwrap_or_default();
+        let directory = &self.shared.directory;
+        let mut names = directory.names().unwrap_or_default();
         names.retain(|name| matches!(name, Name::Receiving(last, _) if is_useless(*last)));
-        names.iter().for_each(|name| folder.discard(&folder.path_of(*name)));
+        names.iter().for_each(|name| directory.discard(&directory.path_of(*name)));
         !names.is_empty()
     }
 
     /// Removes all snapshots except the newest `count`.
     fn keep(&mut self, count: usize) -> Result<(), FsError> {
         while self.published.len() > count {
-            let folder = &self.shared.folder;
-            folder.remove(&folder.path_of(Name::Snapshot(self.published[0])))?;
+            let directory = &self.shared.directory;
+            directory.remove(&directory.path_of(Name::Snapshot(self.published[0])))?;
             self.published.remove(0);
         }
         Ok(())

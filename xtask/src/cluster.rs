@@ -129,7 +129,7 @@ impl Lock {
     /// A file or folder cannot be removed.
     pub(crate) fn wipe(self, cluster: &Cluster) -> Result<()> {
         for node in &cluster.nodes {
-            node.remove_folder()?;
+            node.remove_directory()?;
         }
         for file in [Cluster::path(&self.dir), self.dir.join("lock")] {
             fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;

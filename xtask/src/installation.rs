@@ -41,20 +41,20 @@ pub(crate) fn install(programs: &Path, prefix: &Path) -> Result<()> {
     install_documents(&prefix.join(DOCUMENTS))
 }
 
-fn install_documents(folder: &Path) -> Result<()> {
+fn install_documents(directory: &Path) -> Result<()> {
     let root = workspace::root();
     for (from, to) in FILES {
-        copy(&root.join(from), &folder.join(to))?;
+        copy(&root.join(from), &directory.join(to))?;
     }
     for picture in fs::read_dir(root.join("docs/pictures"))? {
         let picture = picture?;
-        copy(&picture.path(), &folder.join("pictures").join(picture.file_name()))?;
+        copy(&picture.path(), &directory.join("pictures").join(picture.file_name()))?;
     }
     for page in fs::read_dir(root.join("docs"))? {
         let page = page?;
         if page.path().extension().is_some_and(|extension| extension == "md") {
             fs::write(
-                folder.join(page.file_name()),
+                directory.join(page.file_name()),
                 without_outside_links(&fs::read_to_string(page.path())?),
             )?;
         }
@@ -63,11 +63,11 @@ fn install_documents(folder: &Path) -> Result<()> {
 }
 
 /// Creates an empty folder, and removes an earlier one.
-pub(crate) fn fresh(folder: &Path) -> Result<()> {
-    if folder.exists() {
-        fs::remove_dir_all(folder).with_context(|| format!("cannot remove {}", folder.display()))?;
+pub(crate) fn fresh(directory: &Path) -> Result<()> {
+    if directory.exists() {
+        fs::remove_dir_all(directory).with_context(|| format!("cannot remove {}", directory.display()))?;
     }
-    fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))
+    fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))
 }
 
 /// Sets the modes of the files, which would otherwise depend on the umask of the developer.

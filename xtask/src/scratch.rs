@@ -10,9 +10,9 @@ use anyhow::{Context, Result};
 use rustix::net::{self, AddressFamily, SocketType};
 
 /// A folder in the temporary folder. Dropping it removes the folder.
-pub(crate) struct TemporaryFolder(PathBuf);
+pub(crate) struct TemporaryDirectory(PathBuf);
 
-impl TemporaryFolder {
+impl TemporaryDirectory {
     /// Creates the folder, with the empty folder `inside`.
     pub(crate) fn new(name: &str, inside: &str) -> Result<Self> {
         let new = Self(env::temp_dir().join(format!("kvd-{name}-{}", process::id())));
@@ -21,7 +21,7 @@ impl TemporaryFolder {
     }
 }
 
-impl Deref for TemporaryFolder {
+impl Deref for TemporaryDirectory {
     type Target = Path;
 
     fn deref(&self) -> &Path {
@@ -29,7 +29,7 @@ impl Deref for TemporaryFolder {
     }
 }
 
-impl Drop for TemporaryFolder {
+impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
         drop(fs::remove_dir_all(&self.0));
     }

@@ -107,7 +107,7 @@ fn a_boolean_variable_takes_the_usual_words() {
 }
 
 #[test]
-fn a_tilde_means_the_home_folder() {
+fn a_tilde_means_the_home_directory() {
     let bed = Bed::new();
     bed.file("value", "1");
     at_home(&bed, &["put", "a", "@~/value"], &[]).exits_with(0);

@@ -20,7 +20,7 @@ use crate::fake::{Action, Fake};
 pub(crate) struct Bed {
     pub(crate) fake: Fake,
     pub(crate) addresses: Vec<String>,
-    folder: TempDir,
+    directory: TempDir,
     // Fields are dropped in order. The runtime comes last, so that the fake nodes run until the end.
     runtime: Runtime,
 }
@@ -52,11 +52,11 @@ impl Bed {
                 }
             });
         }
-        Self { fake, addresses, folder: TempDir::new().unwrap(), runtime }
+        Self { fake, addresses, directory: TempDir::new().unwrap(), runtime }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     pub(crate) fn file(&self, name: &str, content: impl AsRef<[u8]>) -> String {
@@ -368,7 +368,7 @@ fn an_import_is_exported_unchanged_in_the_order_of_keys() {
     let out = bed.path("out.jsonl");
     bed.run(&["export", out.to_str().unwrap()]).prints("");
     assert_eq!(fs::read_to_string(&out).unwrap(), sorted);
-    assert_eq!(fs::read_dir(bed.folder.path()).unwrap().count(), 2, "no temporary file is left");
+    assert_eq!(fs::read_dir(bed.directory.path()).unwrap().count(), 2, "no temporary file is left");
     let pairs = bed.keys();
     bed.fake.state().store.versions.clear();
     bed.run_with(&["import", "-"], &fs::read(&out).unwrap()).exits_with(0);
@@ -437,7 +437,7 @@ fn an_export_that_fails_does_not_change_the_older_file() {
     bed.fake.script(|_| Action::Refuse(Refusal::NoLeader));
     bed.run(&["--timeout", "200ms", "export", &out]).exits_with(5);
     assert_eq!(fs::read_to_string(&out).unwrap(), "older");
-    assert_eq!(fs::read_dir(bed.folder.path()).unwrap().count(), 1, "no temporary file is left");
+    assert_eq!(fs::read_dir(bed.directory.path()).unwrap().count(), 1, "no temporary file is left");
 }
 
 #[test]

@@ -100,7 +100,7 @@ impl Nemesis {
     pub(crate) fn fill_disks(&mut self, all: bool) -> Result<()> {
         let nodes = self.one_or_all(all)?;
         self.cluster.say(format!("no space on the disk of {}", names(&nodes)));
-        let files: Vec<_> = nodes.iter().map(|node| self.cluster.folder(*node).join("ballast")).collect();
+        let files: Vec<_> = nodes.iter().map(|node| self.cluster.directory(*node).join("ballast")).collect();
         let (end, block) = (Instant::now() + self.between(2000, 8000), vec![7; 1 << 20]);
         // A node can remove files to free space, so the loop fills the disks repeatedly.
         while Instant::now() < end {
@@ -133,13 +133,13 @@ impl Nemesis {
         self.cluster.kill(&[node]);
         // A node refuses to start with some kinds of damage.
         self.cluster.may_exit = Some(node);
-        let mut folder = self.cluster.folder(node).join("data");
-        if folder.join(BELOW_MEMBER).exists() {
-            folder.push(BELOW_MEMBER);
+        let mut directory = self.cluster.directory(node).join("data");
+        if directory.join(BELOW_MEMBER).exists() {
+            directory.push(BELOW_MEMBER);
         }
         let mut files: Vec<PathBuf> = Vec::new();
         for part in ["log", "snap"] {
-            for entry in fs::read_dir(folder.join(part))? {
+            for entry in fs::read_dir(directory.join(part))? {
                 files.push(entry?.path());
             }
         }
@@ -154,7 +154,7 @@ impl Nemesis {
             let at = self.pick(&used);
             bytes[at] ^= 1 << self.rng.below(8);
             fs::write(path, bytes)?;
-            let file = path.strip_prefix(&folder).unwrap_or(path).display();
+            let file = path.strip_prefix(&directory).unwrap_or(path).display();
             self.cluster.say(format!("flip a bit of {name} in {file}, byte {at}"));
         }
         self.cluster.start(node)?;
@@ -190,8 +190,8 @@ impl Cluster {
     /// page cache, so the method copies the disk image first and restores the copy afterwards. It
     /// copies until two copies in a row are equal, which shows that no write was in progress.
     fn lose_cache(&mut self, node: usize) -> Result<()> {
-        let folder = self.folder(node);
-        let image = sandbox::image(&folder);
+        let directory = self.directory(node);
+        let image = sandbox::image(&directory);
         let mut before = fs::read(&image)?;
         loop {
             let now = fs::read(&image)?;
@@ -200,13 +200,13 @@ impl Cluster {
             }
             before = now;
         }
-        sandbox::run("umount", [&folder])?;
+        sandbox::run("umount", [&directory])?;
         let after = fs::read(&image)?;
         let lost =
             after.chunks(4096).zip(before.chunks(4096)).filter(|(after, before)| after != before).count();
         fs::write(&image, before)?;
         self.say(format!("{} loses {lost} blocks of 4 KiB", name(node)));
-        sandbox::mount(&folder)
+        sandbox::mount(&directory)
     }
 }
 

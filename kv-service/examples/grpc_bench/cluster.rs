@@ -64,23 +64,23 @@ pub(crate) struct Roles {
 }
 
 impl Cluster {
-    /// Starts the nodes with their data and logs in `folder`.
+    /// Starts the nodes with their data and logs in `directory`.
     /// The nodes inherit the environment, so variables such as `KV_CLIENT_THREADS` configure them.
     pub(crate) async fn start(
         program: &Program,
-        folder: &Path,
+        directory: &Path,
         network: Network,
         flags: &[&str],
     ) -> Result<Self> {
         let (Program::Kvd(path) | Program::Etcd(path)) = program;
-        let (folder, listening) = (folder.join(program.to_string()), free_addresses(2 * NODES));
-        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-        let mut processes = Processes::new(&Command::new(path), &folder, &listening, flags);
+        let (directory, listening) = (directory.join(program.to_string()), free_addresses(2 * NODES));
+        fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        let mut processes = Processes::new(&Command::new(path), &directory, &listening, flags);
         let mut connectors = Connectors::plaintext();
         let mut scheme = "http";
         if matches!(network, Network::MutualTls) {
             let (host, _) = listening[0].split_once(':').expect("an address has a port");
-            let files = certificates::create(&folder, host)?;
+            let files = certificates::create(&directory, host)?;
             connectors = Connectors::mutual_tls(&files)?;
             scheme = "https";
             for node in &mut processes.nodes {

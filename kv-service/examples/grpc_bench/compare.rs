@@ -53,14 +53,15 @@ pub(crate) struct Args {
 }
 
 /// Runs the benchmark. The noisy client runs on `second`.
-pub(crate) async fn run(args: &Args, kvd: &Program, folder: &Path, second: &Handle) -> Result<()> {
+pub(crate) async fn run(args: &Args, kvd: &Program, directory: &Path, second: &Handle) -> Result<()> {
     let mut loads = Load::value_variants().to_vec();
     loads.retain(|load| args.loads.is_empty() || args.loads.contains(load));
-    let mut clusters = vec![(Server::Kvd, start(kvd, folder, &[]).await?)];
+    let mut clusters = vec![(Server::Kvd, start(kvd, directory, &[]).await?)];
     let mut versus = String::new();
     if let Some(path) = &args.etcd {
         // This is kvd's default quota. Long runs exceed etcd's.
-        let etcd = start(&Program::Etcd(path.clone()), folder, &["--quota-backend-bytes=8589934592"]).await?;
+        let etcd =
+            start(&Program::Etcd(path.clone()), directory, &["--quota-backend-bytes=8589934592"]).await?;
         let leader = etcd.endpoint(&etcd.roles().await?.leader);
         versus = format!(" Version of etcd: {}.", leader.status().await?.version);
         clusters.push((Server::Etcd, etcd));
@@ -94,8 +95,8 @@ pub(crate) async fn run(args: &Args, kvd: &Program, folder: &Path, second: &Hand
 }
 
 /// Starts a cluster with the keys of all loads, so that the choice of loads does not change the store.
-async fn start(program: &Program, folder: &Path, flags: &[&str]) -> Result<Cluster> {
-    let cluster = Cluster::start(program, folder, Network::MutualTls, flags).await?;
+async fn start(program: &Program, directory: &Path, flags: &[&str]) -> Result<Cluster> {
+    let cluster = Cluster::start(program, directory, Network::MutualTls, flags).await?;
     let address = cluster.roles().await?.leader;
     eprintln!("the leader of {program} is the process {} at {address}", cluster.pid(&address)?);
     let leader = cluster.endpoint(&address).connect().await?;

@@ -63,9 +63,9 @@ struct Clients {
 #[derive(Clone)]
 struct Shared(Arc<Mutex<Clients>>);
 
-pub(crate) async fn run(args: &Args, kvd: &Program, folder: &Path) -> Result<()> {
+pub(crate) async fn run(args: &Args, kvd: &Program, directory: &Path) -> Result<()> {
     let network = Network::Delayed(Duration::from_millis(args.delay_ms));
-    let mut cluster = Cluster::start(kvd, folder, network, &[]).await?;
+    let mut cluster = Cluster::start(kvd, directory, network, &[]).await?;
     let first = cluster.roles().await?;
     let (follower, confirmed) = (first.follower, vec![None; args.leases]);
     let clients = Shared(Arc::new(Mutex::new(Clients { follower, confirmed, ..Clients::default() })));

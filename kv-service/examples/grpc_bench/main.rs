@@ -46,7 +46,7 @@ enum Benchmark {
 fn main() -> Result<()> {
     let Args { bin_dir, benchmark } = Args::parse();
     let kvd = cluster::Program::Kvd(bin_dir.join("kvd"));
-    let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
+    let directory = tempfile::tempdir().context("cannot create a temporary folder")?;
     // The load leaves most cores to the nodes. The client libraries batch their writes best on one thread.
     let threads = thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4));
     let load = match benchmark {
@@ -57,12 +57,13 @@ fn main() -> Result<()> {
     let second = runtime("second-client", 1)?;
     let result = load.block_on(async {
         match benchmark {
-            Benchmark::Compare(args) => compare::run(&args, &kvd, folder.path(), second.handle()).await,
-            Benchmark::Leases(args) => leases::run(&args, &kvd, folder.path()).await,
-            Benchmark::Turns(args) => turns::run(&args, &kvd, folder.path(), second.handle()).await,
+            Benchmark::Compare(args) => compare::run(&args, &kvd, directory.path(), second.handle()).await,
+            Benchmark::Leases(args) => leases::run(&args, &kvd, directory.path()).await,
+            Benchmark::Turns(args) => turns::run(&args, &kvd, directory.path(), second.handle()).await,
         }
     });
-    result.with_context(|| format!("the benchmark has failed; the logs are in {}", folder.keep().display()))
+    result
+        .with_context(|| format!("the benchmark has failed; the logs are in {}", directory.keep().display()))
 }
 
 fn runtime(name: &str, threads: usize) -> Result<Runtime> {

@@ -50,17 +50,17 @@ pub(crate) struct Args {
 }
 
 /// Runs the benchmark. The probes run on `second`.
-pub(crate) async fn run(args: &Args, kvd: &Program, folder: &Path, second: &Handle) -> Result<()> {
+pub(crate) async fn run(args: &Args, kvd: &Program, directory: &Path, second: &Handle) -> Result<()> {
     let events = if args.events.is_empty() { Event::value_variants() } else { &args.events };
     let (mut rows, mut failures) = (Vec::new(), Vec::new());
     for &event in events {
         for &size in &args.sizes {
-            let folder = folder.join(format!("row-{}", rows.len() + 1));
-            fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+            let directory = directory.join(format!("row-{}", rows.len() + 1));
+            fs::create_dir(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
             let mut row = vec![event.title().to_owned(), count(size as f64)];
             let name = row.join(", N = ");
             eprintln!("{name}");
-            let figures = timeout(LIMIT, measure(event, size, kvd, &folder, second)).await;
+            let figures = timeout(LIMIT, measure(event, size, kvd, &directory, second)).await;
             match figures.with_context(|| format!("no result after {LIMIT:?}")).flatten() {
                 Ok(figures) => row.extend(figures),
                 Err(error) => failures.push(format!("{name}: {error:#}")),
@@ -79,12 +79,12 @@ async fn measure(
     event: Event,
     size: usize,
     kvd: &Program,
-    folder: &Path,
+    directory: &Path,
     second: &Handle,
 ) -> Result<Vec<String>> {
     let memory = event.memory_flag(size);
     let flags: Vec<_> = memory.as_deref().into_iter().chain(["--request-timeout=60s"]).collect();
-    let cluster = Cluster::start(kvd, folder, Network::Plaintext, &flags).await?;
+    let cluster = Cluster::start(kvd, directory, Network::Plaintext, &flags).await?;
     let began = Instant::now();
     let mut prepared = event.prepare(&cluster.roles().await?.leader, size).await?;
     cluster.settle().await?;
@@ -108,6 +108,6 @@ async fn measure(
     ];
     figures.extend(waits.iter().map(|wait| time(wait.as_secs_f64())));
     drop(cluster);
-    fs::remove_dir_all(folder).with_context(|| format!("cannot remove {}", folder.display()))?;
+    fs::remove_dir_all(directory).with_context(|| format!("cannot remove {}", directory.display()))?;
     Ok(figures)
 }

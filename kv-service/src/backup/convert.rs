@@ -60,14 +60,14 @@ pub fn convert(
     conversion: &Conversion,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
     let failed = |source| BackupError::Output { path: path.to_owned(), source };
-    let folder = checked_directory(backup.path(), path)?;
+    let directory = checked_directory(backup.path(), path)?;
     let too_large = |source| BackupError::Read { path: backup.path().to_owned(), source };
     let contents = match conversion {
         Conversion::ToKvd => Contents::of(backup.store.freeze()).map_err(failed)?,
         Conversion::ToEtcd { root_password } => etcd_contents(backup, root_password.as_ref(), path)?,
     };
-    Allowance::reserve_files(folder, contents.length()).map_err(too_large)?;
-    write_file(path, folder, |out| format::write(&contents, out))?;
+    Allowance::reserve_files(directory, contents.length()).map_err(too_large)?;
+    write_file(path, directory, |out| format::write(&contents, out))?;
     let (name, length) = (printable(&path.to_string_lossy()).into_owned(), contents.length());
     Ok(match conversion {
         Conversion::ToKvd => format!("{name}: written as a backup of kvd, with {length} bytes"),
@@ -95,14 +95,15 @@ pub(crate) fn etcd_contents(
 /// Checks the path of an output file, and returns its directory.
 pub(crate) fn checked_directory<'a>(source: &Path, path: &'a Path) -> Result<&'a Path, BackupError> {
     let failed = |source| BackupError::Output { path: path.to_owned(), source };
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    check_path(source, path, &folder.canonicalize().map_err(failed)?)?;
-    Ok(folder)
+    let directory =
+        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    check_path(source, path, &directory.canonicalize().map_err(failed)?)?;
+    Ok(directory)
 }
 
 /// Refuses a path in the source, and a path at which a rename would replace a pipe, a device or a link.
-fn check_path(source: &Path, path: &Path, folder: &Path) -> Result<(), BackupError> {
-    let whole = folder.join(path.file_name().unwrap_or_default());
+fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), BackupError> {
+    let whole = directory.join(path.file_name().unwrap_or_default());
     // In a container, the data folder can be the only place that lasts.
     let member = source.join(MEMBER);
     let source = if matches!(layout::Contents::of(source), layout::Contents::Nested | layout::Contents::Etcd)
@@ -142,7 +143,7 @@ fn root_hash(backup: &Backup, password: Option<&Secret>) -> Result<Option<Passwo
 /// Atomically creates or replaces a private file. `write` must flush.
 pub(crate) fn write_file(
     path: &Path,
-    folder: &Path,
+    directory: &Path,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<(), BackupError> {
     let failed = |source| BackupError::Output { path: path.to_owned(), source };
@@ -156,7 +157,7 @@ pub(crate) fn write_file(
         .and_then(|()| fs::rename(&unfinished, path))
         // The first error is the one that the operator needs.
         .inspect_err(|_| drop(fs::remove_file(&unfinished)))
-        .and_then(|()| File::open(folder)?.sync_all())
+        .and_then(|()| File::open(directory)?.sync_all())
         .map_err(failed)
 }
 

@@ -19,7 +19,7 @@
 
 pub(crate) mod access;
 pub(super) mod bbolt;
-pub(crate) mod folder;
+pub(crate) mod directory;
 mod members;
 pub(super) mod read;
 mod v2_store;

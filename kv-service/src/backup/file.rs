@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use kv_client::escape::printable;
 
-use super::etcd::folder::EtcdFolder;
+use super::etcd::directory::EtcdDirectory;
 use super::etcd::read as etcd;
 use super::unused::Unused;
-use super::{BackupError, RestoreOptions, data_folder};
+use super::{BackupError, RestoreOptions, data_dir};
 use crate::backup::format::{self, ReadError};
 use crate::config::time;
 use crate::memory::{self, Allowance, Shortage};
@@ -122,13 +122,13 @@ impl Backup {
     /// Chooses the reader for the kind of source. `keep` learns whether etcd has written it.
     fn load(path: &Path, checks_hash: bool, keep: &dyn Fn(bool) -> Keep) -> Result<Self, BackupError> {
         if Contents::of(path) == Contents::Etcd {
-            let folder = EtcdFolder::open(path, None)?;
-            let mut backup = folder.read(keep(true))?;
-            backup.warnings.extend(folder.position_among_others());
+            let directory = EtcdDirectory::open(path, None)?;
+            let mut backup = directory.read(keep(true))?;
+            backup.warnings.extend(directory.position_among_others());
             return Ok(backup);
         }
         if path.is_dir() {
-            let (store, warnings) = data_folder::read(&layout::data(path))?;
+            let (store, warnings) = data_dir::read(&layout::data(path))?;
             return Ok(Self::new(path, store, warnings));
         }
         Self::load_file(path, checks_hash, keep)
@@ -238,8 +238,8 @@ mod tests {
     }
 
     fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("backup");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("backup");
         fs::write(&path, bytes).unwrap();
         Backup::read(&path)
     }

@@ -4,7 +4,7 @@
 
 pub(crate) mod continuous;
 pub(crate) mod convert;
-pub(crate) mod data_folder;
+pub(crate) mod data_dir;
 pub(crate) mod etcd;
 mod file;
 pub(crate) mod format;
@@ -21,7 +21,7 @@ use std::path::PathBuf;
 
 use raft_core::storage::StoreError;
 
-use crate::node::data_folder::FolderError;
+use crate::node::data_dir::FolderError;
 
 pub use crate::config::undo::UndoArgs;
 #[doc(hidden)]

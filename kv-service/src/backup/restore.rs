@@ -14,8 +14,8 @@ use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
 use crate::memory::Allowance;
-use crate::node::data_folder::DataFolder;
-use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
+use crate::node::data_dir::DataDirectory;
+use crate::node::data_dir::founding::{FoundingError, fill, write_alone};
 use crate::node::layout::{self, Contents};
 use crate::store::wall_clock::system_ms;
 use crate::store::{MIN_SKIPPED, Stats, Store, VERSION_5};
@@ -114,9 +114,9 @@ pub fn restore_with(
             peer_address: node.peer_address.clone(),
             join: options.initial_cluster.iter().map(|(_, address)| address.clone()).collect(),
         };
-        create(&node.dir, nests, |folder, unfinished| {
-            write_state(&DataFolder::lock(unfinished)?, &log_options(), applied_index, store.freeze())?;
-            Ok(seed.write(folder)?)
+        create(&node.dir, nests, |directory, unfinished| {
+            write_state(&DataDirectory::lock(unfinished)?, &log_options(), applied_index, store.freeze())?;
+            Ok(seed.write(directory)?)
         })?;
         "Restore the same file with the same options on each other member. The cluster forms when all of them run."
     } else {
@@ -206,7 +206,7 @@ pub(super) fn reserve_memory(store: &Store, dir: &Path) -> Result<(), BackupErro
 pub(super) fn create<T>(
     dir: &Path,
     nests: bool,
-    write: impl FnOnce(&DataFolder, &Path) -> Result<T, BackupError>,
+    write: impl FnOnce(&DataDirectory, &Path) -> Result<T, BackupError>,
 ) -> Result<T, BackupError> {
     let failed = |doing| move |source| BackupError::Write { doing, path: dir.to_owned(), source };
     let contents = Contents::of(dir);

@@ -19,12 +19,12 @@ use raft_core::types::{EntryId, LogIndex, NodeId};
 use raft_snapshot::Flaw;
 use rustix::io::Errno;
 
-use super::data_folder::{CHECK_ACCESS, damaged, lock, newest_snapshot, stored_bytes, unusable};
+use super::data_dir::{CHECK_ACCESS, damaged, lock, newest_snapshot, stored_bytes, unusable};
 use super::restore::{LONG_REVISION, LONG_REVISION_ADVICE, OLD_CLUSTER, create, reserve_memory, write};
 use super::{BackupError, NewNode, RestoreOptions, warning_of_clock};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::memory::Allowance;
-use crate::node::data_folder::{LOG, SNAPSHOTS, SideFiles, SmallFile, stated_formats};
+use crate::node::data_dir::{LOG, SNAPSHOTS, SideFiles, SmallFile, stated_formats};
 use crate::node::layout::{self, Contents};
 use crate::store::wall_clock::system_ms;
 use crate::store::{Access, Entry, MIN_SKIPPED, Store, VERSION_5};

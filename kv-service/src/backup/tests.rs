@@ -144,8 +144,8 @@ fn a_correct_hash_hides_neither_a_changed_value_nor_a_newer_format() {
 
 #[test]
 fn snapshots_of_etcd_convert_to_both_formats() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("converted");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("converted");
     for version in ["3.4", "3.5", "3.6"] {
         let source = format!("{}/tests/etcd-snapshots/{version}.db", env!("CARGO_MANIFEST_DIR"));
         let backup = Backup::read(source.as_ref()).unwrap();

@@ -118,7 +118,7 @@ impl Action {
             }
             Command::Snapshot(SnapshotCommand::Restore { file, args }) => restore(file, args, sources)?,
             Command::Recover(args) => {
-                etcd::folder::refuse_other_data(&args.folder.dir).map_err(usage_error)?;
+                etcd::directory::refuse_other_data(&args.folder.dir).map_err(usage_error)?;
                 let bump_revision = ExtraRecoverArgs::from_arg_matches(flags)?.bump_revision;
                 Self::Recover { args, bump_revision, etcd_node: None }
             }

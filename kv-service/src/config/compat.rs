@@ -199,14 +199,14 @@ impl Deref for Settings {
     type Target = DataDir;
 
     fn deref(&self) -> &DataDir {
-        &self.folder
+        &self.directory
     }
 }
 
 #[doc(hidden)]
 impl DerefMut for Settings {
     fn deref_mut(&mut self) -> &mut DataDir {
-        &mut self.folder
+        &mut self.directory
     }
 }
 
@@ -215,14 +215,14 @@ impl Deref for RecoverArgs {
     type Target = DataDir;
 
     fn deref(&self) -> &DataDir {
-        &self.folder
+        &self.directory
     }
 }
 
 #[doc(hidden)]
 impl DerefMut for RecoverArgs {
     fn deref_mut(&mut self) -> &mut DataDir {
-        &mut self.folder
+        &mut self.directory
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// The address of a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Location {
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// The prefix has no `/` at its ends, and can be empty.
     Bucket {
         name: String,
@@ -23,7 +23,7 @@ impl Location {
                 Some(scheme) if scheme.ends_with(':') => {
                     Err(format!("starts with {scheme} (expected a folder, or s3://BUCKET/PREFIX)"))
                 }
-                _ => Ok(Self::Folder(path.to_owned())),
+                _ => Ok(Self::Directory(path.to_owned())),
             };
         };
         let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
@@ -47,7 +47,7 @@ impl Location {
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Folder(root) => root.components().as_path().display().fmt(f),
+            Self::Directory(root) => root.components().as_path().display().fmt(f),
             Self::Bucket { name, prefix } if prefix.is_empty() => write!(f, "s3://{name}"),
             Self::Bucket { name, prefix } => write!(f, "s3://{name}/{prefix}"),
         }

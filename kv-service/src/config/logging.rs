@@ -144,16 +144,22 @@ const fn etcd_level(level: Level) -> &'static str {
 /// The targets of released programs, after `kv_service::`, with the modules that write their messages.
 const MOVED_TARGETS: &[(&str, &str)] = &[
     ("archive", "backup::continuous"),
+    ("backup::continuous::target::folder", "backup::continuous::target::directory"),
+    ("backup::data_folder", "backup::data_dir"),
+    ("backup::etcd::folder", "backup::etcd::directory"),
     ("bootstrap", "node::bootstrap"),
     ("clock", "tasks::clock"),
-    ("data_folder", "node::data_folder"),
+    ("daemon::etcd_folder", "daemon::etcd_dir"),
+    ("data_folder", "node::data_dir"),
     ("embedded", "daemon::embedded"),
     ("etcd", "server"),
+    ("layout", "node::layout"),
     ("leases", "tasks::lease_expiry"),
+    ("node::data_folder", "node::data_dir"),
     ("recover", "tools::recover"),
     ("replica::bootstrap", "node::bootstrap"),
     ("replica::calls", "node::calls"),
-    ("replica::data_folder", "node::data_folder"),
+    ("replica::data_folder", "node::data_dir"),
     ("replica::disk_space", "node::disk_space"),
     ("replica::wiring", "node::wiring"),
     ("retention", "tasks::retention"),
@@ -168,6 +174,7 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("tasks::sending", "backup::sending"),
     ("tools::backup", "backup"),
     ("upgrade", "service::upgrade"),
+    ("wall_clock", "store::wall_clock"),
 ];
 
 /// Replaces the targets of released programs in a filter.

@@ -76,7 +76,7 @@ impl NodeConfig {
     pub(crate) fn locate_data(&mut self) {
         self.dir = layout::data(&self.dir);
         if let Some(backup) = &mut self.backup {
-            backup.data_folder.clone_from(&self.dir);
+            backup.data_dir.clone_from(&self.dir);
         }
     }
 
@@ -391,14 +391,14 @@ pub(crate) struct BackupConfig {
     /// The value of `--backup-to`.
     pub(crate) target: PathBuf,
     pub(crate) retention: Duration,
-    pub(crate) data_folder: PathBuf,
+    pub(crate) data_dir: PathBuf,
 }
 
 fn backup(config: &Config, extra: &ExtraSettings) -> Option<BackupConfig> {
     Some(BackupConfig {
         target: extra.backup_to.clone()?,
         retention: extra.backup_retention.unwrap_or(DEFAULT_BACKUP_RETENTION),
-        data_folder: config.dir.clone(),
+        data_dir: config.dir.clone(),
     })
 }
 

@@ -116,7 +116,7 @@ pub(super) fn check(
 ) -> Result<Config, String> {
     // Operators run `kvd config` before they stop etcd. A node with `--etcd-folder` examines its directory itself.
     if purpose != Purpose::Show && !extra.etcd_folder {
-        etcd::folder::refuse_other_data(&settings.folder.dir)?;
+        etcd::directory::refuse_other_data(&settings.folder.dir)?;
     }
     combine(settings, extra).map_err(|error| match purpose {
         Purpose::Run if sources.is_etcd() => {

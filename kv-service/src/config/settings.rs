@@ -16,7 +16,7 @@ use super::logging::{LogFormat, check_filter};
 use super::{Address, ByteSize, ExtraSettings};
 
 /// The default data folder for a user without a home folder. Service accounts usually have no home folder.
-const SERVICE_FOLDER: &str = "/var/lib/kvd";
+const SERVICE_DIRECTORY: &str = "/var/lib/kvd";
 
 /// The value of a time that has no limit.
 const UNLIMITED: &str = "unlimited";
@@ -125,7 +125,7 @@ pub struct Settings {
 pub struct DataDir {
     /// Data directory. It holds the node's identity, so never copy it or reuse it for another node [default: kvd in
     /// $XDG_DATA_HOME or ~/.local/share; /var/lib/kvd for a user without a home directory]
-    #[arg(long, env = "KV_DIR", value_name = "DIR", default_value_os_t = usual_folder(), hide_default_value = true)]
+    #[arg(long, env = "KV_DIR", value_name = "DIR", default_value_os_t = usual_directory(), hide_default_value = true)]
     pub dir: PathBuf,
 }
 
@@ -177,8 +177,8 @@ fn age(text: &str) -> Result<Duration, humantime::DurationError> {
 /// Returns the default data folder, as the XDG Base Directory Specification defines it. Relative paths in the
 /// environment variables are ignored. The folder does not depend on the working directory, so that a node
 /// always finds its data.
-pub(super) fn usual_folder() -> PathBuf {
-    let folder = |variable| env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
-    let data = folder("XDG_DATA_HOME").or_else(|| Some(folder("HOME")?.join(".local/share")));
-    data.map_or_else(|| SERVICE_FOLDER.into(), |data| data.join("kvd"))
+pub(super) fn usual_directory() -> PathBuf {
+    let directory = |variable| env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+    let data = directory("XDG_DATA_HOME").or_else(|| Some(directory("HOME")?.join(".local/share")));
+    data.map_or_else(|| SERVICE_DIRECTORY.into(), |data| data.join("kvd"))
 }

@@ -49,7 +49,7 @@ fn without_flags_a_node_forms_a_cluster_alone_on_this_machine() {
 }
 
 #[test]
-fn every_command_for_a_data_folder_finds_it_in_the_settings_file() {
+fn every_command_for_a_data_directory_finds_it_in_the_settings_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kvd.toml");
     std::fs::write(&file, "dir = \"data of n1\"\nquota = \"1GiB\"\n").unwrap();

@@ -6,7 +6,7 @@
 use raft_core::storage::{Recovered, VoteFloor};
 use raft_core::types::LogIndex;
 
-use crate::node::data_folder::{SideFiles, SmallFile};
+use crate::node::data_dir::{SideFiles, SmallFile};
 use crate::store::{Access, SharedAccess};
 
 pub(super) fn load(files: SideFiles, log: &Recovered) -> SharedAccess {

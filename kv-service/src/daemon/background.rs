@@ -11,7 +11,7 @@ use raft_core::fs::Fs;
 use raft_log::Reserve;
 
 use crate::node::bootstrap::{Ended, Newcomer, Note, SurvivorSearch, join_cluster};
-use crate::node::data_folder::format::follow_cluster_version;
+use crate::node::data_dir::format::follow_cluster_version;
 use crate::node::disk_space;
 use crate::service::{Parts, Service, Shared, removal, upgrade};
 use crate::tasks::clock;

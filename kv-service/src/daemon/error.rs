@@ -59,7 +59,7 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
     use raft_core::StartError::{DamagedAlone, SnapshotNotInLog, TermLost};
     if let Some(RunError::Start(start)) = error.downcast_ref() {
         return match &**start {
-            StartError::Folder(folder) => folder.is_corruption(),
+            StartError::Folder(directory) => directory.is_corruption(),
             StartError::Node(DamagedAlone { .. } | SnapshotNotInLog { .. } | TermLost { .. }) => true,
             _ => false,
         };
@@ -71,15 +71,15 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
 
 fn in_words(error: &(dyn Error + 'static), words: &'static RemedyTexts) -> String {
     if let Some(RunError::Start(start)) = error.downcast_ref()
-        && let StartError::Folder(folder) = &**start
+        && let StartError::Folder(directory) = &**start
     {
-        return format!("cannot start: {}", folder.explain(words));
+        return format!("cannot start: {}", directory.explain(words));
     }
-    if let Some(RecoverError::Folder(folder)) = error.downcast_ref() {
-        return folder.explain(words);
+    if let Some(RecoverError::Folder(directory)) = error.downcast_ref() {
+        return directory.explain(words);
     }
-    if let Some(BackupError::Folder(folder)) = error.downcast_ref() {
-        return folder.explain(words);
+    if let Some(BackupError::Folder(directory)) = error.downcast_ref() {
+        return directory.explain(words);
     }
     error.to_string()
 }

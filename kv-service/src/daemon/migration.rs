@@ -12,8 +12,8 @@ mod tests;
 use raft_core::block::{Block, EntryKind};
 use raft_core::fs::Fs;
 
-use crate::node::data_folder::format::FORMAT_AT_START;
-use crate::node::data_folder::{DataFolder, FolderError, LOG, SNAPSHOTS};
+use crate::node::data_dir::format::FORMAT_AT_START;
+use crate::node::data_dir::{DataDirectory, FolderError, LOG, SNAPSHOTS};
 use crate::store::format_0;
 
 /// The oldest peer protocol whose programs all read both format 0 and today's format.
@@ -30,26 +30,26 @@ pub(super) struct Migration {
 
 impl Migration {
     /// Examines the folder without changing it.
-    pub(super) fn examine<F: Fs>(folder: &DataFolder<F>) -> Result<Self, FolderError> {
-        let stated = folder.formats()?;
+    pub(super) fn examine<F: Fs>(directory: &DataDirectory<F>) -> Result<Self, FolderError> {
+        let stated = directory.formats()?;
         let is_complete = stated.contains(&FORMAT_AT_START);
-        let has_format_0 = stated.contains(&0) || stated.is_empty() && contains_format_0(folder);
+        let has_format_0 = stated.contains(&0) || stated.is_empty() && contains_format_0(directory);
         Ok(Self { has_format_0, is_complete })
     }
 
     /// Makes the folder state its formats. Call this before the node writes an entry.
-    pub(super) fn complete<F: Fs>(self, folder: &DataFolder<F>) -> Result<(), FolderError> {
+    pub(super) fn complete<F: Fs>(self, directory: &DataDirectory<F>) -> Result<(), FolderError> {
         if self.is_complete {
             return Ok(());
         }
         if self.has_format_0 {
-            folder.add_format(0)?;
+            directory.add_format(0)?;
             tracing::warn!(
                 "migrated the data folder from format 0: older programs can no longer use it, and this node works \
                  only with members that run this version of kvd or a later one"
             );
         }
-        folder.add_format(FORMAT_AT_START)
+        directory.add_format(FORMAT_AT_START)
     }
 
     /// The options of the transport. A log with entries of both formats would stop an older program, so
@@ -65,8 +65,8 @@ impl Migration {
 
 /// Whether a snapshot or the first command of the log has format 0. Ignores files that cannot be read,
 /// because opening the folder reports them.
-fn contains_format_0<F: Fs>(folder: &DataFolder<F>) -> bool {
-    let (fs, path) = (folder.fs(), folder.path());
+fn contains_format_0<F: Fs>(directory: &DataDirectory<F>) -> bool {
+    let (fs, path) = (directory.fs(), directory.path());
     let snapshots = raft_snapshot::inspect(&path.join(SNAPSHOTS), fs, raft_snapshot::Options::default());
     let mut states = snapshots.into_iter().flatten().filter_map(|snapshot| snapshot.contents.ok());
     let first_command = |block: Block| {

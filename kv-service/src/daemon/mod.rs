@@ -13,7 +13,7 @@ mod compat;
 mod descriptors;
 pub(crate) mod embedded;
 mod error;
-mod etcd_folder;
+mod etcd_dir;
 mod etcd_lines;
 mod migration;
 mod notify;
@@ -36,20 +36,20 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 pub use crate::node::StartError;
-pub use crate::node::data_folder::FolderError;
+pub use crate::node::data_dir::FolderError;
 #[doc(hidden)]
 pub use certificates::CertificateFindings;
 pub use compat::{run, run_with};
 pub use error::RunError;
 pub(crate) use error::explain;
-pub(crate) use etcd_folder::{check_takeover, preflight};
+pub(crate) use etcd_dir::{check_takeover, preflight};
 
 use crate::backup::continuous::{Archiver, BackupHost};
 use crate::config::{BackupConfig, NodeConfig, port_zero};
 use crate::limits::QUIET_START_TIME;
 use crate::memory::{Limit, Memory};
 use crate::node::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
-use crate::node::data_folder::DataFolder;
+use crate::node::data_dir::DataDirectory;
 use crate::node::wiring::{Connected, Wired, transfer_leadership};
 use crate::node::{Os, calls, places};
 use crate::server::{Monitoring, Policy, Server, ServerContext};
@@ -74,12 +74,12 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Runs a node until the process receives SIGTERM or SIGINT.
 pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
     let is_like_etcd = config.membership.is_like_etcd;
-    let has_etcd_folder = config.startup.etcd_folder;
+    let has_etcd_directory = config.startup.etcd_folder;
     threads::block_on(config.threads, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
         descriptors::raise_limit();
         let mut plan = config.network.plan()?;
-        etcd_folder::correct_schemes(&mut plan, &config);
+        etcd_dir::correct_schemes(&mut plan, &config);
         let (mut ports, mut metrics, sockets) = Ports::bind(plan, config.network.socket_mode).await?;
         port_zero::resolve(&mut config, &sockets);
         if is_like_etcd {
@@ -87,8 +87,8 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
         }
         let dir = config.dir.clone();
         let start = async {
-            if has_etcd_folder {
-                etcd_folder::prepare(&config, &mut ports, &mut metrics).await?;
+            if has_etcd_directory {
+                etcd_dir::prepare(&config, &mut ports, &mut metrics).await?;
             }
             config.locate_data();
             Daemon::start(&Os, config, ports, metrics, workers).await
@@ -101,8 +101,8 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
                 return Ok(());
             }
         };
-        if has_etcd_folder {
-            etcd_folder::mark(&dir);
+        if has_etcd_directory {
+            etcd_dir::mark(&dir);
         }
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
         let service = Arc::clone(&daemon.service);
@@ -149,7 +149,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     peers: calls::Server,
     archiver: Option<Archiver>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
-    folder: DataFolder<F>,
+    directory: DataDirectory<F>,
 }
 
 fn shared_state(
@@ -191,13 +191,13 @@ fn start_memory(
 
 fn start_archiver<H: BackupHost>(
     host: &H,
-    folder: &DataFolder<H::Fs>,
+    directory: &DataDirectory<H::Fs>,
     archive: Option<(BackupConfig, Journal)>,
     node: &NodeHandle<Store>,
     Shared { clock, workers, .. }: &Shared,
 ) -> Option<Archiver> {
     let (settings, journal) = archive?;
-    let fs = folder.fs().clone();
+    let fs = directory.fs().clone();
     Some(Archiver::start(host, fs, settings, node.clone(), journal, clock.clone(), workers))
 }
 
@@ -213,14 +213,14 @@ impl<F: Fs> Daemon<F> {
         let (note, noted) = watch::channel(None);
         let shared_settings = config.shared_settings();
         let (budget, memory) = start_memory(&mut config, &workers)?;
-        let Opening { folder, opened, local, profile, transport, ancestors, access, preloaded } =
+        let Opening { directory, opened, local, profile, transport, ancestors, access, preloaded } =
             Opening::of(host, &config, (&mut ports, &mut metrics), &channels.0, (&note, &memory)).await?;
         let limits = Connections::of_process(config.network.max_clients, &config.network.listen_urls());
         let journal = config.backup.is_some().then(|| new_journal(host, &config));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
         let connected = Connected {
             opened,
-            files: folder.side_files(),
+            files: directory.side_files(),
             local: local.clone(),
             connector: ports.network.connector(),
             listener: ports.peer,
@@ -233,7 +233,7 @@ impl<F: Fs> Daemon<F> {
         let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(preloaded);
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(host, store, node::ExtraParts::default())?;
-        let archiver = start_archiver(host, &folder, config.backup.zip(journal), &node, &shared);
+        let archiver = start_archiver(host, &directory, config.backup.zip(journal), &node, &shared);
 
         let (stopping, stop) = watch::channel(false);
         let service = Arc::new(Service::new(service::Parts {
@@ -250,7 +250,7 @@ impl<F: Fs> Daemon<F> {
             log: log_stats,
             traffic,
             dir: config.dir,
-            files: folder.side_files(),
+            files: directory.side_files(),
             ancestors,
             note: noted,
             shared,
@@ -267,8 +267,10 @@ impl<F: Fs> Daemon<F> {
         let server =
             Server::new(context, ports.client, limits.clients, limits.turned_away, policy, monitoring);
         let peers = calls::Server::start(streams, Arc::clone(&service));
-        let background = Box::pin(background::run(service.clone(), folder.fs().clone(), log_reserve, note));
-        let mut daemon = Self { node, task, server, stopping, service, background, peers, archiver, folder };
+        let background =
+            Box::pin(background::run(service.clone(), directory.fs().clone(), log_reserve, note));
+        let mut daemon =
+            Self { node, task, server, stopping, service, background, peers, archiver, directory };
         daemon.await_foundation().await.map(|()| daemon)
     }
 
@@ -282,7 +284,7 @@ impl<F: Fs> Daemon<F> {
         tokio::select! {
             _ = timeout(LONE_FOUNDER_WAIT + QUIET_START_TIME, observed.wait_for(|seen| seen.own_term_committed)) => Ok(()),
             ended = &mut self.background => {
-                Err(StartError::Superseded { dir: self.folder.path().to_owned(), reason: ended.record(&self.folder, profile.words()) })
+                Err(StartError::Superseded { dir: self.directory.path().to_owned(), reason: ended.record(&self.directory, profile.words()) })
             }
         }
     }
@@ -296,7 +298,7 @@ impl<F: Fs> Daemon<F> {
             ended = self.background => {
                 // The node must neither vote nor acknowledge, because other old members may lack the evidence.
                 self.task.abort();
-                return Err(RunError::Superseded { reason: ended.record(&self.folder, self.service.parts().profile.words()) });
+                return Err(RunError::Superseded { reason: ended.record(&self.directory, self.service.parts().profile.words()) });
             }
         }
         if let Some(archiver) = &self.archiver {
@@ -316,7 +318,7 @@ impl<F: Fs> Daemon<F> {
         }
         match ended {
             Ok(Ok(())) => {
-                places::record_clean_stop(&self.folder.side_files()).await;
+                places::record_clean_stop(&self.directory.side_files()).await;
                 tracing::info!("stopped");
                 Ok(())
             }

@@ -20,14 +20,14 @@ use crate::membership::newcomer::Start;
 use crate::membership::roster::{self, Details};
 use crate::memory::Memory;
 use crate::node::bootstrap::{self, Note};
-use crate::node::data_folder::{DataFolder, Opened, Peers};
+use crate::node::data_dir::{DataDirectory, Opened, Peers};
 use crate::node::{Host, promise};
 use crate::server::waiting;
 use crate::store::{Preloaded, SharedAccess};
 
 /// A node whose identity is settled, with its open folder.
 pub(super) struct Opening<F: Fs> {
-    pub(super) folder: DataFolder<F>,
+    pub(super) directory: DataDirectory<F>,
     pub(super) opened: Opened<F>,
     pub(super) local: Local,
     pub(super) profile: Profile,
@@ -48,19 +48,19 @@ impl<F: Fs> Opening<F> {
         sinks: &Sinks,
         (note, memory): (&Note, &Memory),
     ) -> Result<Self, StartError> {
-        let folder = host.lock(&config.dir)?;
+        let directory = host.lock(&config.dir)?;
         let connector = ports.network.connector();
         let mut profile = config.membership.clone();
         let new_cluster = ClusterId(u128::from(host.seed()) << 64 | u128::from(host.seed()));
-        recovery::force_once(&folder, config, &connector, new_cluster).await?;
-        prepare(&folder, config, &profile, (ports, metrics), note).await?;
+        recovery::force_once(&directory, config, &connector, new_cluster).await?;
+        prepare(&directory, config, &profile, (ports, metrics), note).await?;
         let log = &config.log;
-        look_ahead(&folder, config, &profile, &connector).await?;
-        let migration = Migration::examine(&folder)?;
+        look_ahead(&directory, config, &profile, &connector).await?;
+        let migration = Migration::examine(&directory)?;
         let peers = Peers::among(&config.network.join, config.network.peer_address.as_str());
-        let is_recovered = !folder.recoveries()?.is_empty();
-        let preload = if is_recovered { None } else { Preload::start(&folder, memory) };
-        let mut opened = folder.open(log, sinks, peers)?;
+        let is_recovered = !directory.recoveries()?.is_empty();
+        let preload = if is_recovered { None } else { Preload::start(&directory, memory) };
+        let mut opened = directory.open(log, sinks, peers)?;
         let (mut local, members) = (
             profile.introduce(local(config, opened.node_id, opened.cluster_id())),
             opened.configuration().cloned(),
@@ -70,7 +70,7 @@ impl<F: Fs> Opening<F> {
             connectors.follow(&Arc::new(Configuration::clone(members)));
         }
         let ancestors = bootstrap::resume(
-            &folder,
+            &directory,
             members.as_ref(),
             &mut local,
             profile.rules(),
@@ -78,41 +78,41 @@ impl<F: Fs> Opening<F> {
             &connector,
         )
         .await?;
-        migration.complete(&folder)?;
+        migration.complete(&directory)?;
         if is_recovered {
             drop(opened);
-            recovery::complete(&folder, log)?;
-            opened = folder.open(log, sinks, peers)?;
+            recovery::complete(&directory, log)?;
+            opened = directory.open(log, sinks, peers)?;
         }
         announce(config, &opened, &local);
-        promise::outlast_earlier(&folder.side_files(), &config.raft).await;
+        promise::outlast_earlier(&directory.side_files(), &config.raft).await;
         profile.has_moved = has_moved(&opened, &local, &profile);
         let mut transport = migration.transport();
         let is_encrypted = config.network.advertised().peer.is_encrypted();
         warn_of_other_scheme(members.as_ref(), local.node_id, is_encrypted);
         (transport.addresses_need_certificate, transport.connectors) = (is_encrypted, connectors);
         transport.further_addresses = roster::peer_addresses;
-        let access = access_file::load(folder.side_files(), &opened.recovered);
+        let access = access_file::load(directory.side_files(), &opened.recovered);
         let preloaded = match preload {
             Some(preload) => {
                 preload.finish(&opened, &config.name, (&mut *ports.client, metrics), (note, memory)).await
             }
             None => None,
         };
-        Ok(Self { folder, opened, local, profile, transport, ancestors, access, preloaded })
+        Ok(Self { directory, opened, local, profile, transport, ancestors, access, preloaded })
     }
 }
 
 /// Gives a new folder its identity, which can need other nodes.
 async fn prepare(
-    folder: &DataFolder<impl Fs>,
+    directory: &DataDirectory<impl Fs>,
     config: &NodeConfig,
     profile: &Profile,
     (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
     note: &Note,
 ) -> Result<(), StartError> {
     let connector = &ports.network.connector();
-    let start = Start { folder, log: &config.log, profile, connector, listener: &mut *ports.peer, note };
+    let start = Start { directory, log: &config.log, profile, connector, listener: &mut *ports.peer, note };
     let monitors = async {
         let Some(listener) = metrics else { return pending().await };
         waiting::answer(&mut **listener, &config.name, note.subscribe()).await
@@ -127,7 +127,7 @@ async fn prepare(
 
 /// Refuses a mistyped folder before it is opened.
 async fn look_ahead(
-    folder: &DataFolder<impl Fs>,
+    directory: &DataDirectory<impl Fs>,
     config: &NodeConfig,
     profile: &Profile,
     connector: &Arc<dyn Connector>,
@@ -135,9 +135,17 @@ async fn look_ahead(
     if !profile.rules().list_names_cluster {
         return Ok(());
     }
-    let Some((id, cluster_id)) = DataFolder::identify(folder.fs(), folder.path())? else { return Ok(()) };
-    bootstrap::look_ahead(folder, local(config, id, cluster_id), profile.rules(), profile.words(), connector)
-        .await
+    let Some((id, cluster_id)) = DataDirectory::identify(directory.fs(), directory.path())? else {
+        return Ok(());
+    };
+    bootstrap::look_ahead(
+        directory,
+        local(config, id, cluster_id),
+        profile.rules(),
+        profile.words(),
+        connector,
+    )
+    .await
 }
 
 /// Whether the folder has other addresses for this member than its settings.

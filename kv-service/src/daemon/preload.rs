@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::memory::Memory;
 use crate::node::bootstrap::Note;
-use crate::node::data_folder::{DataFolder, Opened, SNAPSHOTS};
+use crate::node::data_dir::{DataDirectory, Opened, SNAPSHOTS};
 use crate::server::waiting;
 use crate::store::Preloaded;
 
@@ -30,11 +30,11 @@ pub(super) struct Preload {
 
 impl Preload {
     /// Returns `None` without a snapshot, and for a node that a program embeds: only the end of its process stops a load.
-    pub(super) fn start(folder: &DataFolder<impl Fs>, memory: &Memory) -> Option<Self> {
+    pub(super) fn start(directory: &DataDirectory<impl Fs>, memory: &Memory) -> Option<Self> {
         memory.limit()?;
-        let dir = folder.path().join(SNAPSHOTS);
+        let dir = directory.path().join(SNAPSHOTS);
         let (last, mut reader) =
-            raft_snapshot::preview_pages(&dir, folder.fs(), raft_snapshot::Options::default())?;
+            raft_snapshot::preview_pages(&dir, directory.fs(), raft_snapshot::Options::default())?;
         let (done, state) = oneshot::channel();
         let activity = Arc::clone(memory.activity());
         let load = move || drop(done.send(Preloaded::read(&mut *reader, &activity)));

@@ -24,7 +24,7 @@ use raft_net::tls::TlsError;
 
 use crate::backup::salvage;
 use crate::node::Address;
-use crate::node::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, superseded_file};
+use crate::node::data_dir::{DataDirectory, FolderError, Opened, Peers, error_sinks, superseded_file};
 pub(super) use advance::complete;
 pub(super) use force::force_once;
 pub use others::Alive;
@@ -75,7 +75,7 @@ pub enum RecoverError {
 impl RecoverError {
     pub(super) fn is_corruption(&self) -> bool {
         match self {
-            Self::Folder(folder) => folder.is_corruption(),
+            Self::Folder(directory) => directory.is_corruption(),
             Self::NoNode { path } => salvage::has_snapshot(path),
             Self::Unfit { source: RecoveryError::Damaged { .. }, .. } => true,
             _ => false,
@@ -85,11 +85,11 @@ impl RecoverError {
 
 /// Opens the directory, and finds all corrupt entries that no snapshot covers. No peer can repair them after a recovery.
 fn open_verified<F: Fs>(
-    folder: &DataFolder<F>,
+    directory: &DataDirectory<F>,
     log: &LogOptions,
     sinks: &Sinks,
 ) -> Result<Opened<F>, FolderError> {
-    let mut opened = folder.open(&LogOptions { verify: Verify::All, ..*log }, sinks, Peers::Unknown)?;
+    let mut opened = directory.open(&LogOptions { verify: Verify::All, ..*log }, sinks, Peers::Unknown)?;
     let covered = opened.newest_snapshot().last.index;
     opened.recovered.damaged.retain(|index| *index > covered);
     Ok(opened)
@@ -105,16 +105,16 @@ pub(crate) struct Examined<F: Fs> {
 impl<F: Fs> Examined<F> {
     /// Unless `is_forced`, refuses a node that is the only voter already.
     pub(crate) fn of(
-        folder: &DataFolder<F>,
+        directory: &DataDirectory<F>,
         log: &LogOptions,
         new_cluster: ClusterId,
         is_forced: bool,
     ) -> Result<Self, RecoverError> {
         let (sinks, errors) = error_sinks();
-        let opened = open_verified(folder, log, &sinks)?;
+        let opened = open_verified(directory, log, &sinks)?;
         let recover = if is_forced { force_new_cluster } else { recover_alone };
         let recovery = recover(opened.node_id, &opened.recovered, opened.newest_snapshot(), new_cluster)
-            .map_err(|source| RecoverError::Unfit { path: folder.path().to_owned(), source })?;
+            .map_err(|source| RecoverError::Unfit { path: directory.path().to_owned(), source })?;
         Ok(Self { opened, errors, recovery })
     }
 
@@ -132,27 +132,31 @@ impl<F: Fs> Examined<F> {
     /// Fails if the cluster works or may work, or if another member was recovered.
     pub(crate) async fn check_others(
         &self,
-        folder: &DataFolder<F>,
+        directory: &DataDirectory<F>,
         listed: &[Address],
         connector: &Arc<dyn Connector>,
     ) -> Result<(), RecoverError> {
         if let Some(own) = self.report().old_cluster
-            && folder.is_superseded(own)?
+            && directory.is_superseded(own)?
         {
-            return Err(Alive::Superseded { file: folder.path().join(superseded_file(own)) }.into());
+            return Err(Alive::Superseded { file: directory.path().join(superseded_file(own)) }.into());
         }
         Ok(others::ask_others(self.report(), self.opened.configuration(), listed, connector).await?)
     }
 
     /// Durably makes the node the only member of a new cluster.
-    pub(crate) fn apply(self, folder: &DataFolder<F>, bump: Option<u64>) -> Result<Report, RecoverError> {
+    pub(crate) fn apply(
+        self,
+        directory: &DataDirectory<F>,
+        bump: Option<u64>,
+    ) -> Result<Report, RecoverError> {
         let Self { opened, errors, recovery: Recovery { write, report } } = self;
         if let Some(old_cluster) = report.old_cluster {
-            folder.add_ancestor(old_cluster)?;
+            directory.add_ancestor(old_cluster)?;
         }
-        folder.add_recovery(report.new_cluster, bump)?;
+        directory.add_recovery(report.new_cluster, bump)?;
         opened.write(write);
-        let failed = |reason| RecoverError::Write { path: folder.path().to_owned(), reason };
+        let failed = |reason| RecoverError::Write { path: directory.path().to_owned(), reason };
         errors.try_iter().next().map_or(Ok(report), |reason| Err(failed(reason)))
     }
 }

@@ -14,13 +14,13 @@ use super::restored::Seed;
 use crate::config::Profile;
 use crate::node::StartError;
 use crate::node::bootstrap::{
-    Contacts, Decision, Facts, Folder, Introduction, Note, Origin, WaitLogger, decide,
+    Contacts, Decision, Directory, Facts, Introduction, Note, Origin, WaitLogger, decide,
 };
-use crate::node::data_folder::{DataFolder, Peers, error_sinks};
+use crate::node::data_dir::{DataDirectory, Peers, error_sinks};
 
 /// A starting node, with its peer port.
 pub(crate) struct Start<'a, F: Fs> {
-    pub(crate) folder: &'a DataFolder<F>,
+    pub(crate) directory: &'a DataDirectory<F>,
     pub(crate) log: &'a LogOptions,
     pub(crate) profile: &'a Profile,
     pub(crate) connector: &'a Arc<dyn Connector>,
@@ -32,12 +32,12 @@ impl<F: Fs> Start<'_, F> {
     /// Lets a new node adopt the id that is reserved for it, and lets a restored node meet the other restored nodes.
     /// Both can wait for other nodes without a time limit. `local` describes the node with a given id. Cancel-safe.
     pub(crate) async fn prepare(mut self, local: impl Fn(NodeId) -> Local) -> Result<(), StartError> {
-        let (folder, profile) = (self.folder, self.profile);
-        folder.complete_adoption(self.log)?;
-        let found = DataFolder::identify(folder.fs(), folder.path())?;
-        if let Some(seed) = Seed::read(folder)? {
+        let (directory, profile) = (self.directory, self.profile);
+        directory.complete_adoption(self.log)?;
+        let found = DataDirectory::identify(directory.fs(), directory.path())?;
+        if let Some(seed) = Seed::read(directory)? {
             let incomplete = || StartError::Join {
-                dir: folder.path().to_owned(),
+                dir: directory.path().to_owned(),
                 reason: "the restore was interrupted: empty the folder, and restore again".to_owned(),
             };
             let (id, _) = found.ok_or_else(incomplete)?;
@@ -46,7 +46,7 @@ impl<F: Fs> Start<'_, F> {
         let id = match found {
             Some((_, Some(_))) => return Ok(()),
             // Opening makes the id of the log durable, so the node repeats its claim with the same ticket after a crash.
-            _ => folder.open(self.log, &error_sinks().0, Peers::Listed)?.node_id,
+            _ => directory.open(self.log, &error_sinks().0, Peers::Listed)?.node_id,
         };
         let local = profile.introduce(local(id));
         let claimant = Arc::new((Arc::clone(self.connector), local.clone(), profile.applicant(&local)));
@@ -60,10 +60,10 @@ impl<F: Fs> Start<'_, F> {
             Introduction::of(&local).others().cloned().collect(),
             ask,
         );
-        if let Decision::Run(reserved) = self.decide(&local, Folder::Empty, contacts).await?
+        if let Decision::Run(reserved) = self.decide(&local, Directory::Empty, contacts).await?
             && reserved != id
         {
-            folder.adopt(reserved, self.log)?;
+            directory.adopt(reserved, self.log)?;
             tracing::info!(id = %reserved, "this node has adopted the id that was reserved for it");
         }
         Ok(())
@@ -73,23 +73,28 @@ impl<F: Fs> Start<'_, F> {
     pub(super) async fn decide(
         &mut self,
         local: &Local,
-        folder: Folder<'_>,
+        directory: Directory<'_>,
         mut contacts: Contacts,
     ) -> Result<Decision, StartError> {
         let rules = self.profile.rules();
         let words = self.profile.words();
         let own = &Introduction::of(local);
-        let dir = self.folder.path();
-        let origin = match folder {
-            Folder::Restored { .. } if own.has_takeover_token() => Origin::Takeover,
-            Folder::Restored { .. } => Origin::Restore,
+        let dir = self.directory.path();
+        let origin = match directory {
+            Directory::Restored { .. } if own.has_takeover_token() => Origin::Takeover,
+            Directory::Restored { .. } => Origin::Restore,
             _ => Origin::Flags,
         };
         let mut wait_logger = WaitLogger::new(self.note, words, origin);
         let decided = async {
             loop {
-                match decide(Facts { rules, own, folder, answers: &contacts.answers, waited: Duration::ZERO })
-                {
+                match decide(Facts {
+                    rules,
+                    own,
+                    directory,
+                    answers: &contacts.answers,
+                    waited: Duration::ZERO,
+                }) {
                     Decision::Wait(reason) => wait_logger.tell(reason),
                     Decision::Refuse(objection) => return Err(objection.into_error(dir, words)),
                     decision => return Ok(decision),

@@ -21,9 +21,9 @@ use super::newcomer::Start;
 use super::profile::token_statement;
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::node::StartError;
-use crate::node::bootstrap::{Contacts, Decision, Folder, Introduction, Statement};
-use crate::node::data_folder::founding::{FoundingError, write_first_snapshot};
-use crate::node::data_folder::{DataFolder, FolderError, Peers, error_sinks};
+use crate::node::bootstrap::{Contacts, Decision, Directory, Introduction, Statement};
+use crate::node::data_dir::founding::{FoundingError, write_first_snapshot};
+use crate::node::data_dir::{DataDirectory, FolderError, Peers, error_sinks};
 
 /// The term of the snapshot and of the first configuration. No node leads in it.
 pub(crate) const TERM: Term = Term(1);
@@ -41,7 +41,7 @@ pub(crate) struct Seed {
 
 /// Writes the state into a new folder, as the snapshot of the entry at `index`.
 pub(crate) fn write_state<F: Fs>(
-    folder: &DataFolder<F>,
+    directory: &DataDirectory<F>,
     log: &LogOptions,
     index: LogIndex,
     state: Box<dyn SnapshotView>,
@@ -62,7 +62,7 @@ pub(crate) fn write_state<F: Fs>(
         configuration: Some(configuration.into()),
     };
     let hard_state = HardState { cluster_id: None, current_term: TERM, voted_for: None };
-    write_first_snapshot(folder, log, hard_state, meta, state)
+    write_first_snapshot(directory, log, hard_state, meta, state)
 }
 
 fn join_cluster(cluster_id: ClusterId) -> Write {
@@ -71,21 +71,21 @@ fn join_cluster(cluster_id: ClusterId) -> Write {
 }
 
 impl Seed {
-    pub(crate) fn write<F: Fs>(&self, folder: &DataFolder<F>) -> Result<(), FolderError> {
-        folder.write_seed(&postcard::to_stdvec(self).expect("postcard encodes texts"))
+    pub(crate) fn write<F: Fs>(&self, directory: &DataDirectory<F>) -> Result<(), FolderError> {
+        directory.write_seed(&postcard::to_stdvec(self).expect("postcard encodes texts"))
     }
 
-    pub(super) fn read<F: Fs>(folder: &DataFolder<F>) -> Result<Option<Self>, FolderError> {
-        folder.read_seed(|bytes| postcard::from_bytes(bytes).ok())
+    pub(super) fn read<F: Fs>(directory: &DataDirectory<F>) -> Result<Option<Self>, FolderError> {
+        directory.read_seed(|bytes| postcard::from_bytes(bytes).ok())
     }
 
     /// Waits for the other nodes, and stores the cluster in the folder. A node tells its cluster to others only
     /// after the seed is removed, so it can decide again after a crash.
     pub(super) async fn unite<F: Fs>(self, mut start: Start<'_, F>, local: Local) -> Result<(), StartError> {
-        let folder = start.folder;
-        let failed = |reason| StartError::Join { dir: folder.path().to_owned(), reason };
+        let directory = start.directory;
+        let failed = |reason| StartError::Join { dir: directory.path().to_owned(), reason };
         let (sinks, errors) = error_sinks();
-        let opened = folder.open(start.log, &sinks, Peers::Unknown)?;
+        let opened = directory.open(start.log, &sinks, Peers::Unknown)?;
         let last = opened.recovered.last;
         if last == opened.newest_snapshot().last && opened.recovered.hard_state.current_term == TERM {
             let version =
@@ -96,7 +96,7 @@ impl Seed {
             Statement::add_all(&mut local, [snapshot].into_iter().chain(token_statement(token.as_deref())));
             let contacts =
                 Contacts::new(start.connector, &local, Introduction::of(&local).others().cloned().collect());
-            let write = match start.decide(&local, Folder::Restored { version }, contacts).await? {
+            let write = match start.decide(&local, Directory::Restored { version }, contacts).await? {
                 Decision::Found(configuration) => first_entry(&configuration, last.index.next()),
                 Decision::Join(cluster_id) => join_cluster(cluster_id),
                 other => {
@@ -108,7 +108,7 @@ impl Seed {
                 return Err(failed(format!("{error}; check the disk, and start this node again")));
             }
         }
-        Ok(folder.remove_seed()?)
+        Ok(directory.remove_seed()?)
     }
 }
 

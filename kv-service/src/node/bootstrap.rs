@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use super::remedies::RemedyTexts;
 pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, Reservation};
-pub(crate) use decision::{Decision, Facts, Folder, LONE_FOUNDER_WAIT, decide};
+pub(crate) use decision::{Decision, Directory, Facts, LONE_FOUNDER_WAIT, decide};
 pub(crate) use introduction::{Introduction, Statement};
 pub(crate) use member::{look_ahead, resume};
 pub(crate) use reason::Origin;
@@ -51,7 +51,7 @@ pub(crate) struct Newcomer {
     pub(crate) local: Local,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) peers: Peers,
-    /// See [`Folder::Identified`].
+    /// See [`Directory::Identified`].
     pub(crate) creates_at_once: bool,
     /// The newest version that the node allows for a cluster that it creates.
     pub(crate) newest_version: u32,
@@ -71,8 +71,8 @@ pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: Node
         // A caller counts even after its calls have ended, because they also end when its cluster removes the member.
         first_caller = first_caller.or_else(|| peers.foreign_caller());
         let caller = first_caller.as_ref().map(|first| (&first.caller, first.cluster_id, first.expected));
-        let folder = Folder::Identified { creates_at_once, caller };
-        match decide(Facts { rules, own, folder, answers: &contacts.answers, waited: began.elapsed() }) {
+        let directory = Directory::Identified { creates_at_once, caller };
+        match decide(Facts { rules, own, directory, answers: &contacts.answers, waited: began.elapsed() }) {
             Decision::Wait(reason) => wait_logger.tell(reason),
             Decision::Found(configuration) => found(&node, configuration).await,
             Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {

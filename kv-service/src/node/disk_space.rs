@@ -21,7 +21,7 @@ use raft_log::Reserve;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::data_folder::SNAPSHOTS;
+use super::data_dir::SNAPSHOTS;
 use super::poller::Poller;
 
 /// The time between two measurements of a busy node.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use raft_core::types::{ClusterId, NodeId};
 
 use super::address::Address;
-use crate::node::data_folder::FolderError;
+use crate::node::data_dir::FolderError;
 use crate::node::remedies::LEFT_BEHIND;
 
 /// The reason why a node cannot start. A failed start can create or repair the data folder, but

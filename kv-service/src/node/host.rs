@@ -9,7 +9,7 @@ use raft_core::storage::{LogStore, SnapshotStore};
 use raft_log::{LogThread, SegmentedLog};
 use raft_snapshot::{SnapshotFiles, SnapshotThread};
 
-use crate::node::data_folder::{DataFolder, FolderError};
+use crate::node::data_dir::{DataDirectory, FolderError};
 
 /// The disk, the threads, the clock and the random numbers of a node.
 pub(crate) trait Host {
@@ -18,7 +18,7 @@ pub(crate) trait Host {
     type Snapshots: SnapshotStore + Send + 'static;
 
     /// Creates the data folder if it does not exist, and locks it.
-    fn lock(&self, dir: &Path) -> Result<DataFolder<Self::Fs>, FolderError>;
+    fn lock(&self, dir: &Path) -> Result<DataDirectory<Self::Fs>, FolderError>;
 
     /// Makes the stores work in the background.
     fn run(
@@ -41,8 +41,8 @@ impl Host for Os {
     type Log = LogThread;
     type Snapshots = SnapshotThread<StdFs>;
 
-    fn lock(&self, dir: &Path) -> Result<DataFolder, FolderError> {
-        DataFolder::lock(dir)
+    fn lock(&self, dir: &Path) -> Result<DataDirectory, FolderError> {
+        DataDirectory::lock(dir)
     }
 
     fn run(

@@ -1,7 +1,7 @@
 //! Finds the data of a node in its data folder, which etcd and its scripts can use too.
 //!
 //! ```text
-//! flat     DIR/LOCK, log/, snap/, …     see `node::data_folder`
+//! flat     DIR/LOCK, log/, snap/, …     see `node::data_dir`
 //!          DIR/member                   a plain file, under kvd etcd
 //! nested   DIR/member/kvd/LOCK, …
 //!          DIR/member/snap              a plain file
@@ -17,7 +17,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS};
+use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS};
 
 pub(crate) const MEMBER: &str = "member";
 
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn each_folder_has_one_meaning() {
+    fn each_directory_has_one_meaning() {
         for (paths, contents, data) in [
             ("", Contents::Nothing, ""),
             ("lost+found/ member/", Contents::Nothing, ""),

@@ -9,7 +9,7 @@
 pub(crate) mod address;
 pub(crate) mod bootstrap;
 pub(crate) mod calls;
-pub(crate) mod data_folder;
+pub(crate) mod data_dir;
 pub(crate) mod disk_space;
 mod error;
 pub(crate) mod health;

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::data_folder::{SideFiles, SmallFile};
+use super::data_dir::{SideFiles, SmallFile};
 
 /// A hanging disk must not delay a shutdown for longer.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);

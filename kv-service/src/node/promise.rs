@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft_core::Options;
 use tokio::time::sleep;
 
-use super::data_folder::{SideFiles, SmallFile};
+use super::data_dir::{SideFiles, SmallFile};
 
 /// Waits until no promise of the last run can be longer than those of this one. Call it before the node starts.
 pub(crate) async fn outlast_earlier(files: &SideFiles, options: &Options) {

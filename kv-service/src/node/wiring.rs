@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::calls::Calls;
 use super::calls::forward::Forwarder;
-use super::data_folder::{Opened, SideFiles, SmallFile};
+use super::data_dir::{Opened, SideFiles, SmallFile};
 use super::error::StartError;
 use super::host::Host;
 use super::places;

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
 use super::{ExtraOptions, Options, Replica, recovery, schemas};
-use crate::node::data_folder::founding::{FoundingError, fill, write_alone};
+use crate::node::data_dir::founding::{FoundingError, fill, write_alone};
 use file::Head;
 
 /// A restored cluster must not reuse the entry ids of the original or of another restore. A database from there would
@@ -138,8 +138,8 @@ pub async fn restore_backup(
             client_address: address,
         };
         let term = Term(last.term.0 + rand::random_range(SKIPPED_TERMS));
-        fill(&dir, |folder, unfinished| {
-            schemas::record_in(&folder.side_files(), shapes);
+        fill(&dir, |directory, unfinished| {
+            schemas::record_in(&directory.side_files(), shapes);
             write_alone(
                 unfinished,
                 &log,

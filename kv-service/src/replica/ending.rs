@@ -15,7 +15,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{AbortHandle, JoinError, JoinHandle};
 use tokio::time::sleep;
 
-use crate::node::data_folder::{SNAPSHOTS, is_locked};
+use crate::node::data_dir::{SNAPSHOTS, is_locked};
 
 /// Why a replica has stopped by itself. See [`Replica::stopped`](super::Replica::stopped).
 #[derive(Clone, Debug, thiserror::Error)]

@@ -78,7 +78,7 @@ use tokio::task::JoinSet;
 
 pub use crate::node::StartError;
 pub use crate::node::address::{Address, AddressError};
-pub use crate::node::data_folder::FolderError;
+pub use crate::node::data_dir::FolderError;
 pub use application::{Application, Simple};
 pub use backup::{Backup, BackupError, restore_backup};
 pub use commands::OldCommands;
@@ -106,7 +106,7 @@ pub use raft_net::tls::TlsFiles;
 pub use recovery::{RecoverError, Survivor};
 pub use streams::{Event, Events, Leaders, Leadership};
 
-use crate::node::data_folder::DataFolder;
+use crate::node::data_dir::DataDirectory;
 use crate::node::{calls, places, wiring};
 use changes::Changer;
 use commands::Codec;
@@ -141,7 +141,7 @@ pub struct Replica<M: StateMachine> {
     /// The tasks that join the cluster, check the disk and compare the states. They end when this field is dropped.
     tasks: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
-    folder: Arc<DataFolder>,
+    directory: Arc<DataDirectory>,
 }
 
 /// What a replica has measured since its start. `kvd` builds its page `/metrics` from the same values.
@@ -365,8 +365,8 @@ impl<M: StateMachine> Replica<M> {
         self.tasks.shutdown().await;
         self.comparison.finish().await;
         self.schemas.close().await;
-        self.ending.finish(self.folder.path()).await?;
-        places::record_clean_stop(&self.folder.side_files()).await;
+        self.ending.finish(self.directory.path()).await?;
+        places::record_clean_stop(&self.directory.side_files()).await;
         Ok(())
     }
 }

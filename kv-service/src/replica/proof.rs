@@ -19,7 +19,7 @@ use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::lock;
 use super::protocol::Question;
 use super::records::RecordFile;
-use crate::node::data_folder::{SideFiles, SmallFile};
+use crate::node::data_dir::{SideFiles, SmallFile};
 
 /// The content of the file. The order of the fields is fixed.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use crate::node::data_folder::{SideFiles, SmallFile};
+use crate::node::data_dir::{SideFiles, SmallFile};
 
 pub(super) struct RecordFile {
     files: SideFiles,

@@ -16,8 +16,8 @@ use tokio::time::sleep;
 use super::health::Health;
 use super::{ExtraOptions, FolderError, Options, lock};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement};
-use crate::node::data_folder::{
-    DataFolder, Opened, Peers, Transition, error_sinks, mint_cluster_id, superseded_file,
+use crate::node::data_dir::{
+    DataDirectory, Opened, Peers, Transition, error_sinks, mint_cluster_id, superseded_file,
 };
 use crate::node::network::{anonymous, is_idle_proxy, is_unanswered};
 
@@ -46,7 +46,7 @@ pub struct Survivor {
     opened: Opened,
     errors: Receiver<StoreError>,
     recovery: Recovery,
-    folder: DataFolder,
+    directory: DataDirectory,
 }
 
 impl Survivor {
@@ -57,12 +57,12 @@ impl Survivor {
     /// [`RecoverError`]
     pub async fn examine(options: &Options, extra: &ExtraOptions) -> Result<Self, RecoverError> {
         let dir = options.dir.display();
-        if DataFolder::identify(&StdFs, &options.dir)?.is_none() {
+        if DataDirectory::identify(&StdFs, &options.dir)?.is_none() {
             return Err(RecoverError::Refused(format!("{dir} has no replica; correct the folder")));
         }
-        let folder = DataFolder::lock(&options.dir)?;
+        let directory = DataDirectory::lock(&options.dir)?;
         let (sinks, errors) = error_sinks();
-        let opened = folder.open(&extra.log, &sinks, Peers::Unknown)?;
+        let opened = directory.open(&extra.log, &sinks, Peers::Unknown)?;
         let mut recovery =
             recover_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), mint_cluster_id()?)
                 .map_err(|reason| RecoverError::Refused(format!("{dir}: {reason}")))?;
@@ -74,7 +74,7 @@ impl Survivor {
         }
         let Report { old_cluster, dropped, .. } = &recovery.report;
         if let Some(old) = *old_cluster
-            && folder.is_superseded(old)?
+            && directory.is_superseded(old)?
         {
             return Err(RecoverError::Refused(format!(
                 "another member was already recovered. If its cluster is lost too, remove {dir}/{}",
@@ -95,7 +95,7 @@ impl Survivor {
                 )));
             }
         }
-        Ok(Self { opened, errors, recovery, folder })
+        Ok(Self { opened, errors, recovery, directory })
     }
 
     /// Returns the last entry of the replica, and the members that the recovery drops.
@@ -109,15 +109,15 @@ impl Survivor {
     /// # Errors
     /// [`RecoverError`] if the disk fails.
     pub fn recover(self) -> Result<Report, RecoverError> {
-        let Self { opened, errors, recovery: Recovery { write, report }, folder } = self;
+        let Self { opened, errors, recovery: Recovery { write, report }, directory } = self;
         if let Some(old_cluster) = report.old_cluster {
-            folder.add_ancestor(old_cluster)?;
+            directory.add_ancestor(old_cluster)?;
         }
         opened.write(write);
         if let Ok(reason) = errors.try_recv() {
             return Err(RecoverError::Write(reason));
         }
-        folder.clear_for(Transition::Recovery)?;
+        directory.clear_for(Transition::Recovery)?;
         Ok(report)
     }
 }

@@ -24,7 +24,7 @@ use super::records::RecordFile;
 use super::shape::Shapes;
 use super::{lock, versions};
 use crate::node::calls::forward::Forwarder;
-use crate::node::data_folder::{SideFiles, SmallFile};
+use crate::node::data_dir::{SideFiles, SmallFile};
 
 /// The first command after a start waits at most this long for the shapes of a nearby member.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -127,7 +127,7 @@ impl Schemas {
 
     /// Fails if the program misreads the data in the folder. The configurations are those of the newest snapshot and of
     /// the end of the log.
-    pub(super) async fn check_folder(
+    pub(super) async fn check_directory(
         &self,
         snapshot: Option<&Configuration>,
         members: Option<&Configuration>,

@@ -24,7 +24,7 @@ use super::schemas::{Reflection, Schemas};
 use super::tags::Tags;
 use super::{ExtraOptions, Options, Replica, recovery, streams, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
-use crate::node::data_folder::{DataFolder, FORMAT, Peers};
+use crate::node::data_dir::{DataDirectory, FORMAT, Peers};
 use crate::node::remedies::RemedyTexts;
 use crate::node::wiring::{Connected, Wired};
 use crate::node::{Host, Os, StartError, calls, disk_space, promise};
@@ -58,7 +58,7 @@ pub(super) async fn start<M: StateMachine>(
 }
 
 fn launch<M: StateMachine>(
-    Prepared { connected, folder, port, schemas }: Prepared,
+    Prepared { connected, directory, port, schemas }: Prepared,
     extra: &ExtraOptions,
     program: Program,
     mut state_machine: M,
@@ -72,7 +72,7 @@ fn launch<M: StateMachine>(
     let observers = Observers::new(program.newest);
     let mut parts = observers.parts();
     attach(&mut state_machine, &mut parts)?;
-    let proof = Proof::load(folder.side_files(), local.node_id);
+    let proof = Proof::load(directory.side_files(), local.node_id);
     let replay = proof.prepare(version, &mut parts);
     let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
         connected.start(&Os, state_machine, parts)?;
@@ -99,9 +99,9 @@ fn launch<M: StateMachine>(
         traffic,
         callers: calls::Server::start(streams, requests),
         tasks: JoinSet::new(),
-        folder: Arc::new(folder),
+        directory: Arc::new(directory),
     };
-    let dir = replica.folder.path().to_owned();
+    let dir = replica.directory.path().to_owned();
     replica.tasks.spawn(disk_space::run(StdFs, dir, replica.node().clone(), log_reserve));
     replica.start_checks(replay, snapshot_version);
     replica.start_following(extra.create_at_once, note);
@@ -142,19 +142,19 @@ impl<M: StateMachine> Replica<M> {
             peers: newcomer.peers.clone(),
             observed: node.observe(),
             election_timeout: forwarder.election_timeout,
-            files: self.folder.side_files(),
+            files: self.directory.side_files(),
             words: RemedyTexts::LIBRARY,
             learner: self.health.learner.clone(),
         };
         let node = node.clone();
         let versions = Arc::clone(&self.versions);
-        let folder = Arc::downgrade(&self.folder);
+        let directory = Arc::downgrade(&self.directory);
         self.tasks.spawn(async move {
             if newcomer.local.cluster_id.is_none() {
                 bootstrap::join_cluster(newcomer, node.clone(), &note).await;
             }
             note.send_replace(tokio::select! {
-                ended = search.run() => folder.upgrade().map(|folder| ended.record(&folder, RemedyTexts::LIBRARY)),
+                ended = search.run() => directory.upgrade().map(|directory| ended.record(&directory, RemedyTexts::LIBRARY)),
                 reason = versions.follow() => reason,
             });
             node.shutdown().await;
@@ -201,7 +201,7 @@ impl<R: Send + 'static> Observers<R> {
 
 struct Prepared {
     connected: Connected<StdFs>,
-    folder: DataFolder,
+    directory: DataDirectory,
     /// Completes when the port is closed again.
     port: oneshot::Receiver<()>,
     schemas: Arc<Schemas>,
@@ -225,8 +225,8 @@ async fn prepare(
     let listener =
         listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
     let (listener, port) = ending::report_closing(listener);
-    let (folder, channels) = (DataFolder::lock(&dir)?, node::channels());
-    let opened = folder.open(&extra.log, &channels.0, Peers::among(&replicas, address.as_str()))?;
+    let (directory, channels) = (DataDirectory::lock(&dir)?, node::channels());
+    let opened = directory.open(&extra.log, &channels.0, Peers::among(&replicas, address.as_str()))?;
     let mut local = Local {
         node_id: opened.node_id,
         name,
@@ -240,15 +240,16 @@ async fn prepare(
     if let Some(reason) = members.as_ref().and_then(|members| program.too_old_for(members)) {
         return Err(StartError::OldApplication { dir, reason });
     }
-    let schemas = Arc::new(Schemas::load(folder.side_files(), reflection, program.newest));
+    let schemas = Arc::new(Schemas::load(directory.side_files(), reflection, program.newest));
     let has_retyped_text = schemas.has_retyped_text();
-    let checked = schemas.check_folder(opened.newest_snapshot().configuration.as_deref(), members.as_ref());
+    let checked =
+        schemas.check_directory(opened.newest_snapshot().configuration.as_deref(), members.as_ref());
     checked.await.map_err(|reason| StartError::ChangedTypes { dir, reason })?;
     if has_retyped_text {
-        Proof::discard_if_text_sensitive(&folder.side_files());
+        Proof::discard_if_text_sensitive(&directory.side_files());
     }
     bootstrap::resume(
-        &folder,
+        &directory,
         members.as_ref(),
         &mut local,
         Rules::LIBRARY,
@@ -256,12 +257,12 @@ async fn prepare(
         &connector,
     )
     .await?;
-    folder.add_format(FORMAT)?;
-    promise::outlast_earlier(&folder.side_files(), &raft).await;
+    directory.add_format(FORMAT)?;
+    promise::outlast_earlier(&directory.side_files(), &raft).await;
     let connected = Connected {
         max_incoming: raft_net::Options::default().max_incoming,
         opened,
-        files: folder.side_files(),
+        files: directory.side_files(),
         local,
         connector,
         listener,
@@ -270,5 +271,5 @@ async fn prepare(
         raft,
         snapshots,
     };
-    Ok(Prepared { connected, folder, port, schemas })
+    Ok(Prepared { connected, directory, port, schemas })
 }

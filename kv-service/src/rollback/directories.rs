@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf, absolute};
 
 use super::{Outcome, swap};
 use crate::config::RollbackConfig;
-use crate::node::data_folder::{LOCK, lock_shared};
+use crate::node::data_dir::{LOCK, lock_shared};
 use crate::node::layout::{self, ETCD_DATABASE, ETCD_LOG, MEMBER};
 use crate::takeover::fence::Fence;
 use crate::takeover::switch;

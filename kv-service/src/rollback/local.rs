@@ -12,12 +12,12 @@ use super::directories::Directories;
 use super::plan::{Own, Wal};
 use super::position::{Log, Member, NO_CLUSTER, Position};
 use super::swap::RECEIPT;
-use crate::backup::etcd::folder::EtcdFolder;
-use crate::backup::{Backup, data_folder};
+use crate::backup::etcd::directory::EtcdDirectory;
+use crate::backup::{Backup, data_dir};
 use crate::config::{RollbackConfig, Url};
 use crate::membership::restored::{self, Seed};
 use crate::membership::roster::Details;
-use crate::node::data_folder::{DataFolder, SmallFile, superseded_file};
+use crate::node::data_dir::{DataDirectory, SmallFile, superseded_file};
 use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_LOG};
 use crate::takeover::fence::Fence;
 
@@ -62,12 +62,12 @@ fn examine_etcd(directories: &Directories) -> Outcome<Own> {
     if !Fence::of(&wal_dir).has_segments() {
         return Err(format!("{} has no WAL: pass etcd's --wal-dir", wal_dir.display()).into());
     }
-    let folder = EtcdFolder::peek_member(&member, &wal_dir)?;
-    let log = etcd_log(&folder);
+    let directory = EtcdDirectory::peek_member(&member, &wal_dir)?;
+    let log = etcd_log(&directory);
     // Without a readable receipt, etcd's data is never replaced.
     let receipt = fs::read(member.join(RECEIPT)).ok().and_then(|json| serde_json::from_slice(&json).ok());
     let position = Position { name: name(&log), etcd: Some(log), kvd: None };
-    Ok(Own { position, receipt, is_unused: folder.log.is_restored(), wal })
+    Ok(Own { position, receipt, is_unused: directory.log.is_restored(), wal })
 }
 
 fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<(Position, Backup)> {
@@ -83,12 +83,14 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         .into());
     }
     // The operator may have deleted these files, which matter only until kvd has served.
-    let original =
-        EtcdFolder::peek_member(&aside, &directories.wal_of(&aside)).ok().map(|folder| etcd_log(&folder));
+    let original = EtcdDirectory::peek_member(&aside, &directories.wal_of(&aside))
+        .ok()
+        .map(|directory| etcd_log(&directory));
 
     let data = layout::data(&directories.data);
-    let (node, cluster) = DataFolder::identify(&StdFs, &data)?.ok_or_else(|| no_data(&directories.data))?;
-    let (backup, end) = data_folder::read_with_end(&data)?;
+    let (node, cluster) =
+        DataDirectory::identify(&StdFs, &data)?.ok_or_else(|| no_data(&directories.data))?;
+    let (backup, end) = data_dir::read_with_end(&data)?;
     let members = match &end.configuration {
         Some(configuration) => kvd_members(configuration, original.as_ref(), settings)?,
         None => Vec::new(),
@@ -117,8 +119,8 @@ fn name(log: &Log) -> String {
     log.find(log.member).map_or_else(|| format!("{:x}", log.member), Member::etcd_name)
 }
 
-fn etcd_log(folder: &EtcdFolder) -> Log {
-    let members = folder.members.iter().map(|member| Member {
+fn etcd_log(directory: &EtcdDirectory) -> Log {
+    let members = directory.members.iter().map(|member| Member {
         id: member.id,
         name: member.name.clone(),
         peer_urls: member.peer_urls.clone(),
@@ -126,10 +128,10 @@ fn etcd_log(folder: &EtcdFolder) -> Log {
         was_voter: !member.is_learner,
     });
     Log {
-        cluster: folder.log.cluster_id.into(),
-        member: folder.log.member_id,
-        term: folder.log.last_term,
-        index: folder.log.last_index,
+        cluster: directory.log.cluster_id.into(),
+        member: directory.log.member_id,
+        term: directory.log.last_term,
+        index: directory.log.last_index,
         members: members.collect(),
     }
 }

@@ -23,7 +23,7 @@ use rustix::io::Errno;
 use super::directories::Directories;
 use super::position::Receipt;
 use super::{Outcome, etcdutl};
-use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS, SmallFile};
+use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, SmallFile};
 use crate::node::layout::{self, ASIDE, ETCD_LOG, MEMBER, UNFINISHED};
 use crate::takeover::fence::Fence;
 

@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::Service;
-use crate::backup::data_folder::continue_with_log;
+use crate::backup::data_dir::continue_with_log;
 use crate::limits::FAILED_STEP_BACKOFF;
 use crate::store::Store;
 

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::peers::PeerRequest;
 use super::{Parts, Service, StatusMessage};
 use crate::limits::guards::{DIVERGENCE_BACKOFF, FIRST_HASH_CHECK_DELAY, HASH_CHECK_INTERVAL};
-use crate::node::data_folder::SmallFile;
+use crate::node::data_dir::SmallFile;
 use crate::store::{Alarm, AlarmKind};
 
 #[derive(Debug, Default)]

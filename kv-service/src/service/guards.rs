@@ -15,7 +15,7 @@ use crate::limits::guards::{
     CERTIFICATE_REMINDER, CERTIFICATE_WARNING_TIME, FOREIGN_CALLER_TIMEOUT, GUARD_CHECK_INTERVAL,
     GUARD_REMINDER, REFUSED_COPY_TIMEOUT,
 };
-use crate::node::data_folder::SmallFile;
+use crate::node::data_dir::SmallFile;
 use crate::node::health::{Problem, ProblemKind};
 
 impl Service {

@@ -97,7 +97,7 @@ use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::memory::Memory;
 use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
-use crate::node::data_folder::SideFiles;
+use crate::node::data_dir::SideFiles;
 use crate::store::{self, Awaited, SharedAccess, SharedAlarms, Store, VERSION_2};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;

@@ -15,7 +15,7 @@ use super::peers::{self, Server};
 use super::plan::{Action, Answer, Plan, Position, Report, next_action};
 use super::source::Source;
 use super::{checks, on_own_thread};
-use crate::backup::etcd::folder::Member;
+use crate::backup::etcd::directory::Member;
 use crate::config::TakeoverConfig;
 use crate::node::bootstrap::Note;
 
@@ -49,7 +49,7 @@ pub(super) async fn reach(
 ) -> Result<(), String> {
     let report = Report {
         position: source.position.clone(),
-        applied_term: source.folder.log.applied_term,
+        applied_term: source.directory.log.applied_term,
         prepared: prepared.as_ref().map(Plan::token),
         is_fenced: settings.fence().is_set(),
     };

@@ -8,7 +8,7 @@ use kv_client::etcd::etcdserverpb::AlarmType;
 use raft_core::fs::{Fs, StdFs};
 
 use super::fence::Fence;
-use crate::backup::etcd::folder::{EtcdFolder, Member};
+use crate::backup::etcd::directory::{EtcdDirectory, Member};
 use crate::config::TakeoverConfig;
 use crate::config::url::Url;
 use crate::memory;
@@ -21,21 +21,21 @@ const MIB: u64 = 1 << 20;
 const SMALL_FILES_BYTES: u64 = 4 * MIB;
 
 /// Returns the members that must take part, if nothing but a lack of resources prevents the takeover.
-pub(super) fn members(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<Vec<Member>, String> {
-    check_files(folder, settings)?;
-    let own = folder.own().ok_or(
+pub(super) fn members(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<Vec<Member>, String> {
+    check_files(directory, settings)?;
+    let own = directory.own().ok_or(
         "its database does not list this member. If etcd was killed during its first start, run it once more. After a \
          removal, or a restore by etcd 3.4, restore a snapshot with kvd snapshot restore",
     )?;
-    let members = if settings.is_alone { vec![own.clone()] } else { folder.members.clone() };
+    let members = if settings.is_alone { vec![own.clone()] } else { directory.members.clone() };
     check_voters(&members)?;
-    if members.len() > 1 && folder.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt) {
+    if members.len() > 1 && directory.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt) {
         return Err(
             "etcd has the alarm CORRUPT, so the members can differ: replace the corrupt member first".into(),
         );
     }
-    match folder.log.gap() {
-        Some(gap) if members.len() == 1 => Err(folder.explain(&gap)),
+    match directory.log.gap() {
+        Some(gap) if members.len() == 1 => Err(directory.explain(&gap)),
         _ => Ok(members),
     }
 }
@@ -55,7 +55,7 @@ pub(super) fn check_voters(members: &[Member]) -> Result<(), String> {
     Ok(())
 }
 
-fn check_files(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
+fn check_files(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
     let dir = &settings.dir;
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     if device(dir) != device(&dir.join(MEMBER)) {
@@ -69,7 +69,7 @@ fn check_files(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), Str
     let fence = settings.fence();
     let has_two_logs =
         settings.has_separate_wal() && Fence::of(&dir.join(MEMBER).join(ETCD_LOG)).has_segments();
-    if fence.is_sealed() || (has_two_logs && folder.log.doubt().is_some()) {
+    if fence.is_sealed() || (has_two_logs && directory.log.doubt().is_some()) {
         return Err(format!(
             "the WAL in {} may belong to earlier data. After a restore, empty that directory, and restore again with \
              --wal-dir. Otherwise, move {MEMBER}/{ETCD_LOG} away",
@@ -88,15 +88,15 @@ pub(super) fn unique_names<'a>(mut names: impl Iterator<Item = &'a str>) -> Resu
 }
 
 /// The checks that a setting resolves. A fenced member skips them, because it has promised to switch.
-pub(super) fn flags(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
-    peer_scheme(folder, settings)?;
-    v2_keys(folder, settings)
+pub(super) fn flags(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
+    peer_scheme(directory, settings)?;
+    v2_keys(directory, settings)
 }
 
 /// A node publishes its recorded address with the scheme of its advertised URL, which must not belong to another port.
-fn peer_scheme(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
-    let has_peers = folder.members.len() > 1 && !settings.is_alone;
-    let Some(recorded) = folder.own().and_then(Member::url).filter(|_| has_peers) else { return Ok(()) };
+fn peer_scheme(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
+    let has_peers = directory.members.len() > 1 && !settings.is_alone;
+    let Some(recorded) = directory.own().and_then(Member::url).filter(|_| has_peers) else { return Ok(()) };
     let fits =
         |url: &Url| url.is_encrypted() == recorded.is_encrypted() || url.address() == recorded.address();
     if settings.peer_urls.iter().any(fits) {
@@ -107,12 +107,12 @@ fn peer_scheme(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), Str
     ))
 }
 
-fn v2_keys(folder: &EtcdFolder, settings: &TakeoverConfig) -> Result<(), String> {
-    match folder.v2_keys.first() {
+fn v2_keys(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
+    match directory.v2_keys.first() {
         Some(key) if !settings.discards_v2_keys => Err(format!(
             "etcd has {} v2 keys, such as {key:?}, which neither kvd nor a rollback preserves: delete them in etcd, or \
              accept their loss with --discard-v2-keys on every member",
-            folder.v2_keys.len()
+            directory.v2_keys.len()
         )),
         _ => Ok(()),
     }

@@ -8,7 +8,7 @@ use super::checks;
 use super::plan::Plan;
 use super::source::reason;
 use super::switch::PLAN;
-use crate::backup::etcd::folder::Member;
+use crate::backup::etcd::directory::Member;
 use crate::backup::{Backup, NewNode, RestoreOptions, restore_with};
 use crate::config::TakeoverConfig;
 use crate::node::layout::{self, UNFINISHED};

@@ -33,7 +33,7 @@ use kv_client::escape::shell_operand;
 use raft_net::connector::{Connector, Listener};
 use tokio::sync::oneshot;
 
-use crate::backup::etcd::folder::{EtcdFolder, Member};
+use crate::backup::etcd::directory::{EtcdDirectory, Member};
 use crate::config::TakeoverConfig;
 use crate::config::url::Url;
 use crate::node::bootstrap::Note;
@@ -131,7 +131,7 @@ async fn prepare(
     let own = Arc::clone(settings);
     let (source, prepared) = on_own_thread(move || examine(&own)).await?;
     let source = Arc::new(source);
-    if !source.folder.log.is_restored() {
+    if !source.directory.log.is_restored() {
         agreement::reach(settings, &source, prepared, peers, note).await?;
         return Ok(source);
     }
@@ -153,8 +153,8 @@ async fn prepare(
 
 /// Locks and checks the data of etcd. Also returns the plan of a copy that is still valid.
 fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), String> {
-    let folder = EtcdFolder::open(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
-    let mut source = Source::new(folder, settings)?;
+    let directory = EtcdDirectory::open(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
+    let mut source = Source::new(directory, settings)?;
     let earlier_attempt = |error| format!("cannot clear away the files of an earlier attempt: {error}");
     copy::keep_earlier_switch(&settings.dir).map_err(earlier_attempt)?;
     // A fenced member has promised to switch. Any other one proves again that it can serve, with today's settings.
@@ -166,7 +166,7 @@ fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), St
         return Ok((source, Some(plan)));
     }
     copy::abandon(settings).map_err(earlier_attempt)?;
-    checks::flags(&source.folder, settings)?;
+    checks::flags(&source.directory, settings)?;
     let (footprint, warnings) = source.measure().map_err(reason)?;
     for warning in warnings {
         tracing::warn!("{warning}");
@@ -179,14 +179,14 @@ fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), St
 pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), Objection> {
     let refuse = |reason: String| Objection::NotReady(settings.refusal(&reason));
     let unreadable = |error| Objection::NotChecked(reason(error));
-    let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).map_err(unreadable)?;
-    if folder.log.gap().is_some() {
+    let directory = EtcdDirectory::peek(&settings.dir, Some(&settings.wal_dir)).map_err(unreadable)?;
+    if directory.log.gap().is_some() {
         return Err(Objection::NotChecked(
             "its WAL and its database do not match, as when etcd is writing".to_owned(),
         ));
     }
-    let source = Source::new(folder, settings).map_err(refuse)?;
-    checks::flags(&source.folder, settings).map_err(refuse)?;
+    let source = Source::new(directory, settings).map_err(refuse)?;
+    checks::flags(&source.directory, settings).map_err(refuse)?;
     let (footprint, _warnings) = source.measure().map_err(|error| match Objection::of_read(error) {
         Objection::NotReady(reason) => refuse(reason),
         unproven => unproven,
@@ -219,15 +219,15 @@ pub(crate) fn seal_old_wal(settings: &TakeoverConfig) {
 
 /// The peer URLs that etcd has recorded, if its data is readable.
 pub(crate) fn recorded_urls(settings: &TakeoverConfig) -> Option<Vec<Url>> {
-    let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).ok()?;
-    folder.members.iter().map(Member::url).collect()
+    let directory = EtcdDirectory::peek(&settings.dir, Some(&settings.wal_dir)).ok()?;
+    directory.members.iter().map(Member::url).collect()
 }
 
 /// Keeps a second node from the same takeover.
 fn lock(dir: &Path) -> std::io::Result<File> {
-    let folder = File::open(dir)?;
-    folder.try_lock()?;
-    Ok(folder)
+    let directory = File::open(dir)?;
+    directory.try_lock()?;
+    Ok(directory)
 }
 
 /// Runs a job that handles the whole store. The thread ends with it, so that the allocator can reuse its memory.

@@ -17,7 +17,7 @@ use super::plan::{Answer, Plan, Position, Report};
 use super::source::Source;
 use super::wire::{self, MAX_FRAME_BYTES, StateStream};
 use super::{checks, on_own_thread};
-use crate::backup::etcd::folder::Member;
+use crate::backup::etcd::directory::Member;
 use crate::config::TakeoverConfig;
 use crate::membership::token_statement;
 use crate::memory::Allowance;

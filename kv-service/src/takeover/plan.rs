@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::checks;
-use crate::backup::etcd::folder::{EtcdFolder, Member};
+use crate::backup::etcd::directory::{EtcdDirectory, Member};
 
 /// What the data directory of one member holds. It changes only while etcd runs there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,8 +39,8 @@ struct Run {
 }
 
 impl Position {
-    pub(super) fn of(folder: &EtcdFolder, name: &str, members: Vec<Member>) -> Self {
-        let log = &folder.log;
+    pub(super) fn of(directory: &EtcdDirectory, name: &str, members: Vec<Member>) -> Self {
+        let log = &directory.log;
         let mut tail: Vec<Run> = Vec::new();
         for entry in &log.unapplied {
             match tail.last_mut() {

@@ -5,13 +5,13 @@ use std::sync::{Mutex, PoisonError};
 use super::plan::Position;
 use super::{checks, replay};
 use crate::backup::BackupError;
-use crate::backup::etcd::folder::{EtcdFolder, Member, Unusable};
+use crate::backup::etcd::directory::{EtcdDirectory, Member, Unusable};
 use crate::config::TakeoverConfig;
 use crate::store::{Footprint, Keep, Store};
 
 /// A locked data directory of etcd. All methods block.
 pub(super) struct Source {
-    pub(super) folder: EtcdFolder,
+    pub(super) directory: EtcdDirectory,
     pub(super) position: Position,
     is_alone: bool,
     /// The result of the last conversion, with its last entry. The other members get the same one.
@@ -19,22 +19,22 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn new(folder: EtcdFolder, settings: &TakeoverConfig) -> Result<Self, String> {
-        let members = checks::members(&folder, settings)?;
-        let position = Position::of(&folder, &settings.name, members);
-        Ok(Self { folder, position, is_alone: settings.is_alone, converted: Mutex::default() })
+    pub(super) fn new(directory: EtcdDirectory, settings: &TakeoverConfig) -> Result<Self, String> {
+        let members = checks::members(&directory, settings)?;
+        let position = Position::of(&directory, &settings.name, members);
+        Ok(Self { directory, position, is_alone: settings.is_alone, converted: Mutex::default() })
     }
 
     /// Measures the database without holding its values in memory. Also returns what kvd cannot take over.
     pub(super) fn measure(&self) -> Result<(Footprint, Vec<String>), BackupError> {
-        let (loaded, warnings) = self.folder.read_database(Keep::Summary)?;
+        let (loaded, warnings) = self.directory.read_database(Keep::Summary)?;
         Ok((loaded.summary.footprint, warnings))
     }
 
     /// If the WAL has membership changes beyond the database, checks that those up to `through` lead to `voters`.
     pub(super) fn check_members(&self, through: u64, voters: &[Member]) -> Result<(), String> {
-        match self.folder.log.unapplied.iter().rfind(|entry| entry.request.is_none()) {
-            Some(change) if !self.is_alone && !self.folder.has_voters(through, voters) => {
+        match self.directory.log.unapplied.iter().rfind(|entry| entry.request.is_none()) {
+            Some(change) if !self.is_alone && !self.directory.has_voters(through, voters) => {
                 Err(replay::uncertain(change, "a membership change"))
             }
             _ => Ok(()),
@@ -43,8 +43,8 @@ impl Source {
 
     /// Returns the state after the entry `through`.
     pub(super) fn replay(&self, through: u64) -> Result<Store, String> {
-        let EtcdFolder { log, alarms, auth_revision, .. } = &self.folder;
-        let (loaded, _warnings) = self.folder.read_database(Keep::Everything).map_err(reason)?;
+        let EtcdDirectory { log, alarms, auth_revision, .. } = &self.directory;
+        let (loaded, _warnings) = self.directory.read_database(Keep::Everything).map_err(reason)?;
         let mut store = loaded.store;
         let entries = log.unapplied.iter().take_while(|entry| entry.index <= through);
         replay::apply(&mut store, alarms, *auth_revision, entries)?;

@@ -73,12 +73,12 @@ mod tests {
 
     /// Prepares a directory with the data of etcd, and its copy.
     fn prepared(nests: bool) -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        let member = folder.path().join(MEMBER);
+        let directory = tempfile::tempdir().unwrap();
+        let member = directory.path().join(MEMBER);
         fs::create_dir_all(member.join("snap")).unwrap();
         fs::write(member.join(ETCD_DATABASE), "etcd").unwrap();
         Fence::of(&member.join(ETCD_LOG)).set().unwrap();
-        let unfinished = folder.path().join(UNFINISHED);
+        let unfinished = directory.path().join(UNFINISHED);
         if nests {
             layout::nest(&unfinished).unwrap();
         }
@@ -86,10 +86,10 @@ mod tests {
         layout::mark(&unfinished).unwrap();
         fs::write(unfinished.join(PLAN), "").unwrap();
         assert!(
-            !is_decided(folder.path()),
+            !is_decided(directory.path()),
             "without etcd's files, the temporary directory can be incomplete"
         );
-        folder
+        directory
     }
 
     fn check_completion(dir: &Path, nests: bool) {
@@ -105,8 +105,8 @@ mod tests {
     #[test]
     fn the_next_start_completes_an_interrupted_takeover() {
         for (nests, moved) in [(true, &[][..]), (false, &[]), (false, &["log"])] {
-            let folder = prepared(nests);
-            let dir = folder.path();
+            let directory = prepared(nests);
+            let dir = directory.path();
             decide(dir).unwrap();
             for name in moved {
                 fs::rename(dir.join(UNFINISHED).join(name), dir.join(name)).unwrap();
@@ -118,8 +118,8 @@ mod tests {
     #[test]
     fn so_it_does_after_two_renames_as_in_release_0_1_4() {
         for (nests, moved) in [(true, &[][..]), (false, &[]), (false, &[MEMBER]), (false, &[MEMBER, "log"])] {
-            let folder = prepared(nests);
-            let dir = folder.path();
+            let directory = prepared(nests);
+            let dir = directory.path();
             let unfinished = dir.join(UNFINISHED);
             fs::rename(dir.join(MEMBER), aside(&unfinished, nests)).unwrap();
             for name in moved {

@@ -17,7 +17,7 @@ use kv_client::protocol::MemberStatus;
 use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 
-use crate::node::data_folder::{DataFolder, FolderError, is_loss, stated_formats};
+use crate::node::data_dir::{DataDirectory, FolderError, is_loss, stated_formats};
 use crate::node::layout;
 use crate::service::member_status;
 
@@ -59,7 +59,7 @@ impl InspectError {
 /// # Errors
 /// The lock file cannot be read, for example because the user has no permission.
 pub fn is_in_use(dir: &Path) -> io::Result<bool> {
-    DataFolder::is_in_use(&layout::data(dir))
+    DataDirectory::is_in_use(&layout::data(dir))
 }
 
 /// Returns the path of the folder `name` in the data folder `dir`, unless `dir` has a newer format.

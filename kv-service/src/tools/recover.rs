@@ -30,7 +30,7 @@ use crate::config::{Address, Config, Encryption, ExtraSettings, NetworkConfig, N
 use crate::daemon::Ports;
 use crate::daemon::recovery::Examined;
 pub use crate::daemon::recovery::{Alive, RecoverError};
-use crate::node::data_folder::{DataFolder, LOG, mint_cluster_id};
+use crate::node::data_dir::{DataDirectory, LOG, mint_cluster_id};
 use crate::node::layout;
 use crate::node::network::Network;
 use crate::store::MAX_COUNTED;
@@ -39,7 +39,7 @@ use crate::store::wall_clock::system_ms;
 /// A node that can continue as the only member of a new cluster, with its locked data folder.
 pub struct Survivor {
     examined: Examined<StdFs>,
-    folder: DataFolder,
+    directory: DataDirectory,
     bump: Option<u64>,
     /// When the node has last written to its log, by the clock that it had then.
     written_ms: u64,
@@ -63,13 +63,13 @@ impl Survivor {
         let dir = &layout::data(dir);
         // This check comes before the lock, so that the program creates no lock file in a folder
         // that contains no node.
-        if DataFolder::identify(&StdFs, dir)?.is_none() {
+        if DataDirectory::identify(&StdFs, dir)?.is_none() {
             return Err(RecoverError::NoNode { path: dir.to_owned() });
         }
-        let folder = DataFolder::lock(dir)?;
+        let directory = DataDirectory::lock(dir)?;
         let written_ms = last_write_ms(&dir.join(LOG));
-        let examined = Examined::of(&folder, &LogOptions::default(), mint_cluster_id()?, false)?;
-        Ok(Self { examined, folder, bump: None, written_ms })
+        let examined = Examined::of(&directory, &LogOptions::default(), mint_cluster_id()?, false)?;
+        Ok(Self { examined, directory, bump: None, written_ms })
     }
 
     /// Lets the revision advance by `count`, instead of to the time in microseconds.
@@ -108,7 +108,7 @@ impl Survivor {
 
     fn ask(&self, connector: &Arc<dyn Connector>, listed: &[Address]) -> Result<(), RecoverError> {
         let runtime = Builder::new_current_thread().enable_all().build().map_err(RecoverError::Runtime)?;
-        runtime.block_on(self.examined.check_others(&self.folder, listed, connector))
+        runtime.block_on(self.examined.check_others(&self.directory, listed, connector))
     }
 
     /// Durably makes this node the only member of a new cluster.
@@ -120,14 +120,14 @@ impl Survivor {
         if let Some(bump) = self.bump.filter(|bump| *bump > MAX_COUNTED) {
             return Err(RecoverError::Bump(bump));
         }
-        self.examined.apply(&self.folder, self.bump)
+        self.examined.apply(&self.directory, self.bump)
     }
 }
 
 impl fmt::Debug for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Survivor")
-            .field("path", &self.folder.path())
+            .field("path", &self.directory.path())
             .field("report", self.report())
             .finish_non_exhaustive()
     }

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, Node, PATIENCE, kvd, touch};
-use crate::folder::contents;
+use crate::directory::contents;
 use crate::testkit::node::wrap;
 
 /// Runs a command until it ends. Returns its exit code and its output.
@@ -61,7 +61,7 @@ fn a_wrong_command_line_is_a_usage_error() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_prevents_the_start_and_creates_no_folder() {
+async fn a_port_in_use_prevents_the_start_and_creates_no_directory() {
     let cluster = Cluster::plan(1, &[]);
     // The `--client` case must run last. A child process of another test can inherit the socket `holder`, and
     // keep its port in use briefly after the drop. kvd binds the client port first, so in a later `--peer`
@@ -86,7 +86,7 @@ async fn an_address_of_another_machine_prevents_the_start_with_its_own_error() {
 }
 
 #[tokio::test]
-async fn a_folder_below_a_file_prevents_the_start() {
+async fn a_directory_below_a_file_prevents_the_start() {
     let mut cluster = Cluster::plan(1, &[]);
     let file = cluster.scratch().join("file");
     touch(&file);
@@ -96,7 +96,7 @@ async fn a_folder_below_a_file_prevents_the_start() {
 }
 
 #[tokio::test]
-async fn a_folder_on_a_read_only_mount_prevents_the_start() {
+async fn a_directory_on_a_read_only_mount_prevents_the_start() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
     assert!(cluster.nodes[0].terminate().await.success());
@@ -122,7 +122,7 @@ async fn a_folder_on_a_read_only_mount_prevents_the_start() {
 }
 
 #[tokio::test]
-async fn a_folder_in_use_prevents_a_second_start() {
+async fn a_directory_in_use_prevents_a_second_start() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
     let mut second = Cluster::plan(1, &[]);
@@ -134,7 +134,7 @@ async fn a_folder_in_use_prevents_a_second_start() {
 }
 
 #[tokio::test]
-async fn the_folder_of_another_member_prevents_the_start() {
+async fn the_directory_of_another_member_prevents_the_start() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
     // A folder knows the name of its member only after it has received the configuration.
@@ -151,7 +151,7 @@ async fn the_folder_of_another_member_prevents_the_start() {
 }
 
 #[tokio::test]
-async fn the_folder_of_another_cluster_prevents_the_start_while_the_others_serve() {
+async fn the_directory_of_another_cluster_prevents_the_start_while_the_others_serve() {
     let (mut cluster, mut other) = (Cluster::start(3), Cluster::start(1));
     cluster.leader().await;
     other.leader().await;

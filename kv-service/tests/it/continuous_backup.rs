@@ -39,7 +39,7 @@ fn text(path: &Path) -> &str {
 }
 
 /// Plans a cluster with a target in its own folder.
-fn with_folder(count: usize, flags: &[&str]) -> (Cluster, PathBuf) {
+fn with_directory(count: usize, flags: &[&str]) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::plan(count, flags);
     let target = cluster.scratch().join("target");
     cluster.nodes.iter_mut().for_each(|node| node.add_flags(&["--backup-to", text(&target)]));
@@ -48,8 +48,9 @@ fn with_folder(count: usize, flags: &[&str]) -> (Cluster, PathBuf) {
 
 /// The files two folders below the target, in the order of their names.
 fn objects(target: &Path, suffix: &str) -> Vec<PathBuf> {
-    let below =
-        |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let below = |directory: PathBuf| {
+        fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
     let mut found: Vec<_> = below(target.to_owned()).flat_map(below).flat_map(below).collect();
     found.retain(|path| text(path).ends_with(suffix));
     found.sort();
@@ -80,7 +81,7 @@ async fn fails(node: &Node, is_failing: bool) -> String {
 
 #[tokio::test]
 async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alone() {
-    let (mut cluster, target) = with_folder(1, &[]);
+    let (mut cluster, target) = with_directory(1, &[]);
     cluster.nodes[0].start();
     let (client, program) = (cluster.client(), kvd());
     cluster.nodes[0].says("stored a full backup").await;
@@ -143,7 +144,7 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
 
 #[tokio::test]
 async fn a_drill_beside_an_idle_cluster_makes_the_restore_ask() {
-    let (mut cluster, target) = with_folder(1, &[]);
+    let (mut cluster, target) = with_directory(1, &[]);
     cluster.nodes[0].start();
     cluster.nodes[0].says("stored a full backup").await;
     let (mut drill, said) = restore(&cluster, text(&target), &[]);
@@ -155,7 +156,7 @@ async fn a_drill_beside_an_idle_cluster_makes_the_restore_ask() {
 
 #[tokio::test]
 async fn members_that_restore_a_moment_together_start_after_all_revisions_of_the_target() {
-    let (mut cluster, target) = with_folder(3, &["--etcd-membership"]);
+    let (mut cluster, target) = with_directory(3, &["--etcd-membership"]);
     cluster.nodes.iter_mut().for_each(Node::start);
     let (client, program) = (cluster.client(), kvd());
     cluster.nodes[cluster.leader().await].says("stored a full backup").await;
@@ -179,7 +180,7 @@ async fn members_that_restore_a_moment_together_start_after_all_revisions_of_the
 
 #[tokio::test]
 async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
-    let (mut cluster, target) = with_folder(1, &[]);
+    let (mut cluster, target) = with_directory(1, &[]);
     cluster.nodes[0].start();
     cluster.nodes[0].says("stored a full backup").await;
     // A rename is atomic, whereas a recursive delete fails if the node creates a file meanwhile.
@@ -228,7 +229,7 @@ async fn a_full_target_stops_no_write_even_on_the_disk_of_the_data() {
 
 #[tokio::test]
 async fn doctor_names_a_node_without_the_target() {
-    let (mut cluster, _) = with_folder(2, &[]);
+    let (mut cluster, _) = with_directory(2, &[]);
     cluster.nodes[1].flags.clear();
     cluster.nodes.iter_mut().for_each(Node::start);
     cluster.leader().await;
@@ -267,25 +268,25 @@ fn kvd_etcd_takes_the_target_as_a_flag_or_a_variable() {
 #[test]
 fn a_target_of_each_format_is_restored() {
     for name in ["format-1", "format-2"] {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let archive =
             Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/targets/{name}.tar.gz"));
         assert!(
-            Command::new("tar").arg("-xzf").arg(archive).current_dir(&folder).status().unwrap().success()
+            Command::new("tar").arg("-xzf").arg(archive).current_dir(&directory).status().unwrap().success()
         );
-        let target = folder.path().join("archive");
+        let target = directory.path().join("archive");
         for (revision, keys) in [("1", 0), ("3", 2), ("4", 1)] {
             let said = snapshot(&kvd(), &["verify", text(&target), "--to-revision", revision]);
             assert!(said.out.contains(&format!("keys       {keys}\n")), "{said:?}");
         }
-        if let Ok(quiet) = fs::read_to_string(folder.path().join("time-of-revision-3")) {
+        if let Ok(quiet) = fs::read_to_string(directory.path().join("time-of-revision-3")) {
             assert!(
                 snapshot(&kvd(), &["verify", text(&target), "--to-time", &quiet])
                     .out
                     .contains("keys       2\n")
             );
         }
-        let file = folder.path().join("file");
+        let file = directory.path().join("file");
         snapshot(&kvd(), &["convert", text(&target), text(&file), "--to", "etcd", "--to-revision", "3"])
             .succeeds();
         assert!(snapshot(&kvd(), &["verify", text(&file)]).out.contains("keys       2\n"));

@@ -8,7 +8,7 @@ use kv_service::embedded::Node;
 use crate::cluster::{Cluster, eventually};
 
 #[tokio::test]
-async fn an_embedded_node_keeps_its_data_and_its_folder_to_itself() {
+async fn an_embedded_node_keeps_its_data_and_its_directory_to_itself() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::alone(dir.path()).await.unwrap();
     let client = node.client();

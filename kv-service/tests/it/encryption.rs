@@ -75,13 +75,13 @@ async fn put(client: &Client, key: &str) -> bool {
 
 #[test]
 fn no_certificate_or_authority_is_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let certificates = Certificates::new(folder.path().to_owned());
+    let directory = tempfile::tempdir().unwrap();
+    let certificates = Certificates::new(directory.path().to_owned());
     fs::remove_file(certificates.file("alice.pem")).unwrap();
     certificates.create(&["client", "alice"]).fails(1, &["alice-key.pem already exists", "its two files"]);
     fs::remove_file(certificates.file("ca-key.pem")).unwrap();
     certificates.create(&["client", "bob"]).fails(1, &["ca-key.pem is missing", "the key of the authority"]);
-    assert!(!folder.path().join("bob.pem").exists());
+    assert!(!directory.path().join("bob.pem").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

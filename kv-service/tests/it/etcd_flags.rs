@@ -97,13 +97,13 @@ async fn a_node_starts_from_flags_then_from_a_file_and_then_from_the_translation
 }
 
 #[test]
-fn a_folder_with_the_data_of_etcd_stays_unchanged() {
+fn a_directory_with_the_data_of_etcd_stays_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let member = dir.path().join("member");
     fs::create_dir_all(member.join("snap")).unwrap();
     fs::write(member.join("snap/db"), "data").unwrap();
-    for folder in [dir.path(), &member] {
-        output(kvd().args(["config", "etcd", "--data-dir"]).arg(folder), 0);
+    for directory in [dir.path(), &member] {
+        output(kvd().args(["config", "etcd", "--data-dir"]).arg(directory), 0);
         for (line, code) in [
             ("etcd --data-dir", 1),
             ("run --dir", 2),
@@ -111,19 +111,19 @@ fn a_folder_with_the_data_of_etcd_stays_unchanged() {
             ("recover --yes --dir", 2),
         ] {
             let mut command = kvd();
-            command.args(line.split(' ')).arg(folder);
+            command.args(line.split(' ')).arg(directory);
             if code == 1 {
                 command.args(urls(&free_addresses(2)));
             }
             let text = output(&mut command, code);
             assert!(text.contains("the data of etcd") || text.contains("member/snap/db: damaged"), "{text}");
-            assert_eq!(fs::read_dir(folder).unwrap().count(), 1, "{line}");
+            assert_eq!(fs::read_dir(directory).unwrap().count(), 1, "{line}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_new_folder_has_its_data_below_member_and_all_tools_find_it() {
+async fn a_new_directory_has_its_data_below_member_and_all_tools_find_it() {
     let mut cluster = Cluster::plan(1, &[]);
     let node = &mut cluster.nodes[0];
     start(node, &[]);
@@ -145,7 +145,7 @@ async fn a_new_folder_has_its_data_below_member_and_all_tools_find_it() {
 }
 
 #[tokio::test]
-async fn an_existing_folder_and_that_of_a_trial_stay_flat_and_keep_etcd_out() {
+async fn an_existing_directory_and_that_of_a_trial_stay_flat_and_keep_etcd_out() {
     for is_on_trial in [false, true] {
         let mut cluster = Cluster::plan(1, &[]);
         let node = &mut cluster.nodes[0];

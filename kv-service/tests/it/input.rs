@@ -109,7 +109,7 @@ fn each_boolean_variable_takes_the_usual_words() {
 }
 
 #[test]
-fn a_tilde_means_the_home_folder_unless_the_path_exists() {
+fn a_tilde_means_the_home_directory_unless_the_path_exists() {
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("kvd.toml"), "dir = \"~/data\"").unwrap();
     let mut command = config(home.path());
@@ -157,8 +157,8 @@ async fn each_authority_of_a_bundle_is_trusted_however_the_files_are_saved() {
     let read = |name| fs::read_to_string(path(name)).unwrap();
     let mut cluster = Cluster::plan(1, &[]);
     let hosts = format!("a.example, {},", cluster.nodes[0].client.rsplit_once(':').unwrap().0);
-    let create = |name, folder| {
-        run(kvctl().args(["cert", "node", name, "--host", &hosts, "--dir", &path(folder)]), b"", 0)
+    let create = |name, directory| {
+        run(kvctl().args(["cert", "node", name, "--host", &hosts, "--dir", &path(directory)]), b"", 0)
     };
     create("n", "old");
     create("first", "new");
@@ -169,8 +169,9 @@ async fn each_authority_of_a_bundle_is_trusted_however_the_files_are_saved() {
     for name in ["new/n.pem", "new/n-key.pem"] {
         fs::write(path(name), &saved(&read(name))[2]).unwrap();
     }
-    let flags = |folder: &str| {
-        let (certificate, key) = (path(&format!("{folder}/n.pem")), path(&format!("{folder}/n-key.pem")));
+    let flags = |directory: &str| {
+        let (certificate, key) =
+            (path(&format!("{directory}/n.pem")), path(&format!("{directory}/n-key.pem")));
         [
             format!("--tls-ca={}", path("bundle.pem")),
             format!("--tls-cert={certificate}"),
@@ -178,8 +179,8 @@ async fn each_authority_of_a_bundle_is_trusted_however_the_files_are_saved() {
         ]
     };
     cluster.nodes[0].start_with(&flags("new").each_ref().map(String::as_str));
-    for folder in ["old", "new"] {
-        run(at(&cluster, &["put", "a", "1"]).args(flags(folder)), b"", 0);
+    for directory in ["old", "new"] {
+        run(at(&cluster, &["put", "a", "1"]).args(flags(directory)), b"", 0);
     }
     // A client of etcd checks the host, which follows a space in the list.
     let identity = Some((path("old/n.pem").into(), path("old/n-key.pem").into()));

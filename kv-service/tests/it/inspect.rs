@@ -6,7 +6,7 @@ use std::process::Output;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Node, eventually, kvd};
-use crate::folder::contents;
+use crate::directory::contents;
 
 /// With these flags, the node creates a snapshot after a few writes.
 const FLAGS: [&str; 4] = ["--snapshot-bytes", "1KiB", "--snapshot-every", "16"];
@@ -180,7 +180,7 @@ async fn damaged_files_are_named_and_the_rest_is_still_shown() {
 }
 
 #[tokio::test]
-async fn a_folder_without_a_node_is_an_error() {
+async fn a_directory_without_a_node_is_an_error() {
     let cluster = Cluster::plan(1, &[]);
     for what in ["meta", "log"] {
         let inspected = inspect(&cluster.nodes[0], what, &[]);

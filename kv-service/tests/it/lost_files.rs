@@ -37,8 +37,8 @@ pub(crate) async fn stopped_with_snapshots() -> Cluster {
 }
 
 /// Returns the files in a folder whose extension is `ending`, sorted by name.
-pub(crate) fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).expect("a folder of the node");
+pub(crate) fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).expect("a folder of the node");
     let paths = entries.map(|entry| entry.expect("an entry of it").path());
     let mut found: Vec<_> = paths.filter(|path| path.extension().is_some_and(|end| end == ending)).collect();
     found.sort();
@@ -100,7 +100,7 @@ async fn a_damaged_log_and_a_damaged_snapshot_are_named_together() {
 }
 
 #[tokio::test]
-async fn a_folder_that_lost_its_log_is_refused_even_if_its_snapshots_are_damaged() {
+async fn a_directory_that_lost_its_log_is_refused_even_if_its_snapshots_are_damaged() {
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     fs::remove_dir_all(node.dir.join("log")).unwrap();

@@ -30,7 +30,7 @@ fn entries(node: &Node) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders() {
+async fn one_survivor_continues_alone_and_the_others_return_with_empty_directories() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
     // A client accepts only the first cluster id that it sees. The recovery changes the id, so the calls of
@@ -170,7 +170,7 @@ async fn a_recovery_is_refused_while_the_cluster_has_a_leader_unless_forced() {
 }
 
 #[tokio::test]
-async fn a_folder_without_a_node_is_not_recovered_and_no_folder_is_created() {
+async fn a_directory_without_a_node_is_not_recovered_and_no_directory_is_created() {
     let cluster = Cluster::plan(1, &[]);
     recover(&cluster.nodes[0], &["--yes"]).fails(1, &["contains no node"]);
     assert!(!cluster.nodes[0].dir.exists());

@@ -61,7 +61,7 @@ async fn a_cluster_grows_from_three_to_five_and_shrinks_to_three_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_folder_is_replaced_under_load_at_the_same_name_and_addresses() {
+async fn a_member_that_lost_its_directory_is_replaced_under_load_at_the_same_name_and_addresses() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
     let load = Load::start(&cluster);

@@ -278,10 +278,10 @@ async fn a_slow_backup_moves_to_the_disk_and_stays_intact() {
     })
     .await;
 
-    let (folder, mut bytes) = (tempfile::tempdir().unwrap(), Vec::new());
+    let (directory, mut bytes) = (tempfile::tempdir().unwrap(), Vec::new());
     download.read_to_end(&mut bytes).unwrap();
-    std::fs::write(folder.path().join("backup"), bytes).unwrap();
-    let backup = kv_service::backup::Backup::read(&folder.path().join("backup")).unwrap();
+    std::fs::write(directory.path().join("backup"), bytes).unwrap();
+    let backup = kv_service::backup::Backup::read(&directory.path().join("backup")).unwrap();
     assert_eq!(backup.store().keys().filter(|pair| pair.value[0] == 1).count(), 60);
     assert!(backup.to_string().contains("memory     31 MiB of the quota"), "{backup}");
 }

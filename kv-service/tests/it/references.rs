@@ -121,8 +121,8 @@ fn metric_rows(page: &str) -> BTreeMap<String, String> {
 /// Only a leader with TLS has all metrics and labels.
 #[tokio::test]
 async fn the_reference_lists_each_metric() {
-    let folder = tempfile::tempdir().unwrap();
-    let certificates = Certificates::new(folder.path().to_owned());
+    let directory = tempfile::tempdir().unwrap();
+    let certificates = Certificates::new(directory.path().to_owned());
     let (cluster, connector) = (encryption::start(&certificates), certificates.connector(Some("alice")));
     let page = eventually("a leader reports its peers", async || {
         for node in &cluster.nodes {

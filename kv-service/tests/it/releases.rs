@@ -28,7 +28,7 @@ use tokio::time::timeout;
 
 use crate::cluster::{Cluster, Node, PATIENCE, eventually, kvctl, kvd, touch};
 use crate::operator::Said;
-use crate::{folder, http, raw};
+use crate::{directory, http, raw};
 
 /// The hello of the clients of cd7c1a0: protocol 1 to 1, and no token.
 const OLD_HELLO: [u8; 3] = [1, 1, 0];
@@ -264,29 +264,29 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
 #[test]
 fn an_inspection_shows_data_of_format_0_and_changes_nothing() {
     let fixture = Fixture::unpack("cd7c1a0-snapshot.tar.gz");
-    let before = folder::contents(&fixture.path("n1"));
+    let before = directory::contents(&fixture.path("n1"));
     let inspect =
         |arguments: &[&str]| run(kvd().arg("inspect").args(arguments).arg(fixture.path("n1"))).succeeds().out;
     let entries = inspect(&["log", "--entries"]);
     assert!(entries.contains("count/late") && !entries.contains("unknown"), "{entries}");
     assert!(inspect(&["snapshot", "--keys"]).contains("key/0001"));
-    assert!(folder::contents(&fixture.path("n1")) == before);
+    assert!(directory::contents(&fixture.path("n1")) == before);
 }
 
 #[tokio::test]
-async fn a_folder_of_a_newer_program_is_refused_and_stays_unchanged() {
+async fn a_directory_of_a_newer_program_is_refused_and_stays_unchanged() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
     let node = &mut cluster.nodes[0];
     node.kill();
     touch(&node.dir.join("format-99"));
-    let before = folder::contents(&node.dir);
+    let before = directory::contents(&node.dir);
     let words = ["has format 99", "upgrade this program"];
     run(&mut node.command()).fails(1, &words);
     for command in ["recover --yes --dir", "inspect log", "inspect meta", "inspect snapshot"] {
         run(kvd().args(command.split(' ')).arg(&node.dir)).fails(1, &words);
     }
-    assert!(folder::contents(&node.dir) == before);
+    assert!(directory::contents(&node.dir) == before);
 }
 
 /// Reads a preamble and one frame, and returns the head of the frame.

@@ -56,10 +56,10 @@ impl Site {
     async fn start(
         &self,
         at: usize,
-        folder: &str,
+        directory: &str,
         adjust: impl FnOnce(&mut Options, &mut ExtraOptions),
     ) -> Node {
-        let (dir, address) = (self.dir.path().join(format!("{folder}{at}")), &self.addresses[at]);
+        let (dir, address) = (self.dir.path().join(format!("{directory}{at}")), &self.addresses[at]);
         let mut options = Options::new(dir, address.parse().expect("an address"), &self.addresses[..3]);
         let mut extra = ExtraOptions::default();
         (extra.timeout, extra.log.segment_bytes) = (PATIENCE, 1 << 20);
@@ -296,10 +296,10 @@ async fn the_streams_show_each_command_and_each_leader() {
 #[tokio::test]
 async fn replicas_with_certificates_refuse_one_without() {
     let site = Site::new(4);
-    let folder = site.dir.path().join("certificates");
-    Certificates::new(folder.clone());
-    let identity = Some((folder.join("node1.pem"), folder.join("node1-key.pem")));
-    let files = TlsFiles { authority: folder.join("ca.pem"), identity };
+    let directory = site.dir.path().join("certificates");
+    Certificates::new(directory.clone());
+    let identity = Some((directory.join("node1.pem"), directory.join("node1-key.pem")));
+    let files = TlsFiles { authority: directory.join("ca.pem"), identity };
     let replicas =
         join_all((0..3).map(|at| site.start(at, "", |_, extra| extra.tls = Some(files.clone())))).await;
     for (replica, expected) in replicas.iter().zip(1..) {

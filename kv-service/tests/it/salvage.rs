@@ -10,7 +10,7 @@ use raft_net::connector::TcpConnector;
 
 use crate::bad_starts::says;
 use crate::cluster::{Cluster, Node, kvd};
-use crate::folder::contents;
+use crate::directory::contents;
 use crate::listeners::{ready, require_logins, status};
 use crate::lost_files::{damage, files, snapshots, stopped_with_snapshots};
 use crate::operator::Said;

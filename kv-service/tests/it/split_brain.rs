@@ -58,11 +58,13 @@ async fn old_members_stop_at_the_survivor_and_stay_stopped_until_the_operator_go
 async fn a_recovered_copy_at_the_address_of_another_member_stops_nothing() {
     let (mut cluster, _) = three(&[]).await;
     cluster.nodes.iter_mut().for_each(Node::kill);
-    let (client, folder) = (free_addresses(1).remove(0), cluster.scratch().join("rehearsal"));
+    let (client, directory) = (free_addresses(1).remove(0), cluster.scratch().join("rehearsal"));
     let mut copy =
-        Node::new(&cluster.nodes[0].program, &folder, "n1".to_owned(), &client, &cluster.nodes[2].peer);
-    fs::create_dir(&folder).unwrap();
-    assert!(Command::new("cp").arg("-r").args([&cluster.nodes[0].dir, &folder]).status().unwrap().success());
+        Node::new(&cluster.nodes[0].program, &directory, "n1".to_owned(), &client, &cluster.nodes[2].peer);
+    fs::create_dir(&directory).unwrap();
+    assert!(
+        Command::new("cp").arg("-r").args([&cluster.nodes[0].dir, &directory]).status().unwrap().success()
+    );
     copy.start_with(&[FORCE]);
     copy.own_client().put("key", "of the copy").await.unwrap();
     cluster.nodes[..2].iter_mut().for_each(Node::start);

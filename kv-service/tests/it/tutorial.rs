@@ -43,8 +43,8 @@ fn path(own: Vec<PathBuf>) -> OsString {
 async fn the_commands_of_the_tutorial_work() {
     crate::testkit::programs::require("curl");
     crate::testkit::programs::require("openssl");
-    let folder = tempfile::tempdir().unwrap();
-    let path = path(install(&folder.path().join("package")));
+    let directory = tempfile::tempdir().unwrap();
+    let path = path(install(&directory.path().join("package")));
     // The tutorial uses fixed ports, so the test moves them to a loopback address that no other test uses.
     let address = own_host();
     let script: String = blocks("sh").into_iter().flat_map(|block| [block, "\n"]).collect();
@@ -53,7 +53,7 @@ async fn the_commands_of_the_tutorial_work() {
     let script = [start, &script].concat().replace("127.0.0.1", &address);
     // If the script hangs, `timeout` stops both the script and the nodes that it has started.
     let mut shell = Command::new("timeout");
-    shell.args(["120", "bash", "-c", &script]).current_dir(folder.path()).env("PATH", path);
+    shell.args(["120", "bash", "-c", &script]).current_dir(directory.path()).env("PATH", path);
     let ran = shell.stdin(Stdio::null()).output().await.unwrap();
     let [output, errors] = [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).unwrap());
     assert!(ran.status.success(), "{}\n{output}\n{errors}", ran.status);

@@ -238,9 +238,9 @@ impl SimFs {
     ///
     /// # Errors
     /// There is no such folder.
-    pub fn image(&self, folder: impl AsRef<Path>) -> io::Result<BTreeMap<String, Vec<u8>>> {
+    pub fn image(&self, directory: impl AsRef<Path>) -> io::Result<BTreeMap<String, Vec<u8>>> {
         let disk = self.disk();
-        let path = absolute(folder.as_ref())?;
+        let path = absolute(directory.as_ref())?;
         let bytes = |entry| {
             if let Entry::File(node) = entry { Some(disk.files[&node].cached().to_vec()) } else { None }
         };
@@ -262,17 +262,20 @@ impl Fs for SimFs {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         let mut disk = self.live_disk()?;
         let mut missing: Vec<PathBuf> = Vec::new();
-        for folder in absolute(path)?.ancestors() {
-            match disk.names.get(folder) {
-                Some(Entry::Folder) => break,
+        for directory in absolute(path)?.ancestors() {
+            match disk.names.get(directory) {
+                Some(Entry::Directory) => break,
                 Some(Entry::File(_)) => return Err(ErrorKind::NotADirectory.into()),
-                None => missing.push(folder.to_owned()),
+                None => missing.push(directory.to_owned()),
             }
         }
         if !missing.is_empty() {
             disk.begin(OperationKind::CreateDir, path)?;
         }
-        missing.into_iter().rev().for_each(|folder| disk.names.change(Entry::Folder, None, Some(folder)));
+        missing
+            .into_iter()
+            .rev()
+            .for_each(|directory| disk.names.change(Entry::Directory, None, Some(directory)));
         Ok(())
     }
 
@@ -300,7 +303,7 @@ impl Fs for SimFs {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut disk = self.live_disk()?;
         let (node, added) = (disk.find_file(from)?, absolute(to)?);
-        if disk.names.find(&added)? == Some(Entry::Folder) {
+        if disk.names.find(&added)? == Some(Entry::Directory) {
             return Err(ErrorKind::IsADirectory.into());
         }
         disk.begin(OperationKind::Rename, from)?;
@@ -320,13 +323,13 @@ impl Fs for SimFs {
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let suppressed = *lock(&self.sites).entry(Location::caller()).or_default();
         let mut disk = self.live_disk()?;
-        let folder = absolute(path)?;
-        disk.names.find(&folder)?.ok_or(ErrorKind::NotFound)?;
+        let directory = absolute(path)?;
+        disk.names.find(&directory)?.ok_or(ErrorKind::NotFound)?;
         let outcome = disk.faults.begin(OperationKind::SyncDir, path)?;
         match outcome {
-            Err(_) => disk.names.fail_sync(&folder),
+            Err(_) => disk.names.fail_sync(&directory),
             Ok(()) if suppressed => {}
-            Ok(()) => disk.names.sync(&folder),
+            Ok(()) => disk.names.sync(&directory),
         }
         outcome
     }

@@ -187,7 +187,7 @@ fn a_node_with_a_full_disk_campaigns_last() {
 /// voter. Node 3 elects itself in an old term. The other nodes are in a later term and keep their leader,
 /// which node 3 then follows.
 #[test]
-fn a_node_with_a_restored_old_folder_does_not_disturb_the_cluster() {
+fn a_node_with_a_restored_old_directory_does_not_disturb_the_cluster() {
     let single = voters([3]);
     let blocks: Vec<_> = vec![
         crate::support::configuration_block(entry(1, 1), &single),

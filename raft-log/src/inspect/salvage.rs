@@ -13,8 +13,8 @@ use raft_core::{EntryId, LogIndex, NodeId};
 
 use super::{Inspection, Part, inspect_metadata, read_segments};
 use crate::batch::{BatchFault, BatchHeader};
+use crate::directory::Directory;
 use crate::error::{ADVICE, Action, IoFailure, OpenError};
-use crate::folder::Folder;
 use crate::page::{PAGE, PageFault};
 use crate::read_only::ReadOnly;
 use crate::scan::Window;
@@ -39,8 +39,8 @@ pub struct Salvage<F: Fs> {
 /// # Errors
 /// The operator can avoid the loss: a file is inaccessible, has a newer format, or belongs to another node.
 pub fn salvage<F: Fs>(dir: &Path, fs: F) -> Result<Salvage<F>, OpenError> {
-    let folder = Folder::new(ReadOnly(fs.clone()), dir);
-    let listing = folder.list()?.unwrap_or_default();
+    let directory = Directory::new(ReadOnly(fs.clone()), dir);
+    let listing = directory.list()?.unwrap_or_default();
     let mut refusals = Vec::new();
     let mut node_id = None;
     if listing.metadata {
@@ -55,12 +55,12 @@ pub fn salvage<F: Fs>(dir: &Path, fs: F) -> Result<Salvage<F>, OpenError> {
         refusals.push(OpenError::NoSegment { dir: dir.to_owned() });
     }
     for pair in listing.segments.windows(2).filter(|pair| pair[0] + 1 != pair[1]) {
-        refusals.push(OpenError::MissingSegment { path: folder.segment_path(pair[0] + 1) });
+        refusals.push(OpenError::MissingSegment { path: directory.segment_path(pair[0] + 1) });
     }
     let mut segments = Vec::new();
     let mut is_truncated = false;
     for &sequence in &listing.segments {
-        let opened = Segment::open(&folder, node_id, sequence, false);
+        let opened = Segment::open(&directory, node_id, sequence, false);
         is_truncated = matches!(opened, Err(OpenError::FileLength { .. }));
         match opened {
             Ok(segment) => {
@@ -73,13 +73,13 @@ pub fn salvage<F: Fs>(dir: &Path, fs: F) -> Result<Salvage<F>, OpenError> {
             }
             Err(refusal) => {
                 refusals.push(refusal);
-                segments.extend(open_without_header(&folder, sequence, &segments)?.map(Arc::new));
+                segments.extend(open_without_header(&directory, sequence, &segments)?.map(Arc::new));
             }
         }
     }
     segments.iter().for_each(|segment| segment.publish(segment.capacity));
     let newest = listing.segments.last().copied();
-    let mut log = read_segments(&folder, node_id.unwrap_or(ANY_NODE), &segments, newest, refusals)?;
+    let mut log = read_segments(&directory, node_id.unwrap_or(ANY_NODE), &segments, newest, refusals)?;
     let reaches_end = log.parts.last().is_some_and(|part| part.reaches_end);
     let has_lost_end = !reaches_end || is_truncated || log.torn_tail.is_some();
     log.parts.retain(|part| part.span.last() != EntryId::ZERO);
@@ -135,13 +135,13 @@ impl<F: Fs> Part<F> {
 /// The salt and the node id change all batch checksums of a segment by the same bits, because a CRC is linear. So the first
 /// batch reveals a salt that works with [`ANY_NODE`], and the checksum of the second batch confirms it.
 fn open_without_header<F: Fs>(
-    folder: &Folder<F>,
+    directory: &Directory<F>,
     sequence: u64,
     earlier: &[Arc<Segment<F>>],
 ) -> Result<Option<Segment<F>>, IoFailure> {
-    let path = folder.segment_path(sequence);
+    let path = directory.segment_path(sequence);
     let open = |salt| {
-        let file = folder.open(&path)?;
+        let file = directory.open(&path)?;
         let length = file.len().map_err(IoFailure::on(Action::Read, &path))?;
         let header = Header { sequence, owner: ANY_NODE, capacity: length - length % PAGE as u64, salt };
         Ok::<_, IoFailure>(Segment::new(header, path.clone(), file))

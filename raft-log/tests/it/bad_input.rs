@@ -55,7 +55,7 @@ fn after(script: &[Step]) -> World {
 }
 
 #[test]
-fn a_folder_without_a_log_is_not_initialised_and_gets_no_lock_file() {
+fn a_directory_without_a_log_is_not_initialised_and_gets_no_lock_file() {
     let fs = disk();
     assert!(matches!(refused(&fs, EntryId::ZERO), OpenError::NotInitialised { .. }));
     fs.create_dir_all(Path::new(DIR)).unwrap();
@@ -63,7 +63,7 @@ fn a_folder_without_a_log_is_not_initialised_and_gets_no_lock_file() {
 }
 
 #[test]
-fn a_second_creation_in_the_same_folder_is_refused() {
+fn a_second_creation_in_the_same_directory_is_refused() {
     let fs = disk();
     create(Path::new(DIR), fs.clone(), &SMALL, node_id()).unwrap();
     let again = create(Path::new(DIR), fs.clone(), &SMALL, NodeId::new(2).unwrap());
@@ -106,7 +106,7 @@ fn a_log_on_a_real_disk_is_locked_too() {
 }
 
 #[test]
-fn a_folder_below_a_file_is_refused_with_its_path() {
+fn a_directory_below_a_file_is_refused_with_its_path() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     std::fs::write(&file, b"mine").unwrap();
@@ -122,7 +122,7 @@ fn a_folder_below_a_file_is_refused_with_its_path() {
 }
 
 #[test]
-fn a_folder_on_a_read_only_mount_is_refused() {
+fn a_directory_on_a_read_only_mount_is_refused() {
     let world = after(&[Step::Vote, Step::Append(2, 30)]);
     let fs = HookFs::new(world.fs.clone(), |call| match call {
         Call::Change | Call::Write | Call::Direct => Err(ErrorKind::ReadOnlyFilesystem.into()),

@@ -92,7 +92,7 @@ fn a_damaged_copy_of_the_vote_is_named_and_the_other_one_is_used() {
 }
 
 #[test]
-fn a_folder_without_a_log_is_an_error() {
+fn a_directory_without_a_log_is_an_error() {
     let fs = SimFs::new(9);
     assert!(matches!(inspect(Path::new(DIR), fs), Err(OpenError::NotInitialised { .. })));
 }

@@ -48,7 +48,7 @@ async fn a_greeting_ends_when_the_node_joins_a_cluster_because_its_answer_is_out
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_with_a_lost_folder_learns_that_it_is_unknown_and_which_member_has_its_name() {
+async fn a_node_with_a_lost_directory_learns_that_it_is_unknown_and_which_member_has_its_name() {
     let traces = Traces::record();
     let wires = Wires::default();
     let mut one = Node::start(&wires, local(1), options());

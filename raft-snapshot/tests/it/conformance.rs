@@ -89,7 +89,7 @@ impl SnapshotHarness for Simulated {
 
 /// Runs the store on its own thread with the real file system.
 struct Threaded {
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
     dir: PathBuf,
     events: Receiver<SnapshotEvent>,
     tell: Sink<SnapshotEvent>,
@@ -97,11 +97,11 @@ struct Threaded {
 
 impl Threaded {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let (sender, events) = mpsc::channel();
         let sender = Mutex::new(sender);
         let tell: Sink<SnapshotEvent> = Arc::new(move |event| sender.lock().unwrap().send(event).unwrap());
-        Self { dir: folder.path().join("snapshots"), _folder: folder, events, tell }
+        Self { dir: directory.path().join("snapshots"), _directory: directory, events, tell }
     }
 }
 

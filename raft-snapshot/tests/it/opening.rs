@@ -104,7 +104,7 @@ fn if_all_snapshots_are_damaged_each_one_is_reported() {
 }
 
 #[test]
-fn damage_in_a_read_only_folder_is_reported_and_changes_nothing() {
+fn damage_in_a_read_only_directory_is_reported_and_changes_nothing() {
     let corrupted = disk_with(&[10, 20]);
     corrupt(&corrupted, 20);
     put(&corrupted, "0000000000000063-0000000000000001.part", vec![1; 10]);
@@ -130,7 +130,7 @@ fn damage_in_a_read_only_folder_is_reported_and_changes_nothing() {
 }
 
 #[test]
-fn a_newer_file_is_refused_and_the_folder_is_unchanged() {
+fn a_newer_file_is_refused_and_the_directory_is_unchanged() {
     for (at, number, text) in [
         (8, 2, "snapshot format version is 2 (expected at most 1)"),
         (12, 1, "snapshot feature set is 1 (expected at most 0)"),
@@ -194,7 +194,7 @@ fn useless_partial_files_are_removed_and_other_files_stay() {
 }
 
 #[test]
-fn a_folder_stays_locked_until_the_store_and_all_its_sinks_are_dropped() {
+fn a_directory_stays_locked_until_the_store_and_all_its_sinks_are_dropped() {
     let fs = disk_with(&[10]);
     let mut store = Store::open(&fs);
     let sink = store.sink(&from_another_node(20).0);
@@ -250,16 +250,16 @@ fn a_file_that_is_only_in_the_page_cache_is_not_accepted() {
 }
 
 #[test]
-fn a_folder_below_a_file_cannot_be_created() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("file");
+fn a_directory_below_a_file_cannot_be_created() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("file");
     std::fs::write(&file, b"x").unwrap();
     let error = Store::try_open(file.join("snapshots"), StdFs, SMALL).err().unwrap();
     assert!(error.to_string().contains("cannot create the folder"), "{error}");
 }
 
 #[test]
-fn a_relative_path_starts_at_the_current_folder() {
+fn a_relative_path_starts_at_the_current_directory() {
     let fs = disk();
     let mut store = Store::open_in("snapshots", fs.clone());
     store.create(10);

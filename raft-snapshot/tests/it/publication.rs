@@ -19,7 +19,7 @@ fn snapshots(fs: &SimFs) -> Vec<String> {
 }
 
 #[test]
-fn a_new_folder_has_no_snapshot() {
+fn a_new_directory_has_no_snapshot() {
     let store = Store::open(&disk());
     assert!(
         store.files.latest().is_none() && store.files.source().is_none() && store.files.reader().is_none()
@@ -365,8 +365,8 @@ fn a_single_disk_error_never_loses_a_published_snapshot() {
 
 #[test]
 fn the_files_are_the_same_on_real_and_simulated_disks() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("snapshots");
+    let directory = tempfile::tempdir().unwrap();
+    let dir = directory.path().join("snapshots");
     let simulated = disk();
     let mut store = Store::open_in(&dir, StdFs);
     let mut twin = Store::open(&simulated);
@@ -385,8 +385,8 @@ fn the_files_are_the_same_on_real_and_simulated_disks() {
 
 #[test]
 fn a_large_state_is_read_back_with_default_options() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut store = Store::try_open(folder.path(), StdFs, Options::default()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let mut store = Store::try_open(directory.path(), StdFs, Options::default()).unwrap();
     let state: Vec<u8> = (0..3_000_000u32).map(|at| (at ^ (at >> 7)) as u8).collect();
     store.files.create(meta_at(10), Box::new(State(state.clone())));
     let SnapshotEvent::Created(info) = only(store.run()) else { panic!() };

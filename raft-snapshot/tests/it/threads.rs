@@ -16,17 +16,17 @@ use crate::support::*;
 struct Threaded {
     store: Option<SnapshotThread<StdFs>>,
     events: Receiver<SnapshotEvent>,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Threaded {
     fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let (sender, events) = mpsc::channel();
         let sender = Mutex::new(sender);
         let sink: Sink<SnapshotEvent> = Arc::new(move |event| sender.lock().unwrap().send(event).unwrap());
-        let (files, _) = SnapshotFiles::open(folder.path(), StdFs, SMALL, sink).unwrap();
-        Self { store: Some(SnapshotThread::spawn(files).unwrap()), events, _folder: folder }
+        let (files, _) = SnapshotFiles::open(directory.path(), StdFs, SMALL, sink).unwrap();
+        Self { store: Some(SnapshotThread::spawn(files).unwrap()), events, _directory: directory }
     }
 
     fn store(&mut self) -> &mut SnapshotThread<StdFs> {

@@ -36,7 +36,7 @@ const LOADS: [usize; 2] = [1, 256];
 struct Arguments {
     /// The duration of one measurement.
     turn: Duration,
-    folder: PathBuf,
+    directory: PathBuf,
     filter: String,
 }
 
@@ -45,12 +45,12 @@ impl Arguments {
         let mut words = std::env::args().skip(1);
         let seconds = words.next()?.parse().ok()?;
         let turn = Duration::try_from_secs_f64(seconds).ok()? / TURNS;
-        let folder = PathBuf::from(words.next()?);
+        let directory = PathBuf::from(words.next()?);
         let filter = words.next().unwrap_or_default();
         if turn.is_zero() || words.next().is_some() {
             return None;
         }
-        Some(Self { turn, folder, filter })
+        Some(Self { turn, directory, filter })
     }
 }
 
@@ -77,9 +77,9 @@ fn node_row(load: usize) -> Row {
     Row { layer: Layer::Node, load, contenders }
 }
 
-fn replica_row(load: usize, folder: &Path) -> Row {
-    let folder = folder.to_owned();
-    let measure = move |time| callers::measure(|| ours::Replicas::start(&folder), load, time);
+fn replica_row(load: usize, directory: &Path) -> Row {
+    let directory = directory.to_owned();
+    let measure = move |time| callers::measure(|| ours::Replicas::start(&directory), load, time);
     Row { layer: Layer::Replica, load, contenders: vec![Contender::new(Library::Ours, measure)] }
 }
 
@@ -103,7 +103,7 @@ fn main() -> ExitCode {
     let mut rows = Vec::new();
     rows.extend(LOADS.map(core_row));
     rows.extend(LOADS.map(node_row));
-    rows.extend(LOADS.map(|load| replica_row(load, &arguments.folder)));
+    rows.extend(LOADS.map(|load| replica_row(load, &arguments.directory)));
     for row in &mut rows {
         row.select(&arguments.filter);
     }

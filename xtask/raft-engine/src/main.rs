@@ -44,8 +44,8 @@ impl MessageExt for Entries {
     }
 }
 
-fn new_engine(folder: &Path) -> Engine {
-    let dir = folder.to_str().expect("a UTF-8 path").to_owned();
+fn new_engine(directory: &Path) -> Engine {
+    let dir = directory.to_str().expect("a UTF-8 path").to_owned();
     let config = Config {
         dir,
         prefill_for_recycle: true,
@@ -66,8 +66,8 @@ fn write(engine: &Engine, batch: &mut LogBatch, group: u64, index: u64, payload:
 
 /// Benchmarks raft-engine. Its writes block the calling thread, so the benchmark uses `in_flight` threads,
 /// each with its own Raft group.
-fn engine(folder: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
-    let (engine, mut written) = (new_engine(folder), vec![0; in_flight as usize]);
+fn engine(directory: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
+    let (engine, mut written) = (new_engine(directory), vec![0; in_flight as usize]);
     Box::new(move |end| {
         let write_all = |group: u64, index: &mut u64| {
             let mut batch = LogBatch::default();
@@ -88,8 +88,8 @@ fn engine(folder: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
 
 /// Benchmarks raft-engine on a background thread, with one write in flight. A node needs such a thread if it
 /// must not block on its disk.
-fn threaded_engine(folder: &Path, payload: Vec<u8>) -> Turn {
-    let (engine, mut written) = (Arc::new(new_engine(folder)), 0);
+fn threaded_engine(directory: &Path, payload: Vec<u8>) -> Turn {
+    let (engine, mut written) = (Arc::new(new_engine(directory)), 0);
     let ((submit, submitted), (report, reports), shared) = (channel(), channel(), Arc::clone(&engine));
     thread::spawn(move || {
         let mut batch = LogBatch::default();
@@ -108,11 +108,11 @@ fn threaded_engine(folder: &Path, payload: Vec<u8>) -> Turn {
     })
 }
 
-fn new_log(folder: &Path) -> (SegmentedLog<StdFs>, Receiver<LogEvent>) {
+fn new_log(directory: &Path) -> (SegmentedLog<StdFs>, Receiver<LogEvent>) {
     let (options, (sender, events)) = (LogOptions::default(), channel());
     let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
-    create(folder, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a new folder");
-    let (log, _) = open(folder, StdFs, &options, EntryId::ZERO, sink).expect("just created");
+    create(directory, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a new folder");
+    let (log, _) = open(directory, StdFs, &options, EntryId::ZERO, sink).expect("just created");
     (log, events)
 }
 
@@ -134,8 +134,8 @@ fn durable(events: &Receiver<LogEvent>) -> u64 {
 }
 
 /// Benchmarks raft-log without a background thread: the calling thread does all I/O, as with raft-engine.
-fn stepped(folder: &Path, payload: Vec<u8>) -> Turn {
-    let ((mut log, events), mut written) = (new_log(folder), 0);
+fn stepped(directory: &Path, payload: Vec<u8>) -> Turn {
+    let ((mut log, events), mut written) = (new_log(directory), 0);
     Box::new(move |end| {
         while Instant::now() < end {
             submit(&mut log, written + 1, &payload);
@@ -147,8 +147,8 @@ fn stepped(folder: &Path, payload: Vec<u8>) -> Turn {
     })
 }
 
-fn threaded(folder: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
-    let (log, events) = new_log(folder);
+fn threaded(directory: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
+    let (log, events) = new_log(directory);
     let (mut log, mut submitted, mut written) = (LogThread::spawn(log).expect("a thread"), 0, 0);
     Box::new(move |end| {
         loop {
@@ -193,15 +193,15 @@ fn median(mut values: [f64; ROUNDS]) -> f64 {
 
 fn compare(in_flight: u64, bytes: usize) {
     let dir = tempfile::tempdir().expect("a folder for temporary files");
-    let folder = |name| dir.path().join(name);
+    let directory = |name| dir.path().join(name);
     let payload = || (0..bytes).map(|at| (at * 7919 % 251) as u8).collect();
     let mut logs = vec![
-        Contender::new("raft-engine", engine(&folder("engine"), payload(), in_flight)),
-        Contender::new("LogThread", threaded(&folder("threaded"), payload(), in_flight)),
+        Contender::new("raft-engine", engine(&directory("engine"), payload(), in_flight)),
+        Contender::new("LogThread", threaded(&directory("threaded"), payload(), in_flight)),
     ];
     if in_flight == 1 {
-        logs.push(Contender::new("SegmentedLog", stepped(&folder("stepped"), payload())));
-        logs.push(Contender::new("raft-engine on a thread", threaded_engine(&folder("behind"), payload())));
+        logs.push(Contender::new("SegmentedLog", stepped(&directory("stepped"), payload())));
+        logs.push(Contender::new("raft-engine on a thread", threaded_engine(&directory("behind"), payload())));
     }
     for log in &mut logs {
         (0..WARM_UP).for_each(|_| _ = log.run());

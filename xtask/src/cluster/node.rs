@@ -128,7 +128,7 @@ impl Node {
     ///
     /// # Errors
     /// The folder cannot be removed.
-    pub(crate) fn remove_folder(&self) -> Result<()> {
+    pub(crate) fn remove_directory(&self) -> Result<()> {
         match fs::remove_dir_all(&self.dir) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(error).with_context(|| format!("cannot remove {}", self.dir.display()))

@@ -21,7 +21,7 @@ fn a_command_is_shown_as_it_is_typed_in_a_shell() {
 }
 
 #[test]
-fn a_path_inside_the_current_folder_is_shown_relative_to_it() {
+fn a_path_inside_the_current_directory_is_shown_relative_to_it() {
     let here = std::env::current_dir().unwrap();
     assert_eq!(shown(&here.join("a/b")), "a/b");
     assert_eq!(shown(Path::new("/a/b")), "/a/b");

@@ -40,17 +40,17 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let metadata = workspace::metadata(args.root.as_deref().unwrap_or_else(|| workspace::root()))?;
-    let folder = metadata.workspace_root.join("xtask/api");
+    let directory = metadata.workspace_root.join("xtask/api");
     let libraries = rustdoc::read(&metadata)?;
     // A crate that has only a listing is gone. A crate without a listing is new.
-    let mut names = listed_crates(&folder)?;
+    let mut names = listed_crates(&directory)?;
     names.extend(libraries.iter().map(|library| library.package.name.clone()));
     let mut breaks = 0;
     let mut listings = Vec::new();
     for name in &names {
         let library = libraries.iter().find(|library| library.package.name == *name);
         let facts = library.map(|library| facts::of(library, &libraries)).unwrap_or_default();
-        let listing = Listing::load(folder.join(format!("{name}.txt")))?;
+        let listing = Listing::load(directory.join(format!("{name}.txt")))?;
         for what in listing.breaks(&facts) {
             println!("{name}: {what}");
             breaks += 1;
@@ -62,20 +62,22 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         return Ok(ExitCode::FAILURE);
     }
     if args.record {
-        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
         for (listing, facts) in listings {
             listing.record(&facts)?;
         }
     }
-    eprintln!("api: {} crates have everything that {} lists", names.len(), shown(&folder));
+    eprintln!("api: {} crates have everything that {} lists", names.len(), shown(&directory));
     Ok(ExitCode::SUCCESS)
 }
 
 /// The names of the crates that have a listing.
-fn listed_crates(folder: &Path) -> Result<BTreeSet<String>> {
+fn listed_crates(directory: &Path) -> Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
-    if folder.exists() {
-        for entry in fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))? {
+    if directory.exists() {
+        for entry in
+            fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?
+        {
             names.extend(entry?.file_name().to_string_lossy().strip_suffix(".txt").map(str::to_owned));
         }
     }

@@ -239,8 +239,8 @@ pub(crate) fn run_memory(bin_dir: &Path) -> Result<ExitCode> {
 impl Worker<'_> {
     /// Starts the cluster, runs the client, and stops the cluster.
     fn test(&self, client: &Client, options: &[String], end: Instant) -> Result<Outcome> {
-        if let Some(folder) = client.needs.iter().find(|folder| !self.dir.join(folder).exists()) {
-            return Ok(Outcome::Skipped(format!("missing program: {folder}")));
+        if let Some(directory) = client.needs.iter().find(|directory| !self.dir.join(directory).exists()) {
+            return Ok(Outcome::Skipped(format!("missing program: {directory}")));
         }
         let (port, bin_dir) = ((BASE_PORT + 10 * self.number).to_string(), self.bin_dir.to_string_lossy());
         xtask(self.bin_dir, &self.cluster, &["cluster-up", "--base-port", &port, "--bin-dir", &bin_dir])?;
@@ -286,7 +286,7 @@ impl Worker<'_> {
 
     /// The environment variables that tell a client where to find its programs and the cluster.
     fn variables(&self, client: &Client) -> Result<[(&'static str, OsString); 6]> {
-        let own = client.needs.iter().map(|folder| self.dir.join(folder).join("bin"));
+        let own = client.needs.iter().map(|directory| self.dir.join(directory).join("bin"));
         let own = own.chain([self.bin_dir.to_owned()]);
         let others = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths(own.chain(env::split_paths(&others))).context("PATH")?;

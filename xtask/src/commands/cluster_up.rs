@@ -111,7 +111,7 @@ fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     // The existing cluster never served a client, so its folders contain no acknowledged writes. Remove the
     // folders, because they refer to the old ports.
     for node in &present.nodes {
-        node.remove_folder()?;
+        node.remove_directory()?;
     }
     Ok(asked)
 }

@@ -32,13 +32,15 @@ pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
     let mut failed = Vec::new();
     let mut skips = Skips::default();
     for (package, files) in SUITES {
-        let (program, folder) =
+        let (program, directory) =
             (dir.join(format!("{package}.test")), sources.package("storage").join(package));
-        command::run(sources.go().current_dir(&folder).args(["test", "-c", "-vet=off", "-o"]).arg(&program))?;
-        let names = tests_in(&folder, files)?;
+        command::run(
+            sources.go().current_dir(&directory).args(["test", "-c", "-vet=off", "-o"]).arg(&program),
+        )?;
+        let names = tests_in(&directory, files)?;
         let outcomes = parallel::map(&names, parallel::cores(), |_, name| {
             let mut test = Command::new(&program);
-            test.current_dir(&folder).env("KVD", bin_dir.join("kvd"));
+            test.current_dir(&directory).env("KVD", bin_dir.join("kvd"));
             run_test(test, name, &dir.join(format!("{package}-{name}.log")))
         });
         let outcomes = outcomes.into_iter().collect::<Result<Vec<_>>>()?;
@@ -93,8 +95,8 @@ impl Sources {
     /// The compiler, which uses only these sources.
     fn go(&self) -> Command {
         let mut go = Command::new(self.0.join("go/bin/go"));
-        let folders = [("GOROOT", "go"), ("GOPATH", "usr/share/gocode"), ("GOCACHE", "go-cache")];
-        go.envs(folders.map(|(name, folder)| (name, self.0.join(folder))));
+        let directories = [("GOROOT", "go"), ("GOPATH", "usr/share/gocode"), ("GOCACHE", "go-cache")];
+        go.envs(directories.map(|(name, directory)| (name, self.0.join(directory))));
         go.envs([("GO111MODULE", "off"), ("CGO_ENABLED", "0"), ("GOPROXY", "off"), ("GOTOOLCHAIN", "local")]);
         go
     }
@@ -105,21 +107,21 @@ fn read(file: &Path) -> Result<String> {
 }
 
 /// Returns the files of a folder whose paths have this end.
-fn files_in(folder: &Path, end: &str) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
+fn files_in(directory: &Path, end: &str) -> Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?;
     let paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     Ok(paths.into_iter().filter(|path| path.to_string_lossy().ends_with(end)).collect())
 }
 
-fn tests_in(folder: &Path, files: &str) -> Result<Vec<String>> {
+fn tests_in(directory: &Path, files: &str) -> Result<Vec<String>> {
     let mut names = Vec::new();
-    for file in files_in(folder, files)? {
+    for file in files_in(directory, files)? {
         names.extend(read(&file)?.lines().filter_map(test_name).map(str::to_owned));
     }
     ensure!(
         !names.is_empty(),
         "{} has no tests in *{files}: adapt this command to its layout",
-        folder.display()
+        directory.display()
     );
     names.sort();
     Ok(names)

@@ -10,7 +10,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::scratch::{KillOnDrop, TemporaryFolder, free_addresses};
+use crate::scratch::{KillOnDrop, TemporaryDirectory, free_addresses};
 use crate::{command, workspace};
 
 /// The crates that have a program.
@@ -22,23 +22,23 @@ pub(crate) fn run() -> Result<ExitCode> {
     let metadata = workspace::metadata(workspace::root())?;
     let names = metadata.packages.iter().map(|package| package.name.as_str());
     let names: Vec<_> = names.filter(|name| *name != "xtask").collect();
-    let folder = Folder::new(&metadata.target_directory.join("crate-files"))?;
-    command::run(&mut folder.cargo(["package", "--workspace", "--exclude", "xtask", "--allow-dirty"]))?;
-    folder.unpack(&names)?;
+    let directory = Directory::new(&metadata.target_directory.join("crate-files"))?;
+    command::run(&mut directory.cargo(["package", "--workspace", "--exclude", "xtask", "--allow-dirty"]))?;
+    directory.unpack(&names)?;
     for name in PROGRAMS {
-        folder.install(name, &names)?;
+        directory.install(name, &names)?;
     }
-    put_and_get(&folder.0)?;
+    put_and_get(&directory.0)?;
     println!("packages: {} crates are verified; kvd and kvctl from them serve a put and a get", names.len());
     Ok(ExitCode::SUCCESS)
 }
 
 /// A folder in the temporary folder, so that no setting of this repository applies. Dropping it removes the folder.
-struct Folder(TemporaryFolder);
+struct Directory(TemporaryDirectory);
 
-impl Folder {
+impl Directory {
     fn new(target: &Path) -> Result<Self> {
-        let new = Self(TemporaryFolder::new("packages", ".cargo")?);
+        let new = Self(TemporaryDirectory::new("packages", ".cargo")?);
         fs::create_dir_all(target).with_context(|| format!("cannot create {}", target.display()))?;
         // Cargo verifies through a registry in the target folder, and caches its packages by path and version. The
         // link gives that registry a new path in each run, and keeps the builds of the other dependencies.

@@ -43,11 +43,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     let seed = args.seed.map_or_else(fresh_seed, NonZeroU32::get);
     println!("seed {seed}");
-    let folder = workspace::target()?.join("fuzz");
-    let (programs, mut code) = (build(&folder)?, ExitCode::SUCCESS);
+    let directory = workspace::target()?.join("fuzz");
+    let (programs, mut code) = (build(&directory)?, ExitCode::SUCCESS);
     for target in TARGETS {
         let is_selected = args.targets.is_empty() || args.targets.iter().any(|name| name == target);
-        if is_selected && !fuzz(&programs.join(target), &folder.join(target), args.seconds, seed)? {
+        if is_selected && !fuzz(&programs.join(target), &directory.join(target), args.seconds, seed)? {
             code = ExitCode::FAILURE;
         }
     }
@@ -60,9 +60,9 @@ pub(crate) fn fresh_seed() -> u32 {
 }
 
 /// Returns the folder of the programs.
-fn build(folder: &Path) -> Result<PathBuf> {
-    let tool = folder.join(format!("cargo-fuzz-{CARGO_FUZZ_VERSION}"));
-    let (cargo_fuzz, built) = (tool.join("bin/cargo-fuzz"), folder.join("build"));
+fn build(directory: &Path) -> Result<PathBuf> {
+    let tool = directory.join(format!("cargo-fuzz-{CARGO_FUZZ_VERSION}"));
+    let (cargo_fuzz, built) = (tool.join("bin/cargo-fuzz"), directory.join("build"));
     if !cargo_fuzz.exists() {
         let install = ["install", "cargo-fuzz", "--locked", "--debug", "--version", CARGO_FUZZ_VERSION];
         command::run(workspace::cargo(install).arg("--root").arg(&tool))?;
@@ -80,14 +80,14 @@ fn build(folder: &Path) -> Result<PathBuf> {
 }
 
 /// Runs one target, and prints its result. Returns `false` after a finding.
-fn fuzz(program: &Path, folder: &Path, seconds: NonZeroU32, seed: u32) -> Result<bool> {
-    let (corpus, log) = (folder.join("corpus"), folder.join("log"));
+fn fuzz(program: &Path, directory: &Path, seconds: NonZeroU32, seed: u32) -> Result<bool> {
+    let (corpus, log) = (directory.join("corpus"), directory.join("log"));
     fs::create_dir_all(&corpus).with_context(|| format!("cannot create {}", corpus.display()))?;
     let mut fuzzer = Command::new(program);
     fuzzer.env("FUZZ_CORPUS", &corpus).arg(&corpus).args(LIMITS);
     // By default, the inputs grow too slowly for a run of a few minutes.
     fuzzer.arg("-len_control=10").args([format!("-max_total_time={seconds}"), format!("-seed={seed}")]);
-    fuzzer.arg(format!("-artifact_prefix={}/", folder.display()));
+    fuzzer.arg(format!("-artifact_prefix={}/", directory.display()));
     fuzzer.stderr(fs::File::create(&log).with_context(|| format!("cannot create {}", log.display()))?);
     command::echo(&fuzzer);
     let status = fuzzer.status().with_context(|| format!("cannot start {}", program.display()))?;

@@ -16,7 +16,7 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 
 use super::upgrade::last_release;
-use crate::scratch::{KillOnDrop, TemporaryFolder, free_addresses};
+use crate::scratch::{KillOnDrop, TemporaryDirectory, free_addresses};
 use crate::{command, workspace};
 
 const MAX_LINES: usize = 50;
@@ -75,13 +75,13 @@ fn blocks<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
 
 /// A crate in the temporary folder, so that no setting of this repository applies. Dropping it removes the folder.
 struct Crate {
-    dir: TemporaryFolder,
+    dir: TemporaryDirectory,
     target: PathBuf,
 }
 
 impl Crate {
     fn new(name: &str, dependencies: &str) -> Result<Self> {
-        let dir = TemporaryFolder::new(&format!("library-{name}"), "src")?;
+        let dir = TemporaryDirectory::new(&format!("library-{name}"), "src")?;
         let new = Self { dir, target: workspace::target()?.join("library") };
         let package = format!("[package]\nname = \"{name}\"\nversion = \"0.1.0\"\nedition = \"2024\"\n");
         fs::write(new.dir.join("Cargo.toml"), format!("{package}\n{dependencies}"))?;

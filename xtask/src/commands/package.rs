@@ -31,20 +31,20 @@ pub(crate) fn is_possible() -> bool {
 
 /// Builds a package from the kvd and kvctl in the folder `programs`, and returns its path.
 pub(crate) fn for_users(programs: &Path) -> Result<PathBuf> {
-    let folder = workspace::target()?.join("release/package");
-    notices::write(&fill(programs, &folder)?.join("usr"))?;
-    pack(&folder, "xz")
+    let directory = workspace::target()?.join("release/package");
+    notices::write(&fill(programs, &directory)?.join("usr"))?;
+    pack(&directory, "xz")
 }
 
 /// Like [`for_users`], without the slow steps.
 pub(crate) fn for_tests(programs: &Path) -> Result<PathBuf> {
-    let folder = programs.join("package");
-    fill(programs, &folder)?;
-    pack(&folder, "none")
+    let directory = programs.join("package");
+    fill(programs, &directory)?;
+    pack(&directory, "none")
 }
 
-fn fill(programs: &Path, folder: &Path) -> Result<PathBuf> {
-    let tree = folder.join("tree");
+fn fill(programs: &Path, directory: &Path) -> Result<PathBuf> {
+    let tree = directory.join("tree");
     installation::fresh(&tree)?;
     installation::install(programs, &tree.join("usr"))?;
     for (from, to) in FILES {
@@ -54,9 +54,9 @@ fn fill(programs: &Path, folder: &Path) -> Result<PathBuf> {
 }
 
 /// `compression` is a value for `dpkg-deb -Z`.
-fn pack(folder: &Path, compression: &str) -> Result<PathBuf> {
-    let tree = folder.join("tree");
-    let package = folder.join(describe(&tree)?);
+fn pack(directory: &Path, compression: &str) -> Result<PathBuf> {
+    let tree = directory.join("tree");
+    let package = directory.join(describe(&tree)?);
     installation::set_modes(&tree)?;
     let options = ["--root-owner-group", "-Z", compression, "--build"];
     command::run(Command::new("dpkg-deb").args(options).args([&tree, &package]))?;

@@ -61,8 +61,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         );
     }
     // The folder gets its name when it is complete.
-    let folder = workspace::target()?.join("release-files");
-    let unfinished = folder.with_extension("part");
+    let directory = workspace::target()?.join("release-files");
+    let unfinished = directory.with_extension("part");
     installation::fresh(&unfinished)?;
     let programs = build::static_programs()?;
     let tree = archive(&programs, &unfinished)?;
@@ -82,16 +82,16 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     names.sort();
     let sums = command::output(Command::new("sha256sum").args(names).current_dir(&unfinished))?;
     fs::write(unfinished.join(format!("SHA256SUMS-{ARCH}")), format!("{sums}\n"))?;
-    installation::fresh(&folder)?;
-    fs::rename(&unfinished, &folder)?;
-    println!("{sums}\n{}", command::shown(&folder));
+    installation::fresh(&directory)?;
+    fs::rename(&unfinished, &directory)?;
+    println!("{sums}\n{}", command::shown(&directory));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the archive into `folder`, and returns its contents beside it.
-fn archive(programs: &Path, folder: &Path) -> Result<PathBuf> {
+/// Writes the archive into `directory`, and returns its contents beside it.
+fn archive(programs: &Path, directory: &Path) -> Result<PathBuf> {
     let name = format!("kvd-{VERSION}-linux-{ARCH}");
-    let tree = folder.join(&name);
+    let tree = directory.join(&name);
     installation::install(programs, &tree)?;
     notices::write(&tree)?;
     for file in DEPLOY {
@@ -103,18 +103,18 @@ fn archive(programs: &Path, folder: &Path) -> Result<PathBuf> {
     installation::set_modes(&tree)?;
     let mut tar = Command::new("tar");
     tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--file"]);
-    command::run(tar.arg(format!("{name}.tar.gz")).arg(&name).current_dir(folder))?;
+    command::run(tar.arg(format!("{name}.tar.gz")).arg(&name).current_dir(directory))?;
     Ok(tree)
 }
 
-/// Builds an image from the contents of the archive, and saves it in `folder`.
-fn image(args: &Args, tree: &Path, (target, name): (&str, &str), folder: &Path) -> Result<()> {
+/// Builds an image from the contents of the archive, and saves it in `directory`.
+fn image(args: &Args, tree: &Path, (target, name): (&str, &str), directory: &Path) -> Result<()> {
     let tag = format!("{}{name}:{VERSION}", args.image_prefix);
     let mut build = Command::new("docker");
     build.args(["build", "--force-rm", "--file", "deploy/Dockerfile", "--target", target, "--tag", &tag]);
     build.args(args.build_args.iter().flat_map(|argument| ["--build-arg", argument]));
     command::run(build.arg(".").current_dir(tree))?;
-    let file = folder.join(format!("{name}-image-{VERSION}-{ARCH}.tar"));
+    let file = directory.join(format!("{name}-image-{VERSION}-{ARCH}.tar"));
     command::run(Command::new("docker").args(["save", &tag, "--output"]).arg(&file))?;
     command::run(Command::new("gzip").arg("--no-name").arg(&file))?;
     installation::set_modes(&file.with_added_extension("gz"))

@@ -19,7 +19,7 @@ use self::runner::{Outcome, Runner, Test};
 use self::suite::SuiteArgs;
 use crate::build::TestBuild;
 use crate::commands::{package, sim};
-use crate::scratch::TemporaryFolder;
+use crate::scratch::TemporaryDirectory;
 use crate::{command, help, parallel, workspace};
 
 /// Most tests wait for disks, sockets and timeouts, so this many more tests run than there are cores. All tests share
@@ -100,7 +100,7 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     let variables = build_programs(args, &bin_dir)?;
     let built = Instant::now();
 
-    let scratch = TemporaryFolder::new("test", "")?;
+    let scratch = TemporaryDirectory::new("test", "")?;
     let programs = scratch.join("programs");
     fs::write(&programs, "").with_context(|| format!("cannot write {}", programs.display()))?;
     cargo.args(&args.arguments).env("TEST_PROGRAMS", &programs);

@@ -62,7 +62,8 @@ pub(crate) fn run(from: Release, new: &Path) -> Result<ExitCode> {
     trial::test(&dir, from, programs, Flags::Kvd).with_context(|| failed("trial under kvd run"))?;
     if from.has_flags_of_etcd() {
         trial::test(&dir, from, programs, Flags::Etcd).with_context(|| failed("trial under kvd etcd"))?;
-        trial::test_new_folders(&dir, from, programs).with_context(|| failed("new folders of kvd etcd"))?;
+        trial::test_new_directories(&dir, from, programs)
+            .with_context(|| failed("new folders of kvd etcd"))?;
     }
     println!("the upgrade from {0}, and the return to {0} from a trial, passed", from.commit());
     Ok(ExitCode::SUCCESS)

@@ -50,16 +50,16 @@ impl Copy {
         Self::of(&SERVICE, "seeded-service", "test", &["--lib", "--no-run"])
     }
 
-    fn of(crates: &[&'static str], folder: &str, subcommand: &str, targets: &[&str]) -> Result<Self> {
+    fn of(crates: &[&'static str], directory: &str, subcommand: &str, targets: &[&str]) -> Result<Self> {
         let (bugs, target) = (read_catalogues(crates)?, workspace::target()?);
-        let folder = target.join(folder);
-        copy_workspace(crates, &bugs, &folder)?;
+        let directory = target.join(directory);
+        copy_workspace(crates, &bugs, &directory)?;
         let mut build = build::TestBuild::Optimised.cargo(subcommand);
         build.args(targets).arg("--message-format=json-render-diagnostics");
-        build.arg("--manifest-path").arg(folder.join("Cargo.toml")).env("CARGO_TARGET_DIR", &target);
+        build.arg("--manifest-path").arg(directory.join("Cargo.toml")).env("CARGO_TARGET_DIR", &target);
         command::echo(&build);
         let built = build.stderr(Stdio::inherit()).output().context("cannot start cargo")?;
-        ensure!(built.status.success(), "cannot build {}: see the errors above", folder.display());
+        ensure!(built.status.success(), "cannot build {}: see the errors above", directory.display());
         // The next build of the originals replaces the examples in the target folder.
         for message in
             serde_json::Deserializer::from_slice(&built.stdout).into_iter::<serde_json::Value>().flatten()
@@ -68,10 +68,10 @@ impl Copy {
                 (message["target"]["name"].as_str(), message["executable"].as_str())
                 && message["package_id"].to_string().contains(VERSION_SUFFIX)
             {
-                fs::copy(program, folder.join(name)).with_context(|| format!("cannot copy {program}"))?;
+                fs::copy(program, directory.join(name)).with_context(|| format!("cannot copy {program}"))?;
             }
         }
-        Ok(Self { bugs, programs: folder })
+        Ok(Self { bugs, programs: directory })
     }
 
     /// The command that simulates `seeds` with a bug. It prints `RULE after COUNT seeds` if a check fails.
@@ -113,30 +113,30 @@ impl Copy {
 
 /// Creates a workspace in which `crates` contain the bugs. The other crates are links to the originals, so the
 /// features stay the same, and cargo reuses the test build of all dependencies.
-fn copy_workspace(crates: &[&str], bugs: &[Planted], folder: &Path) -> Result<()> {
+fn copy_workspace(crates: &[&str], bugs: &[Planted], directory: &Path) -> Result<()> {
     let root = workspace::root();
     let mut links = vec!["README.md".to_owned(), "docs".to_owned()];
     for name in workspace::metadata(root)?.packages.into_iter().map(|package| package.name) {
         if crates.contains(&name.as_str()) {
             // An earlier copy can have a link here, through which the bugs would reach the original.
-            if folder.join(&name).is_symlink() {
-                fs::remove_file(folder.join(&name))
-                    .with_context(|| format!("cannot unlink {name} in {}", folder.display()))?;
+            if directory.join(&name).is_symlink() {
+                fs::remove_file(directory.join(&name))
+                    .with_context(|| format!("cannot unlink {name} in {}", directory.display()))?;
             }
-            copy_crate(&name, &root.join(&name), &folder.join(&name), &edits_by_file(&name, bugs))?;
-            write(&folder.join(&name).join("src/seeded.rs"), &chooser(bugs))?;
+            copy_crate(&name, &root.join(&name), &directory.join(&name), &edits_by_file(&name, bugs))?;
+            write(&directory.join(&name).join("src/seeded.rs"), &chooser(bugs))?;
             links.push(format!("{name}/tests"));
         } else {
             links.push(name);
         }
     }
-    for name in links.iter().filter(|name| !folder.join(name).exists()) {
-        symlink(root.join(name), folder.join(name))
-            .with_context(|| format!("cannot link {name} in {}", folder.display()))?;
+    for name in links.iter().filter(|name| !directory.join(name).exists()) {
+        symlink(root.join(name), directory.join(name))
+            .with_context(|| format!("cannot link {name} in {}", directory.display()))?;
     }
     ["Cargo.toml", "Cargo.lock"]
         .into_iter()
-        .try_for_each(|name| write(&folder.join(name), &read(&root.join(name))?))
+        .try_for_each(|name| write(&directory.join(name), &read(&root.join(name))?))
 }
 
 fn read_catalogues(crates: &[&'static str]) -> Result<Vec<Planted>> {
@@ -186,17 +186,17 @@ fn copy_crate(
     to: &Path,
     edits: &BTreeMap<PathBuf, Vec<(usize, &Edit)>>,
 ) -> Result<()> {
-    let mut folders = vec![PathBuf::new()];
-    while let Some(folder) = folders.pop() {
-        let path = from.join(&folder);
+    let mut directories = vec![PathBuf::new()];
+    while let Some(directory) = directories.pop() {
+        let path = from.join(&directory);
         for entry in fs::read_dir(&path).with_context(|| format!("cannot read {}", path.display()))? {
             let entry = entry.with_context(|| format!("cannot read {}", path.display()))?;
-            let inside = folder.join(entry.file_name());
+            let inside = directory.join(entry.file_name());
             if inside == Path::new("tests") {
                 continue;
             }
             if entry.path().is_dir() {
-                folders.push(inside);
+                directories.push(inside);
                 continue;
             }
             let mut text = read(&entry.path())?;

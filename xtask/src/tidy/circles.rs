@@ -18,8 +18,8 @@ type Imports<'a> = BTreeMap<(Module, Module), (&'a str, usize)>;
 /// There are no circular imports in any library or program.
 pub(crate) fn import_circles(tree: &Tree) -> Vec<Finding> {
     let roots = tree.rust().filter_map(|(file, _)| {
-        let (folder, name) = file.path.rsplit_once('/')?;
-        matches!(name, "lib.rs" | "main.rs").then(|| format!("{folder}/"))
+        let (directory, name) = file.path.rsplit_once('/')?;
+        matches!(name, "lib.rs" | "main.rs").then(|| format!("{directory}/"))
     });
     roots.collect::<BTreeSet<_>>().iter().flat_map(|root| circles(tree, root)).collect()
 }
@@ -30,9 +30,9 @@ fn circles(tree: &Tree, root: &str) -> Vec<Finding> {
         tree.rust().filter_map(|(file, _)| Some(module(inside(root, &file.path)?))).collect();
     let imports = sibling_imports(tree, root, &modules);
     // A cycle is forbidden if it contains two folders, or two top-level modules.
-    let is_folder =
+    let is_directory =
         |module: &Module| modules.iter().any(|other| other.len() > module.len() && other.starts_with(module));
-    let counts = |module: &Module| is_folder(module) || module.len() == 1;
+    let counts = |module: &Module| is_directory(module) || module.len() == 1;
     let counted: BTreeSet<&Module> =
         imports.keys().map(|(from, _)| from).filter(|from| counts(from)).collect();
     let mut findings = Vec::new();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{Finding, Tree};
 
 const DOCUMENTS: [&str; 3] = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"];
-const ADR_FOLDER: &str = "docs/adr/";
+const ADR_DIRECTORY: &str = "docs/adr/";
 const ADR_INDEX: &str = "docs/adr/README.md";
 
 /// CHANGELOG.md has a section for unreleased changes.
@@ -28,7 +28,7 @@ pub(crate) fn changelog(tree: &Tree) -> Vec<Finding> {
 /// The decision records follow one naming scheme, and the index lists them.
 pub(crate) fn adr(tree: &Tree) -> Vec<Finding> {
     let records = tree.files.iter().filter_map(|file| {
-        file.path.strip_prefix(ADR_FOLDER).filter(|name| *name != "README.md").map(|name| (file, name))
+        file.path.strip_prefix(ADR_DIRECTORY).filter(|name| *name != "README.md").map(|name| (file, name))
     });
     let Some(index) = tree.file(ADR_INDEX) else {
         return vec![Finding::new(ADR_INDEX, 1, "is missing; list the decision records there")];

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_relative_to_the_folder_of_the_document() {
+    fn paths_are_relative_to_the_directory_of_the_document() {
         for (from, path, expected) in [
             ("README.md", "docs/adr", "docs/adr"),
             ("docs/a.md", "../raft-core/", "raft-core"),

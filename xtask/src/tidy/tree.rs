@@ -50,16 +50,16 @@ pub(crate) struct Code {
 }
 
 /// Folders that contain no sources.
-const SKIPPED_FOLDERS: [&str; 2] = [".git", ".kv"];
+const SKIPPED_DIRECTORIES: [&str; 2] = [".git", ".kv"];
 const SUFFIXES: [&str; 9] = ["rs", "py", "toml", "md", "lock", "sh", "json", "txt", "yaml"];
 const SCRIPTS: [&str; 5] = [".ci/deny", ".ci/docker", ".ci/install", ".ci/run", ".ci/skips"];
 
 /// Whether a folder contains no sources. Cargo's `target` is beside a manifest; elsewhere, a module can have that name.
-fn is_skipped(folder: &Path) -> bool {
-    if folder.ends_with("target") {
-        return folder.with_file_name("Cargo.toml").exists();
+fn is_skipped(directory: &Path) -> bool {
+    if directory.ends_with("target") {
+        return directory.with_file_name("Cargo.toml").exists();
     }
-    SKIPPED_FOLDERS.iter().any(|name| folder.ends_with(name))
+    SKIPPED_DIRECTORIES.iter().any(|name| directory.ends_with(name))
 }
 
 impl Tree {
@@ -106,10 +106,11 @@ impl Tree {
         path.strip_prefix(&self.root).unwrap_or(path).display().to_string()
     }
 
-    fn walk(&mut self, folder: &Path) -> Result<()> {
-        let entries = fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
+    fn walk(&mut self, directory: &Path) -> Result<()> {
+        let entries =
+            fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?;
         for entry in entries {
-            let entry = entry.with_context(|| format!("cannot read {}", folder.display()))?;
+            let entry = entry.with_context(|| format!("cannot read {}", directory.display()))?;
             let kind =
                 entry.file_type().with_context(|| format!("cannot read {}", entry.path().display()))?;
             if kind.is_dir() && !is_skipped(&entry.path()) {
@@ -163,17 +164,18 @@ impl SourceFile {
     }
 
     fn is_named_as_test(&self) -> bool {
-        let mut folders: Vec<_> = self.path.split('/').collect();
-        let name = folders.pop();
-        name == Some("tests.rs") || folders.iter().any(|folder| ["tests", "benches"].contains(folder))
+        let mut directories: Vec<_> = self.path.split('/').collect();
+        let name = directories.pop();
+        name == Some("tests.rs")
+            || directories.iter().any(|directory| ["tests", "benches"].contains(directory))
     }
 
     /// The possible file paths, without `.rs`, of the modules `names` that this file declares.
     fn module_paths(&self, names: &[String]) -> Vec<String> {
-        let (folder, file) = self.path.rsplit_once('/').unwrap_or(("", &self.path));
+        let (directory, file) = self.path.rsplit_once('/').unwrap_or(("", &self.path));
         let stem = file.trim_end_matches(".rs");
-        let own = format!("{folder}/{stem}");
-        names.iter().flat_map(|name| [format!("{folder}/{name}"), format!("{own}/{name}")]).collect()
+        let own = format!("{directory}/{stem}");
+        names.iter().flat_map(|name| [format!("{directory}/{name}"), format!("{own}/{name}")]).collect()
     }
 }
 

@@ -12,7 +12,7 @@ use crate::xtask::{Outcome, xtask};
 
 /// A cluster folder with its programs. Dropping it stops the cluster and removes the folder.
 struct TestCluster {
-    folder: TempDir,
+    directory: TempDir,
     base_port: u16,
 }
 
@@ -23,7 +23,7 @@ impl TestCluster {
         // assigns.
         static NEXT_PORT: AtomicU16 = AtomicU16::new(62_000);
         let cluster = Self {
-            folder: tempfile::tempdir().unwrap(),
+            directory: tempfile::tempdir().unwrap(),
             base_port: NEXT_PORT.fetch_add(10, Ordering::Relaxed),
         };
         fs::create_dir(cluster.path("bin")).unwrap();
@@ -37,7 +37,7 @@ impl TestCluster {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn run(&self, arguments: &[&str]) -> Outcome {

@@ -337,13 +337,13 @@ const VIOLATIONS: &[Violation] = &[
 
 /// Runs tidy over a workspace with these files.
 fn tidy(files: &Files) -> Outcome {
-    let folder: TempDir = tempfile::tempdir().unwrap();
+    let directory: TempDir = tempfile::tempdir().unwrap();
     for (path, text) in files {
-        let path = folder.path().join(path);
+        let path = directory.path().join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     }
-    xtask(["tidy", "--root", folder.path().to_str().unwrap()])
+    xtask(["tidy", "--root", directory.path().to_str().unwrap()])
 }
 
 #[test]
@@ -367,7 +367,7 @@ fn only_its_own_rule_reports_each_violation_at_the_right_position() {
 }
 
 #[test]
-fn a_folder_named_target_is_skipped_only_beside_a_manifest() {
+fn a_directory_named_target_is_skipped_only_beside_a_manifest() {
     let too_long = format!("//! A file.\n{}", "fn long() {}\n".repeat(600));
     let mut files = clean();
     append(&mut files, "target/generated.rs", &too_long);

@@ -25,7 +25,7 @@ impl NewFile {
             return Err(io::Error::other("the path exists, but is not a regular file; choose another path"));
         }
         let mode = Permissions::from_mode(FILE_MODE);
-        let file = tempfile::Builder::new().permissions(mode).tempfile_in(folder(path))?;
+        let file = tempfile::Builder::new().permissions(mode).tempfile_in(directory(path))?;
         Ok(Self { out: BufWriter::new(file), path: path.to_owned() })
     }
 
@@ -35,7 +35,7 @@ impl NewFile {
         file.as_file().sync_all()?;
         file.persist(&self.path)?;
         // An fsync of the folder makes the rename durable.
-        File::open(folder(&self.path))?.sync_all()
+        File::open(directory(&self.path))?.sync_all()
     }
 }
 
@@ -49,9 +49,9 @@ impl Write for NewFile {
     }
 }
 
-fn folder(path: &Path) -> &Path {
+fn directory(path: &Path) -> &Path {
     match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
+        Some(directory) if !directory.as_os_str().is_empty() => directory,
         _ => Path::new("."),
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raft_core::block::EntryKind;
 
 use super::entries::{self, Fingerprints};
-use super::names::{DIVERGED, Folder, Object, Parent};
+use super::names::{DIVERGED, Directory, Object, Parent};
 use super::target::Target;
 use crate::store::journal::Moment;
 use crate::store::wall_clock::TOLERANCE_MS;
@@ -16,7 +16,7 @@ use crate::store::wall_clock::TOLERANCE_MS;
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     /// By their paths. Each folder has objects.
-    folders: BTreeMap<String, (Folder, Vec<Arc<Object>>)>,
+    directories: BTreeMap<String, (Directory, Vec<Arc<Object>>)>,
     /// The paths of the folders with the flag [`DIVERGED`].
     pub(super) flagged: BTreeSet<String>,
 }
@@ -26,7 +26,7 @@ pub(super) struct Catalog {
 pub(super) struct Chain {
     /// The path of the last folder.
     pub(super) path: String,
-    pub(super) folder: Folder,
+    pub(super) directory: Directory,
     /// Not empty, and in ascending order of their last indexes.
     pub(super) objects: Vec<Arc<Object>>,
     /// Whether one of its folders has the flag [`DIVERGED`].
@@ -35,52 +35,60 @@ pub(super) struct Chain {
 
 impl Catalog {
     /// Lists the objects below a folder of the target.
-    pub(super) fn list(target: &dyn Target, folder: &str) -> io::Result<Self> {
-        let listed = target.list(folder, "")?;
+    pub(super) fn list(target: &dyn Target, directory: &str) -> io::Result<Self> {
+        let listed = target.list(directory, "")?;
         let flags =
             listed.iter().filter_map(|(key, _)| key.rsplit_once('/')).filter(|(_, name)| *name == DIVERGED);
-        let flagged = flags.map(|(folder, _)| folder.to_owned()).collect();
+        let flagged = flags.map(|(directory, _)| directory.to_owned()).collect();
         Ok(Self { flagged, ..Self::of(listed.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes))) })
     }
 
     pub(super) fn of(objects: impl Iterator<Item = Object>) -> Self {
-        let mut folders = BTreeMap::<_, (_, Vec<_>)>::new();
+        let mut directories = BTreeMap::<_, (_, Vec<_>)>::new();
         for object in objects {
-            let path = object.folder();
-            let folder = folders.entry(path.to_owned()).or_insert_with(|| (Folder::parse(path), Vec::new()));
-            folder.1.push(Arc::new(object));
+            let path = object.directory();
+            let directory =
+                directories.entry(path.to_owned()).or_insert_with(|| (Directory::parse(path), Vec::new()));
+            directory.1.push(Arc::new(object));
         }
-        Self { folders, flagged: BTreeSet::new() }
+        Self { directories, flagged: BTreeSet::new() }
     }
 
     pub(super) fn objects(&self) -> impl Iterator<Item = &Arc<Object>> {
-        self.folders.values().flat_map(|(_, objects)| objects)
+        self.directories.values().flat_map(|(_, objects)| objects)
     }
 
     /// The folders of a cluster, in the order of their creation.
-    pub(super) fn folders<'a>(&'a self, cluster: &'a str) -> impl DoubleEndedIterator<Item = &'a Folder> {
-        self.folders.values().map(|(folder, _)| folder).filter(move |folder| folder.cluster == cluster)
+    pub(super) fn directories<'a>(
+        &'a self,
+        cluster: &'a str,
+    ) -> impl DoubleEndedIterator<Item = &'a Directory> {
+        self.directories
+            .values()
+            .map(|(directory, _)| directory)
+            .filter(move |directory| directory.cluster == cluster)
     }
 
     /// The chain that ends with this folder.
     pub(super) fn chain(&self, path: &str) -> Option<Chain> {
-        let (last, objects) = self.folders.get(path)?;
+        let (last, objects) = self.directories.get(path)?;
         let mut chain = Chain {
             path: path.to_owned(),
-            folder: last.clone(),
+            directory: last.clone(),
             objects: objects.clone(),
             is_flagged: self.flagged.contains(path),
         };
         let mut child = last;
         // The bound matters only for names that form a circle.
-        for _ in 0..self.folders.len() {
+        for _ in 0..self.directories.len() {
             let Some(parent) = &child.parent else { break };
-            let is_parent =
-                |(folder, _): &&(Folder, _)| folder.id == parent.id && folder.cluster == last.cluster;
-            let Some((folder, objects)) = self.folders.values().find(is_parent) else { break };
+            let is_parent = |(directory, _): &&(Directory, _)| {
+                directory.id == parent.id && directory.cluster == last.cluster
+            };
+            let Some((directory, objects)) = self.directories.values().find(is_parent) else { break };
             chain.objects.extend(objects.iter().filter(|object| is_inherited(object, parent)).cloned());
-            chain.is_flagged |= self.flagged.contains(objects[0].folder());
-            child = folder;
+            chain.is_flagged |= self.flagged.contains(objects[0].directory());
+            child = directory;
         }
         chain.sort();
         Some(chain)
@@ -90,15 +98,18 @@ impl Catalog {
     /// that has stored its last entries late leaves such a chain, which [`merged`](Self::merged) removes.
     pub(super) fn ends(&self) -> Vec<Chain> {
         let mut children = BTreeMap::<_, Vec<&Parent>>::new();
-        for (folder, _) in self.folders.values() {
-            if let Some(parent) = &folder.parent {
-                children.entry((&folder.cluster, &parent.id)).or_default().push(parent);
+        for (directory, _) in self.directories.values() {
+            if let Some(parent) = &directory.parent {
+                children.entry((&directory.cluster, &parent.id)).or_default().push(parent);
             }
         }
         let mut ends = Vec::new();
-        for (path, (folder, objects)) in &self.folders {
+        for (path, (directory, objects)) in &self.directories {
             let takes_all = |parent: &&Parent| objects.iter().all(|object| is_inherited(object, parent));
-            if !children.get(&(&folder.cluster, &folder.id)).is_some_and(|all| all.iter().any(takes_all)) {
+            if !children
+                .get(&(&directory.cluster, &directory.id))
+                .is_some_and(|all| all.iter().any(takes_all))
+            {
                 ends.extend(self.chain(path));
             }
         }
@@ -232,7 +243,7 @@ impl Chain {
 
     /// Whether `shorter` is the start of this chain.
     pub(super) fn continues(&self, shorter: &Self, target: &dyn Target) -> io::Result<bool> {
-        if self.folder.cluster != shorter.folder.cluster {
+        if self.directory.cluster != shorter.directory.cluster {
             return Ok(false);
         }
         if self.contradicts(shorter.end(), target)? && shorter.ends_with_mark(target)? {

@@ -43,12 +43,12 @@ pub(super) fn without_predecessors(
 
 /// Stores the missing flags, or removes all of them if no chain has diverged. The next review repeats what fails.
 pub(super) fn update_flags(target: &dyn Target, catalog: &Catalog, diverged: &[Chain]) {
-    let flag = |folder: &str| format!("{folder}/{DIVERGED}");
+    let flag = |directory: &str| format!("{directory}/{DIVERGED}");
     for chain in diverged.iter().filter(|chain| !catalog.flagged.contains(&chain.path)) {
         _ = target.create(&flag(&chain.path), 0, &|_| Ok(()));
     }
     if diverged.is_empty() {
-        catalog.flagged.iter().for_each(|folder| _ = target.remove(&[&flag(folder)]));
+        catalog.flagged.iter().for_each(|directory| _ = target.remove(&[&flag(directory)]));
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) fn update_flags(target: &dyn Target, catalog: &Catalog, diverged: &[C
 fn depends_on(own: &Chain, path: &str) -> bool {
     let Some(full) = own.fulls().next_back() else { return true };
     let mut needed = own.entries_between(full.end.index + 1, u64::MAX);
-    full.folder() == path || needed.any(|object| object.folder() == path)
+    full.directory() == path || needed.any(|object| object.directory() == path)
 }
 
 /// Continues the words "the backup to TARGET".

@@ -106,7 +106,7 @@ impl Entries {
 /// Stores a segment. Format 1 has no `dates`. `before_ms` is the time of the object before it.
 pub(super) fn store(
     target: &dyn Target,
-    folder: &str,
+    directory: &str,
     segment: &Segment,
     dates: Option<Dates>,
     before_ms: u64,
@@ -133,7 +133,7 @@ pub(super) fn store(
     };
     let end = Moment { index: segment.last, revision: segment.revision, time_ms };
     let bytes = (head.len() + segment.records.len() + 2 * HASH_BYTES) as u64;
-    let object = Object::new(folder, Kind::Entries { first: segment.first }, end, bytes);
+    let object = Object::new(directory, Kind::Entries { first: segment.first }, end, bytes);
     target.create(&object.key, bytes, &|out| {
         let mut checksum = Xxh3::new();
         for part in [&head[..], &segment.records, &entries.hash.to_le_bytes()] {

@@ -117,13 +117,13 @@ impl Checks {
 pub(super) fn store_checked(
     target: &dyn Target,
     checks: &mut Checks,
-    folder: &str,
+    directory: &str,
     copy: Store,
     time_ms: u64,
-    data_folder: &Path,
+    data_dir: &Path,
 ) -> io::Result<Object> {
     let cluster_time = copy.stats().cluster_time_micros;
-    let object = store(target, folder, copy, time_ms, data_folder)?;
+    let object = store(target, directory, copy, time_ms, data_dir)?;
     // The object can replace a damaged one with the same name.
     checks.newest = None;
     checks.bases.remove(&object.key);
@@ -141,20 +141,20 @@ pub(super) fn length(store: &Store) -> io::Result<u64> {
     Ok(Contents::of(store.clone().without_secret().freeze())?.length())
 }
 
-/// If the target is slow, the rest can wait in `data_folder`.
+/// If the target is slow, the rest can wait in `data_dir`.
 fn store(
     target: &dyn Target,
-    folder: &str,
+    directory: &str,
     store: Store,
     time_ms: u64,
-    data_folder: &Path,
+    data_dir: &Path,
 ) -> io::Result<Object> {
     let copy = store.hold();
     let end = Moment::of(&store, time_ms);
     let contents = Contents::of(store.without_secret().freeze())?;
-    let object = Object::new(folder, Kind::Full, end, contents.length());
+    let object = Object::new(directory, Kind::Full, end, contents.length());
     let (sender, parts) = channel(1);
-    let dir = data_folder.to_owned();
+    let dir = data_dir.to_owned();
     let runtime = Builder::new_current_thread().enable_time().build()?;
     let sending = runtime.spawn_blocking(move || Sending::run(contents, copy, &dir, sender));
     thread::scope(|scope| {

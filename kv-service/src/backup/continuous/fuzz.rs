@@ -55,7 +55,7 @@ fn check(input: &[u8]) -> bool {
     let key = |kind, end| Object::new("c", kind, end, 0).key;
     let target = Memory([(key(Kind::Full, start), full), (key(Kind::Entries { first: 1 }, end), object)]);
     let reader = Reader {
-        location: &Location::Folder("memory".into()),
+        location: &Location::Directory("memory".into()),
         target: &target,
         progress: &|_, _| {},
         allowance: crate::memory::Allowance::new(0),
@@ -100,7 +100,7 @@ fn record(time: u64, block: &Block) -> Vec<u8> {
 struct Memory([(String, Vec<u8>); 2]);
 
 impl Target for Memory {
-    fn list(&self, _folder: &str, _after: &str) -> io::Result<Vec<(String, u64)>> {
+    fn list(&self, _directory: &str, _after: &str) -> io::Result<Vec<(String, u64)>> {
         Ok(self.0.iter().map(|(key, bytes)| (key.clone(), bytes.len() as u64)).collect())
     }
 

@@ -23,11 +23,11 @@ impl BackupHost for Os {
     }
 
     fn target(&self, settings: &BackupConfig) -> OpenTarget {
-        let BackupConfig { target, data_folder, .. } = settings.clone();
+        let BackupConfig { target, data_dir, .. } = settings.clone();
         Box::new(move || {
             let location = Location::parse(&target).map_err(io::Error::other)?;
-            location.create_once(&data_folder)?;
-            let opened = location.open(Some(&data_folder))?;
+            location.create_once(&data_dir)?;
+            let opened = location.open(Some(&data_dir))?;
             for warning in location.warnings() {
                 tracing::warn!("{warning}");
             }

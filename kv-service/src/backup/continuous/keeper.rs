@@ -74,13 +74,13 @@ impl Keeper<'_> {
     async fn review(&mut self, leadership: &Leadership, current: Option<Arc<Current>>) -> io::Result<u64> {
         let old_ms = self.old_ms();
         let cutoff = retention::cutoff(self.shared, leadership);
-        let folder = current.as_ref().map(|current| locked(&current.shipped).folder.clone());
+        let directory = current.as_ref().map(|current| locked(&current.shipped).directory.clone());
         let cluster = leadership.cluster.clone();
         let list = move |_: &Shared, Writer { target, .. }: Writer<'_>| {
             // The retention reports a target that refuses deletes.
             _ = target.remove_unfinished(&cluster);
             let catalog = Catalog::list(target, &cluster)?;
-            let own = folder.and_then(|folder| catalog.chain(&folder));
+            let own = directory.and_then(|directory| catalog.chain(&directory));
             let diverged = own.as_ref().map(|own| divergence::find(target, &catalog, own)).transpose()?;
             Ok((catalog, own, diverged))
         };
@@ -94,7 +94,7 @@ impl Keeper<'_> {
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
             let checks = &mut *locked(&checks);
             if let Some(diverged) = diverged
-                && own.as_ref().is_some_and(|own| !own.folder.has_format_1())
+                && own.as_ref().is_some_and(|own| !own.directory.has_format_1())
             {
                 divergence::update_flags(target, &catalog, &diverged);
             }
@@ -165,8 +165,8 @@ impl Keeper<'_> {
         let checks = Arc::clone(&self.checks);
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
             let time_ms = now_ms.unwrap_or(shipped.time_ms);
-            let data_folder = &shared.settings.data_folder;
-            full::store_checked(target, &mut locked(&checks), &shipped.folder, store, time_ms, data_folder)
+            let data_dir = &shared.settings.data_dir;
+            full::store_checked(target, &mut locked(&checks), &shipped.directory, store, time_ms, data_dir)
         };
         let object = self.shared.with_target(job).await?;
         self.stored_at = Some(Instant::now());

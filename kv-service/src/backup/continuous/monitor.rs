@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::catalog::Catalog;
 use super::health::{Concern, MAX_LAG_TIME, Work};
-use super::names::{Folder, Object, is_cluster_id};
+use super::names::{Directory, Object, is_cluster_id};
 use super::shared::{Shared, was_skewed};
 use super::shipping::Writer;
 use super::tail;
@@ -34,7 +34,7 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The file in the data folder that has the time since which the target lacks writes, while it does.
-const BEHIND_SINCE: &str = crate::node::data_folder::SmallFile::BackupBehindSince.name();
+const BEHIND_SINCE: &str = crate::node::data_dir::SmallFile::BackupBehindSince.name();
 
 /// What the earlier checks have found.
 #[derive(Clone, Default)]
@@ -88,7 +88,7 @@ async fn check(shared: &Arc<Shared>, known: &mut Known, is_leading: bool) -> io:
         }
         if is_first
             && let Some(newest) = &next.newest
-            && !Folder::parse(newest.folder()).has_format_1()
+            && !Directory::parse(newest.directory()).has_format_1()
         {
             inherit_lag(shared, newest.end);
         }
@@ -114,11 +114,11 @@ impl Known {
                 return Ok(());
             }
         }
-        let folders = tail::folders(target, cluster)?;
-        self.was_skewed = was_skewed(folders.last());
+        let directories = tail::directories(target, cluster)?;
+        self.was_skewed = was_skewed(directories.last());
         // A node that joins has nothing to compare until it gets the data.
         if log_end > 0 {
-            self.newest = tail::search(target, &folders, log_end, self.applied)?;
+            self.newest = tail::search(target, &directories, log_end, self.applied)?;
         }
         Ok(())
     }
@@ -161,25 +161,26 @@ fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<
         return Ok(None);
     }
     let since_ms =
-        tail::folders(target, cluster)?.iter().map(Folder::cluster_since_ms).min().unwrap_or(u64::MAX);
+        tail::directories(target, cluster)?.iter().map(Directory::cluster_since_ms).min().unwrap_or(u64::MAX);
     let mut others = Vec::new();
-    for name in target.folders("")?.iter().filter(|name| *name != cluster && is_cluster_id(name)) {
+    for name in target.directories("")?.iter().filter(|name| *name != cluster && is_cluster_id(name)) {
         others.extend(Catalog::list(target, name)?.ends());
     }
-    others
-        .retain(|other| other.folder.cluster_since_ms() < since_ms && other.end().revision > stats.revision);
+    others.retain(|other| {
+        other.directory.cluster_since_ms() < since_ms && other.end().revision > stats.revision
+    });
     let Some(other) = others.iter().max_by_key(|other| other.end().time_ms) else { return Ok(None) };
     Ok(Some(format!(
         "also has the earlier cluster {} with {}, but this cluster has started empty. If it has lost its data, restore that \
          backup with kvd snapshot restore. Otherwise move that folder away, or give this cluster its own target",
-        other.folder.cluster,
+        other.directory.cluster,
         crate::config::time::shown(other.end())
     )))
 }
 
 /// Measures the lag, and keeps it in the data folder, so that a restart does not hide an outage.
 pub(super) async fn watch_lag(shared: &Shared, fs: impl Fs) {
-    let path = shared.settings.data_folder.join(BEHIND_SINCE);
+    let path = shared.settings.data_dir.join(BEHIND_SINCE);
     let read = {
         let fs = fs.clone();
         let path = path.clone();

@@ -51,19 +51,19 @@ fn number(text: &str) -> Option<u64> {
 }
 
 impl Object {
-    pub(super) fn new(folder: &str, kind: Kind, end: Moment, bytes: u64) -> Self {
+    pub(super) fn new(directory: &str, kind: Kind, end: Moment, bytes: u64) -> Self {
         let name = format!("{:020}_r{}_{}", end.index, end.revision, Time(end.time_ms).in_name());
         let key = match kind {
-            Kind::Entries { first } => format!("{folder}/{first:020}-{name}.entries"),
-            Kind::Full => format!("{folder}/{name}.kvd"),
-            Kind::Mark { cluster_ms } => format!("{folder}/{name}_c{cluster_ms}.mark"),
+            Kind::Entries { first } => format!("{directory}/{first:020}-{name}.entries"),
+            Kind::Full => format!("{directory}/{name}.kvd"),
+            Kind::Mark { cluster_ms } => format!("{directory}/{name}_c{cluster_ms}.mark"),
         };
         Self { key, kind, end, bytes }
     }
 
     /// Accepts only the names that [`new`](Self::new) gives, so that the retention removes no other file.
     pub(super) fn parse(key: &str, bytes: u64) -> Option<Self> {
-        let (folder, name) = key.rsplit_once('/')?;
+        let (directory, name) = key.rsplit_once('/')?;
         let (kind, name) = match name.rsplit_once('.')? {
             (name, "entries") => {
                 let (first, name) = name.split_once('-')?;
@@ -80,7 +80,7 @@ impl Object {
         let (revision, time) = name.split_once('_')?;
         let end =
             Moment { index: number(index)?, revision: number(revision)?, time_ms: Time::of_name(time)? };
-        let object = Self::new(folder, kind, end, bytes);
+        let object = Self::new(directory, kind, end, bytes);
         (object.key == key && object.first().is_none_or(|first| first <= end.index)).then_some(object)
     }
 
@@ -101,8 +101,8 @@ impl Object {
     }
 
     /// The path of its folder in the target.
-    pub(super) fn folder(&self) -> &str {
-        self.key.rsplit_once('/').map_or("", |(folder, _)| folder)
+    pub(super) fn directory(&self) -> &str {
+        self.key.rsplit_once('/').map_or("", |(directory, _)| directory)
     }
 
     /// Whether a restore by time can rely on its time. In format 2, a full backup can repeat an older one.
@@ -111,13 +111,13 @@ impl Object {
     }
 
     fn has_format_1(&self) -> bool {
-        !self.folder().contains("_since-")
+        !self.directory().contains("_since-")
     }
 }
 
 /// What the name of a folder states.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Folder {
+pub(super) struct Directory {
     /// The folder above it, which is empty if the target is that folder.
     pub(super) cluster: String,
     pub(super) created_ms: u64,
@@ -136,7 +136,7 @@ pub(super) struct Parent {
     pub(super) time_ms: u64,
 }
 
-impl Folder {
+impl Directory {
     /// A name that no node has given counts as a folder of format 1.
     pub(super) fn parse(path: &str) -> Self {
         let (cluster, name) = path.rsplit_once('/').unwrap_or(("", path));
@@ -170,7 +170,7 @@ impl Folder {
 }
 
 /// Shows the path in the target.
-impl fmt::Display for Folder {
+impl fmt::Display for Directory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}_{}", self.cluster, Time(self.created_ms).in_name(), self.id)?;
         if let Some(since_ms) = self.since_ms {
@@ -192,10 +192,10 @@ mod tests {
         let first = "c/1970-01-01T000001.000Z_0000000a";
         let second = "c/1970-01-01T000003.000Z_0000000b_since-1970-01-01T000001.000Z_after-0000000a-7-1970-01-01T000002.000Z_skewed";
         for path in [first, second] {
-            assert_eq!(Folder::parse(path).to_string(), path);
+            assert_eq!(Directory::parse(path).to_string(), path);
         }
         assert_eq!(
-            Folder::parse(second).parent,
+            Directory::parse(second).parent,
             Some(Parent { id: "0000000a".into(), index: 7, time_ms: 2000 })
         );
         for (name, kind) in [

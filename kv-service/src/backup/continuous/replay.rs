@@ -111,7 +111,7 @@ impl Reader<'_> {
 
     pub(super) fn missing_entries(&self, object: &Object, first: u64) -> String {
         let last = object.first().unwrap_or(object.end.index + 1) - 1;
-        format!("{}/{}/{first:020}-{last:020}_*.entries is missing", self.location, object.folder())
+        format!("{}/{}/{first:020}-{last:020}_*.entries is missing", self.location, object.directory())
     }
 
     /// Describes an error that concerns the object, and passes each other one on.

@@ -171,7 +171,7 @@ pub(super) fn report(
             has_proof |= chain.end().time_ms.abs_diff(now_ms) > SILENCE_MS
                 || Duration::from_millis(now_ms.saturating_sub(began_ms)) > max_age.unwrap_or(MAX_FIRST_FULL);
         }
-        clusters.entry(&chain.folder.cluster).or_default().push((chain, survey));
+        clusters.entry(&chain.directory.cluster).or_default().push((chain, survey));
     }
     let mut findings =
         Findings { text: String::new(), is_intact: true, is_recent: true, is_inconclusive: false };
@@ -196,11 +196,11 @@ pub(super) fn report(
             let line =
                 || clusters.values().flatten().filter(|(other, _)| selection::is_in_line(chain, other));
             let last = line().filter_map(|(_, survey)| Some(survey.ranges.last()?.1)).max();
-            let may_be_idle = line().all(|(other, _)| other.folder.has_format_1());
+            let may_be_idle = line().all(|(other, _)| other.directory.has_format_1());
             if let Some(complaint) = complain_of_age(last, may_be_idle, max_age, now_ms) {
                 findings.is_recent = false;
                 has_proof |= last.is_some() && !may_be_idle;
-                let path = reader.location.below(&chain.folder.cluster);
+                let path = reader.location.below(&chain.directory.cluster);
                 _ = writeln!(findings.text, "{}: {complaint}", printable(&path));
             }
         }
@@ -214,7 +214,8 @@ pub(super) fn report(
 /// Whether a later chain has replaced this one, which has no full backup. A leader that stops before its first full
 /// backup leaves such entries, and so does the retention while it removes a chain.
 fn is_left_over(chain: &Chain, all: &[Chain]) -> bool {
-    let replaces = |later: &Chain| later.folder.cluster == chain.folder.cluster && later.end() > chain.end();
+    let replaces =
+        |later: &Chain| later.directory.cluster == chain.directory.cluster && later.end() > chain.end();
     !chain.is_flagged && all.iter().filter(|later| later.fulls().next().is_some()).any(replaces)
 }
 

@@ -107,8 +107,9 @@ fn keep<'a>(needed: &mut BTreeSet<&'a str>, chain: &'a Chain, base: Option<&Obje
 /// The first and the last mark of an entry state all that the marks between them do.
 fn superseded_marks(chain: &Chain) -> Vec<&str> {
     let is_inner = |three: &&[std::sync::Arc<Object>]| {
-        let is_alike =
-            |other: &Object| other.end.index == three[1].end.index && other.folder() == three[1].folder();
+        let is_alike = |other: &Object| {
+            other.end.index == three[1].end.index && other.directory() == three[1].directory()
+        };
         three.iter().all(|object| object.is_mark() && is_alike(object))
     };
     chain.objects.windows(3).filter(is_inner).map(|three| three[1].key.as_str()).collect()

@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 
 use super::catalog::Chain;
-use super::names::{Folder, INTERVAL, Object};
+use super::names::{Directory, INTERVAL, Object};
 use crate::store::MIN_SKIPPED;
 use crate::store::wall_clock::TOLERANCE_MS;
 
@@ -57,7 +57,7 @@ pub(super) fn begins_next(all: &[Chain], wanted: Wanted) -> Option<&Chain> {
 /// Whether `other` follows `chain` after a gap, or comes before it.
 pub(super) fn is_same_line(chain: &Chain, other: &Chain) -> bool {
     let is_in_order = (chain.end() < other.end()) == (chain.end().time_ms <= other.end().time_ms);
-    chain.folder.cluster == other.folder.cluster && !chain.overlaps(other) && is_in_order
+    chain.directory.cluster == other.directory.cluster && !chain.overlaps(other) && is_in_order
 }
 
 /// Like [`is_same_line`], but also holds for the chain itself.
@@ -72,7 +72,7 @@ pub(super) fn is_one_line<'a>(chains: impl Iterator<Item = &'a Chain> + Clone) -
 
 /// Whether the operator may mean `other`, although only `chosen` can restore the moment. `all` has both.
 pub(super) fn competes(other: &Chain, chosen: &Chain, all: &[Chain], wanted: Wanted, now_ms: u64) -> bool {
-    let is_same_cluster = other.folder.cluster == chosen.folder.cluster;
+    let is_same_cluster = other.directory.cluster == chosen.directory.cluster;
     match wanted {
         Wanted::Newest if is_same_cluster => {
             let lives = Life::of(other, chosen, all, now_ms).zip(Life::of(chosen, other, all, now_ms));
@@ -92,7 +92,7 @@ pub(super) fn competes(other: &Chain, chosen: &Chain, all: &[Chain], wanted: Wan
         // The other cluster had this revision before its retention, or in a gap. A restore skips more revisions.
         Wanted::Revision(revision) => {
             let first = of_cluster(all, other).map(Chain::start).min().unwrap_or_default();
-            let has_lost_start = first.time_ms > other.folder.cluster_since_ms() + FIRST_FULL_MS;
+            let has_lost_start = first.time_ms > other.directory.cluster_since_ms() + FIRST_FULL_MS;
             let is_expired = has_lost_start && first.revision.saturating_sub(revision) < MIN_SKIPPED;
             revision <= other.end().revision && (revision >= first.revision || is_expired)
         }
@@ -111,9 +111,9 @@ pub(super) fn competes(other: &Chain, chosen: &Chain, all: &[Chain], wanted: Wan
 fn supersedes(child: &Chain, parent: &Chain, all: &[Chain], now_ms: u64) -> bool {
     let first = |chain| of_cluster(all, chain).map(Chain::start).min().unwrap_or_default();
     let start = first(child);
-    let began_ms = of_cluster(all, child).map(|chain| chain.folder.cluster_since_ms()).min().unwrap_or(0);
+    let began_ms = of_cluster(all, child).map(|chain| chain.directory.cluster_since_ms()).min().unwrap_or(0);
     let has_true_times =
-        began_ms <= now_ms + TOLERANCE_MS && !child.folder.is_skewed && !parent.folder.is_skewed;
+        began_ms <= now_ms + TOLERANCE_MS && !child.directory.is_skewed && !parent.directory.is_skewed;
     let mut recorded = of_cluster(all, parent).flat_map(|chain| &chain.objects);
     has_true_times
         && child.fulls().next().is_some()
@@ -122,11 +122,11 @@ fn supersedes(child: &Chain, parent: &Chain, all: &[Chain], now_ms: u64) -> bool
 }
 
 fn has_marks(all: &[Chain], one: &Chain) -> bool {
-    of_cluster(all, one).any(|chain| !chain.folder.has_format_1())
+    of_cluster(all, one).any(|chain| !chain.directory.has_format_1())
 }
 
 fn of_cluster<'a>(all: &'a [Chain], one: &'a Chain) -> impl Iterator<Item = &'a Chain> {
-    all.iter().filter(|chain| chain.folder.cluster == one.folder.cluster)
+    all.iter().filter(|chain| chain.directory.cluster == one.directory.cluster)
 }
 
 /// The time in which a cluster, or one copy of it, has written to the target.
@@ -149,10 +149,10 @@ impl Life {
     fn of(chain: &Chain, rival: &Chain, all: &[Chain], now_ms: u64) -> Option<Self> {
         let time_of =
             |object: &Object| Some(object.end.time_ms).filter(|time| *time <= now_ms + TOLERANCE_MS);
-        if chain.folder.cluster != rival.folder.cluster {
+        if chain.directory.cluster != rival.directory.cluster {
             let objects = of_cluster(all, chain).flat_map(|chain| &chain.objects);
             return Some(Self {
-                first_ms: of_cluster(all, chain).map(|chain| chain.folder.cluster_since_ms()).min()?,
+                first_ms: of_cluster(all, chain).map(|chain| chain.directory.cluster_since_ms()).min()?,
                 last_ms: objects.filter_map(|object| time_of(object)).max()?,
                 is_end_certain: has_marks(all, chain),
                 is_age_certain: true,
@@ -163,9 +163,9 @@ impl Life {
         let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
         let own = || chain.objects.iter().filter(|object| !shared.contains(&object.key));
         // The retention removes the first objects of a folder, but its name still shows when it has begun.
-        let folder = own().next()?.folder();
-        let is_own_folder = rival.objects.iter().all(|object| object.folder() != folder);
-        let created_ms = is_own_folder.then(|| Folder::parse(folder).created_ms);
+        let directory = own().next()?.directory();
+        let is_own_directory = rival.objects.iter().all(|object| object.directory() != directory);
+        let created_ms = is_own_directory.then(|| Directory::parse(directory).created_ms);
         // After a gap, the names do not show which of two copies has continued.
         let may_continue = |later: &&Chain| {
             later.end() > chain.end() && is_same_line(chain, later) && !is_same_line(chain, rival)

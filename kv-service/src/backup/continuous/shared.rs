@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::entries::Mark;
 use super::health::{Concern, Health};
 use super::host::OpenTarget;
-use super::names::Folder;
+use super::names::Directory;
 use super::shipping::Writer;
 use super::target::Target;
 use crate::config::BackupConfig;
@@ -64,7 +64,7 @@ pub(super) struct Current {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Shipped {
     /// The path of the folder with the last object.
-    pub(super) folder: String,
+    pub(super) directory: String,
     pub(super) index: u64,
     pub(super) time_ms: u64,
     /// The size of the entries that were stored at this position.
@@ -168,6 +168,6 @@ impl Shared {
 }
 
 /// Whether the clock of the target did not confirm that of the cluster's last leader.
-pub(super) fn was_skewed(newest: Option<&Folder>) -> bool {
-    newest.is_none_or(|folder| folder.is_skewed || folder.has_format_1())
+pub(super) fn was_skewed(newest: Option<&Directory>) -> bool {
+    newest.is_none_or(|directory| directory.is_skewed || directory.has_format_1())
 }

@@ -158,7 +158,7 @@ impl Shipper<'_> {
         let cluster = self.leadership.cluster.clone();
         let job = move |shared: &Shared, writer: Writer<'_>| {
             let catalog = Catalog::list(writer.target, &cluster)?;
-            shared.compare_clocks(writer.target, was_skewed(catalog.folders(&cluster).next_back()))?;
+            shared.compare_clocks(writer.target, was_skewed(catalog.directories(&cluster).next_back()))?;
             Ok(catalog)
         };
         self.shared.with_target(job).await
@@ -203,7 +203,7 @@ impl Shipper<'_> {
         let bytes = shipped? + locked(&self.current.shipped).bytes;
         let index = position.next - 1;
         *locked(&self.current.shipped) =
-            Shipped { folder: position.path.clone(), index, time_ms: position.time_ms, bytes };
+            Shipped { directory: position.path.clone(), index, time_ms: position.time_ms, bytes };
         *locked(&self.shared.current) = Some(Arc::clone(&self.current));
         if self.current.has_full.load(Ordering::Relaxed) {
             self.shared.health.stored(index, began);
@@ -260,7 +260,7 @@ fn store_start(
 ) -> io::Result<()> {
     position.ship(writer, position.next, None)?;
     let time_ms = writer.clock.steady_ms().unwrap_or(position.time_ms);
-    let folder = &shared.settings.data_folder;
+    let directory = &shared.settings.data_dir;
     let attempt = || {
         full::store_checked(
             writer.target,
@@ -268,7 +268,7 @@ fn store_start(
             &position.path,
             store.clone(),
             time_ms,
-            folder,
+            directory,
         )
         .map(drop)
     };

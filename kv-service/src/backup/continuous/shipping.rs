@@ -4,7 +4,7 @@ use std::io;
 
 use super::catalog::{Catalog, Chain};
 use super::entries::{self, Dates, Fingerprints, Mark};
-use super::names::{Folder, Kind, Object, Parent};
+use super::names::{Directory, Kind, Object, Parent};
 use super::target::Target;
 use crate::store::VERSION_5;
 use crate::store::journal::{self, Dropped, Journal, Segment};
@@ -23,7 +23,7 @@ pub(super) struct Writer<'a> {
 /// The end of the chain that this leader extends.
 #[derive(Clone, Debug)]
 pub(super) struct Position {
-    folder: Folder,
+    directory: Directory,
     /// The path of the folder.
     pub(super) path: String,
     /// Whether this position has created the folder.
@@ -93,7 +93,7 @@ impl Position {
                 let at_last = chain.objects.iter().filter(|object| object.end.index <= last.end.index);
                 return Ok(Some(Self {
                     path: chain.path.clone(),
-                    folder: chain.folder.clone(),
+                    directory: chain.directory.clone(),
                     is_own: false,
                     last: Some(last.clone()),
                     next: last.end.index + 1,
@@ -110,14 +110,14 @@ impl Position {
         let stored = catalog.objects().map(|object| object.end.time_ms).max();
         let time_ms = writer.clock.steady_ms().or(stored).unwrap_or_else(|| writer.clock.unchecked_ms());
         Self {
-            folder: Folder::parse(&format!("{cluster}/")),
+            directory: Directory::parse(&format!("{cluster}/")),
             path: String::new(),
             is_own: false,
             last: None,
             next: writer.journal.last().max(1),
             time_ms,
-            created_ms: catalog.folders(cluster).map(|folder| folder.created_ms).max().unwrap_or(0),
-            since_ms: catalog.folders(cluster).map(Folder::cluster_since_ms).min().unwrap_or(time_ms),
+            created_ms: catalog.directories(cluster).map(|directory| directory.created_ms).max().unwrap_or(0),
+            since_ms: catalog.directories(cluster).map(Directory::cluster_since_ms).min().unwrap_or(time_ms),
         }
     }
 
@@ -141,7 +141,7 @@ impl Position {
         if let Some(Mark { at, cluster_ms }) =
             mark.filter(|mark| mark.at.index < self.next && self.last.is_some())
         {
-            let mut next = self.in_own_folder(writer, true);
+            let mut next = self.in_own_directory(writer, true);
             let object = Object::new(&next.path, Kind::Mark { cluster_ms }, at, 0);
             writer.target.create(&object.key, 0, &|_| Ok(()))?;
             next.time_ms = next.time_ms.max(at.time_ms);
@@ -152,7 +152,7 @@ impl Position {
 
     fn store(&mut self, writer: Writer<'_>, segment: &Segment, mark: Option<Mark>) -> io::Result<u64> {
         let has_format_2 = segment.cluster_version >= VERSION_5;
-        let mut next = self.in_own_folder(writer, has_format_2);
+        let mut next = self.in_own_directory(writer, has_format_2);
         let dates = has_format_2.then(|| Dates { possible: self.possible_times(writer.clock), mark });
         let object = entries::store(writer.target, &next.path, segment, dates, self.time_ms)?;
         let bytes = object.bytes;
@@ -173,26 +173,26 @@ impl Position {
 
     /// Returns the position for the next object. Enforces invariant `own folder`. In format 1, all leaders of a chain
     /// share its folder, because the programs of that format know no other way.
-    fn in_own_folder(&self, writer: Writer<'_>, has_format_2: bool) -> Self {
+    fn in_own_directory(&self, writer: Writer<'_>, has_format_2: bool) -> Self {
         let is_skewed = has_format_2 && writer.clock.is_skewed();
         let fits = match has_format_2 {
-            true => self.is_own && !self.folder.has_format_1() && self.folder.is_skewed == is_skewed,
-            false => self.last.is_some() && self.folder.has_format_1(),
+            true => self.is_own && !self.directory.has_format_1() && self.directory.is_skewed == is_skewed,
+            false => self.last.is_some() && self.directory.has_format_1(),
         };
         if fits {
             return self.clone();
         }
-        let parent = Parent { id: self.folder.id.clone(), index: self.next - 1, time_ms: self.time_ms };
+        let parent = Parent { id: self.directory.id.clone(), index: self.next - 1, time_ms: self.time_ms };
         // The names of the folders ascend, whatever the clocks do.
         let created_ms = writer.clock.steady_ms().unwrap_or(self.time_ms).max(self.created_ms + 1);
-        let folder = Folder {
-            cluster: self.folder.cluster.clone(),
+        let directory = Directory {
+            cluster: self.directory.cluster.clone(),
             created_ms,
             id: format!("{:08x}", (writer.random)()),
             since_ms: has_format_2.then_some(self.since_ms),
             parent: (has_format_2 && self.last.is_some()).then_some(parent),
             is_skewed,
         };
-        Self { path: folder.to_string(), folder, is_own: true, created_ms, ..self.clone() }
+        Self { path: directory.to_string(), directory, is_own: true, created_ms, ..self.clone() }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::catalog::{Catalog, Chain};
-use super::names::{Folder, Object, is_cluster_id};
+use super::names::{Directory, Object, is_cluster_id};
 use super::replay::{Goal, Reader, Replayed, Stopped};
 use super::report::{self, Findings, Listing};
 use super::selection::{self, SILENCE_MS, Wanted};
@@ -79,11 +79,11 @@ impl ContinuousBackup {
             return Ok(None);
         }
         let is_chain = |(above, name): &(PathBuf, String)| {
-            Folder::parse(name).created_ms > 0
+            Directory::parse(name).created_ms > 0
                 && split(above).is_some_and(|(_, cluster)| is_cluster_id(&cluster))
         };
         let (root, chosen) = match split(path).filter(is_chain) {
-            Some((cluster, folder)) => (cluster, Some(folder)),
+            Some((cluster, directory)) => (cluster, Some(directory)),
             None => (path.to_owned(), None),
         };
         let location =
@@ -123,7 +123,7 @@ impl ContinuousBackup {
             let ends_there = opened.chains.iter().any(|chain| chain.path == *chosen);
             opened.chains.retain(|chain| match ends_there {
                 true => chain.path == *chosen,
-                false => chain.objects.iter().any(|object| object.folder() == chosen),
+                false => chain.objects.iter().any(|object| object.directory() == chosen),
             });
         }
         Ok(opened)
@@ -153,10 +153,9 @@ impl ContinuousBackup {
         let again = self.after(Duration::ZERO)?;
         // The retention never removes the newest entry of a cluster.
         let is_reached = |old: &Chain| {
-            again
-                .chains
-                .iter()
-                .any(|new| new.folder.cluster == old.folder.cluster && new.end().index >= old.end().index)
+            again.chains.iter().any(|new| {
+                new.directory.cluster == old.directory.cluster && new.end().index >= old.end().index
+            })
         };
         let has_changed = self.chains.iter().all(is_reached) && keys(&again) != keys(self);
         Ok(has_changed.then_some(again))
@@ -305,7 +304,7 @@ impl ContinuousBackup {
             Wanted::Time(time_ms) => (chain.end().time_ms + 1..=now_ms).contains(&time_ms),
             // The next mark of a parent can show that the newest cluster is only a drill.
             Wanted::Newest => {
-                self.chains.last().is_some_and(|last| last.folder.cluster != chain.folder.cluster)
+                self.chains.last().is_some_and(|last| last.directory.cluster != chain.directory.cluster)
             }
             Wanted::Revision(_) => false,
         };
@@ -368,7 +367,7 @@ impl ContinuousBackup {
         };
         let meant: Vec<_> = self.chains.iter().filter(is_meant).collect();
         if meant.len() > candidates.len()
-            || meant.iter().any(|chain| chain.folder.cluster != last.folder.cluster)
+            || meant.iter().any(|chain| chain.directory.cluster != last.directory.cluster)
         {
             return Err(self.ambiguous(&meant));
         }
@@ -446,13 +445,16 @@ impl ContinuousBackup {
     pub(super) fn cluster_of(&self, chain: &Chain) -> String {
         let root = self.location.to_string();
         let own_name = || split(Path::new(&root)).map(|(_, name)| name).filter(|name| is_cluster_id(name));
-        Some(chain.folder.cluster.clone()).filter(|name| !name.is_empty()).or_else(own_name).unwrap_or(root)
+        Some(chain.directory.cluster.clone())
+            .filter(|name| !name.is_empty())
+            .or_else(own_name)
+            .unwrap_or(root)
     }
 
     /// If the path is the folder of one cluster, returns the objects of the whole target, as far as they can be listed.
     fn neighbours(&self) -> Catalog {
         let list = || {
-            self.chains.iter().find(|chain| chain.folder.cluster.is_empty())?;
+            self.chains.iter().find(|chain| chain.directory.cluster.is_empty())?;
             let (above, _) =
                 split(Path::new(&self.location.to_string())).filter(|(_, name)| is_cluster_id(name))?;
             Catalog::list(&*Location::parse(&above).ok()?.open(None).ok()?, "").ok()
@@ -464,11 +466,12 @@ impl ContinuousBackup {
     fn choices(&self, chains: &[&Chain], separator: &str) -> String {
         let mut choices = Vec::new();
         for chain in chains {
-            let cluster = || self.chains.iter().filter(|other| other.folder.cluster == chain.folder.cluster);
+            let cluster =
+                || self.chains.iter().filter(|other| other.directory.cluster == chain.directory.cluster);
             let is_one_line = cluster().all(|other| selection::is_in_line(chain, other));
             let choice = match is_one_line && self.chains.len() > cluster().count() {
                 true => (
-                    &chain.folder.cluster,
+                    &chain.directory.cluster,
                     cluster().map(Chain::start).min(),
                     cluster().map(Chain::end).max(),
                 ),
@@ -483,7 +486,7 @@ impl ContinuousBackup {
     }
 
     pub(super) fn ambiguous(&self, chains: &[&Chain]) -> BackupError {
-        let kind = match chains.iter().all(|chain| chain.folder.cluster == chains[0].folder.cluster) {
+        let kind = match chains.iter().all(|chain| chain.directory.cluster == chains[0].directory.cluster) {
             true => {
                 "several histories of its cluster, because a copy of the disks has run, or a clock was wrong"
             }
@@ -525,7 +528,7 @@ impl ContinuousBackup {
             return self.outside(wanted);
         }
         let is_earlier =
-            |other: &&Chain| other.end() < chain.end() && other.folder.cluster == chain.folder.cluster;
+            |other: &&Chain| other.end() < chain.end() && other.directory.cluster == chain.directory.cluster;
         let earlier = self
             .chains
             .iter()

@@ -5,11 +5,11 @@
 
 use std::io;
 
-use super::names::{Folder, Object};
+use super::names::{Directory, Object};
 use super::target::Target;
 
 /// The leader's directory is the last one, unless its predecessor or a copy of the disks has created one later.
-const MAX_FOLDERS: usize = 8;
+const MAX_DIRECTORIES: usize = 8;
 
 /// Each further list of a directory starts this many times as far back.
 const WIDENING: u64 = 16;
@@ -18,9 +18,9 @@ const WIDENING: u64 = 16;
 const ALIVE_MS: u64 = 30_000;
 
 /// The directories that the leaders of a cluster have created, oldest first.
-pub(super) fn folders(target: &dyn Target, cluster: &str) -> io::Result<Vec<Folder>> {
-    let paths = target.folders(cluster)?;
-    Ok(paths.iter().map(|path| Folder::parse(path)).filter(|folder| folder.created_ms > 0).collect())
+pub(super) fn directories(target: &dyn Target, cluster: &str) -> io::Result<Vec<Directory>> {
+    let paths = target.directories(cluster)?;
+    Ok(paths.iter().map(|path| Directory::parse(path)).filter(|directory| directory.created_ms > 0).collect())
 }
 
 /// Returns the newest object from `known` on, with one list.
@@ -32,15 +32,15 @@ pub(super) fn follow(target: &dyn Target, cluster: &str, known: &Object) -> io::
 /// Searches backwards from the index `near`, until an object reaches the index `expected`. Returns the newest one found.
 pub(super) fn search(
     target: &dyn Target,
-    folders: &[Folder],
+    directories: &[Directory],
     near: u64,
     expected: u64,
 ) -> io::Result<Option<Object>> {
     let mut found = Vec::new();
-    for folder in folders.iter().rev().take(MAX_FOLDERS) {
+    for directory in directories.iter().rev().take(MAX_DIRECTORIES) {
         // A leader of release 0.1.3 stores old entries again, so its newest object can have an early name.
-        let enough = if folder.has_format_1() { expected } else { 0 };
-        let path = folder.to_string();
+        let enough = if directory.has_format_1() { expected } else { 0 };
+        let path = directory.to_string();
         let mut distance = WIDENING;
         loop {
             let start = near.saturating_sub(distance);
@@ -58,15 +58,15 @@ pub(super) fn search(
     Ok(newest(&found).cloned())
 }
 
-fn list(target: &dyn Target, folder: &str, after: &str) -> io::Result<Vec<Object>> {
-    Ok(target.list(folder, after)?.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes)).collect())
+fn list(target: &dyn Target, directory: &str, after: &str) -> io::Result<Vec<Object>> {
+    Ok(target.list(directory, after)?.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes)).collect())
 }
 
 /// After a return to older disks, a directory that has ended has the highest indexes, and must not hide a lag.
 fn newest(objects: &[Object]) -> Option<&Object> {
     let last = objects.iter().max_by_key(|object| &object.key)?;
     let is_alive = |object: &&Object| {
-        object.folder() == last.folder() || object.end.time_ms + ALIVE_MS >= last.end.time_ms
+        object.directory() == last.directory() || object.end.time_ms + ALIVE_MS >= last.end.time_ms
     };
     objects.iter().filter(is_alive).max_by_key(|object| (object.end.index, &object.key))
 }

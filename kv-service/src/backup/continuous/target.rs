@@ -2,7 +2,7 @@
 //!
 //! All calls block. A node makes them on blocking threads, so a target that hangs delays nothing else.
 
-mod folder;
+mod directory;
 #[cfg(feature = "s3")]
 mod s3;
 
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 pub(crate) use crate::config::Location;
-use folder::Folder;
+use directory::Directory;
 
 /// Writes the contents of an object.
 pub(crate) type Contents<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
@@ -22,11 +22,11 @@ pub(crate) type Contents<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 pub(crate) trait Target: Send + Sync {
     /// Returns the keys and the lengths of the objects below a folder, which need not exist. Leaves out the keys up to
     /// `after`. Fails if the target is absent.
-    fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>>;
+    fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>>;
 
     /// Returns the paths of the directories directly below a directory. Real targets do so without listing their objects.
-    fn folders(&self, folder: &str) -> io::Result<BTreeSet<String>> {
-        Ok(self.list(folder, "")?.iter().filter_map(|(key, _)| child_folder(folder, key)).collect())
+    fn directories(&self, directory: &str) -> io::Result<BTreeSet<String>> {
+        Ok(self.list(directory, "")?.iter().filter_map(|(key, _)| child_directory(directory, key)).collect())
     }
 
     fn exists(&self, key: &str) -> io::Result<bool>;
@@ -48,27 +48,27 @@ pub(crate) trait Target: Send + Sync {
     }
 
     /// Removes what interrupted calls of [`create`](Self::create) in other processes have left below a folder.
-    fn remove_unfinished(&self, _folder: &str) -> io::Result<()> {
+    fn remove_unfinished(&self, _directory: &str) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// The directory directly below `folder` that contains this key.
-fn child_folder(folder: &str, key: &str) -> Option<String> {
-    let below = key.strip_prefix(folder)?.trim_start_matches('/');
+/// The directory directly below `directory` that contains this key.
+fn child_directory(directory: &str, key: &str) -> Option<String> {
+    let below = key.strip_prefix(directory)?.trim_start_matches('/');
     Some(key[..key.len() - below.len() + below.find('/')?].to_owned())
 }
 
 impl Location {
     /// The address of a folder in the target.
-    pub(super) fn below(&self, folder: &str) -> String {
-        if folder.is_empty() { self.to_string() } else { format!("{self}/{folder}") }
+    pub(super) fn below(&self, directory: &str) -> String {
+        if directory.is_empty() { self.to_string() } else { format!("{self}/{directory}") }
     }
 
     /// Describes what is probably not as the operator intends.
     pub(super) fn warnings(&self) -> Vec<String> {
         match self {
-            Self::Folder(root) if root.is_relative() => vec![format!(
+            Self::Directory(root) if root.is_relative() => vec![format!(
                 "--backup-to {self} is the folder {} on this machine: for a bucket, write s3://{self}",
                 std::path::absolute(root).unwrap_or_else(|_| root.clone()).display()
             )],
@@ -80,13 +80,11 @@ impl Location {
 
     /// Makes no request. A node passes its data folder, so that the target leaves enough disk space for it. Without one,
     /// the calls outlast a short outage, because no loop repeats them.
-    pub(crate) fn open(&self, data_folder: Option<&Path>) -> io::Result<Box<dyn Target>> {
+    pub(crate) fn open(&self, data_dir: Option<&Path>) -> io::Result<Box<dyn Target>> {
         match self {
-            Self::Folder(root) => Ok(Box::new(Folder::new(root, data_folder))),
+            Self::Directory(root) => Ok(Box::new(Directory::new(root, data_dir))),
             #[cfg(feature = "s3")]
-            Self::Bucket { name, prefix } => {
-                Ok(Box::new(s3::Bucket::new(name, prefix, data_folder.is_none())?))
-            }
+            Self::Bucket { name, prefix } => Ok(Box::new(s3::Bucket::new(name, prefix, data_dir.is_none())?)),
             #[cfg(not(feature = "s3"))]
             Self::Bucket { .. } => Err(io::ErrorKind::Unsupported.into()),
         }
@@ -94,9 +92,9 @@ impl Location {
 
     /// Creates the folder of the target, unless this node has used it before. A folder that has disappeared is probably
     /// on a disk that is not mounted, and a new one would hide that.
-    pub(super) fn create_once(&self, data_folder: &Path) -> io::Result<()> {
+    pub(super) fn create_once(&self, data_dir: &Path) -> io::Result<()> {
         match self {
-            Self::Folder(root) => folder::create_once(root, data_folder),
+            Self::Directory(root) => directory::create_once(root, data_dir),
             Self::Bucket { .. } => Ok(()),
         }
     }

@@ -35,16 +35,16 @@ use crate::store::{Activity, Store, VERSION_5, encode_head};
 const CLUSTER: &str = "c1";
 
 struct Place {
-    folder: TempDir,
+    directory: TempDir,
     location: Location,
     target: Box<dyn Target>,
 }
 
 impl Place {
     fn new() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let location = Location::parse(folder.path()).expect("a path");
-        Self { target: location.open(None).expect("a folder opens"), location, folder }
+        let directory = tempfile::tempdir().expect("a folder");
+        let location = Location::parse(directory.path()).expect("a path");
+        Self { target: location.open(None).expect("a folder opens"), location, directory }
     }
 
     fn catalog(&self) -> Catalog {
@@ -61,7 +61,7 @@ impl Place {
 
     /// Restores from a folder below the target, an hour from now.
     fn read_from(&self, below: &str, moment: &MomentArgs) -> Result<Backup, BackupError> {
-        let opened = ContinuousBackup::open(&self.folder.path().join(below))?.expect("it has objects");
+        let opened = ContinuousBackup::open(&self.directory.path().join(below))?.expect("it has objects");
         opened.with_clock(Arc::new(|| system_ms() + 3_600_000)).read(moment, &|_| {})
     }
 
@@ -103,7 +103,7 @@ impl Place {
     }
 
     fn path(&self, object: &Object) -> PathBuf {
-        self.folder.path().join(&object.key)
+        self.directory.path().join(&object.key)
     }
 
     fn damage(&self, object: &Object) {
@@ -215,14 +215,14 @@ impl Node {
     }
 
     fn full_in(&self, target: &dyn Target, place: &Place, copy: Store) -> Object {
-        let folder = &self.position.as_ref().expect("the node leads").path;
+        let directory = &self.position.as_ref().expect("the node leads").path;
         let full = full::store_checked(
             target,
             &mut Checks::default(),
-            folder,
+            directory,
             copy,
             system_ms(),
-            place.folder.path(),
+            place.directory.path(),
         );
         sleep(Duration::from_millis(2));
         full.expect("the target works")
@@ -239,7 +239,7 @@ impl Node {
 
 #[test]
 fn each_revision_and_time_is_restored_across_two_leaders() {
-    for (cluster_version, folders) in [(4, 1), (5, 2)] {
+    for (cluster_version, directories) in [(4, 1), (5, 2)] {
         let place = Place::new();
         let mut old = Node::from(&empty_store(cluster_version));
         let mut new = Node::from(&old.store);
@@ -265,7 +265,7 @@ fn each_revision_and_time_is_restored_across_two_leaders() {
                 }
             }
         }
-        assert_eq!(place.catalog().folders(CLUSTER).count(), folders);
+        assert_eq!(place.catalog().directories(CLUSTER).count(), directories);
         assert_eq!(
             [place.ranges(), place.survey(Listing::Names)],
             [0; 2].map(|_| (vec![(2, 32)], Vec::new()))
@@ -373,9 +373,9 @@ fn the_retention_keeps_an_intact_full_backup_from_before_its_time() {
         fulls.push(node.full(&place));
     }
     node.grow(&place, 1);
-    let folder = place.path(&fulls[0]).with_file_name("");
+    let directory = place.path(&fulls[0]).with_file_name("");
     let strangers =
-        [folder.join("backup.kvd"), place.folder.path().join(fulls[0].key.replacen(CLUSTER, "c2", 1))];
+        [directory.join("backup.kvd"), place.directory.path().join(fulls[0].key.replacen(CLUSTER, "c2", 1))];
     for path in &strangers {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "not ours").unwrap();
@@ -432,7 +432,7 @@ fn a_full_backup_is_due_after_a_gap_or_much_time_or_many_entries() {
 }
 
 #[test]
-fn a_mistyped_bucket_does_not_become_a_folder() {
+fn a_mistyped_bucket_does_not_become_a_directory() {
     for text in
         ["", "s3:/bucket", "S3://bucket", "gs://bucket", "s3://", "s3://key:secret@bucket", "s3://b/../x"]
     {
@@ -448,8 +448,8 @@ fn a_target_that_hangs_keeps_no_copy_of_the_store() {
     struct Late<'a>(&'a dyn Target, Mutex<&'a mut Node>, &'a Activity);
 
     impl Target for Late<'_> {
-        fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
-            self.0.list(folder, after)
+        fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+            self.0.list(directory, after)
         }
 
         fn now_ms(&self) -> io::Result<Option<u64>> {

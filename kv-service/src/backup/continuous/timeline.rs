@@ -13,7 +13,7 @@ use raft_core::types::Term;
 
 use super::catalog::Chain;
 use super::entries::{self, Date, Mark};
-use super::names::{Folder, Kind, Object};
+use super::names::{Directory, Kind, Object};
 use super::target::Target;
 use crate::store::journal::Moment;
 use crate::store::stamps_of;
@@ -160,7 +160,8 @@ impl Timeline<'_> {
         }
         // Format 1 has no marks, and promises the time of its last entry.
         let end = self.chain.end();
-        if self.chain.folder.has_format_1() && end.time_ms == time_ms && by_index.contains_key(&end.index) {
+        if self.chain.directory.has_format_1() && end.time_ms == time_ms && by_index.contains_key(&end.index)
+        {
             marks.push(Point { cluster_ms: None, ..Point::of_mark(Mark { at: end, cluster_ms: 0 }) });
         }
         let mut points = Vec::new();
@@ -218,7 +219,7 @@ impl Timeline<'_> {
                 |point: Point, revision| Moment { index: point.index, revision, time_ms: point.time_ms() };
             return Err(Miss::Undated(moment(before, revisions.0), moment(after, revisions.1)));
         }
-        Ok(Cut { index, revisions, is_skewed: Folder::parse(later.folder()).is_skewed })
+        Ok(Cut { index, revisions, is_skewed: Directory::parse(later.directory()).is_skewed })
     }
 }
 

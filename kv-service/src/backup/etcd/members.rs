@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::folder::Member;
+use super::directory::Member;
 use super::v2_store::V2Store;
 use super::wal::{Log, MemberChange};
 

@@ -3,7 +3,7 @@
 //! `table` lists all flags. `given` and `yaml` read their values, and `translation` converts them.
 
 mod cluster;
-pub(super) mod folder;
+pub(super) mod directory;
 #[cfg(any(test, fuzzing))]
 mod fuzz;
 mod given;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use super::table;
-use crate::config::settings::usual_folder;
+use crate::config::settings::usual_directory;
 
 /// The flags of `kvd recover` that can stand between those of etcd, and whether they take a value.
 const OWN: [(&str, bool); 3] = [("yes", false), ("others-are-lost", false), ("bump-revision", true)];
@@ -44,7 +44,7 @@ pub(in crate::config) fn split(
     let has_variables = others.is_empty()
         && is_set(&["ETCD_DATA_DIR", "ETCD_NAME", "ETCD_CONFIG_FILE"])
         && !is_set(&["KV_DIR", "KV_CONFIG"])
-        && !usual_folder().exists();
+        && !usual_directory().exists();
     if !(is_named || has_variables || names().any(|name| table::find(name).is_some())) {
         return None;
     }

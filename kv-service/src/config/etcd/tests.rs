@@ -198,7 +198,7 @@ fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
 }
 
 #[test]
-fn the_initial_flags_count_only_for_an_empty_folder() {
+fn the_initial_flags_count_only_for_an_empty_directory() {
     let (empty, restored) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fs::create_dir_all(restored.path().join("snap/1")).unwrap();
     for (line, reason) in [

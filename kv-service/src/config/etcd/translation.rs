@@ -8,7 +8,7 @@ use std::time::Duration;
 use humantime::format_duration;
 
 use super::cluster::{self, DEFAULT_PEER, DEFAULT_TOKEN, MEMBERS, Members, OWN_URLS, reachable, urls};
-use super::folder;
+use super::directory;
 use super::given::{Given, is_own_switch};
 use super::syntax::{Kind, boolean, duration};
 use super::table::{self, Treatment};
@@ -57,7 +57,7 @@ impl Translation {
     pub(super) fn of(mut given: Given) -> Result<Self, String> {
         let mut own = Self { notes: mem::take(&mut given.notes), ..Self::default() };
         let (given, dir) = (&given, cluster::dir(&given));
-        let is_initialised = folder::is_initialised(Path::new(&dir));
+        let is_initialised = directory::is_initialised(Path::new(&dir));
         own.set("name", cluster::name(given), given.origin("name"));
         own.set("dir", dir, given.origin("data-dir"));
         own.set("max-request-bytes", 1536 << 10, given.origin("max-request-bytes"));

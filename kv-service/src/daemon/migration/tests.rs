@@ -10,7 +10,7 @@ use raft_log::LogOptions;
 use tempfile::TempDir;
 
 use super::*;
-use crate::node::data_folder::Peers;
+use crate::node::data_dir::Peers;
 use crate::store::{Checkpoint, Store};
 
 const DIR: &str = "/data";
@@ -32,10 +32,10 @@ fn unpack(fixture: &str) -> TempDir {
 /// Copies the folder of the fixture's first node to a simulated disk.
 fn disk(fixture: &TempDir) -> SimFs {
     let disk = SimFs::new(1);
-    for folder in [LOG, SNAPSHOTS] {
-        let to = Path::new(DIR).join(folder);
+    for directory in [LOG, SNAPSHOTS] {
+        let to = Path::new(DIR).join(directory);
         disk.create_dir_all(&to).unwrap();
-        for file in fs::read_dir(fixture.path().join("n1").join(folder)).unwrap().map(Result::unwrap) {
+        for file in fs::read_dir(fixture.path().join("n1").join(directory)).unwrap().map(Result::unwrap) {
             let copy = disk.create_new(&to.join(file.file_name())).unwrap();
             copy.write_all_at(&fs::read(file.path()).unwrap(), 0).unwrap();
         }
@@ -46,14 +46,14 @@ fn disk(fixture: &TempDir) -> SimFs {
 
 /// Performs the file operations of a node's start.
 fn start(disk: &SimFs) -> Result<Migration, FolderError> {
-    let folder = DataFolder::lock_on(disk.clone(), Path::new(DIR))?;
-    let migration = Migration::examine(&folder)?;
-    folder.open(
+    let directory = DataDirectory::lock_on(disk.clone(), Path::new(DIR))?;
+    let migration = Migration::examine(&directory)?;
+    directory.open(
         &LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() },
         &channels().0,
         Peers::Unknown,
     )?;
-    migration.complete(&folder)?;
+    migration.complete(&directory)?;
     Ok(migration)
 }
 
@@ -123,7 +123,7 @@ fn nodes_with_different_snapshots_of_format_0_reach_the_same_state() {
 }
 
 #[test]
-fn a_folder_of_format_1_still_works_with_older_peers() {
+fn a_directory_of_format_1_still_works_with_older_peers() {
     for name in ["1b1be66-log", "1b1be66-snapshot"] {
         let disk = disk(&unpack(name));
         assert_eq!(start(&disk).unwrap().transport().oldest_protocol, 1);

@@ -17,36 +17,40 @@ use raft_log::LogOptions;
 use super::open_verified;
 use crate::backup::warning_of_clock;
 use crate::node::StartError;
-use crate::node::data_folder::{DataFolder, LOG, Opened, SNAPSHOTS, Transition, error_sinks};
+use crate::node::data_dir::{DataDirectory, LOG, Opened, SNAPSHOTS, Transition, error_sinks};
 use crate::store::Store;
 use crate::store::wall_clock::system_ms;
 
 /// Advances the store if the node was recovered since its last start.
 pub(in crate::daemon) fn complete<F: Fs>(
-    folder: &DataFolder<F>,
+    directory: &DataDirectory<F>,
     options: &LogOptions,
 ) -> Result<(), StartError> {
-    for cluster_id in folder.recoveries()? {
+    for cluster_id in directory.recoveries()? {
         let (sinks, errors) = error_sinks();
-        let opened = open_verified(folder, options, &sinks)?;
+        let opened = open_verified(directory, options, &sinks)?;
         // An interrupted recovery has not created this cluster, or has not removed the other members.
         let is_alone = opened.configuration().is_some_and(|configuration| configuration.members().len() == 1);
         if opened.cluster_id() == Some(cluster_id) && is_alone {
             if let Some(&index) = opened.recovered.damaged.first() {
                 return Err(raft_core::StartError::DamagedAlone { index }.into());
             }
-            folder.clear_for(Transition::Recovery)?;
-            let advanced = advance(folder, opened, folder.bump_of(cluster_id)?)
+            directory.clear_for(Transition::Recovery)?;
+            let advanced = advance(directory, opened, directory.bump_of(cluster_id)?)
                 .and_then(|()| errors.try_recv().map_or(Ok(()), |error| Err(error.into())));
-            advanced.map_err(|source| StartError::Recovery { dir: folder.path().to_owned(), source })?;
+            advanced.map_err(|source| StartError::Recovery { dir: directory.path().to_owned(), source })?;
         }
-        folder.remove_recovery(cluster_id)?;
+        directory.remove_recovery(cluster_id)?;
     }
     Ok(())
 }
 
-fn advance<F: Fs>(folder: &DataFolder<F>, opened: Opened<F>, bump: Option<u64>) -> Result<(), ApplyError> {
-    let mut store = replay(folder, opened.newest_snapshot().last)?;
+fn advance<F: Fs>(
+    directory: &DataDirectory<F>,
+    opened: Opened<F>,
+    bump: Option<u64>,
+) -> Result<(), ApplyError> {
+    let mut store = replay(directory, opened.newest_snapshot().last)?;
     let (applied, last) = (store.stats().applied_index, opened.recovered.last.index);
     if applied < last {
         return Err(
@@ -78,8 +82,8 @@ fn advance<F: Fs>(folder: &DataFolder<F>, opened: Opened<F>, bump: Option<u64>) 
 
 /// Loads the snapshot of the entry `snapshot`, and applies all later entries. The node is the only voter, so all
 /// of its entries count as committed.
-fn replay<F: Fs>(folder: &DataFolder<F>, snapshot: EntryId) -> Result<Store, ApplyError> {
-    let (fs, path, mut store) = (folder.fs(), folder.path(), Store::new());
+fn replay<F: Fs>(directory: &DataDirectory<F>, snapshot: EntryId) -> Result<Store, ApplyError> {
+    let (fs, path, mut store) = (directory.fs(), directory.path(), Store::new());
     let snapshots = raft_snapshot::inspect(&path.join(SNAPSHOTS), fs, raft_snapshot::Options::default())?;
     let mut intact = snapshots.into_iter().filter_map(|snapshot| snapshot.contents.ok());
     if let Some((_, mut state)) = intact.find(|(info, _)| info.meta.last == snapshot) {

@@ -17,20 +17,20 @@ use super::{Examined, RecoverError};
 use crate::backup::salvage;
 use crate::config::NodeConfig;
 use crate::node::StartError;
-use crate::node::data_folder::{DataFolder, Mark};
+use crate::node::data_dir::{DataDirectory, Mark};
 use crate::store::MIN_SKIPPED;
 
 const LASTING_REFUSAL: &str = "The refusal lasts until this node starts without the flag. To start as a member, remove \
     --force-new-cluster";
 
 pub(in crate::daemon) async fn force_once<F: Fs>(
-    folder: &DataFolder<F>,
+    directory: &DataDirectory<F>,
     config: &NodeConfig,
     connector: &Arc<dyn Connector>,
     new_cluster: ClusterId,
 ) -> Result<(), StartError> {
     let startup = &config.startup;
-    let overrides = startup.others_are_lost && !folder.has_mark(Mark::Overridden)?;
+    let overrides = startup.others_are_lost && !directory.has_mark(Mark::Overridden)?;
     if startup.others_are_lost && !(overrides && startup.force_new_cluster) {
         tracing::warn!(
             "ignoring --others-are-lost, which acts only at its first start, and with --force-new-cluster: remove the flag. \
@@ -38,15 +38,15 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
         );
     }
     if !startup.others_are_lost {
-        folder.set_mark(Mark::Overridden, false)?;
+        directory.set_mark(Mark::Overridden, false)?;
     }
     if startup.force_new_cluster {
-        if folder.has_mark(Mark::Forced)? {
+        if directory.has_mark(Mark::Forced)? {
             tracing::warn!(
                 "ignoring --force-new-cluster, because the last start had it too: remove the flag"
             );
-        } else if matches!(DataFolder::identify(folder.fs(), folder.path())?, Some((_, Some(_)))) {
-            force(folder, config, overrides, connector, new_cluster).await?;
+        } else if matches!(DataDirectory::identify(directory.fs(), directory.path())?, Some((_, Some(_)))) {
+            force(directory, config, overrides, connector, new_cluster).await?;
         } else {
             tracing::warn!(
                 "ignoring --force-new-cluster, because this node has no cluster yet. To run alone, list only this node in \
@@ -54,20 +54,20 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
             );
         }
     }
-    folder.set_mark(Mark::Forced, startup.force_new_cluster)?;
-    folder.set_mark(Mark::Overridden, startup.others_are_lost)?;
-    Ok(folder.set_mark(Mark::Refused, false)?)
+    directory.set_mark(Mark::Forced, startup.force_new_cluster)?;
+    directory.set_mark(Mark::Overridden, startup.others_are_lost)?;
+    Ok(directory.set_mark(Mark::Refused, false)?)
 }
 
 async fn force<F: Fs>(
-    folder: &DataFolder<F>,
+    directory: &DataDirectory<F>,
     config: &NodeConfig,
     overrides: bool,
     connector: &Arc<dyn Connector>,
     new_cluster: ClusterId,
 ) -> Result<(), StartError> {
     // Enforces invariant `a refusal lasts`.
-    if folder.has_mark(Mark::Refused)? && !overrides {
+    if directory.has_mark(Mark::Refused)? && !overrides {
         let reason = format!(
             "nothing was changed: an earlier start has found that the cluster still works, or may work. \
              {LASTING_REFUSAL}. (If a majority is permanently lost, add --others-are-lost)"
@@ -77,19 +77,19 @@ async fn force<F: Fs>(
     let failed = |error: RecoverError| {
         let mut reason = format!("{error}. To start as a member, remove --force-new-cluster");
         if error.is_corruption() {
-            reason = format!("{reason}. {}", salvage::advice(folder.path()));
+            reason = format!("{reason}. {}", salvage::advice(directory.path()));
         }
         StartError::NotForced { reason }
     };
-    let examined = Examined::of(folder, &config.log, new_cluster, true).map_err(failed)?;
+    let examined = Examined::of(directory, &config.log, new_cluster, true).map_err(failed)?;
     if !overrides {
         let listed = config.network.other_peers();
-        if let Err(error) = examined.check_others(folder, &listed, connector).await {
-            folder.set_mark(Mark::Refused, true)?;
+        if let Err(error) = examined.check_others(directory, &listed, connector).await {
+            directory.set_mark(Mark::Refused, true)?;
             return Err(StartError::NotForced { reason: format!("{error}. {LASTING_REFUSAL}") });
         }
     }
-    let Report { dropped, last, .. } = examined.apply(folder, Some(MIN_SKIPPED)).map_err(failed)?;
+    let Report { dropped, last, .. } = examined.apply(directory, Some(MIN_SKIPPED)).map_err(failed)?;
     let dropped: Vec<_> = dropped.iter().map(|member| member.name.as_str()).collect();
     tracing::warn!(
         %new_cluster, %last, ?dropped,

@@ -38,7 +38,7 @@ const MEMBER_WAIT: Duration = Duration::from_secs(1);
 
 /// What the data folder contains.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Folder<'a> {
+pub(crate) enum Directory<'a> {
     /// No cluster. The node can still replace its id by a reserved one.
     Empty,
     /// No cluster, and the id is final. The consensus module runs, so a cluster can add the node.
@@ -64,7 +64,7 @@ pub(crate) enum Folder<'a> {
 pub(crate) struct Facts<'a> {
     pub(crate) rules: Rules,
     pub(crate) own: &'a Introduction,
-    pub(crate) folder: Folder<'a>,
+    pub(crate) directory: Directory<'a>,
     pub(crate) answers: &'a Answers,
     pub(crate) waited: Duration,
 }
@@ -83,9 +83,9 @@ pub(crate) enum Decision {
 
 pub(crate) fn decide(facts: Facts<'_>) -> Decision {
     let Facts { own, answers, waited, .. } = facts;
-    match facts.folder {
-        Folder::Empty => claim(facts),
-        Folder::Identified { creates_at_once, caller } => {
+    match facts.directory {
+        Directory::Empty => claim(facts),
+        Directory::Identified { creates_at_once, caller } => {
             if let Some(reason) = cluster_there(own, answers) {
                 return Decision::Wait(reason);
             }
@@ -100,10 +100,10 @@ pub(crate) fn decide(facts: Facts<'_>) -> Decision {
             }
             found(own, answers, None)
         }
-        Folder::Restored { version } => {
+        Directory::Restored { version } => {
             restored_cluster(answers).unwrap_or_else(|| found(own, answers, Some(version)))
         }
-        Folder::Member { members, is_superseded, outlived } => match own.cluster_id {
+        Directory::Member { members, is_superseded, outlived } => match own.cluster_id {
             None => Decision::Run(own.id),
             Some(own) if is_superseded => Decision::Refuse(Objection::Superseded { own, by: None }),
             Some(cluster_id) => resume(facts, cluster_id, members, outlived),

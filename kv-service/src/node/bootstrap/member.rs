@@ -12,13 +12,13 @@ use raft_net::connector::Connector;
 use tokio::time::{Instant, timeout};
 
 use super::contacts::{Answers, Contacts};
-use super::decision::{Decision, Facts, Folder, decide};
+use super::decision::{Decision, Directory, Facts, decide};
 use super::introduction::{Introduction, Statement};
 use super::reason::Objection;
 use super::rules::Rules;
 use super::survivors::{outlived_clusters, remember};
 use crate::node::StartError;
-use crate::node::data_folder::DataFolder;
+use crate::node::data_dir::DataDirectory;
 use crate::node::remedies::RemedyTexts;
 
 /// The time limit of [`look_ahead`]. [`resume`] repeats its checks.
@@ -27,26 +27,26 @@ const LOOK_AHEAD: Duration = Duration::from_millis(500);
 /// Makes the checks of [`resume`] that need no list of members. Opening the log writes to it, and a mistyped folder
 /// should stay unchanged.
 pub(crate) async fn look_ahead<F: Fs>(
-    folder: &DataFolder<F>,
+    directory: &DataDirectory<F>,
     mut local: Local,
     rules: Rules,
     words: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<(), StartError> {
-    let judged = timeout(LOOK_AHEAD, judge(folder, None, &mut local, rules, words, connector)).await;
+    let judged = timeout(LOOK_AHEAD, judge(directory, None, &mut local, rules, words, connector)).await;
     judged.map_or(Ok(()), |judged| judged.map(drop))
 }
 
 /// Fails if the node must not run with this folder. Otherwise adds its earlier clusters to `local`, and returns them.
 pub(crate) async fn resume<F: Fs>(
-    folder: &DataFolder<F>,
+    directory: &DataDirectory<F>,
     members: Option<&Configuration>,
     local: &mut Local,
     rules: Rules,
     words: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<Vec<ClusterId>, StartError> {
-    let (ancestors, answers) = judge(folder, members, local, rules, words, connector).await?;
+    let (ancestors, answers) = judge(directory, members, local, rules, words, connector).await?;
     for (address, peer, _) in answers.met() {
         if let Some(cluster_id) = peer.cluster_id.filter(|id| ancestors.contains(id)) {
             tracing::warn!(
@@ -59,7 +59,7 @@ pub(crate) async fn resume<F: Fs>(
 }
 
 async fn judge<F: Fs>(
-    folder: &DataFolder<F>,
+    directory: &DataDirectory<F>,
     members: Option<&Configuration>,
     local: &mut Local,
     rules: Rules,
@@ -68,7 +68,7 @@ async fn judge<F: Fs>(
 ) -> Result<(Vec<ClusterId>, Answers), StartError> {
     let Some(cluster_id) = local.cluster_id else { return Ok(Default::default()) };
     // `kvd recover` lists a cluster before the node leaves it, so an interrupted recovery can list the current one.
-    let mut ancestors = folder.ancestors()?;
+    let mut ancestors = directory.ancestors()?;
     ancestors.retain(|ancestor| *ancestor != cluster_id);
     Statement::add_all(local, ancestors.iter().copied().map(Statement::Ancestor));
     let (own, began) = (&Introduction::of(local), Instant::now());
@@ -77,22 +77,22 @@ async fn judge<F: Fs>(
     let addresses: BTreeSet<_> =
         addresses.filter(|at| !at.is_empty() && **at != own.peer_address).cloned().collect();
     let mut contacts = Contacts::new(connector, local, addresses);
-    let outlived = &outlived_clusters(&folder.side_files());
-    let stored = Folder::Member { members, is_superseded: folder.is_superseded(cluster_id)?, outlived };
+    let outlived = &outlived_clusters(&directory.side_files());
+    let stored = Directory::Member { members, is_superseded: directory.is_superseded(cluster_id)?, outlived };
     loop {
         match decide(Facts {
             rules,
             own,
-            folder: stored,
+            directory: stored,
             answers: &contacts.answers,
             waited: began.elapsed(),
         }) {
             Decision::Wait(_) => contacts.update().await,
             Decision::Refuse(objection) => {
                 if matches!(objection, Objection::Superseded { .. }) {
-                    remember(folder, cluster_id);
+                    remember(directory, cluster_id);
                 }
-                return Err(objection.into_error(folder.path(), words));
+                return Err(objection.into_error(directory.path(), words));
             }
             Decision::Run(_) | Decision::Found(_) | Decision::Join(_) => {
                 return Ok((ancestors, contacts.answers));

@@ -8,7 +8,7 @@ use raft_net::handshake::NodeLabel;
 
 use super::introduction::Statement;
 use crate::node::StartError;
-use crate::node::data_folder::superseded_file;
+use crate::node::data_dir::superseded_file;
 use crate::node::remedies::{PUT_BACK, RemedyTexts};
 
 /// Where a waiting node got its member list, which determines how to correct that list.

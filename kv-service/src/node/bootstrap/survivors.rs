@@ -17,7 +17,7 @@ use super::contacts::GREETING_TIMEOUT;
 use super::decision::survivor;
 use super::introduction::Introduction;
 use super::reason::{Survivor, outlived, superseded};
-use crate::node::data_folder::{DataFolder, SideFiles, SmallFile};
+use crate::node::data_dir::{DataDirectory, SideFiles, SmallFile};
 use crate::node::remedies::RemedyTexts;
 
 /// The interval at which a node greets the members to which it has no connection.
@@ -41,15 +41,15 @@ pub(crate) struct Ended {
 
 impl Ended {
     /// Keeps the node from starting again with this cluster. Returns the text for the operator.
-    pub(crate) fn record(&self, folder: &DataFolder<impl Fs>, words: &RemedyTexts) -> String {
-        remember(folder, self.own);
-        superseded(folder.path(), words, self.own, Some(&self.by))
+    pub(crate) fn record(&self, directory: &DataDirectory<impl Fs>, words: &RemedyTexts) -> String {
+        remember(directory, self.own);
+        superseded(directory.path(), words, self.own, Some(&self.by))
     }
 }
 
 /// Without the file, old members would form their cluster again whenever the survivor is away.
-pub(super) fn remember(folder: &DataFolder<impl Fs>, cluster_id: ClusterId) {
-    if let Err(error) = folder.add_superseded(cluster_id) {
+pub(super) fn remember(directory: &DataDirectory<impl Fs>, cluster_id: ClusterId) {
+    if let Err(error) = directory.add_superseded(cluster_id) {
         tracing::error!(%error, "cannot record that the cluster has ended: do not start this node again");
     }
 }

@@ -72,8 +72,8 @@ pub(super) fn write(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io
     let part = path.with_added_extension(format!("{:08x}.part", rand::random::<u32>()));
     let written = write_checked(&part, head, view).and_then(|()| fs::rename(&part, path));
     written.inspect_err(|_| drop(fs::remove_file(&part)))?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {

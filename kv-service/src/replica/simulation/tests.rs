@@ -52,8 +52,8 @@ fn simulation<const FAULT: u8>() -> Simulation<Visits<FAULT>> {
 
 /// Checks the cause, the text and the chart of a failure.
 fn fails<const FAULT: u8>(simulation: Simulation<Visits<FAULT>>, cause: Cause, words: &str) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("chart.html");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("chart.html");
     let failure = simulation.chart(&path).run().unwrap_err();
     assert!(failure.cause == cause && failure.to_string().contains(words), "{failure}");
     assert_eq!(failure.chart.as_ref(), Some(&path));

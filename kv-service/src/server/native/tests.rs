@@ -43,7 +43,7 @@ use crate::limits::{
 };
 use crate::node::calls::Calls;
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
-use crate::node::data_folder::DataFolder;
+use crate::node::data_dir::DataDirectory;
 use crate::server::*;
 use crate::service::upgrade::report;
 use crate::service::{Budget, Parts, Shared};
@@ -177,7 +177,7 @@ impl Node {
             log: Arc::new(LogStats::default()),
             traffic: Arc::default(),
             dir: PathBuf::new(),
-            files: DataFolder::lock_on(SimFs::new(1), "/node".as_ref()).unwrap().side_files(),
+            files: DataDirectory::lock_on(SimFs::new(1), "/node".as_ref()).unwrap().side_files(),
             ancestors: Vec::new(),
             note,
             shared: Shared::default(),

@@ -32,7 +32,7 @@ use crate::backup::continuous::{BackupHost, OpenTarget};
 use crate::config::{BackupConfig, Config, ExtraSettings, NodeConfig};
 use crate::daemon::{Daemon, Ports, RunError, StartError};
 use crate::node::Host;
-use crate::node::data_folder::{DataFolder, FolderError, LOG};
+use crate::node::data_dir::{DataDirectory, FolderError, LOG};
 use crate::store::Store;
 use crate::store::wall_clock::SystemClock;
 
@@ -178,7 +178,7 @@ impl Node {
 
     /// The node and the cluster of the data folder.
     pub(super) fn identity(&self) -> (NodeId, Option<ClusterId>) {
-        DataFolder::identify(&self.fs, &self.config.dir).unwrap().unwrap()
+        DataDirectory::identify(&self.fs, &self.config.dir).unwrap().unwrap()
     }
 
     pub(super) const fn is_running(&self) -> bool {
@@ -367,8 +367,8 @@ impl Host for SimHost {
     type Log = Stores;
     type Snapshots = Stores;
 
-    fn lock(&self, dir: &Path) -> Result<DataFolder<SimFs>, FolderError> {
-        DataFolder::lock_on(self.fs.clone(), dir)
+    fn lock(&self, dir: &Path) -> Result<DataDirectory<SimFs>, FolderError> {
+        DataDirectory::lock_on(self.fs.clone(), dir)
     }
 
     fn run(&self, log: SegmentedLog<SimFs>, snapshots: SnapshotFiles<SimFs>) -> io::Result<(Stores, Stores)> {

@@ -130,9 +130,10 @@ impl SimTarget {
 }
 
 impl Target for SimTarget {
-    fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+    fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
         let bucket = self.reach()?;
-        let found = bucket.objects.iter().filter(|(key, _)| key.starts_with(folder) && key.as_str() > after);
+        let found =
+            bucket.objects.iter().filter(|(key, _)| key.starts_with(directory) && key.as_str() > after);
         Ok(found.map(|(key, object)| (key.clone(), object.bytes.len() as u64)).collect())
     }
 

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::Objection;
 use super::etcd::{Credentials, Etcd};
-use crate::backup::etcd::folder::Member;
+use crate::backup::etcd::directory::Member;
 use crate::store::Store;
 use crate::takeover::plan::{Answer, Position, Report};
 use crate::takeover::{checks, comparison, peers};

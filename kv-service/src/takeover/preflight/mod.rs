@@ -15,7 +15,7 @@ use raft_net::connector::Connector;
 use super::checks;
 use super::source::{Source, reason};
 use crate::backup::BackupError;
-use crate::backup::etcd::folder::EtcdFolder;
+use crate::backup::etcd::directory::EtcdDirectory;
 use crate::config::TakeoverConfig;
 use crate::config::listen::Port;
 use crate::config::url::Url;
@@ -70,7 +70,9 @@ pub(crate) struct Preflight<'a> {
 impl Preflight<'_> {
     /// Blocks the runtime during the conversion.
     pub(crate) async fn run(&self) -> Result<(), Objection> {
-        if !EtcdFolder::is_in_use(&self.settings.dir).map_err(|error| Objection::NotChecked(reason(error)))? {
+        if !EtcdDirectory::is_in_use(&self.settings.dir)
+            .map_err(|error| Objection::NotChecked(reason(error)))?
+        {
             return self.check_stopped();
         }
         for _ in 1..ATTEMPTS {
@@ -84,8 +86,9 @@ impl Preflight<'_> {
 
     fn check_stopped(&self) -> Result<(), Objection> {
         let settings = &self.settings;
-        let folder = EtcdFolder::peek(&settings.dir, Some(&settings.wal_dir)).map_err(Objection::of_read)?;
-        let source = Source::new(folder, settings).map_err(Objection::NotReady)?;
+        let directory =
+            EtcdDirectory::peek(&settings.dir, Some(&settings.wal_dir)).map_err(Objection::of_read)?;
+        let source = Source::new(directory, settings).map_err(Objection::NotReady)?;
         if source.position.members.len() > 1 {
             return Err(Objection::NotChecked(
                 "etcd is not running on this member, so it cannot be compared with the others: start etcd"
@@ -132,27 +135,27 @@ impl Preflight<'_> {
             local.url
         ));
         local.snapshot(&mut file).await?;
-        let folder =
-            EtcdFolder::with_copy(&settings.dir, &settings.wal_dir, file, local.status.raft_applied_index);
-        let folder = folder.map_err(|error| Objection::Outdated(reason(error)))?;
-        if folder.log.member_id != local.member_id() {
+        let directory =
+            EtcdDirectory::with_copy(&settings.dir, &settings.wal_dir, file, local.status.raft_applied_index);
+        let directory = directory.map_err(|error| Objection::Outdated(reason(error)))?;
+        if directory.log.member_id != local.member_id() {
             return Err(Objection::NotChecked(format!(
                 "{} is member {:x}, but the WAL belongs to member {:x}: pass all of this member's settings",
                 local.url,
                 local.member_id(),
-                folder.log.member_id
+                directory.log.member_id
             )));
         }
-        if let Some(gap) = folder.log.gap() {
+        if let Some(gap) = directory.log.gap() {
             return Err(Objection::Outdated(gap));
         }
-        Source::new(folder, settings).map_err(Objection::NotReady)
+        Source::new(directory, settings).map_err(Objection::NotReady)
     }
 
     fn convert(&self, source: Source) -> Result<Store, Objection> {
         let settings = &self.settings;
-        checks::flags(&source.folder, settings).map_err(Objection::NotReady)?;
-        let database_bytes = source.folder.database_bytes();
+        checks::flags(&source.directory, settings).map_err(Objection::NotReady)?;
+        let database_bytes = source.directory.database_bytes();
         scratch::check_memory(database_bytes, database_bytes).map_err(Objection::NotChecked)?;
         let (footprint, warnings) = source.measure().map_err(Objection::of_read)?;
         for warning in warnings {
@@ -161,7 +164,8 @@ impl Preflight<'_> {
         checks::capacity(footprint, settings).map_err(Objection::NotReady)?;
         scratch::check_memory(memory::needed_limit(footprint), database_bytes)
             .map_err(Objection::NotChecked)?;
-        let through = source.folder.log.unapplied.last().map_or(source.position.applied, |entry| entry.index);
+        let through =
+            source.directory.log.unapplied.last().map_or(source.position.applied, |entry| entry.index);
         source.check_members(through, &source.position.members).map_err(Objection::NotReady)?;
         let store = source.replay(through).map_err(Objection::NotReady)?;
         // The copy may be on the data directory's disk.

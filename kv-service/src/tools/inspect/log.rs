@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::commands::{CommandFormatter, extra};
 use super::{InspectError, members, readable};
-use crate::node::data_folder::LOG;
+use crate::node::data_dir::LOG;
 use crate::store::{Entry, ExtraCommand, format_0};
 
 fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {

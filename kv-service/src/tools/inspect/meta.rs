@@ -12,7 +12,7 @@ use raft_log::MetadataContents;
 use serde_json::json;
 
 use super::{InspectError, is_in_use, member_table, members, readable};
-use crate::node::data_folder::{LOG, SNAPSHOTS};
+use crate::node::data_dir::{LOG, SNAPSHOTS};
 
 /// Prints the ids, the term and the vote of the node, and the newest configuration in its log and
 /// snapshots.

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{InspectError, member_table, members, readable};
 use crate::memory::Allowance;
-use crate::node::data_folder::SNAPSHOTS;
+use crate::node::data_dir::SNAPSHOTS;
 use crate::store::{Keep, Loaded};
 
 /// A snapshot with its restored state, or with the reason why the snapshot is damaged.

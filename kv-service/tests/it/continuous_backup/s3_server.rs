@@ -23,7 +23,7 @@ const SERVICES: [&str; 4] = ["s3", "filer", "master", "volume"];
 
 pub(super) struct S3Server {
     process: Child,
-    folder: TempDir,
+    directory: TempDir,
     /// The addresses of the services for HTTP, and then those for gRPC.
     addresses: Vec<String>,
 }
@@ -39,13 +39,13 @@ impl S3Server {
         let program = Some(installed)
             .filter(|path| path.is_file())
             .or_else(|| crate::testkit::programs::find("weed"))?;
-        let (folder, addresses) =
+        let (directory, addresses) =
             (tempfile::tempdir().expect("a folder"), free_addresses(2 * SERVICES.len()));
         let (host, _) = split(&addresses[0]);
         let created =
-            kvctl().args(["cert", "node", "s3", "--host", host, "--dir"]).arg(folder.path()).output();
+            kvctl().args(["cert", "node", "s3", "--host", host, "--dir"]).arg(directory.path()).output();
         assert!(created.is_ok_and(|output| output.status.success()));
-        fs::write(folder.path().join("s3.json"), IDENTITIES).expect("the folder is writable");
+        fs::write(directory.path().join("s3.json"), IDENTITIES).expect("the folder is writable");
 
         let mut weed = Command::new(program);
         weed.args([
@@ -63,9 +63,9 @@ impl S3Server {
             weed.arg(format!("-{service}.port={}", split(&addresses[at]).1));
             weed.arg(format!("-{service}.port.grpc={}", split(&addresses[at + SERVICES.len()]).1));
         }
-        let log = File::create(folder.path().join("log")).expect("the folder is writable");
-        weed.current_dir(&folder).stdout(log.try_clone().expect("a descriptor")).stderr(log);
-        let server = Self { process: weed.spawn().expect("the server starts"), folder, addresses };
+        let log = File::create(directory.path().join("log")).expect("the folder is writable");
+        weed.current_dir(&directory).stdout(log.try_clone().expect("a descriptor")).stderr(log);
+        let server = Self { process: weed.spawn().expect("the server starts"), directory, addresses };
         let mut client = kvd();
         server.admit(&mut client);
         eventually("the bucket", async || {
@@ -84,7 +84,7 @@ impl S3Server {
 
     pub(super) fn admit(&self, program: &mut Command) {
         set_account(program, &format!("https://{}", self.addresses[0]));
-        program.env("SSL_CERT_FILE", self.folder.path().join("ca.pem"));
+        program.env("SSL_CERT_FILE", self.directory.path().join("ca.pem"));
     }
 
     pub(super) fn signal(&self, signal: Signal) {
@@ -102,7 +102,7 @@ impl Drop for S3Server {
         if std::thread::panicking() {
             eprintln!(
                 "--- SeaweedFS:\n{}",
-                fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+                fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
             );
         }
     }

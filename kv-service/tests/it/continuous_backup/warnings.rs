@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use super::{fails, has_revision, objects, restore, snapshot, text, with_folder};
+use super::{fails, has_revision, objects, restore, snapshot, text, with_directory};
 use crate::cluster::{Cluster, Node, PATIENCE, eventually, kvd};
 use crate::metrics::scrape;
 
 #[tokio::test]
-async fn a_follower_with_another_folder_reports_it_also_after_a_restart() {
+async fn a_follower_with_another_directory_reports_it_also_after_a_restart() {
     let mut cluster = Cluster::plan(2, &["--backup-to", "my-bucket"]);
     for at in 0..2 {
         let machine = cluster.scratch().join(format!("machine-{at}"));
@@ -35,7 +35,7 @@ async fn a_follower_with_another_folder_reports_it_also_after_a_restart() {
 
 #[tokio::test]
 async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_one_is_not() {
-    let (mut cluster, target) = with_folder(1, &[]);
+    let (mut cluster, target) = with_directory(1, &[]);
     cluster.nodes[0].start();
     cluster.nodes[0].says("stored a full backup").await;
     cluster.client().put("key", "value").await.unwrap();
@@ -55,7 +55,7 @@ async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_on
 
 #[tokio::test]
 async fn a_stop_that_cannot_store_the_last_writes_says_so_and_the_backup_gets_too_old() {
-    let (mut cluster, target) = with_folder(1, &[]);
+    let (mut cluster, target) = with_directory(1, &[]);
     cluster.nodes[0].start();
     cluster.nodes[0].says("stored a full backup").await;
     // The first objects of a new cluster can have format 1, whose age is unknown.
@@ -76,7 +76,7 @@ async fn a_stop_that_cannot_store_the_last_writes_says_so_and_the_backup_gets_to
 
 #[tokio::test]
 async fn members_get_no_moment_that_could_differ_between_them() {
-    let (mut cluster, target) = with_folder(1, &[]);
+    let (mut cluster, target) = with_directory(1, &[]);
     cluster.nodes.iter_mut().for_each(Node::start);
     has_revision(&kvd(), text(&target), 1).await;
     let dir = cluster.scratch().join("member");

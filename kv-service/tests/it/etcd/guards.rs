@@ -33,7 +33,7 @@ async fn notes(node: &Node, text: &str) {
     eventually(text, async || node.status().await?.note.filter(|note| note.contains(text))).await;
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     drop(fs::remove_dir_all(to));
     assert!(Command::new("cp").arg("-r").args([from, to]).status().expect("cp starts").success());
 }
@@ -117,12 +117,13 @@ async fn voters_report_a_recovered_learner_and_stop_for_it_only_if_they_were_los
 
 /// Returns a stopped node with a copy of the folder of the third member.
 async fn copy_of_third(cluster: &mut Cluster) -> Node {
-    let folder = cluster.scratch().join("staging");
+    let directory = cluster.scratch().join("staging");
     let addresses = free_addresses(2);
-    let copy = Node::new(&cluster.nodes[2].program, &folder, "n3".to_owned(), &addresses[0], &addresses[1]);
-    fs::create_dir(&folder).expect("the folder is new");
+    let copy =
+        Node::new(&cluster.nodes[2].program, &directory, "n3".to_owned(), &addresses[0], &addresses[1]);
+    fs::create_dir(&directory).expect("the folder is new");
     cluster.nodes[2].kill();
-    copy_folder(&cluster.nodes[2].dir, &copy.dir);
+    copy_directory(&cluster.nodes[2].dir, &copy.dir);
     cluster.nodes[2].start();
     cluster.settle().await;
     copy
@@ -155,11 +156,11 @@ async fn a_caught_copy_stays_refused_after_a_reset_to_its_image() {
         let mut copy = copy_of_third(&mut cluster).await;
         if is_cold_image {
             assert!(cluster.nodes[2].terminate().await.success());
-            copy_folder(&cluster.nodes[2].dir, &copy.dir);
+            copy_directory(&cluster.nodes[2].dir, &copy.dir);
             cluster.nodes[2].start();
             cluster.settle().await;
         }
-        copy_folder(&copy.dir, &image);
+        copy_directory(&copy.dir, &image);
         copy.start();
         notes(&cluster.nodes[1], "a copy of the data folder of member n3").await;
         assert!(cluster.nodes[1].terminate().await.success());
@@ -168,7 +169,7 @@ async fn a_caught_copy_stays_refused_after_a_reset_to_its_image() {
 
         cluster.nodes[0].kill();
         cluster.nodes[2].kill();
-        copy_folder(&image, &copy.dir);
+        copy_directory(&image, &copy.dir);
         copy.start();
         cluster.nodes[1].start();
         cluster.nodes[1].stays_leaderless(Duration::from_secs(3)).await;
@@ -197,7 +198,7 @@ async fn a_copy_of_a_member_stays_refused_until_its_address_is_recorded() {
 /// Moves stopped nodes to the peer addresses of `machines`, with their data directories.
 fn move_to(machines: &mut [Node], stopped: &[Node]) {
     for (machine, node) in machines.iter_mut().zip(stopped) {
-        copy_folder(&node.dir, &machine.dir);
+        copy_directory(&node.dir, &machine.dir);
         machine.start();
     }
 }
@@ -277,12 +278,12 @@ async fn a_member_with_other_data_than_the_majority_serves_no_keys_and_harms_no_
     // Only the disk of the third member has this entry, under the term and the index of another one.
     let image = |node: &Node| node.dir.with_extension("image");
     let later = cluster.scratch().join("later");
-    cluster.nodes.iter().for_each(|node| copy_folder(&node.dir, &image(node)));
+    cluster.nodes.iter().for_each(|node| copy_directory(&node.dir, &image(node)));
     run_and_put(&mut cluster, "ann").await;
-    copy_folder(&cluster.nodes[2].dir, &later);
-    cluster.nodes.iter().for_each(|node| copy_folder(&image(node), &node.dir));
+    copy_directory(&cluster.nodes[2].dir, &later);
+    cluster.nodes.iter().for_each(|node| copy_directory(&image(node), &node.dir));
     run_and_put(&mut cluster, "bob").await;
-    copy_folder(&later, &cluster.nodes[2].dir);
+    copy_directory(&later, &cluster.nodes[2].dir);
     cluster.nodes.iter_mut().rev().for_each(Node::start);
     notes(&cluster.nodes[2], "serves no keys").await;
 

@@ -95,7 +95,7 @@ async fn one_snapshot_of_etcd_gives_one_cluster_with_its_history_and_passwords()
 }
 
 #[test]
-fn a_cut_snapshot_and_a_folder_of_etcd_are_refused() {
+fn a_cut_snapshot_and_a_directory_of_etcd_are_refused() {
     let (cluster, bytes) = (Cluster::plan(1, &[]), fs::read(OF_ETCD).unwrap());
     let (file, dir) = (cluster.scratch().join("copy"), &cluster.nodes[0].dir);
     fs::write(&file, &bytes[..10_000]).unwrap();

@@ -13,7 +13,7 @@ use super::client::Grpc;
 use super::start_alone;
 use crate::cluster::{Cluster, eventually, kvd};
 use crate::operator::Said;
-use crate::{folder, users};
+use crate::{directory, users};
 
 fn is_database(file: &Path) -> bool {
     fs::read(file).expect("a backup")[16..20] == 0xED0C_DAED_u32.to_le_bytes()
@@ -65,7 +65,7 @@ async fn only_the_call_of_etcd_gets_its_format_and_both_files_restore_alike() {
 }
 
 #[tokio::test]
-async fn the_folder_of_a_stopped_member_converts_with_its_last_write() {
+async fn the_directory_of_a_stopped_member_converts_with_its_last_write() {
     let mut cluster = Cluster::start_with(2, &["--snapshot-bytes", "32KiB", "--snapshot-every", "1"]);
     let client = cluster.client();
     client.put("first", vec![7; 100_000]).await.unwrap();
@@ -76,7 +76,7 @@ async fn the_folder_of_a_stopped_member_converts_with_its_last_write() {
     convert(&dir, &file, "etcd", None).fails(1, &["a node is using it", "kvctl snapshot save"]);
 
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    let before = folder::contents(&dir);
+    let before = directory::contents(&dir);
     convert(&dir, &dir.join("snap/converted"), "etcd", None).fails(1, &["in its folder"]);
     convert(&dir, &file.join("missing"), "etcd", None).fails(1, &["cannot write the file"]);
     convert(&dir.join("log"), &file, "etcd", None).fails(1, &["contains no log of kvd"]);
@@ -92,7 +92,7 @@ async fn the_folder_of_a_stopped_member_converts_with_its_last_write() {
         assert_eq!((stats.keys, stats.revision), (2, last));
     }
     convert(&file, &file, "kvd", None).fails(1, &["is the source"]);
-    assert!(folder::contents(&dir) == before);
+    assert!(directory::contents(&dir) == before);
 
     for (path, bytes) in before.iter().filter_map(|(path, bytes)| Some((path, bytes.clone()?))) {
         if let Some(at) = bytes.windows(1000).position(|found| found == [7; 1000]) {

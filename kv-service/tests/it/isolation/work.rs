@@ -66,8 +66,8 @@ async fn timed_a_forwarded_read_of_a_lease_overtakes_those_of_another_connection
 }
 
 /// The user time of a process or a thread in `/proc`, in clock ticks.
-fn user_time(folder: &str) -> u64 {
-    let stat = fs::read_to_string(format!("/proc/{folder}/stat")).expect("the process runs");
+fn user_time(directory: &str) -> u64 {
+    let stat = fs::read_to_string(format!("/proc/{directory}/stat")).expect("the process runs");
     stat.split(' ').nth(13).and_then(|ticks| ticks.parse().ok()).expect("the field is a number")
 }
 

@@ -9,8 +9,8 @@ use kv_service::replica::{
 use super::{Site, leader, sum};
 use crate::cluster::eventually;
 
-fn options(site: &Site, at: usize, folder: &str) -> (Options, ExtraOptions) {
-    let dir = site.dir.path().join(format!("{folder}{at}"));
+fn options(site: &Site, at: usize, directory: &str) -> (Options, ExtraOptions) {
+    let dir = site.dir.path().join(format!("{directory}{at}"));
     let mut extra = ExtraOptions::default();
     extra.log.segment_bytes = 1 << 20;
     (Options::new(dir, site.addresses[at].parse().expect("an address"), &site.addresses[..3]), extra)
@@ -24,8 +24,8 @@ async fn a_backup_starts_one_new_cluster() {
     replicas[0].execute(&5).await.unwrap();
     let saved = replicas[(leader(&replicas).await + 1) % 3].save_backup(&path).await.unwrap();
     replicas[0].execute(&1).await.unwrap();
-    let restore = async |at, folder| {
-        let (options, extra) = options(&site, at, folder);
+    let restore = async |at, directory| {
+        let (options, extra) = options(&site, at, directory);
         restore_backup(&path, &options, &extra).await.map_err(|error| error.to_string())
     };
     assert!(restore(0, "new").await.unwrap_err().contains("belongs to a cluster"));

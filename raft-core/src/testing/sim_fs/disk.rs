@@ -98,7 +98,7 @@ impl Disk {
     pub(super) fn find_file(&self, path: &Path) -> io::Result<Node> {
         match self.names.find(&absolute(path)?)? {
             Some(Entry::File(node)) => Ok(node),
-            Some(Entry::Folder) => Err(ErrorKind::IsADirectory.into()),
+            Some(Entry::Directory) => Err(ErrorKind::IsADirectory.into()),
             None => Err(ErrorKind::NotFound.into()),
         }
     }

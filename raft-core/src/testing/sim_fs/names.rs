@@ -11,7 +11,7 @@ pub(super) struct Node(pub(super) u64);
 /// The file or folder that a path names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Entry {
-    Folder,
+    Directory,
     File(Node),
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Names {
 
 impl Default for Names {
     fn default() -> Self {
-        let root = Entries::from([(PathBuf::from("/"), Entry::Folder)]);
+        let root = Entries::from([(PathBuf::from("/"), Entry::Directory)]);
         Self { cached: root.clone(), durable: root, pending: Vec::new() }
     }
 }
@@ -56,25 +56,25 @@ impl Names {
         let above = path.ancestors().skip(1).find_map(|above| Some((above, self.get(above)?)));
         match above {
             Some((_, Entry::File(_))) => Err(ErrorKind::NotADirectory.into()),
-            Some((folder, _)) if Some(folder) != path.parent() => Err(ErrorKind::NotFound.into()),
+            Some((directory, _)) if Some(directory) != path.parent() => Err(ErrorKind::NotFound.into()),
             _ => Ok(self.get(path)),
         }
     }
 
     /// All files and folders under a folder, with their paths relative to this folder.
-    pub(super) fn below(&self, folder: &Path) -> io::Result<impl Iterator<Item = (&Path, Entry)>> {
-        match self.find(folder)?.ok_or(ErrorKind::NotFound)? {
-            Entry::Folder => {}
+    pub(super) fn below(&self, directory: &Path) -> io::Result<impl Iterator<Item = (&Path, Entry)>> {
+        match self.find(directory)?.ok_or(ErrorKind::NotFound)? {
+            Entry::Directory => {}
             Entry::File(_) => return Err(ErrorKind::NotADirectory.into()),
         }
-        let entries = self.cached.iter().filter(move |(path, _)| *path != folder);
-        Ok(entries.filter_map(move |(path, entry)| Some((path.strip_prefix(folder).ok()?, *entry))))
+        let entries = self.cached.iter().filter(move |(path, _)| *path != directory);
+        Ok(entries.filter_map(move |(path, entry)| Some((path.strip_prefix(directory).ok()?, *entry))))
     }
 
     /// Adds, moves or removes a directory entry. The change is durable once all affected folders are synced.
     pub(super) fn change(&mut self, entry: Entry, removed: Option<PathBuf>, added: Option<PathBuf>) {
-        let folders = removed.iter().chain(&added).filter_map(|path| path.parent());
-        let waits_for = folders.map(Path::to_owned).collect();
+        let directories = removed.iter().chain(&added).filter_map(|path| path.parent());
+        let waits_for = directories.map(Path::to_owned).collect();
         let change = Change { entry, removed, added, waits_for };
         apply(&mut self.cached, &change);
         self.pending.push(change);
@@ -85,9 +85,9 @@ impl Names {
         self.pending.len()
     }
 
-    pub(super) fn sync(&mut self, folder: &Path) {
+    pub(super) fn sync(&mut self, directory: &Path) {
         for change in &mut self.pending {
-            change.waits_for.remove(folder);
+            change.waits_for.remove(directory);
             if change.waits_for.is_empty() {
                 apply(&mut self.durable, change);
             }
@@ -97,8 +97,8 @@ impl Names {
 
     /// Makes a sync fail as on Linux: nothing becomes durable, and a later sync does not make these changes
     /// durable either.
-    pub(super) fn fail_sync(&mut self, folder: &Path) {
-        self.pending.retain(|change| !change.waits_for.contains(folder));
+    pub(super) fn fail_sync(&mut self, directory: &Path) {
+        self.pending.retain(|change| !change.waits_for.contains(directory));
     }
 
     /// Makes all directory entries durable.

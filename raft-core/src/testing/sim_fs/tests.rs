@@ -104,16 +104,16 @@ fn a_synced_file_without_a_synced_name_may_be_gone() {
 }
 
 #[test]
-fn a_new_folder_and_its_contents_are_lost_unless_its_parent_is_synced() {
+fn a_new_directory_and_its_contents_are_lost_unless_its_parent_is_synced() {
     let fs = SimFs::new(1);
     fs.create_dir_all(Path::new("/a/b")).unwrap();
     let file = fs.create_new(Path::new("/a/b/c")).unwrap();
     file.write_all_at(b"x", 0).unwrap();
     file.sync_data().unwrap();
     let survives = || fs.power_loss(PowerLoss::NothingUnsynced).contents("/a/b/c").is_ok();
-    for folder in ["/a/b", "/a", "/"] {
-        assert!(!survives(), "{folder}");
-        fs.sync_dir(Path::new(folder)).unwrap();
+    for directory in ["/a/b", "/a", "/"] {
+        assert!(!survives(), "{directory}");
+        fs.sync_dir(Path::new(directory)).unwrap();
     }
     assert!(survives());
 }
@@ -136,7 +136,7 @@ fn a_rename_is_old_or_new_and_never_both_or_neither() {
 }
 
 #[test]
-fn a_move_between_folders_is_durable_once_both_are_synced() {
+fn a_move_between_directories_is_durable_once_both_are_synced() {
     let fs = disk();
     fs.create_dir_all(Path::new("/e")).unwrap();
     durable_file(&fs, "/d/a", b"x");
@@ -149,7 +149,7 @@ fn a_move_between_folders_is_durable_once_both_are_synced() {
 }
 
 #[test]
-fn a_removed_file_may_come_back_until_its_folder_is_synced() {
+fn a_removed_file_may_come_back_until_its_directory_is_synced() {
     let fs = disk();
     let file = durable_file(&fs, "/d/a", b"x");
     fs.remove_file(Path::new("/d/a")).unwrap();
@@ -220,7 +220,7 @@ fn after_a_failed_sync_the_next_one_succeeds_and_makes_nothing_durable() {
 }
 
 #[test]
-fn after_a_failed_folder_sync_the_name_is_never_durable() {
+fn after_a_failed_directory_sync_the_name_is_never_durable() {
     let fs = disk();
     fs.create_new(Path::new("/d/a")).unwrap();
     fs.fail_sync_at(0);

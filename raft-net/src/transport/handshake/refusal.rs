@@ -7,7 +7,7 @@ use super::{NodeLabel, ProtocolRange};
 
 /// Advice to the operator about a lost data folder. An older copy of the folder is unsafe: it may lack the
 /// node's newest vote, so the node could vote twice in one term.
-const LOST_FOLDER: &str = "put back the folder in its latest state, never an older copy: an older copy lacks votes and \
+const LOST_DIRECTORY: &str = "put back the folder in its latest state, never an older copy: an older copy lacks votes and \
     acknowledged entries. If that is impossible, the cluster continues without the node while a majority is up";
 
 /// Advice to the operator about a node that is not a member.
@@ -68,7 +68,7 @@ pub enum Refusal {
     /// The node at this address is not the one that the sender expects.
     #[error(
         "the sender expects {}, but another node answers at this address. If the expected node has moved, correct its \
-         address. If its data folder was replaced, {LOST_FOLDER}. {NEW_MEMBER}",
+         address. If its data folder was replaced, {LOST_DIRECTORY}. {NEW_MEMBER}",
         .meant.map_or("no particular node".to_owned(), |meant| format!("node {meant}"))
     )]
     WrongReceiver {
@@ -110,7 +110,7 @@ fn advice(holder: Option<NodeId>) -> String {
     match holder {
         Some(holder) => format!(
             "Its name belongs to node {holder}. If the sender was that node and has lost its data folder, \
-             {LOST_FOLDER}. {NEW_MEMBER}"
+             {LOST_DIRECTORY}. {NEW_MEMBER}"
         ),
         None => format!(
             "No member has its name. If it contacted the wrong cluster, correct its list of peers to join. {NEW_MEMBER}"

@@ -22,14 +22,14 @@ impl Application for Tally {
 pub(crate) struct Replicas {
     replicas: Vec<Replica<Simple<Tally>>>,
     leader: usize,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Replicas {
     pub(crate) async fn start(parent: &Path) -> Self {
-        let folder = tempfile::tempdir_in(parent).expect("the folder exists and is writable");
+        let directory = tempfile::tempdir_in(parent).expect("the folder exists and is writable");
         let mut replicas = Vec::new();
-        for options in Options::on_loopback(folder.path(), 3).expect("the system has free ports") {
+        for options in Options::on_loopback(directory.path(), 3).expect("the system has free ports") {
             replicas.push(Replica::start(options, Tally::default()).await.expect("the replica starts"));
         }
         let mut leader = 0;
@@ -37,7 +37,7 @@ impl Replicas {
             leader = (leader + 1) % replicas.len();
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        Self { replicas, leader, folder }
+        Self { replicas, leader, directory }
     }
 }
 
@@ -58,6 +58,6 @@ impl Cluster for Replicas {
         for replica in self.replicas {
             replica.stop().await.expect("the replica does not halt");
         }
-        self.folder.close().expect("the folder is removable");
+        self.directory.close().expect("the folder is removable");
     }
 }

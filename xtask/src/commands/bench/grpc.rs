@@ -123,9 +123,9 @@ impl GrpcArgs {
 
     /// Returns the folder of kvd, and its version. Builds kvd only without `--bin-dir`.
     fn kvd(&self) -> Result<(PathBuf, String)> {
-        let folder = self.bin_dir.clone().map_or_else(|| build::programs("release"), Ok)?;
-        let version = version(Command::new(folder.join("kvd")).arg("--version"));
-        Ok((folder, version.context("kvd does not run: name its folder with --bin-dir DIR")?))
+        let directory = self.bin_dir.clone().map_or_else(|| build::programs("release"), Ok)?;
+        let version = version(Command::new(directory.join("kvd")).arg("--version"));
+        Ok((directory, version.context("kvd does not run: name its folder with --bin-dir DIR")?))
     }
 }
 

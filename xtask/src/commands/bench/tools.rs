@@ -28,13 +28,13 @@ impl Tools {
         self.install(&[NEWEST_ETCD])?;
         let advice = "Debian's etcd needs apt-get and a Debian mirror: \
                       name a program with --etcd FILE, or add --kvd-only";
-        self.installed(NEWEST_ETCD, advice).map(|folder| folder.join("bin/etcd"))
+        self.installed(NEWEST_ETCD, advice).map(|directory| directory.join("bin/etcd"))
     }
 
     pub(super) fn api_server(&self) -> Result<PathBuf> {
         self.install(&["bench", "kubernetes"])?;
         let advice = "the API server needs micromamba: install it, or use --rows without kubernetes";
-        self.installed("kubernetes", advice).map(|folder| folder.join("bin/kube-apiserver"))
+        self.installed("kubernetes", advice).map(|directory| directory.join("bin/kube-apiserver"))
     }
 
     /// Returns a Python interpreter that has grpcio.
@@ -75,9 +75,13 @@ impl Tools {
     }
 
     fn installed(&self, name: &str, advice: &str) -> Result<PathBuf> {
-        let folder = self.0.join(name);
-        ensure!(folder.exists(), "cannot install {name} (see {}.log); {advice}", command::shown(&folder));
-        Ok(folder)
+        let directory = self.0.join(name);
+        ensure!(
+            directory.exists(),
+            "cannot install {name} (see {}.log); {advice}",
+            command::shown(&directory)
+        );
+        Ok(directory)
     }
 }
 

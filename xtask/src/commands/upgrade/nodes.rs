@@ -62,7 +62,7 @@ impl Nodes {
             if let Some(taken) = node.taken_ports().first() {
                 bail!("{taken}: stop it");
             }
-            node.remove_folder()?;
+            node.remove_directory()?;
         }
         Ok(Self { cluster, lock, flags })
     }

@@ -77,7 +77,7 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
 
 /// Starts the release on data directories that the new `kvd etcd` has created. Every release opens the flat layout of a
 /// trial. A release that predates the `member/` layout must refuse that layout.
-pub(super) fn test_new_folders(
+pub(super) fn test_new_directories(
     dir: &Path,
     release: Release,
     Programs { old, new }: Programs<'_>,

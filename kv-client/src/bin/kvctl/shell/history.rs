@@ -14,8 +14,8 @@ pub(super) fn path() -> Option<PathBuf> {
 
 /// Creates the history file if needed. Only its owner can read it, because commands can contain secrets.
 pub(super) fn create(path: &Path) -> io::Result<()> {
-    if let Some(folder) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    if let Some(directory) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
     OpenOptions::new().create(true).append(true).mode(0o600).open(path).map(drop)
 }

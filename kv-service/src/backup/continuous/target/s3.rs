@@ -20,7 +20,7 @@ use object_store::{
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
-use super::{Contents, Target, child_folder};
+use super::{Contents, Target, child_directory};
 use crate::config::time::Time;
 use http::Http;
 use variables::Variables;
@@ -142,11 +142,11 @@ fn convert(error: object_store::Error) -> io::Error {
 }
 
 impl Target for Bucket {
-    fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
-        let folder = self.path(folder);
+    fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+        let directory = self.path(directory);
         let mut listed = match after {
-            "" => self.store.list(Some(&folder)),
-            _ => self.store.list_with_offset(Some(&folder), &self.path(after)),
+            "" => self.store.list(Some(&directory)),
+            _ => self.store.list_with_offset(Some(&directory), &self.path(after)),
         };
         let mut found = Vec::new();
         while let Some(object) = self.next(&mut listed)? {
@@ -157,12 +157,12 @@ impl Target for Bucket {
         Ok(found)
     }
 
-    fn folders(&self, folder: &str) -> io::Result<BTreeSet<String>> {
-        let listed = self.wait(self.store.list_with_delimiter(Some(&self.path(folder))))?;
+    fn directories(&self, directory: &str) -> io::Result<BTreeSet<String>> {
+        let listed = self.wait(self.store.list_with_delimiter(Some(&self.path(directory))))?;
         let prefixes = listed.common_prefixes.iter().map(|prefix| format!("{prefix}/"));
         // A server that ignores the delimiter returns the objects instead.
         let keys = prefixes.chain(listed.objects.iter().map(|object| object.location.to_string()));
-        Ok(keys.filter_map(|key| child_folder(folder, key.strip_prefix(&self.prefix)?)).collect())
+        Ok(keys.filter_map(|key| child_directory(directory, key.strip_prefix(&self.prefix)?)).collect())
     }
 
     fn exists(&self, key: &str) -> io::Result<bool> {

@@ -9,7 +9,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 fn open(place: &Place, ahead_ms: u64) -> ContinuousBackup {
     let now_ms = place.chains().last().unwrap().end().time_ms + ahead_ms;
-    ContinuousBackup::open(place.folder.path()).unwrap().unwrap().with_clock(Arc::new(move || now_ms))
+    ContinuousBackup::open(place.directory.path()).unwrap().unwrap().with_clock(Arc::new(move || now_ms))
 }
 
 fn warning(place: &Place, leader: &Node) -> Option<String> {
@@ -49,7 +49,7 @@ fn the_advice_spares_the_directory_with_the_only_full_backup() {
     assert!(warning(&place, &copy).unwrap().contains("Leave that directory in place"));
     copy.full(&place);
     assert!(warning(&place, &copy).unwrap().contains("move that directory"));
-    fs::remove_dir_all(place.folder.path().join(original.position.unwrap().path)).unwrap();
+    fs::remove_dir_all(place.directory.path().join(original.position.unwrap().path)).unwrap();
     assert_eq!(place.newest().unwrap().store.checkpoint(), copy.store.checkpoint());
 }
 
@@ -58,11 +58,11 @@ fn a_restored_cluster_supersedes_only_a_parent_that_had_ended() {
     let chain = |cluster: &str, skipped: u64, [first, last]: [u64; 2], has_marks: bool| {
         let since = Time(first * 1000).in_name();
         let suffix = if has_marks { format!("_since-{since}") } else { String::new() };
-        let folder = format!("{cluster}/{since}_1{suffix}");
+        let directory = format!("{cluster}/{since}_1{suffix}");
         let end =
             |step, second| Moment { index: skipped + step, revision: skipped + step, time_ms: second * 1000 };
         let objects = [(Kind::Full, end(1, first)), (Kind::Entries { first: skipped + 2 }, end(2, last))];
-        Catalog::of(objects.into_iter().map(|(kind, end)| Object::new(&folder, kind, end, 0)))
+        Catalog::of(objects.into_iter().map(|(kind, end)| Object::new(&directory, kind, end, 0)))
             .ends()
             .remove(0)
     };
@@ -154,15 +154,15 @@ fn a_follower_finds_the_newest_object_across_leaders() {
         let mut old = Node::leading(&place, cluster_version);
         old.grow(&place, 3);
         let last = old.journal.last();
-        let folders = tail::folders(target, CLUSTER).unwrap();
-        let found =
-            [1, last, last + 5000].map(|near| tail::search(target, &folders, near, near).unwrap().unwrap());
+        let directories = tail::directories(target, CLUSTER).unwrap();
+        let found = [1, last, last + 5000]
+            .map(|near| tail::search(target, &directories, near, near).unwrap().unwrap());
         assert!(found.iter().all(|object| object.end.index == last), "{found:?}");
         let follow = || tail::follow(target, CLUSTER, &found[0]).unwrap().map(|object| object.end.index);
         assert_eq!(follow(), Some(last));
         Node::from(&old.store).grow(&place, 1);
         assert_eq!(follow(), Some(last + 10));
-        fs::remove_dir_all(place.folder.path().join(CLUSTER)).unwrap();
+        fs::remove_dir_all(place.directory.path().join(CLUSTER)).unwrap();
         assert_eq!(follow(), None);
     }
 }

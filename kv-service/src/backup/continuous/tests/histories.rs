@@ -23,7 +23,7 @@ fn a_leader_that_lacks_the_end_of_the_history_starts_a_new_one() {
     assert_eq!(place.ranges(), (vec![(2, 12), (89, 89)], Vec::new()));
     assert!(place.revision(50).unwrap_err().to_string().contains("use --to-revision 12"));
     assert_eq!(place.newest().unwrap().warnings, [""; 0]);
-    let listed = ContinuousBackup::open(place.folder.path()).unwrap().unwrap().verify(&|_| {});
+    let listed = ContinuousBackup::open(place.directory.path()).unwrap().unwrap().verify(&|_| {});
     assert!(listed.1 && listed.0.contains("gap between"), "{listed:?}");
 }
 
@@ -104,13 +104,13 @@ fn a_cluster_competes_for_a_time_only_if_it_may_be_the_original() {
     const DAY: u64 = 86_400;
     let chain = |cluster: &str, [first, last]: [u64; 2], has_marks: bool| {
         let since = crate::config::time::Time(first * 1000).in_name();
-        let folder = format!(
+        let directory = format!(
             "{cluster}/{since}_1{}",
             if has_marks { format!("_since-{since}") } else { String::new() }
         );
         let end = |index, second| Moment { index, revision: 1, time_ms: second * 1000 };
         let objects = [(Kind::Full, end(1, first)), (Kind::Entries { first: 2 }, end(2, last))];
-        Catalog::of(objects.into_iter().map(|(kind, end)| Object::new(&folder, kind, end, 0)))
+        Catalog::of(objects.into_iter().map(|(kind, end)| Object::new(&directory, kind, end, 0)))
             .ends()
             .remove(0)
     };
@@ -169,7 +169,7 @@ fn the_retention_keeps_the_history_of_a_copy_and_that_from_before_a_rollback() {
             assert_eq!((ranges[0], ranges.last(), problems), ((2, 6), Some(&(39, 39)), Vec::new()));
         }
 
-        fs::remove_dir_all(place.folder.path().join(path)).unwrap();
+        fs::remove_dir_all(place.directory.path().join(path)).unwrap();
         assert!(review(&place, &copy).is_empty());
     }
 }

@@ -34,7 +34,7 @@ impl Log {
             "c1/a",
             store.clone(),
             START * 1000,
-            place.folder.path(),
+            place.directory.path(),
         )
         .unwrap();
         let put = [Command::Transaction(Transaction::of(Operation::put(b"k", b"")))];

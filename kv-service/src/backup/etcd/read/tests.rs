@@ -15,8 +15,8 @@ use crate::store::bcrypt;
 const PAGE_BYTES: usize = 4096;
 
 fn saved() -> [Vec<u8>; 3] {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/etcd-snapshots");
-    ["3.4", "3.5", "3.6"].map(|version| fs::read(format!("{folder}/{version}.db")).unwrap())
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/etcd-snapshots");
+    ["3.4", "3.5", "3.6"].map(|version| fs::read(format!("{directory}/{version}.db")).unwrap())
 }
 
 /// Returns the store, or the description of the damage.

@@ -142,19 +142,19 @@ fn outcome(case: &Case, rules: Rules) -> &'static str {
     }
     let members = Configuration::new(crate::CLUSTER_VERSION, members).unwrap();
     let outlived: &[_] = if *stored == Stored::Outlived { &[NEW] } else { &[] };
-    let decide = |folder| decide(Facts { rules, own, folder, answers, waited: LONE_FOUNDER_WAIT });
+    let decide = |directory| decide(Facts { rules, own, directory, answers, waited: LONE_FOUNDER_WAIT });
     let (label, expected) = (node(2).label(), node(3).id);
     let decision = match stored {
-        Stored::Nothing => match decide(Folder::Empty) {
+        Stored::Nothing => match decide(Directory::Empty) {
             Decision::Run(id) if id == own.id => {
                 let caller = is_called.then_some((&label, OLD, expected));
-                decide(Folder::Identified { creates_at_once: false, caller })
+                decide(Directory::Identified { creates_at_once: false, caller })
             }
             decision => decision,
         },
         Stored::Snapshot if matches!(rules.reserved_id, ReservedId::Never) => return "",
-        Stored::Snapshot => decide(Folder::Restored { version: own.newest_version }),
-        _ => decide(Folder::Member {
+        Stored::Snapshot => decide(Directory::Restored { version: own.newest_version }),
+        _ => decide(Directory::Member {
             members: Some(&members),
             is_superseded: *stored == Stored::Superseded,
             outlived,
@@ -175,10 +175,10 @@ fn the_manual_has_the_decision_for_each_kind_of_start() {
     let mut table =
         "| data directory and flags | other nodes | `kvd run` | `kvd etcd` | `Replica` |\n".to_owned();
     table += "|---|---|---|---|---|\n";
-    for (folder, others, case) in new_nodes().into_iter().chain(members()) {
+    for (directory, others, case) in new_nodes().into_iter().chain(members()) {
         let [kvd, etcd, library] =
             [Rules::KVD, Rules::ETCD, Rules::LIBRARY].map(|rules| outcome(&case, rules));
-        table += &format!("| {folder} | {others} | {kvd} | {etcd} | {library} |\n");
+        table += &format!("| {directory} | {others} | {kvd} | {etcd} | {library} |\n");
     }
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/members.md");
     let page = fs::read_to_string(path).unwrap();

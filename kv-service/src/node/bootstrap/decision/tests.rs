@@ -30,8 +30,8 @@ pub(super) fn silent() -> Contact {
 /// Decides for a node whose consensus module runs, and that has waited for callers.
 fn decide(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
     let answers = &Answers { contacts: contacts.clone(), ..Answers::default() };
-    let folder = Folder::Identified { creates_at_once: false, caller: None };
-    super::decide(Facts { rules: Rules::KVD, own, folder, answers, waited: LONE_FOUNDER_WAIT })
+    let directory = Directory::Identified { creates_at_once: false, caller: None };
+    super::decide(Facts { rules: Rules::KVD, own, directory, answers, waited: LONE_FOUNDER_WAIT })
 }
 
 /// Returns the decision of node `own`. `others` holds the state of its connections to the other
@@ -176,8 +176,8 @@ fn one_reused_address_in_a_short_list_does_not_keep_a_member_from_starting() {
     let stranger = Introduction { id: NodeId::new(9).unwrap(), cluster_id: Some(ClusterId(8)), ..node(1) };
     let contacts = BTreeMap::from([("a:1".to_owned(), met(stranger)), ("c:1".to_owned(), silent())]);
     let members = Configuration::new(CLUSTER_VERSION, (1..=3).map(|n| node(n).member()).collect()).unwrap();
-    let folder = Folder::Member { members: Some(&members), is_superseded: false, outlived: &[] };
+    let directory = Directory::Member { members: Some(&members), is_superseded: false, outlived: &[] };
     let answers = &Answers { contacts, ..Answers::default() };
-    let facts = Facts { rules: Rules::KVD, own, folder, answers, waited: MEMBER_WAIT };
+    let facts = Facts { rules: Rules::KVD, own, directory, answers, waited: MEMBER_WAIT };
     assert_eq!(super::decide(facts), Decision::Run(own.id));
 }

@@ -78,7 +78,7 @@ impl Restores {
 
     pub(super) fn check(&mut self, target: &SimTarget, now: Duration, ledger: &mut Ledger) {
         let now_ms = true_ms(now);
-        let location = Location::Folder("target".into());
+        let location = Location::Directory("target".into());
         let opened = ContinuousBackup::of(
             Path::new("target"),
             location,

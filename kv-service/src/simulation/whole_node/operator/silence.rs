@@ -117,7 +117,7 @@ impl Operator<'_> {
 
     fn open(&self, target: &SimTarget) -> ContinuousBackup {
         let now_ms = true_ms(self.world.now);
-        let location = Location::Folder("target".into());
+        let location = Location::Directory("target".into());
         let clock = Arc::new(move || now_ms);
         ContinuousBackup::of(Path::new("target"), location, Arc::new(target.clone()), clock, None).unwrap()
     }

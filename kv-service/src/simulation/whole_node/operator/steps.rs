@@ -9,7 +9,7 @@ use raft_core::types::NodeId;
 use super::{Done, Operator, name};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
-use crate::node::data_folder::{DataFolder, FORMAT};
+use crate::node::data_dir::{DataDirectory, FORMAT};
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::network::NODES;
 use crate::store::Store;
@@ -371,14 +371,14 @@ impl Operator<'_> {
         members.iter().for_each(|machine| self.wipe(*machine));
         for &machine in &members {
             let node = &self.world.nodes[machine];
-            let folder = DataFolder::lock_on(node.fs.clone(), &node.config.dir).unwrap();
-            write_state(&folder, &node.config.log, store.stats().applied_index, store.freeze()).unwrap();
+            let directory = DataDirectory::lock_on(node.fs.clone(), &node.config.dir).unwrap();
+            write_state(&directory, &node.config.log, store.stats().applied_index, store.freeze()).unwrap();
             let peer_address = node.config.peer_address.to_string();
             Seed { digest: "file".to_owned(), token: None, peer_address, join: join.clone() }
-                .write(&folder)
+                .write(&directory)
                 .unwrap();
-            folder.add_format(FORMAT).unwrap();
-            drop(folder);
+            directory.add_format(FORMAT).unwrap();
+            drop(directory);
             self.start_listing(machine, &members);
             self.pause(1000)?;
         }

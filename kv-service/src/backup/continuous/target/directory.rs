@@ -12,7 +12,7 @@ use raft_core::fs::{Fs, StdFs, folder_above, is_full};
 
 use super::{Contents, Target};
 use crate::config::time::Time;
-use crate::node::data_folder::SNAPSHOTS;
+use crate::node::data_dir::SNAPSHOTS;
 
 /// The file in the data folder that has the path of the target that the node has found or created last.
 const USED: &str = "backup-folder";
@@ -35,17 +35,17 @@ const LOG_RESERVE_BYTES: u64 = 1 << 30;
 /// The folders of clusters, and those in them.
 const LEVELS: usize = 2;
 
-pub(super) struct Folder {
+pub(super) struct Directory {
     root: PathBuf,
-    data_folder: Option<PathBuf>,
+    data_dir: Option<PathBuf>,
 }
 
-pub(super) fn create_once(root: &Path, data_folder: &Path) -> io::Result<()> {
-    let (used, path) = (data_folder.join(USED), root.as_os_str().as_bytes());
+pub(super) fn create_once(root: &Path, data_dir: &Path) -> io::Result<()> {
+    let (used, path) = (data_dir.join(USED), root.as_os_str().as_bytes());
     if fs::read(&used).is_ok_and(|known| known == path) {
         return Ok(());
     }
-    create_folder(root)
+    create_directory(root)
         .map_err(|error| io::Error::new(error.kind(), format!("cannot create the folder: {error}")))?;
     // A full data folder must not stop the backup. The next start writes the file again.
     _ = fs::write(used, path);
@@ -53,7 +53,7 @@ pub(super) fn create_once(root: &Path, data_folder: &Path) -> io::Result<()> {
 }
 
 /// The folder above must exist.
-fn create_folder(path: &Path) -> io::Result<()> {
+fn create_directory(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
         created => created.and_then(|()| folder_above(path).map_or(Ok(()), |above| StdFs.sync_dir(above))),
@@ -68,19 +68,19 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-impl Folder {
-    pub(super) fn new(root: &Path, data_folder: Option<&Path>) -> Self {
-        Self { root: root.to_owned(), data_folder: data_folder.map(Path::to_owned) }
+impl Directory {
+    pub(super) fn new(root: &Path, data_dir: Option<&Path>) -> Self {
+        Self { root: root.to_owned(), data_dir: data_dir.map(Path::to_owned) }
     }
 
-    fn walk(&self, folder: &str, after: &str, found: &mut Vec<(String, u64)>) -> io::Result<()> {
-        for entry in if_present(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
+    fn walk(&self, directory: &str, after: &str, found: &mut Vec<(String, u64)>) -> io::Result<()> {
+        for entry in if_present(fs::read_dir(self.root.join(directory)))?.into_iter().flatten() {
             let entry = entry?;
             // The file system keeps `lost+found` from other users.
             let Some(name) = entry.file_name().into_string().ok().filter(|name| name != "lost+found") else {
                 continue;
             };
-            let key = if folder.is_empty() { name } else { format!("{folder}/{name}") };
+            let key = if directory.is_empty() { name } else { format!("{directory}/{name}") };
             if key.as_str() <= after && !after.starts_with(&format!("{key}/")) {
                 continue;
             }
@@ -97,7 +97,7 @@ impl Folder {
 
     /// Refuses an object that would take the space of the node's log, or of its next snapshot.
     fn check_space(&self, bytes: u64) -> io::Result<()> {
-        let Some(data) = &self.data_folder else { return Ok(()) };
+        let Some(data) = &self.data_dir else { return Ok(()) };
         if fs::metadata(data)?.dev() != fs::metadata(&self.root)?.dev() {
             return Ok(());
         }
@@ -116,19 +116,19 @@ impl Folder {
     }
 }
 
-impl Target for Folder {
-    fn list(&self, folder: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+impl Target for Directory {
+    fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
         let mut found = Vec::new();
-        self.walk(folder, after, &mut found)?;
+        self.walk(directory, after, &mut found)?;
         fs::read_dir(&self.root).map(|_| found)
     }
 
-    fn folders(&self, folder: &str) -> io::Result<BTreeSet<String>> {
+    fn directories(&self, directory: &str) -> io::Result<BTreeSet<String>> {
         let mut found = BTreeSet::new();
-        for entry in if_present(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
+        for entry in if_present(fs::read_dir(self.root.join(directory)))?.into_iter().flatten() {
             let entry = entry?;
             if entry.path().is_dir() {
-                found.extend(Path::new(folder).join(entry.file_name()).to_str().map(str::to_owned));
+                found.extend(Path::new(directory).join(entry.file_name()).to_str().map(str::to_owned));
             }
         }
         fs::read_dir(&self.root).map(|_| found)
@@ -162,10 +162,10 @@ impl Target for Folder {
 
     fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
         self.check_space(bytes)?;
-        let mut folder = self.root.clone();
+        let mut directory = self.root.clone();
         for name in Path::new(key).parent().into_iter().flatten() {
-            folder.push(name);
-            create_folder(&folder)?;
+            directory.push(name);
+            create_directory(&directory)?;
         }
         let unfinished_key = format!("{key}{}", *OWN);
         let unfinished = self.root.join(&unfinished_key);
@@ -176,7 +176,7 @@ impl Target for Folder {
             contents(&mut out)?;
             out.into_inner()?.file.sync_all()?;
             fs::rename(&unfinished, self.root.join(key))?;
-            StdFs.sync_dir(&folder)
+            StdFs.sync_dir(&directory)
         };
         write().inspect_err(|_| _ = self.remove(&[&unfinished_key]))
     }
@@ -190,8 +190,8 @@ impl Target for Folder {
         Ok(())
     }
 
-    fn remove_unfinished(&self, folder: &str) -> io::Result<()> {
-        let listed = self.list(folder, "")?;
+    fn remove_unfinished(&self, directory: &str) -> io::Result<()> {
+        let listed = self.list(directory, "")?;
         let keys = listed.iter().map(|(key, _)| key.as_str());
         for key in keys.filter(|key| key.ends_with(UNFINISHED) && !key.ends_with(&*OWN)) {
             let Some(metadata) = if_present(fs::metadata(self.root.join(key)))? else { continue };

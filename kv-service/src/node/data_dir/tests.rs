@@ -7,12 +7,12 @@ use raft_core::types::{LogIndex, Term};
 use super::*;
 
 #[test]
-fn a_fresh_folder_gets_an_id_and_keeps_it() {
+fn a_fresh_directory_gets_an_id_and_keeps_it() {
     let above = tempfile::tempdir().unwrap();
     let path = above.path().join("a/b");
     let (sinks, _events) = raft_core::node::channels();
     let open =
-        || DataFolder::lock(&path).unwrap().open(&LogOptions::default(), &sinks, Peers::Unknown).unwrap();
+        || DataDirectory::lock(&path).unwrap().open(&LogOptions::default(), &sinks, Peers::Unknown).unwrap();
     let first = open();
     assert!(first.cluster_id().is_none());
     let id = first.node_id;
@@ -22,31 +22,31 @@ fn a_fresh_folder_gets_an_id_and_keeps_it() {
 }
 
 #[test]
-fn only_one_process_can_lock_a_folder() {
+fn only_one_process_can_lock_a_directory() {
     let above = tempfile::tempdir().unwrap();
     let path = above.path().join("n1");
-    let _held = DataFolder::lock(&path).unwrap();
-    let error = DataFolder::lock(&path).unwrap_err();
+    let _held = DataDirectory::lock(&path).unwrap();
+    let error = DataDirectory::lock(&path).unwrap_err();
     assert!(matches!(error, FolderError::InUse { .. }), "{error}");
 }
 
 #[test]
-fn a_folder_cannot_be_created_inside_a_file() {
+fn a_directory_cannot_be_created_inside_a_file() {
     let above = tempfile::tempdir().unwrap();
     let file = above.path().join("file");
     std::fs::write(&file, "here").unwrap();
-    let error = DataFolder::lock(&file.join("n1")).unwrap_err().to_string();
+    let error = DataDirectory::lock(&file.join("n1")).unwrap_err().to_string();
     assert!(error.contains("--dir") && error.contains("file"), "{error}");
     assert_eq!(std::fs::read(&file).unwrap(), b"here");
 }
 
 #[test]
-fn the_names_of_existing_folders_are_made_durable_too() {
+fn the_names_of_existing_directories_are_made_durable_too() {
     let fs = SimFs::new(7);
     // Another process created the folder, and was killed before it synced the parent folder.
     fs.create_dir_all(Path::new("/a/b/data")).unwrap();
     for path in ["/a/b/data", "/a/b/data/"] {
-        make_folder(&fs, Path::new(path)).unwrap();
+        make_directory(&fs, Path::new(path)).unwrap();
         for loss in fs.power_losses() {
             let after = fs.power_loss(loss);
             assert!(after.read_dir(Path::new("/a/b/data")).is_ok(), "{loss:?}");
@@ -59,15 +59,15 @@ fn after_a_crash_during_an_adoption_the_log_has_the_ticket_or_the_reserved_id() 
     let (path, reserved) = (Path::new("/data"), NodeId::new(7).unwrap());
     let options = LogOptions { segment_bytes: 128 << 10, ..LogOptions::default() };
     let start = |fs: &SimFs| {
-        let folder = DataFolder::lock_on(fs.clone(), path).unwrap();
-        folder.complete_adoption(&options).unwrap();
-        (folder.open(&options, &error_sinks().0, Peers::Listed).unwrap().node_id, folder)
+        let directory = DataDirectory::lock_on(fs.clone(), path).unwrap();
+        directory.complete_adoption(&options).unwrap();
+        (directory.open(&options, &error_sinks().0, Peers::Listed).unwrap().node_id, directory)
     };
     for operations in 0.. {
         let fs = SimFs::new(operations);
-        let (ticket, folder) = start(&fs);
+        let (ticket, directory) = start(&fs);
         fs.crash_during(fs.operations() + operations);
-        let is_complete = folder.adopt(reserved, &options).is_ok();
+        let is_complete = directory.adopt(reserved, &options).is_ok();
         for after in (0..8).map(|seed| fs.power_loss(PowerLoss::Torn(seed))).chain(once_with(|| fs.kill())) {
             let (id, _) = start(&after);
             assert!(id == reserved || id == ticket && !is_complete, "{id} after {operations} operations");
@@ -100,8 +100,8 @@ fn start_stores(fs: &SimFs) -> (SegmentedLog<SimFs>, SnapshotFiles<SimFs>, Recei
     let (sender, events) = channel();
     let sinks = Sinks { log: Arc::new(move |event| _ = sender.send(event)), ..error_sinks().0 };
     let options = LogOptions { segment_bytes: SEGMENT_BYTES as u64, ..LogOptions::default() };
-    let folder = DataFolder::lock_on(fs.clone(), Path::new("/data")).unwrap();
-    let (_, log, mut snapshots) = folder.open(&options, &sinks, Peers::Listed).unwrap().into_stores();
+    let directory = DataDirectory::lock_on(fs.clone(), Path::new("/data")).unwrap();
+    let (_, log, mut snapshots) = directory.open(&options, &sinks, Peers::Listed).unwrap().into_stores();
     snapshots.disable_throttling();
     (log, snapshots, events)
 }

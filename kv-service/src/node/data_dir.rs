@@ -72,7 +72,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
 /// A locked data folder.
 #[derive(Debug)]
-pub(crate) struct DataFolder<F: Fs = StdFs> {
+pub(crate) struct DataDirectory<F: Fs = StdFs> {
     fs: F,
     path: PathBuf,
     _lock: F::Lock,
@@ -113,16 +113,16 @@ pub(crate) struct Findings {
     lost_through: Option<EntryId>,
 }
 
-impl DataFolder {
+impl DataDirectory {
     /// Creates the folder durably if it does not exist, and locks it. A new folder is readable only by its
     /// owner, because the folder holds all values and the key that signs login tokens.
     pub(crate) fn lock(path: &Path) -> Result<Self, FolderError> {
         let is_new = !path.exists();
-        let folder = Self::lock_on(StdFs, path)?;
+        let directory = Self::lock_on(StdFs, path)?;
         if is_new && let Err(error) = std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)) {
             tracing::warn!(%error, "cannot protect {} from other users of this machine", path.display());
         }
-        Ok(folder)
+        Ok(directory)
     }
 
     /// Whether a node uses the folder at `path` now. Changes nothing, but holds a shared lock for a
@@ -161,11 +161,11 @@ pub(crate) fn is_locked(path: &Path) -> io::Result<bool> {
     }
 }
 
-impl<F: Fs> DataFolder<F> {
-    /// Like [`lock`](DataFolder::lock), on any file system. Refuses a folder of a newer program.
+impl<F: Fs> DataDirectory<F> {
+    /// Like [`lock`](DataDirectory::lock), on any file system. Refuses a folder of a newer program.
     pub(crate) fn lock_on(fs: F, path: &Path) -> Result<Self, FolderError> {
         stated_formats(&fs, path)?;
-        make_folder(&fs, path)?;
+        make_directory(&fs, path)?;
         let file = path.join(LOCK);
         let lock = fs.lock(&file).or_else(|error| match error.kind() {
             // Another process may be running `is_in_use`, which holds the lock briefly. The node
@@ -373,7 +373,7 @@ impl fmt::Display for Findings {
 /// Creates the folder and its parents, and makes their directory entries durable. The entries of existing
 /// folders are also synced, because the process that created these folders may have been killed before it
 /// synced them.
-fn make_folder<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
+fn make_directory<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
     const REMEDY: &str = "choose a --dir that this user can create or write to";
     fs.create_dir_all(path).map_err(failed("create the folder", path, REMEDY))?;
     for above in path.ancestors().skip(1) {

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::identity::unless_missing;
-use super::{DataFolder, SmallFile};
+use super::{DataDirectory, SmallFile};
 
 const VERSION: u8 = 1;
 
@@ -58,7 +58,7 @@ impl<F: Fs> WholeFiles for F {
     }
 }
 
-impl<F: Fs> DataFolder<F> {
+impl<F: Fs> DataDirectory<F> {
     pub(crate) fn side_files(&self) -> SideFiles {
         SideFiles { fs: Arc::new(self.fs.clone()), dir: self.path.clone() }
     }
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn a_file_keeps_its_form_and_is_read_wholly_or_not_at_all() {
         let dir = tempfile::tempdir().unwrap();
-        let files = DataFolder::lock(dir.path()).unwrap().side_files();
+        let files = DataDirectory::lock(dir.path()).unwrap().side_files();
         assert_eq!(files.load::<u64>(SmallFile::Promise), None);
         files.store(SmallFile::Promise, &5_u64);
         files.store(SmallFile::Promise, &300_u64);

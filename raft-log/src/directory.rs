@@ -16,7 +16,7 @@ const UNFINISHED_SUFFIX: &str = ".tmp";
 
 /// The folder of one log in a file system.
 #[derive(Clone)]
-pub(crate) struct Folder<F> {
+pub(crate) struct Directory<F> {
     pub(crate) fs: F,
     pub(crate) path: PathBuf,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Listing {
     pub(crate) unfinished: Vec<PathBuf>,
 }
 
-impl<F: Fs> Folder<F> {
+impl<F: Fs> Directory<F> {
     pub(crate) fn new(fs: F, path: &Path) -> Self {
         Self { fs, path: path.to_owned() }
     }

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 /// Returns all files below `dir` with their contents. Folders have the value `None`.
 pub(crate) fn contents(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
     let mut found = BTreeMap::new();
-    let mut folders = vec![dir.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder of the test") {
+    let mut directories = vec![dir.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(&directory).expect("a folder of the test") {
             let path = entry.expect("an entry of it").path();
             let bytes = path.is_file().then(|| fs::read(&path).expect("a file of the test"));
             if bytes.is_none() {
-                folders.push(path.clone());
+                directories.push(path.clone());
             }
             found.insert(path, bytes);
         }

@@ -63,7 +63,7 @@ impl Member {
 pub(crate) struct Unusable(pub(crate) String);
 
 /// A data directory of etcd.
-pub(crate) struct EtcdFolder {
+pub(crate) struct EtcdDirectory {
     dir: PathBuf,
     database: File,
     length: u64,
@@ -78,7 +78,7 @@ pub(crate) struct EtcdFolder {
     membership: Option<Membership>,
 }
 
-impl EtcdFolder {
+impl EtcdDirectory {
     /// Locks the directory of a stopped etcd.
     pub(crate) fn open(dir: &Path, log_dir: Option<&Path>) -> Result<Self, BackupError> {
         let database = open_database(dir)?;

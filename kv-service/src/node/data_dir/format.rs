@@ -11,7 +11,7 @@ use raft_core::fs::Fs;
 use raft_core::node::Observation;
 use tokio::sync::watch::Receiver;
 
-use super::{DataFolder, FolderError, SmallFile, failed};
+use super::{DataDirectory, FolderError, SmallFile, failed};
 
 /// The format that this program writes. The program reads all formats up to this one.
 pub(crate) const FORMAT: u32 = 3;
@@ -61,7 +61,7 @@ pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observ
     _ = tokio::task::spawn_blocking(state).await;
 }
 
-impl<F: Fs> DataFolder<F> {
+impl<F: Fs> DataDirectory<F> {
     pub(crate) fn formats(&self) -> Result<Vec<u32>, FolderError> {
         stated_formats(&self.fs, &self.path)
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use raft_core::fs::StdFs;
 
-use crate::node::data_folder::{DataFolder, LOG, SNAPSHOTS};
+use crate::node::data_dir::{DataDirectory, LOG, SNAPSHOTS};
 use crate::node::layout::{self, Contents};
 
 /// Fails for a folder in which a node would start with an empty store beside other data. A node that already keeps its
@@ -20,6 +20,6 @@ pub(in crate::config) fn refuse_other_data(dir: &Path) -> Result<(), String> {
 pub(super) fn is_initialised(dir: &Path) -> bool {
     let data = layout::data(dir);
     layout::needs_takeover(dir)
-        || matches!(DataFolder::identify(&StdFs, &data), Ok(Some((_, Some(_)))))
+        || matches!(DataDirectory::identify(&StdFs, &data), Ok(Some((_, Some(_)))))
         || data.join(SNAPSHOTS).read_dir().is_ok_and(|mut files| files.next().is_some())
 }

@@ -15,7 +15,7 @@ use raft_core::types::{ClusterId, EntryId, HardState, NodeId, Term, WriteId};
 use raft_log::LogOptions;
 
 use super::{
-    DataFolder, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, Transition, error_sinks, mint_cluster_id,
+    DataDirectory, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, Transition, error_sinks, mint_cluster_id,
 };
 
 /// The folder that contains the new files until they are complete.
@@ -36,11 +36,11 @@ pub(crate) enum FoundingError {
 /// Creates the data folder `dir`. `write` gets this folder, and the temporary one for the log and the snapshot.
 pub(crate) fn fill<T, E: From<FoundingError>>(
     dir: &Path,
-    write: impl FnOnce(&DataFolder, &Path) -> Result<T, E>,
+    write: impl FnOnce(&DataDirectory, &Path) -> Result<T, E>,
 ) -> Result<T, E> {
-    let folder = begin(dir)?;
-    let written = write(&folder, &dir.join(UNFINISHED))?;
-    publish(&folder)?;
+    let directory = begin(dir)?;
+    let written = write(&directory, &dir.join(UNFINISHED))?;
+    publish(&directory)?;
     Ok(written)
 }
 
@@ -48,24 +48,26 @@ fn failed(doing: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> Founding
     move |source| FoundingError::Write { doing, path: dir.to_owned(), source }
 }
 
-fn begin(dir: &Path) -> Result<DataFolder, FoundingError> {
-    if DataFolder::identify(&StdFs, dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists()
+fn begin(dir: &Path) -> Result<DataDirectory, FoundingError> {
+    if DataDirectory::identify(&StdFs, dir)?.is_some()
+        || dir.join(SNAPSHOTS).exists()
+        || dir.join(LOG).exists()
     {
         return Err(FoundingError::NotEmpty { path: dir.to_owned() });
     }
-    let folder = DataFolder::lock(dir)?;
-    folder.clear_for(Transition::Restore)?;
+    let directory = DataDirectory::lock(dir)?;
+    directory.clear_for(Transition::Restore)?;
     let unfinished = dir.join(UNFINISHED);
     if unfinished.exists() {
         fs::remove_dir_all(&unfinished).map_err(failed("remove the files of an earlier restore", dir))?;
     }
-    Ok(folder)
+    Ok(directory)
 }
 
-fn publish(folder: &DataFolder) -> Result<(), FoundingError> {
-    let dir = folder.path();
+fn publish(directory: &DataDirectory) -> Result<(), FoundingError> {
+    let dir = directory.path();
     let unfinished = dir.join(UNFINISHED);
-    folder.add_format(FORMAT)?;
+    directory.add_format(FORMAT)?;
     for name in [SNAPSHOTS, LOG] {
         fs::rename(unfinished.join(name), dir.join(name)).map_err(failed("rename the new files", dir))?;
         StdFs.sync_dir(dir).map_err(failed("sync the folder", dir))?;
@@ -83,8 +85,8 @@ pub(crate) fn write_alone(
     current_term: Term,
     state: Box<dyn SnapshotView>,
 ) -> Result<(Member, ClusterId), FoundingError> {
-    let folder = DataFolder::lock(dir)?;
-    let id = folder.open(log, &error_sinks().0, Peers::Unknown)?.node_id;
+    let directory = DataDirectory::lock(dir)?;
+    let id = directory.open(log, &error_sinks().0, Peers::Unknown)?.node_id;
     let (member, note) = member(id);
     let alone = Configuration::new(member.newest_version, vec![member.clone()])
         .map_err(|reason| FoundingError::Store { path: dir.to_owned(), reason: Arc::new(reason) })?;
@@ -92,13 +94,13 @@ pub(crate) fn write_alone(
     let cluster = mint_cluster_id()?;
     let hard_state = HardState { cluster_id: Some(cluster), current_term, voted_for: Some(id) };
     let meta = SnapshotMeta { last, configuration_index: last.index, configuration: Some(Arc::new(alone)) };
-    write_first_snapshot(&folder, log, hard_state, meta, state)?;
+    write_first_snapshot(&directory, log, hard_state, meta, state)?;
     Ok((member, cluster))
 }
 
 /// Gives a folder without entries a snapshot, and a log that starts after it.
 pub(crate) fn write_first_snapshot<F: Fs>(
-    folder: &DataFolder<F>,
+    directory: &DataDirectory<F>,
     log: &LogOptions,
     hard_state: HardState,
     meta: SnapshotMeta,
@@ -106,10 +108,10 @@ pub(crate) fn write_first_snapshot<F: Fs>(
 ) -> Result<(), FoundingError> {
     let (sinks, errors) = error_sinks();
     let check = || match errors.try_recv() {
-        Ok(reason) => Err(FoundingError::Store { path: folder.path().to_owned(), reason }),
+        Ok(reason) => Err(FoundingError::Store { path: directory.path().to_owned(), reason }),
         Err(_none) => Ok(()),
     };
-    let open = || folder.open(log, &sinks, Peers::Unknown);
+    let open = || directory.open(log, &sinks, Peers::Unknown);
     // The hard state is written first, so that the snapshot's term never exceeds the stored current term.
     open()?.write(Write { id: WriteId::default().next(), hard_state: Some(hard_state), ..Write::default() });
     check()?;
@@ -118,7 +120,13 @@ pub(crate) fn write_first_snapshot<F: Fs>(
     check()?;
     // This resets the empty log, so that it starts after the snapshot. Opening the whole directory would read the
     // snapshot back a second time.
-    raft_log::open(&folder.path.join(LOG), folder.fs.clone(), &folder.fitted(log), last, sinks.log.clone())
-        .map_err(|source| FolderError::Log { source: Box::new(source), damaged: Vec::new() })?;
+    raft_log::open(
+        &directory.path.join(LOG),
+        directory.fs.clone(),
+        &directory.fitted(log),
+        last,
+        sinks.log.clone(),
+    )
+    .map_err(|source| FolderError::Log { source: Box::new(source), damaged: Vec::new() })?;
     check()
 }

@@ -18,14 +18,14 @@ use crate::error::{FsError, OpenError, SyncFailedBefore};
 use crate::name::Name;
 
 /// A locked folder.
-pub(crate) struct Folder<F: Fs> {
+pub(crate) struct Directory<F: Fs> {
     fs: F,
     path: PathBuf,
     sync_error: OnceLock<StoreError>,
     _lock: F::Lock,
 }
 
-impl<F: Fs> Folder<F> {
+impl<F: Fs> Directory<F> {
     /// Locks the folder, and creates it if it does not exist. Also syncs the folder and its parent folder.
     ///
     /// The syncs are needed because an earlier process that was killed may have created or renamed files
@@ -42,9 +42,9 @@ impl<F: Fs> Folder<F> {
             }
             lock => lock.map_err(failed("lock this file", &lock_path))?,
         };
-        let folder = Self { fs, path: path.to_owned(), sync_error: OnceLock::new(), _lock: lock };
-        folder.sync()?;
-        Ok(folder)
+        let directory = Self { fs, path: path.to_owned(), sync_error: OnceLock::new(), _lock: lock };
+        directory.sync()?;
+        Ok(directory)
     }
 
     /// The path of a file in the folder.

@@ -21,7 +21,7 @@ use raft_snapshot::FileError;
 
 use super::{Backup, BackupError};
 use crate::memory::Allowance;
-use crate::node::data_folder::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
+use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
 use crate::node::layout::Contents;
 use crate::store::Store;
 
@@ -203,15 +203,15 @@ mod tests {
     use raft_log::LogOptions;
 
     use super::*;
-    use crate::node::data_folder::{DataFolder, Peers, error_sinks};
+    use crate::node::data_dir::{DataDirectory, Peers, error_sinks};
     use crate::store::tests::next_block;
 
     /// Creates a folder with three puts of term 1 in its log, and with a snapshot of entry 2 of this term.
-    fn folder(term: u64) -> tempfile::TempDir {
+    fn directory(term: u64) -> tempfile::TempDir {
         let (dir, (sinks, errors)) = (tempfile::tempdir().unwrap(), error_sinks());
-        let folder = DataFolder::lock(dir.path()).unwrap();
+        let directory = DataDirectory::lock(dir.path()).unwrap();
         let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-        let open = || folder.open(&options, &sinks, Peers::Unknown).unwrap();
+        let open = || directory.open(&options, &sinks, Peers::Unknown).unwrap();
         let (mut store, put) =
             (Store::new(), Command::Transaction(Transaction::of(Operation::put(b"k", b""))));
         let block = next_block(&store, &[put.clone(), put.clone(), put]);
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn only_a_log_that_agrees_with_the_snapshot_continues_it() {
         for (term, applied) in [(1, 3), (2, 2)] {
-            let (store, warnings) = read(folder(term).path()).unwrap();
+            let (store, warnings) = read(directory(term).path()).unwrap();
             assert_eq!((store.stats().applied_index, warnings.len()), (LogIndex(applied), 0));
         }
     }

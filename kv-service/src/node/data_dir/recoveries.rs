@@ -4,7 +4,7 @@
 use raft_core::fs::Fs;
 use raft_core::types::ClusterId;
 
-use super::{DataFolder, FolderError, SmallFile};
+use super::{DataDirectory, FolderError, SmallFile};
 
 const ANCESTOR: &str = SmallFile::Ancestor.name();
 const RECOVERED: &str = SmallFile::Recovered.name();
@@ -40,7 +40,7 @@ fn bump_file(cluster_id: ClusterId) -> String {
     format!("{}{cluster_id}-", SmallFile::Bump.name())
 }
 
-impl<F: Fs> DataFolder<F> {
+impl<F: Fs> DataDirectory<F> {
     /// The clusters that this node has left by a recovery.
     pub(crate) fn ancestors(&self) -> Result<Vec<ClusterId>, FolderError> {
         self.clusters(ANCESTOR)

@@ -12,12 +12,12 @@ use raft_core::types::NodeId;
 use raft_log::LogOptions;
 
 use super::side_files::WholeFiles;
-use super::{ALLOW_ACCESS, DataFolder, FolderError, LOG, SmallFile, failed};
+use super::{ALLOW_ACCESS, DataDirectory, FolderError, LOG, SmallFile, failed};
 
 const ADOPTED: &str = SmallFile::Adopted.name();
 const SEED: &str = SmallFile::Restored.name();
 
-impl<F: Fs> DataFolder<F> {
+impl<F: Fs> DataDirectory<F> {
     /// Replaces the empty log with one that has the id `id`.
     pub(crate) fn adopt(&self, id: NodeId, options: &LogOptions) -> Result<(), FolderError> {
         self.add_empty_file(&format!("{ADOPTED}{id}"))?;
@@ -31,7 +31,7 @@ impl<F: Fs> DataFolder<F> {
         let id = |name: &String| NodeId::new(u64::from_str_radix(name.strip_prefix(ADOPTED)?, 16).ok()?);
         let Some(id) = self.list(&self.path)?.iter().find_map(id) else { return Ok(()) };
         // A log with a cluster can contain votes, so it stays in any case.
-        if DataFolder::identify(&self.fs, &self.path)?.is_none_or(|(_, cluster_id)| cluster_id.is_none()) {
+        if DataDirectory::identify(&self.fs, &self.path)?.is_none_or(|(_, cluster_id)| cluster_id.is_none()) {
             let log = self.path.join(LOG);
             self.list(&log)?.iter().try_for_each(|name| self.remove(&log, name))?;
             raft_log::create(&log, self.fs.clone(), &self.fitted(options), id)?;

@@ -1,11 +1,11 @@
 //! Lists every file beside the log and the snapshots, and decides which ones outlive them.
 //!
 //! Operators move `log` and `snap` aside, and leave the rest. So whatever replaces the log or the cluster id
-//! [clears](DataFolder::clear_for) the files that describe the earlier one.
+//! [clears](DataDirectory::clear_for) the files that describe the earlier one.
 
 use raft_core::fs::Fs;
 
-use super::{DataFolder, FolderError};
+use super::{DataDirectory, FolderError};
 
 /// What happens to a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl SmallFile {
     }
 }
 
-impl<F: Fs> DataFolder<F> {
+impl<F: Fs> DataDirectory<F> {
     /// Durably removes the files that do not survive the transition.
     pub(crate) fn clear_for(&self, transition: Transition) -> Result<(), FolderError> {
         for name in self.list(&self.path)? {
@@ -141,7 +141,7 @@ mod tests {
 
     fn survivors(transition: Transition) -> String {
         let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::lock(dir.path()).unwrap();
+        let directory = DataDirectory::lock(dir.path()).unwrap();
         let path = |name: &str| {
             let id = if name.ends_with('-') { "0123456789abcdef" } else { "" };
             dir.path().join(format!("{name}{id}"))
@@ -149,7 +149,7 @@ mod tests {
         let mut names: Vec<_> = SmallFile::ALL.iter().map(|file| file.name()).collect();
         names.extend(["access.txt", "recovered-2026"]);
         names.iter().for_each(|name| fs::write(path(name), "").unwrap());
-        folder.clear_for(transition).unwrap();
+        directory.clear_for(transition).unwrap();
         names.retain(|name| path(name).exists());
         names.join(" ")
     }
